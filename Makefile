@@ -24,6 +24,7 @@ MINUTES ?= 5
 # The cells of `make damage`: parts of their names, such as 3/snapshot; one in so many of these; the seed; how many run at a time.
 CELLS ?=
 ONE_IN ?= 1
+COLD_KEYS ?=
 SEED ?= 1
 JOBS ?= 4
 # How long `make fuzz` runs each target, in seconds, and which targets; all if empty.
@@ -135,11 +136,12 @@ chaos: ## Inject faults under load for MINUTES=5 on each control plane; check th
 		$(TARGET)/star chaos --seconds $$(($(MINUTES) * 60)) --control $$control || exit 1; \
 	done
 
-damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part
+damage: ## Damage the files of real servers in every way of the damage matrix; CELLS=3/snapshot or ONE_IN=20 runs a part, COLD_KEYS=1 has keys on disk
 	scripts/need.sh cc
 	scripts/cargo-tool.sh cargo-nextest
 	$(CARGO) build --release
-	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
+	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) DAMAGE_COLD_KEYS=$(COLD_KEYS) \
+		TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
 		PATH="$(abspath $(BUILD))/tools/bin:$$PATH" \
 		cargo-nextest nextest run --workspace --test integration --run-ignored only --no-capture every_cell_of_the_matrix
 

@@ -86,6 +86,7 @@ steps() {
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
         echo "sim/$mode/ring simulate 400 --mode $mode --ring --busy --late --objects"
+        echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
     done
     cat << 'END'
@@ -109,6 +110,8 @@ chaos/little-memory chaos 45 --servers 3 --little-memory
 chaos/members chaos 60 --tls --faults wipe,replace,resize,all
 chaos/s3 chaos 45 --servers 3 --s3
 chaos/power chaos 60 --faults power
+chaos/cold-keys chaos 60 --servers 3 --set store.entries_max=128
+chaos/cold-keys-power chaos 60 --servers 3 --set store.entries_max=128 --faults power
 END
     for servers in 1 3 5; do
         for sync in always soon; do
@@ -116,6 +119,7 @@ END
                 echo "damage/$servers/$sync/$when submake damage CELLS=$servers/$sync/$when JOBS=${JOBS:-4}"
             done
         done
+        echo "damage/$servers/cold-keys submake damage CELLS=$servers/always COLD_KEYS=1 JOBS=${JOBS:-4}"
     done
     cat << END
 disks disk_tests

@@ -19,6 +19,29 @@ pub struct StorageStatus {
     pub disks: Vec<DiskStatus>,
     /// The copies that are to be dropped.
     pub moved: Vec<MovedStar>,
+    /// The keys that are only on disk.
+    pub key_index: KeyIndexStatus,
+}
+
+/// The key index of one write thread.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct KeyIndexStatus {
+    /// Whether keys move to disk when memory is short.
+    pub is_enabled: bool,
+    /// The number of keys in memory, including those of chunks.
+    pub resident_keys: u64,
+    /// The number of keys that are only on disk.
+    pub cold_keys: u64,
+    /// The size of its files.
+    pub bytes: u64,
+    /// The stars that have an index.
+    pub stars: Vec<StarId>,
+    /// Those whose index is damaged.
+    pub damaged_stars: Vec<StarId>,
+    /// How often the write thread has read the index itself, and so may have waited for the disk.
+    pub blocking_reads: u64,
 }
 
 impl StorageStatus {

@@ -3,19 +3,20 @@
 //! A value is *placed* once, when it arrives, and invisible until a commit *publishes* it: moving a pointer, not bytes.
 
 mod encoding;
+pub(crate) mod key_index;
 mod memory;
 mod modified;
 mod reference;
+mod types;
 mod usage;
-
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use self::{
     encoding::{Header, StoredEncoding},
+    key_index::{Availability, KeyIndex, KeyScan, ListKeys},
     memory::{MemoryStore, Snapshot},
     modified::Modified,
     reference::{REFERENCED_BYTES_MIN, ValueFiles, ValueRef},
+    types::{Encoding, Entry, GroupAccess, Hint, NoSpace, Object, Place, Summary, ValueFault},
     usage::{JournalUsage, ReaderIo, ReadersUsage, Usage},
 };
 use crate::{
@@ -25,102 +26,6 @@ use crate::{
     object::Catalog,
     time::Time,
 };
-
-/// How an object's bytes came in, so that they can go out the same way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Encoding {
-    /// Bytes; shown to JSON clients as a string where they are UTF-8.
-    #[default]
-    Raw,
-    /// The text of a JSON value other than a string; shown to JSON clients as that value.
-    Json,
-}
-
-/// What users of a mapped file's group may do with it. Its owner may do everything, all others nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum GroupAccess {
-    /// Nothing: mode 0600.
-    #[default]
-    None,
-    /// Read copies of objects: mode 0640.
-    Read,
-    /// Read objects in place too: mode 0660. Who may pin can also damage the file.
-    Pin,
-}
-
-impl GroupAccess {
-    /// The permissions of a file that says so, as the system counts them.
-    pub fn mode(self) -> u32 {
-        match self {
-            Self::None => 0o600,
-            Self::Read => 0o640,
-            Self::Pin => 0o660,
-        }
-    }
-}
-
-/// Room for one object in a store, from [`Store::place`] until it is published or discarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Place(pub u64);
-
-/// The store's memory has no space for an object of this size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot allocate {wanted_bytes} bytes of store memory: {free_bytes} bytes are free")]
-pub struct NoSpace {
-    /// Bytes asked for, with the store's own overhead.
-    pub wanted_bytes: u64,
-    /// Bytes free in all (they may be in pieces).
-    pub free_bytes: u64,
-}
-
-/// What a store knows of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry<'a> {
-    /// The latest committed object: its bytes, encoding and version.
-    pub object: Option<Object<'a>>,
-    /// True while a write to the key is under way that may be committed elsewhere.
-    pub dirty: bool,
-}
-
-/// A committed object, in place.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Object<'a> {
-    /// The object's bytes.
-    pub value: &'a [u8],
-    /// How the bytes are encoded.
-    pub encoding: StoredEncoding,
-    /// The object's version.
-    pub version: Version,
-}
-
-impl Object<'_> {
-    /// A digest of its bytes and of how they came in, the same at every server.
-    pub fn digest(&self) -> u64 {
-        xxh3_64_with_seed(self.value, self.encoding as u64)
-    }
-}
-
-/// What tells an object from others, without its bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Summary {
-    /// Its version.
-    pub version: Version,
-    /// How many bytes it has.
-    pub value_bytes: usize,
-    /// See [`Object::digest`].
-    pub digest: u64,
-}
-
-/// Where a store has a key, in its own terms, so that it need not look for the key again. The store finds out by itself whether
-/// that still holds. The default says nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hint {
-    /// The place.
-    pub at: u64,
-    /// The state of the store in which the key was there; 0 for none.
-    pub as_of: u64,
-}
 
 /// The dictionary of a server. Single-threaded: only the server's own thread changes it.
 ///
@@ -195,7 +100,7 @@ pub trait Store {
         false
     }
 
-    /// The keys whose bytes have come from the disk. They are at hand until the next turn at least.
+    /// The keys whose bytes have come from the disk. They are at hand until the next turn at least. The empty key stands for a scan.
     fn take_fetched(&mut self) -> Vec<Key> {
         Vec::new()
     }
@@ -457,13 +362,24 @@ pub trait Store {
 
     /// Removes up to `count` objects of a star that this server no longer holds, and returns how many. Watchers are not told.
     fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let cold = self.drop_cold_keys(star);
         let keys = first_keys(self, star, count);
         keys.iter().for_each(|key| self.remove(key, false));
-        keys.len()
+        keys.len() + cold as usize
     }
 
     /// Frees nearly all disk space of removed objects, even while the server is busy.
     fn reclaim_space(&mut self) {}
+
+    /// Returns the index of the keys that are only on disk. `None` while all keys are in memory.
+    fn key_index(&self) -> Option<&dyn KeyIndex> {
+        None
+    }
+
+    /// Removes the objects of a star whose keys are only on disk, and returns how many. The caller must remove all others too.
+    fn drop_cold_keys(&mut self, _star: StarId) -> u64 {
+        0
+    }
 
     /// Returns the header of a key's object, also if its bytes are not in memory.
     fn header_of(&self, key: &Key) -> Option<Header<'_>>;
@@ -480,15 +396,4 @@ pub fn first_keys(store: &(impl Store + ?Sized), star: StarId, count: usize) -> 
         keys.len() < count
     });
     keys
-}
-
-/// Why a value that is only on disk cannot be read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum ValueFault {
-    /// Its bytes are wrong, missing or unreadable. Only another server's copy repairs it.
-    Damaged,
-    /// Its file cannot be opened, for example without a permission or a free descriptor. The store clears this mark after a second,
-    /// so that a later read tries again. The text names the file and the cause.
-    Inaccessible(String),
 }

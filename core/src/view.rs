@@ -325,6 +325,16 @@ impl ClusterState {
         self.cluster.rsplit_once('-').map_or("", |(name, _)| name)
     }
 
+    /// Returns the [`Self::cluster`] of a new cluster. It is unique because incarnations are, so two clusters of one name do not mix.
+    pub fn new_id(name: &str, founder: Incarnation) -> String {
+        format!("{name}-0{:x}", founder.0)
+    }
+
+    /// Returns whether release 0.2.0 or later has created the cluster. Only their ids have a leading zero, which older servers keep.
+    pub fn has_key_index_by_default(&self) -> bool {
+        self.cluster.rsplit_once('-').is_some_and(|(_, number)| number.starts_with('0'))
+    }
+
     /// The server of this name.
     pub fn server_named(&self, name: &str) -> Option<&ServerRecord> {
         self.servers.iter().find(|server| server.name == name)

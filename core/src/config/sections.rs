@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{cluster_section::ClusterSection, units};
+use super::{KeyIndexMode, cluster_section::ClusterSection, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{
     cluster::ServerInfo,
@@ -267,6 +267,8 @@ pub struct StoreConfig {
     pub huge_pages: bool,
     /// Whether the file stays when its server ends and nobody takes over, so that a start goes on with it.
     pub keep: bool,
+    /// Whether keys and small values move to an index on disk when memory is short. It needs a journal.
+    pub key_index: KeyIndexMode,
 }
 
 impl Default for StoreConfig {
@@ -278,6 +280,7 @@ impl Default for StoreConfig {
             group: GroupAccess::None,
             huge_pages: false,
             keep: true,
+            key_index: KeyIndexMode::default(),
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct Catalog {
     releases: Releases,
     internal_keys: u64,
     trailers: u64,
+    /// The number of objects that expire, and whose keys are only on disk. They are not in `deadlines`.
+    cold_deadlines: u64,
 }
 
 /// The runs that have become garbage by losing a reference.
@@ -42,6 +44,32 @@ struct Counts {
 }
 
 impl Catalog {
+    /// Creates the catalog of objects whose keys are only on disk. [`Self::add_run`] adds their runs.
+    pub fn of_cold_keys(internal_keys: u64, trailers: u64, deadlines: u64) -> Self {
+        Self { internal_keys, trailers, cold_deadlines: deadlines, ..Self::default() }
+    }
+
+    /// Records the chunks of a run and the references to it, whose keys are only on disk.
+    pub fn add_run(&mut self, run: RunId, chunks: u64, references: u64) {
+        self.update(run, |counts| *counts = Counts { chunks, references });
+    }
+
+    /// Records that an object's key is now only on disk. [`Self::due`] omits it, and it must be loaded before it is removed.
+    pub fn evict(&mut self, key: &Key, trailer: Option<Trailer<'_>>) {
+        if let Some(deadline) = trailer.and_then(Trailer::expires_ms) {
+            self.deadlines.remove(&(deadline, key.clone()));
+            self.cold_deadlines += 1;
+        }
+    }
+
+    /// Undoes [`Self::evict`].
+    pub fn load(&mut self, key: &Key, trailer: Option<Trailer<'_>>) {
+        if let Some(deadline) = trailer.and_then(Trailer::expires_ms) {
+            self.deadlines.insert((deadline, key.clone()));
+            self.cold_deadlines = self.cold_deadlines.saturating_sub(1);
+        }
+    }
+
     /// Records a new object.
     pub fn add(&mut self, key: &Key, trailer: Option<Trailer<'_>>) {
         self.deadlines.extend(trailer.and_then(Trailer::expires_ms).map(|deadline| (deadline, key.clone())));
@@ -103,7 +131,7 @@ impl Catalog {
     /// Returns whether any object expires.
     #[inline]
     pub fn has_deadlines(&self) -> bool {
-        !self.deadlines.is_empty()
+        !self.deadlines.is_empty() || self.cold_deadlines > 0
     }
 
     /// Returns the keys that expire at or before `now_ms`, the earliest first.

@@ -1,12 +1,9 @@
 //! Lists of keys that wait until each star that they are about can be read at one point not before they were asked for.
 
-mod merge;
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use compact_str::CompactString;
 
-use self::merge::Merge;
 use crate::{
     admission::{refuse_range, stars_of_list},
     error::ErrorCode,
@@ -16,7 +13,10 @@ use crate::{
     object::ListEntry,
     protocol::Token,
     security::PREFIXES_MAX,
-    store::Store,
+    store::{
+        KeyScan, ListKeys, Store,
+        key_index::{NameFilter, merge::Merge},
+    },
 };
 
 /// The most keys in one answer.
@@ -48,6 +48,8 @@ pub struct Lists {
     open: BTreeMap<u64, List>,
     /// Those that can be answered now.
     ready: VecDeque<List>,
+    /// Those that wait for keys from the disk.
+    fetching: Vec<List>,
 }
 
 /// A client's list.
@@ -105,10 +107,23 @@ impl List {
         Ok(())
     }
 
+    /// Returns the keys that [`Self::keys`] and [`Self::page`] visit.
+    pub fn scan(&self) -> KeyScan {
+        let delimiter = if let ListKind::Entries { delimiter } = &self.kind { delimiter.as_str() } else { "" };
+        KeyScan {
+            stars: self.stars.iter().copied().collect(),
+            prefix: self.prefix.clone(),
+            after: self.after.clone(),
+            limit: self.limit as usize + 1,
+            names: Some(NameFilter { within: self.within.clone(), delimiter: delimiter.into() }),
+        }
+    }
+
     /// Returns the first keys, and whether more follow. Every star of the list must be readable in `store`.
     pub fn keys(&self, store: &impl Store) -> (Vec<CompactString>, bool) {
+        let list = keys_of(store);
         let mut names =
-            Merge::new(store, self.stars.iter().copied(), (&self.prefix, &self.within, ""), self.after.as_deref());
+            Merge::new(&list, self.stars.iter().copied(), (&self.prefix, &self.within, ""), self.after.as_deref());
         let keys = names.by_ref().take(self.limit as usize).map(|name| name.text).collect();
         (keys, names.next().is_some())
     }
@@ -119,8 +134,9 @@ impl List {
             let (keys, more) = self.keys(store);
             return ResponseBody::Keys { keys, more };
         };
+        let list = keys_of(store);
         let mut names = Merge::new(
-            store,
+            &list,
             self.stars.iter().copied(),
             (&self.prefix, &self.within, delimiter),
             self.after.as_deref(),
@@ -140,10 +156,14 @@ impl List {
     }
 }
 
+fn keys_of(store: &impl Store) -> Box<ListKeys<'_>> {
+    Box::new(|star, prefix, after, visit| store.list(star, prefix, after, visit))
+}
+
 impl Lists {
     /// Whether all are answered.
     pub fn is_empty(&self) -> bool {
-        self.open.is_empty() && self.ready.is_empty()
+        self.open.is_empty() && self.ready.is_empty() && self.fetching.is_empty()
     }
 
     /// The number of the next list.
@@ -174,6 +194,17 @@ impl Lists {
     /// and have writes that it did not know when they were asked for.
     pub fn give_up(&mut self, star: StarId) {
         self.ready.extend(self.open.extract_if(.., |_, list| list.stars.contains(&star)).map(|(_, list)| list));
+        self.ready.extend(self.fetching.extract_if(.., |list| list.stars.contains(&star)));
+    }
+
+    /// Keeps a list until [`Self::on_fetched`].
+    pub fn wait_for_disk(&mut self, list: List) {
+        self.fetching.push(list);
+    }
+
+    /// Makes the lists that wait for the disk ready for another attempt.
+    pub fn on_fetched(&mut self) {
+        self.ready.extend(self.fetching.drain(..));
     }
 
     /// Takes out a list that still waits, so that it can be refused.

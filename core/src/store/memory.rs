@@ -1,23 +1,23 @@
 //! [`MemoryStore`]: an object [`Store`] on the heap for tests and simulations, with a simulated journal (write-ahead log) and injectable
 //! disk faults.
 
+mod cold_keys;
 mod journal;
 mod references;
 mod snapshot;
+mod store_impl;
 
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
 };
 
-use self::references::References;
 pub use self::snapshot::Snapshot;
-use super::{
-    Entry, Header, Hint, Modified, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage, ValueFault, ValueRef,
-};
+use self::{cold_keys::ColdKeys, references::References};
+use super::{Modified, Place, Store, StoredEncoding, Summary};
 use crate::{
     collections::Map,
-    ids::{Seq, StarId, Version},
+    ids::{StarId, Version},
     key::Key,
     note::Note,
     object::{Catalog, Trailer},
@@ -50,6 +50,8 @@ pub struct MemoryStore {
     snapshots: Vec<Snapshot>,
     /// Set if the store simulates evicted values.
     on_disk: Option<RefCell<DiskReads>>,
+    /// Set if the store simulates a key index.
+    cold_keys: Option<ColdKeys>,
     damage: Damage,
     references: References,
 }
@@ -117,6 +119,7 @@ impl MemoryStore {
             wanted: None,
             snapshots: Vec::new(),
             on_disk: None,
+            cold_keys: None,
             damage: Damage::default(),
             references: References::default(),
         }
@@ -187,9 +190,14 @@ impl MemoryStore {
         self.places.len() - self.entries.values().filter(|slot| slot.object.is_some()).count()
     }
 
+    fn visible(&self, key: &Key) -> Option<&Slot> {
+        self.entries.get(key).filter(|_| !self.is_hidden(key))
+    }
+
     fn replace(&mut self, key: &Key, object: Option<(u64, Version)>, dirty: bool) {
         self.changes += 1;
         self.damage.values.remove(key);
+        self.cold_keys.iter_mut().for_each(|cold| cold.keep(key));
         let slot = self.entries.entry(key.clone()).or_default();
         slot.dirty = dirty;
         self.objects += u64::from(object.is_some());
@@ -204,280 +212,5 @@ impl MemoryStore {
         if let Some((place, _)) = old {
             self.discard(Place(place));
         }
-    }
-}
-
-impl Store for MemoryStore {
-    fn place(&mut self, _key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
-        let wanted_bytes = value_bytes as u64;
-        if self.used_bytes + wanted_bytes > self.capacity_bytes {
-            return Err(NoSpace { wanted_bytes, free_bytes: self.capacity_bytes - self.used_bytes });
-        }
-        self.used_bytes += wanted_bytes;
-        self.next_place += 1;
-        let placed = Placed { encoding: encoding.into(), value: vec![0; value_bytes], modified: Modified::NONE };
-        self.places.insert(self.next_place, placed);
-        Ok(Place(self.next_place))
-    }
-
-    fn fill(&mut self, place: Place, offset: usize, bytes: &[u8]) {
-        let placed = self.places.get_mut(&place.0).expect("a place is filled while it is held");
-        placed.value[offset..offset + bytes.len()].copy_from_slice(bytes);
-    }
-
-    fn placed(&self, place: Place) -> &[u8] {
-        &self.places[&place.0].value
-    }
-
-    fn discard(&mut self, place: Place) {
-        let placed = self.places.remove(&place.0).expect("a place is discarded only once");
-        self.used_bytes -= placed.value.len() as u64;
-        self.references.places.remove(&place.0);
-    }
-
-    fn mark_dirty(&mut self, key: &Key) -> Result<(), NoSpace> {
-        self.changes += 1;
-        self.entries.entry(key.clone()).or_default().dirty = true;
-        Ok(())
-    }
-
-    fn mark_clean(&mut self, key: &Key) {
-        self.changes += 1;
-        if let Some(slot) = self.entries.get_mut(key) {
-            slot.dirty = false;
-            if slot.object.is_none() {
-                self.entries.remove(key);
-            }
-        }
-    }
-
-    fn publish(&mut self, key: &Key, place: Place, version: Version, dirty: bool) {
-        self.replace(key, Some((place.0, version)), dirty);
-        self.mark_if_referenced(key, place, version);
-    }
-
-    fn publish_with_time(&mut self, key: &Key, _: Hint, place: Place, written: (Version, Modified), dirty: bool) {
-        self.places.get_mut(&place.0).expect("a place is published while it is held").modified = written.1;
-        self.publish(key, place, written.0, dirty);
-    }
-
-    fn remove(&mut self, key: &Key, dirty: bool) {
-        self.replace(key, None, dirty);
-    }
-
-    fn get(&self, key: &Key) -> Entry<'_> {
-        let Some(slot) = self.entries.get(key) else { return Entry { object: None, dirty: false } };
-        assert!(!self.damage.values.contains_key(key), "{key:?} is damaged");
-        let is_resident = |on_disk: &RefCell<DiskReads>| on_disk.borrow().resident.contains(key);
-        let has_bytes = slot.object.is_some_and(|(place, _)| !self.places[&place].value.is_empty());
-        assert!(!has_bytes || self.on_disk.as_ref().is_none_or(is_resident), "{key:?} is only on disk");
-        let object = slot.object.map(|(place, version)| {
-            let placed = &self.places[&place];
-            Object { value: &placed.value, encoding: placed.encoding, version }
-        });
-        Entry { object, dirty: slot.dirty }
-    }
-
-    fn missing_bytes(&self, key: &Key, _: bool) -> usize {
-        if let Some(summary) = self.damage.values.get(key) {
-            return summary.value_bytes.max(1);
-        }
-        let (Some(on_disk), Some((place, _))) = (&self.on_disk, self.entries.get(key).and_then(|slot| slot.object))
-        else {
-            return 0;
-        };
-        let mut on_disk = on_disk.borrow_mut();
-        let value_bytes = self.places[&place].value.len();
-        // Request a resident value again, so that it stays resident while the caller waits for other values.
-        on_disk.requested.insert(key.clone());
-        if on_disk.resident.contains(key) { 0 } else { value_bytes }
-    }
-
-    fn take_fetched(&mut self) -> Vec<Key> {
-        let repaired = std::mem::take(&mut self.damage.repaired);
-        let Some(on_disk) = &mut self.on_disk else { return repaired };
-        let on_disk = on_disk.get_mut();
-        on_disk.resident = std::mem::take(&mut on_disk.requested);
-        on_disk.resident.iter().cloned().chain(repaired).collect()
-    }
-
-    fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
-        Self::look_up(self, key)
-    }
-
-    fn summary(&self, key: &Key) -> Option<Summary> {
-        if let Some(summary) = self.damage.values.get(key) {
-            return Some(*summary);
-        }
-        let (place, version) = self.entries.get(key)?.object?;
-        let Placed { encoding, value, .. } = &self.places[&place];
-        let digest = Object { value, encoding: *encoding, version }.digest();
-        Some(Summary { version, value_bytes: value.len(), digest })
-    }
-
-    fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
-        let start = after.map_or(prefix, |after| after.max(prefix));
-        for (key, slot) in self.entries.range(Key::new(start)..) {
-            if !key.as_str().starts_with(prefix) {
-                // Keys that sort before the prefix cannot come: the range begins at it.
-                break;
-            }
-            let wanted = slot.object.is_some() && key.star(self.stars) == star && Some(key.as_str()) != after;
-            if wanted && !visit(key.as_str()) {
-                break;
-            }
-        }
-    }
-
-    fn set_lease(&mut self, until: Time) {
-        self.lease_until = until;
-    }
-
-    fn set_serving(&mut self, star: StarId, serving: bool) {
-        if serving {
-            self.serving.insert(star);
-        } else {
-            self.serving.remove(&star);
-        }
-    }
-
-    fn usage(&self) -> Usage {
-        let objects = self.objects - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>();
-        Usage { objects, used_bytes: self.used_bytes, capacity_bytes: self.capacity_bytes }
-    }
-
-    fn note(&mut self, star: StarId, note: &Note) {
-        self.notes.insert(star, *note);
-    }
-
-    fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
-        if let Some(note) = self.notes.get_mut(&star) {
-            note.ready = ready;
-            note.committed = committed;
-        }
-    }
-
-    fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64) {
-        if let Some(note) = self.notes.get_mut(&star) {
-            note.version_floor = version_floor;
-            note.youngest = youngest;
-        }
-    }
-
-    fn noted(&self, star: StarId) -> Option<Note> {
-        self.notes.get(&star).filter(|note| note.epoch.0 > 0).copied()
-    }
-
-    fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, _count: usize) {
-        self.written.push((number, std::mem::take(records)));
-    }
-
-    fn log_placed(&mut self, place: Place) -> Option<ValueRef> {
-        self.append_to_files(place.0)
-    }
-
-    fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
-        self.append_to_files(self.entries.get(key)?.object?.0)
-    }
-
-    fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
-        self.place_trailer(key, encoding, value)
-    }
-
-    fn placed_reference(&self, place: Place) -> Option<ValueRef> {
-        self.references.places.get(&place.0).cloned()
-    }
-
-    fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
-        self.references.read(key, encoding, value)
-    }
-
-    fn synced_journal(&self) -> u64 {
-        self.synced
-    }
-
-    fn settle_journal(&mut self) {
-        self.is_settled = true;
-    }
-
-    fn wants_snapshot(&mut self) -> Option<StarId> {
-        self.damage.requested.first().copied().or_else(|| self.wanted.take())
-    }
-
-    fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
-        let objects = self.snapshot_objects(star);
-        let is_requested = self.damage.requested.remove(&star);
-        self.snapshots.push(Snapshot { star, state: state.to_vec(), objects, is_requested });
-    }
-
-    fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
-        self.damage.checkpoint = Some((number, records.to_vec()));
-    }
-
-    fn request_snapshot(&mut self, star: StarId) {
-        self.damage.requested.insert(star);
-        self.damage.unfinished.insert(star);
-    }
-
-    fn suspend_snapshots(&mut self, star: StarId) {
-        self.damage.requested.remove(&star);
-    }
-
-    fn has_requested_snapshot(&self, star: StarId) -> bool {
-        !self.damage.unfinished.contains(&star)
-    }
-
-    fn has_disk_room(&self) -> bool {
-        !self.damage.is_disk_full
-    }
-
-    fn value_fault(&self, key: &Key) -> Option<ValueFault> {
-        self.damage.values.contains_key(key).then_some(ValueFault::Damaged)
-    }
-
-    fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
-        self.damage.values.keys().filter(|key| after.is_none_or(|after| *key > after)).take(count).cloned().collect()
-    }
-
-    fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
-        let (Some(encoding), Some((place, _))) =
-            (self.header_of(key).map(|header| header.encoding), self.entries.get(key).and_then(|slot| slot.object))
-        else {
-            return false;
-        };
-        let summary =
-            Summary { version, value_bytes: value.len(), digest: Object { value, encoding, version }.digest() };
-        let fits = self.damage.values.get(key) == Some(&summary);
-        if fits {
-            self.refill(place, value);
-            self.damage.values.remove(key);
-            self.damage.repaired.push(key.clone());
-        }
-        fits
-    }
-
-    fn publish_damaged(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        summary: Summary,
-        trailer: &[u8],
-    ) -> Result<(), NoSpace> {
-        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
-        let place = self.place(key, encoding, summary.value_bytes.max(trailer.len()))?;
-        self.fill(place, summary.value_bytes.saturating_sub(trailer.len()), trailer);
-        self.publish_with_time(key, Hint::default(), place, (summary.version, modified), false);
-        self.damage.values.insert(key.clone(), summary);
-        Ok(())
-    }
-
-    fn header_of(&self, key: &Key) -> Option<Header<'_>> {
-        let (place, version) = self.entries.get(key)?.object?;
-        let Placed { encoding, value, modified } = &self.places[&place];
-        Some(Header::new(version, *encoding, value.len(), value).with_time(*modified))
-    }
-
-    fn catalog(&self, star: StarId) -> &Catalog {
-        &self.catalogs[usize::from(star.0)]
     }
 }

@@ -1,7 +1,9 @@
 //! Runs of the Star protocol: what a seed stands for, and how to run it again.
 
 use star_core::store::MemoryStore;
-use star_protocol::{Bug as StarBug, DropBug, DropPolicy, JournalBug, MergeBug, ObjectBug, RingBug, StarNode};
+use star_protocol::{
+    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, MergeBug, ObjectBug, RingBug, StarNode,
+};
 
 use crate::{
     random::Random,
@@ -48,6 +50,8 @@ pub struct Campaign {
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
     pub objects: bool,
+    /// Whether servers with journals have their keys on disk, and must wait for them.
+    pub cold_keys: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -107,6 +111,8 @@ pub enum Bug {
     Ring(RingBug),
     /// In dropping a moved star.
     Drop(DropBug),
+    /// In the waits for keys on disk.
+    Index(IndexBug),
 }
 
 impl Bug {
@@ -116,7 +122,7 @@ impl Bug {
         let protocol = protocol.chain(ObjectBug::ALL.into_iter().chain(ObjectBug::OF_TIMES).map(Self::Object));
         let protocol =
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
-        let protocol = protocol.chain(DropBug::ALL.map(Self::Drop));
+        let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -142,6 +148,7 @@ impl Bug {
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
+            Self::Index(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -168,6 +175,7 @@ impl Campaign {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
             subject.values_on_disk = random.chance(300_000);
+            subject.keys_on_disk = self.cold_keys;
             if self.holes && !self.disaster {
                 settings = settings.with_holes(&mut random);
             } else if self.damage && !self.disaster && random.chance(666_000) {
@@ -197,6 +205,7 @@ impl Campaign {
         }
         match self.bug {
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
+            Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
@@ -252,6 +261,7 @@ impl Campaign {
             (self.moves, " --moves"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
+            (self.cold_keys, " --cold-keys"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()

@@ -43,6 +43,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
                   values are damaged, and stores are small
+  --cold-keys     keys are only on disk until a server asks for them
   --bug NAME      plant a bug, to check that it is detected
 
 Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
@@ -146,6 +147,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--ring" => options.campaign.ring = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
+            "--cold-keys" => options.campaign.cold_keys = true,
             "--moves" => options.campaign.moves = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,

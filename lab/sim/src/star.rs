@@ -13,8 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, JournalBug, LinkWatch, MergeBug, NodeConfig, ObjectBug,
-    Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, MergeBug, NodeConfig,
+    ObjectBug, Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -74,6 +74,10 @@ pub struct StarSettings {
     pub is_durable: bool,
     /// Whether values are only on their disks until they are asked for.
     pub values_on_disk: bool,
+    /// Whether keys are only on their disks until they are asked for.
+    pub keys_on_disk: bool,
+    /// A planted bug of the waits for such keys.
+    pub index_bug: Option<IndexBug>,
     /// The settings of the option `--objects`.
     pub objects: Option<ObjectSettings>,
     /// A planted bug of chunks or expiry.
@@ -108,6 +112,8 @@ impl StarSettings {
             sessions_max: config.sessions_max,
             is_durable: config.is_durable,
             values_on_disk: false,
+            keys_on_disk: false,
+            index_bug: None,
             objects: None,
             object_bug: None,
             journal_bug: None,
@@ -137,6 +143,8 @@ impl StarSettings {
             sessions_max: *random.pick(&[SESSIONS_FEW, 1 << 16, 1 << 16, 1 << 16]),
             is_durable: false,
             values_on_disk: false,
+            keys_on_disk: false,
+            index_bug: None,
             objects: None,
             object_bug: None,
             journal_bug: None,
@@ -174,8 +182,9 @@ impl StarSettings {
     }
 }
 
-/// Tells a new server what its driver would measure.
+/// Tells a new server what its driver would measure. From now on, it gets no key for which it has not waited.
 fn with_load(mut node: StarNode<MemoryStore>, settings: &StarSettings) -> StarNode<MemoryStore> {
+    node.store().hide_cold_keys(true);
     let mut load = Load::default();
     load.is_busy = settings.ring.is_some();
     node.observe_load(&load);
@@ -185,6 +194,7 @@ fn with_load(mut node: StarNode<MemoryStore>, settings: &StarSettings) -> StarNo
 fn store(settings: &StarSettings, identity: &Identity) -> MemoryStore {
     let capacity_bytes = if settings.objects.is_some() { OBJECTS_CAPACITY_BYTES } else { CAPACITY_BYTES };
     let store = MemoryStore::new(identity.stars, capacity_bytes);
+    let store = if settings.keys_on_disk { store.with_keys_on_disk() } else { store };
     if settings.values_on_disk { store.with_values_on_disk() } else { store }
 }
 
@@ -211,6 +221,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         journal_bug: settings.journal_bug,
         merge_bug: settings.merge_bug,
         object_bug: settings.object_bug,
+        index_bug: settings.index_bug,
         bug: settings.bug,
         ..NodeConfig::new(identity.id, identity.name.clone(), identity.incarnation, identity.stars)
     };

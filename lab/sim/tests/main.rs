@@ -3,6 +3,7 @@
 mod checkers;
 mod craq;
 mod disaster;
+mod index_rules;
 mod object_rules;
 mod objects;
 mod planted;

@@ -13,7 +13,7 @@ use star_core::{
     store::{Encoding, MemoryStore, Store},
     time::Time,
 };
-use star_protocol::{Control, Message, NodeConfig, ObjectBug};
+use star_protocol::{Control, IndexBug, Message, NodeConfig, ObjectBug};
 use star_sim::{campaign::Star, world::settings::MS};
 
 const VALUE: Bytes = Bytes::from_static(b"value");
@@ -24,9 +24,9 @@ const SHORT_MS: u64 = 100;
 const REPORTS_OUTDATED_MS: u64 = 6_000;
 
 /// Three servers of one star. Server 0 leads it at first.
-struct Net {
-    nodes: Vec<Star>,
-    state: ClusterState,
+pub(crate) struct Net {
+    pub(crate) nodes: Vec<Star>,
+    pub(crate) state: ClusterState,
     now_ms: u64,
     /// What each wall clock showed at the start.
     clocks_ms: [u64; 3],
@@ -34,17 +34,27 @@ struct Net {
     /// The links whose messages stay on the wire.
     stalled: Vec<(u16, u16)>,
     requests: u64,
-    responses: BTreeMap<u64, (ResponseBody, Bytes)>,
+    pub(crate) responses: BTreeMap<u64, (ResponseBody, Bytes)>,
 }
 
 impl Net {
     fn new(object_bug: Option<ObjectBug>) -> Self {
+        Self::of(|config| Star::new(NodeConfig { object_bug, ..config }, MemoryStore::new(1, 1 << 20)))
+    }
+
+    pub(crate) fn with_keys_on_disk(index_bug: Option<IndexBug>) -> Self {
+        Self::of(|config| {
+            Star::new(NodeConfig { index_bug, ..config }, MemoryStore::new(1, 1 << 20).with_keys_on_disk())
+        })
+    }
+
+    fn of(node: impl Fn(NodeConfig) -> Star) -> Self {
         let (incarnation, level, garbage_delay) =
             (Incarnation(1), ServerRecord::LEVEL, Duration::from_millis(SHORT_MS));
-        let config = |id| NodeConfig { object_bug, garbage_delay, ..NodeConfig::new(ServerId(id), "", incarnation, 1) };
+        let config = |id| NodeConfig { garbage_delay, ..NodeConfig::new(ServerId(id), "", incarnation, 1) };
         let record = |id| ServerRecord { id: ServerId(id), incarnation, level, ..ServerRecord::default() };
         let mut net = Self {
-            nodes: (0..3).map(|id| Star::new(config(id), MemoryStore::new(1, 1 << 20))).collect(),
+            nodes: (0..3).map(|id| node(config(id))).collect(),
             state: ClusterState { servers: (0..3).map(record).collect(), ..ClusterState::new("x-1", 1) },
             now_ms: 1_000,
             clocks_ms: [2 * HOUR_MS; 3],
@@ -82,7 +92,7 @@ impl Net {
     }
 
     /// Ticks until every short delay has passed.
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         for _ in 0..3 * SHORT_MS / TICK_MS {
             self.deliver();
             self.now_ms += TICK_MS;
@@ -98,19 +108,23 @@ impl Net {
 
     fn elect(&mut self, leader: u16) {
         let (epoch, members) = (self.state.stars[0].epoch.next(), (0..3).map(ServerId).collect());
-        self.state.stars[0] = View { epoch, founded: Epoch(1), members, leader: ServerId(leader), ..View::default() };
+        self.install(View { epoch, founded: Epoch(1), members, leader: ServerId(leader), ..View::default() });
+    }
+
+    pub(crate) fn install(&mut self, view: View) {
+        self.state.stars[0] = view;
         (0..3).for_each(|id| self.step(id, Input::Control(Control::Cluster(Arc::new(self.state.clone())))));
     }
 
     /// Sends a request, delivers the messages that follow, and returns the request's number.
-    fn ask(&mut self, id: u16, request: Request) -> u64 {
+    pub(crate) fn ask(&mut self, id: u16, request: Request) -> u64 {
         self.requests += 1;
         self.step(id, Input::Request { token: Token { connection: 0, request: self.requests }, request });
         self.deliver();
         self.requests
     }
 
-    fn is_written(&self, request: u64) -> bool {
+    pub(crate) fn is_written(&self, request: u64) -> bool {
         matches!(self.responses[&request].0, ResponseBody::Written { .. })
     }
 
@@ -137,11 +151,11 @@ fn time_of_set(net: &mut Net, server: u16) -> Option<u64> {
     time_at(&net.nodes[0])
 }
 
-fn get() -> Request {
+pub(crate) fn get() -> Request {
     RequestBody::Get { key: Key::new("k") }.into()
 }
 
-fn put(ttl_ms: Option<u64>, runs: Vec<Run>, condition: Condition) -> Request {
+pub(crate) fn put(ttl_ms: Option<u64>, runs: Vec<Run>, condition: Condition) -> Request {
     let options = ttl_ms.map(|ttl| WriteOptions::default().ttl(Duration::from_millis(ttl))).unwrap_or_default();
     let value = if runs.is_empty() { VALUE } else { Bytes::new() };
     ObjectRequest::Put { key: Key::new("k"), options, runs, condition, request_id: RequestId::Unnamed }

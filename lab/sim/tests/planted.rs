@@ -2,7 +2,8 @@
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
 use star_protocol::{
-    Bug as Star, DropBug, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object, RingBug as Ring,
+    Bug as Star, DropBug, IndexBug as Index, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object,
+    RingBug as Ring,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -129,6 +130,15 @@ const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
 ];
 
+/// The bugs of keys on disk. `index_rules.rs` has a script for another.
+const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
+    (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "", 10),
+    (Bug::Index(Index::StampWithoutKey), Mode::Churn, "", 10),
+    (Bug::Index(Index::HeadWithoutChunks), Mode::Churn, "", 10),
+    (Bug::Index(Index::ListWithoutKeys), Mode::Churn, "", 10),
+    (Bug::Index(Index::PartWithoutKeys), Mode::Churn, "", 10),
+];
+
 /// `star_protocol::journal` has a script for each.
 const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::UnconfirmedMemberIgnored,
@@ -219,6 +229,11 @@ fn each_planted_bug_of_the_ring_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_keys_on_disk_is_found_by_its_check() {
+    are_found(&WITH_COLD_KEYS, Campaign { cold_keys: true, journals: true, objects: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -229,8 +244,10 @@ fn every_bug_is_stated() {
         .chain(&WITH_DISASTERS)
         .chain(&WITH_OBJECTS)
         .chain(&WITH_RING)
+        .chain(&WITH_COLD_KEYS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
+        .chain([Bug::Index(Index::DamagedCopyKept)])
         .chain(DROP_SCRIPTS.map(Bug::Drop))
         .chain(RING_SCRIPTS.map(Bug::Ring))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))

@@ -112,6 +112,17 @@ fn batches_take_the_ring_under_every_kind_of_fault() {
 }
 
 #[test]
+fn keys_are_on_disk_under_every_kind_of_fault() {
+    for mode in Mode::ALL {
+        let plain = Campaign { mode, journals: true, damage: true, cold_keys: true, ..Campaign::default() };
+        for campaign in [plain, Campaign { objects: true, ..plain }] {
+            let total = run_seeds(campaign, 0..15);
+            assert!(total.operations > 1_000 && total.faults > 30 && total.undecided == 0, "{mode:?}: {total:?}");
+        }
+    }
+}
+
+#[test]
 fn messages_arrive_behind_later_ones() {
     for journals in [false, true] {
         let total = run_seeds(

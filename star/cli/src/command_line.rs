@@ -17,6 +17,7 @@ use crate::{
         disk::DiskArgs,
         fault::FaultArgs,
         get::GetArgs,
+        index::IndexArgs,
         keys::KeysArgs,
         ls::LsArgs,
         man::ManArgs,
@@ -91,6 +92,8 @@ pub(crate) enum Command {
     Server(ServerArgs),
     /// List, add, drain and remove the disks of a server
     Disk(DiskArgs),
+    /// Show or set whether keys may move from memory to disk
+    Index(IndexArgs),
     /// Turn on TLS and client keys, and manage them
     Keys(KeysArgs),
     /// Store an object

@@ -16,6 +16,7 @@ mod documents;
 mod errors;
 mod faults;
 mod journal_recovery;
+mod key_index;
 mod keys;
 mod killed_writers;
 mod listen;

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use star_core::{
     Clock, Key, KeyRef,
-    message::{Capacity, ObjectRequest, ReadPart},
+    message::{Capacity, ObjectRequest, ReadPart, ResponseBody},
 };
 use star_objstore::{Chunk, Evicted};
 use tokio::{task::JoinSet, time::sleep};
@@ -117,6 +117,8 @@ impl StarClient {
             }
             match self.try_once(server, &request, deadline).await {
                 Ok(_) if !is_evicted() => break,
+                // The mapped store cannot tell an absent key from one that is only on disk.
+                Ok(response) if matches!(response.body, ResponseBody::NotFound) => return false,
                 Ok(_) => {
                     sleep(READ_AGAIN_AFTER * (1 << reads)).await;
                     reads += 1;

@@ -10,6 +10,7 @@ pub mod agent;
 #[doc(hidden)]
 pub mod clock;
 pub mod embedded;
+pub mod key_index;
 pub mod lease;
 pub mod machine;
 pub mod placement;

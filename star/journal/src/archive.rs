@@ -11,6 +11,7 @@ use crate::{
     DiskList, DiskRole, Journal,
     directory::{Directory, Listing, Name},
     fs::{Mode, Os, if_found},
+    key_index::link_copy,
 };
 
 fn open(directory: &Path) -> io::Result<Directory> {
@@ -64,7 +65,9 @@ impl Directory {
     fn copy_to(&self, archive: &Self) -> io::Result<()> {
         for name in self.list()?.names.into_iter().filter(|name| !matches!(name, Name::DiskList | Name::DiskListCopy)) {
             let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
-            if !(is_immutable && self.fs.link(&self.path_of(name), &archive.path_of(name)).is_ok()) {
+            if let Name::Index(..) = name {
+                link_copy(&self.path_of(name), &archive.path_of(name))?;
+            } else if !(is_immutable && self.fs.link(&self.path_of(name), &archive.path_of(name)).is_ok()) {
                 let copy = self.fs.open(&archive.path_of(name), Mode::Write)?;
                 copy.write_all_at(&self.load(name)?, 0)?;
                 copy.sync_all()?;

@@ -61,6 +61,11 @@ impl Contents {
         Ok(Self { bytes: Bytes::Copied(bytes), unreadable, stat })
     }
 
+    /// Stands for a file that does not exist.
+    pub(crate) fn missing() -> Self {
+        Self { bytes: Bytes::Copied(Vec::new()), unreadable: Vec::new(), stat: Stat::default() }
+    }
+
     /// Replaces the bytes in memory. The file stays as it is.
     pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
         self.bytes = Bytes::Copied(bytes);

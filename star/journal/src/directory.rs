@@ -27,6 +27,10 @@ pub(crate) enum Name {
     /// The latest snapshot of a star.
     Snapshot(StarId),
     Values(u32),
+    /// A directory with a key index of a star.
+    Index(StarId, u64),
+    /// Exists while there is a key index. Its name makes older releases refuse the journal.
+    IndexMarker,
     Checkpoint,
     /// Checkpoint records that substitute for a lost batch before the log file of this number.
     SavedCheckpoint(u64),
@@ -57,6 +61,8 @@ impl Name {
             Self::Log(number) => format!("log-{number}"),
             Self::Snapshot(star) => format!("star-{}", star.0),
             Self::Values(number) => format!("values-{number}"),
+            Self::Index(star, id) => format!("index-{}-{id}", star.0),
+            Self::IndexMarker => format!("log-{NUMBER_MAX}"),
             Self::Checkpoint => "checkpoint".into(),
             Self::SavedCheckpoint(number) => format!("checkpoint-{number}"),
             Self::Spare(number) => format!("spare-{number}"),
@@ -73,6 +79,10 @@ impl Name {
     }
 
     fn parse(text: &str) -> Option<Self> {
+        if let Some((star, id)) = text.strip_prefix("index-").and_then(|rest| rest.split_once('-')) {
+            let id = id.parse().ok().filter(|id| *id <= NUMBER_MAX)?;
+            return Some(Self::Index(StarId(star.parse().ok()?), id)).filter(|name| name.text() == text);
+        }
         let number: u64 = text.split_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or_default();
         let number_max = if text.starts_with("values-") { FILE_NUMBER_MAX.into() } else { NUMBER_MAX };
         if number > number_max {
@@ -89,6 +99,7 @@ impl Name {
             Self::ScrubPosition,
             Self::DiskList,
             Self::DiskListCopy,
+            Self::IndexMarker,
             Self::Probe,
             Self::Lock,
         ];
@@ -97,7 +108,15 @@ impl Name {
 
     /// Returns whether a file of this name proves that a server has written to the journal.
     pub(crate) fn holds_data(self) -> bool {
-        matches!(self, Self::Log(_) | Self::Snapshot(_) | Self::Values(_) | Self::Checkpoint | Self::SavedCheckpoint(_))
+        matches!(
+            self,
+            Self::Log(_)
+                | Self::Snapshot(_)
+                | Self::Index(..)
+                | Self::Values(_)
+                | Self::Checkpoint
+                | Self::SavedCheckpoint(_)
+        )
     }
 }
 
@@ -197,9 +216,12 @@ impl Directory {
         is_replaced(&*self.fs, &self.path, &*self.handle)
     }
 
-    /// Removes a file. A missing file is no error, because an operator may have deleted it to free space.
+    /// Removes a file or a key index. A missing file is no error, because an operator may have deleted it to free space.
     pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
-        if_found(self.fs.remove(path)).map(drop)
+        match if_found(self.fs.remove(path)) {
+            Err(error) if error.kind() == io::ErrorKind::IsADirectory => std::fs::remove_dir_all(path),
+            removed => removed.map(drop),
+        }
     }
 
     pub(crate) fn load(&self, name: Name) -> io::Result<Contents> {

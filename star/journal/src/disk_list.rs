@@ -238,10 +238,19 @@ impl DiskList {
                 texts.push(0);
             }
         }
-        let words = [0, self.generation, xxh3_64(&texts)].map(u64::to_le_bytes);
-        let header = [&MAGIC[..], &[FORMAT], words.as_flattened()].concat();
-        [&header[..], &xxh3_64(&header).to_le_bytes(), &texts].concat()
+        [header(self.generation, &texts), texts].concat()
     }
+}
+
+/// Returns a header that releases before 0.2.0 take for that of a log file in a newer format.
+pub(crate) fn newer_format_header() -> Vec<u8> {
+    header(0, &[])
+}
+
+fn header(generation: u64, texts: &[u8]) -> Vec<u8> {
+    let words = [0, generation, xxh3_64(texts)].map(u64::to_le_bytes);
+    let header = [&MAGIC[..], &[FORMAT], words.as_flattened()].concat();
+    [&header[..], &xxh3_64(&header).to_le_bytes()].concat()
 }
 
 /// Returns the generation and the entries of a file, or `None` if it is damaged.

@@ -18,9 +18,10 @@ use crate::{
     checkpoint::CheckpointFile,
     disk_monitor::DiskMonitor,
     io_pool::IoPool,
+    key_index::{CheckpointRequest, CheckpointResult, IndexReader, IndexTree},
     scrubber::Scrubber,
     shared::{Shared, WAITING_BYTES_MAX},
-    snapshot_writer::{Command, Piece, SnapshotWriter},
+    snapshot_writer::{Begin, Command, Piece, SnapshotWriter},
     value_log::{Spot, Stored},
     wal_writer::WalWriter,
 };
@@ -103,6 +104,7 @@ impl Engine {
         let is_next = gauges.ackable.load(Ordering::Acquire) + 1 == turn && shared.options.sync_within.is_none();
         let is_usual = || {
             shared.backlog() <= shared.backlog_max()
+                && !gauges.is_memory_short.load(Ordering::Relaxed)
                 && !gauges.needs_new_file.load(Ordering::Acquire)
                 && !shared.has_failed()
                 // Only the log's thread notices that the disk has space again.
@@ -176,7 +178,7 @@ impl Engine {
         JournalUsage {
             counts: !self.is_incomplete(),
             log_bytes: retention.sealed_bytes() + gauges.current_bytes.load(Ordering::Relaxed),
-            snapshot_bytes: retention.snapshot_bytes().sum(),
+            snapshot_bytes: retention.snapshot_bytes().sum::<u64>() + gauges.index_bytes.load(Ordering::Relaxed),
             value_bytes,
             sync_us: gauges.sync_us.load(Ordering::Relaxed),
             is_tight: health.is_nearly_full(),
@@ -327,15 +329,52 @@ impl Engine {
 
     /// Begins a snapshot of a star as it is at the end of `turn`. The records of that turn must be written next.
     pub fn begin_snapshot(&self, star: StarId, state: Vec<u8>, turn: u64) {
+        self.begin(star, state, turn, None);
+    }
+
+    /// Begins a snapshot that consists of [`Piece::Changes`] to the star's key index. Without `base`, they are all of its objects.
+    ///
+    /// Without a `state`, the index gets the changes, but a restart still uses the star's last snapshot.
+    pub fn begin_checkpoint(&self, star: StarId, base: Option<Arc<IndexTree>>, state: Option<&[u8]>, turn: u64) {
+        let request = CheckpointRequest { base, is_snapshot: state.is_some() };
+        self.begin(star, state.unwrap_or_default().to_vec(), turn, Some(request));
+    }
+
+    fn begin(&self, star: StarId, state: Vec<u8>, turn: u64, checkpoint: Option<CheckpointRequest>) {
         self.shared.gauges.snapshots_in_flight.fetch_add(1, Ordering::AcqRel);
+        self.shared.gauges.snapshot_turn.store(turn, Ordering::Relaxed);
         let ticket = self.shared.retention.lock().begin_snapshot(star);
-        self.send(Command::Begin { ticket, state, turn });
+        self.send(Command::Begin(Begin { ticket, state, turn }, checkpoint));
+    }
+
+    /// Once a checkpoint has ended, returns its result.
+    pub fn take_checkpoint_result(&self) -> Option<CheckpointResult> {
+        self.shared.indexes.result.lock().take()
+    }
+
+    /// Returns whether a snapshot may begin: none is in flight, and none has just failed.
+    pub fn accepts_snapshot(&self) -> bool {
+        !self.shared.is_taking_snapshot() && Clock.now().0 >= self.shared.gauges.retry_at.load(Ordering::Relaxed)
+    }
+
+    /// Creates the threads that read key indexes.
+    pub fn index_reader(&self) -> IndexReader {
+        IndexReader::new(Arc::clone(&self.shared))
+    }
+
+    /// Sets whether writes wait for the checkpoint in flight, because changed keys fill the store.
+    pub fn set_memory_short(&self, is_short: bool) {
+        self.shared.gauges.is_memory_short.store(is_short, Ordering::Relaxed);
+    }
+
+    /// Sets whether the server serves a star from intact files. The damaged key index that those have replaced is then removed.
+    pub fn set_intact(&self, star: StarId, is_intact: bool) {
+        self.shared.indexes.set_intact(star, is_intact);
     }
 
     /// Queues the next part of the snapshot in flight.
     pub fn add_to_snapshot(&self, piece: Piece) {
-        let bytes = if let Piece::Objects(bytes) = &piece { bytes.len() as u64 } else { 0 };
-        self.shared.gauges.snapshot_waits.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.gauges.snapshot_waits.fetch_add(piece.bytes(), Ordering::Relaxed);
         self.send(Command::Piece(piece));
     }
 

@@ -4,16 +4,19 @@
 use std::{borrow::Cow, path::Path, sync::Arc};
 
 use star_core::{
-    StarId,
+    Key, StarId,
     store::{Hint, Store, ValueFault},
 };
 
 use crate::{
-    Body, Entry, Journal, JournalError, JournalOptions,
+    Body, Entry, Journal, JournalError, JournalOptions, KeyRange,
     directory::{Directory, Name},
     fs::{Mode, Os},
     journal::{Access, lock},
 };
+
+/// The number of objects that are read from a key index at a time.
+const RESTORED_AT_ONCE: usize = 1024;
 
 impl Journal {
     /// Opens a journal without changing it, even one that is incomplete or given up. No server can start with it meanwhile.
@@ -61,7 +64,9 @@ impl Journal {
 
     /// Returns the stars that have a usable snapshot, and its bytes.
     pub fn snapshots(&self) -> impl Iterator<Item = (StarId, u64)> {
-        self.usable_snapshots().map(|snapshot| (snapshot.star, snapshot.stat().bytes))
+        self.usable_snapshots().map(|snapshot| {
+            (snapshot.star, snapshot.stat().bytes + snapshot.index.as_ref().map_or(0, |index| index.tree.bytes()))
+        })
     }
 
     /// Returns what is readable of each snapshot that parity cannot correct: its star, its state, and some of its objects.
@@ -92,19 +97,40 @@ impl Journal {
 
     /// Puts the objects of the usable snapshots into an empty store. Fails at the first unreadable value.
     pub fn restore_to(&self, store: &mut impl Store) -> Result<(), JournalError> {
-        for entry in self.objects().flat_map(|(_, objects)| objects) {
-            let entry = entry?;
-            let Entry { key, encoding, version, .. } = &entry;
-            let path = &self.options.directory;
-            let value = self.value_of(&entry).map_err(|fault| match fault {
-                ValueFault::Inaccessible(why) => JournalError::io("read", path)(std::io::Error::other(why)),
-                _ => JournalError::Damaged { path: path.clone(), what: format!("the value of {key:?} cannot be read") },
-            })?;
-            let place = store.place(key, *encoding, value.len());
-            let place = place.map_err(|_| self.no_room(store.usage().capacity_bytes))?;
-            store.fill(place, 0, &value);
-            store.publish_with_time(key, Hint::default(), place, (*version, entry.modified()), false);
+        for entry in self.objects_outside_indexes().flat_map(|(_, objects)| objects) {
+            self.restore_object(store, &entry?)?;
+        }
+        for (index, _) in self.indexes() {
+            let mut rest = KeyRange::new("", None);
+            while rest.start < rest.end {
+                let interval = index.read_interval(&rest, RESTORED_AT_ONCE);
+                let interval =
+                    interval.map_err(|fault| self.read_error(fault, &format!("the keys of star {}", index.star())))?;
+                for (key, record) in interval.objects {
+                    self.restore_object(store, &record.entry(Key::new(key)))?;
+                }
+                rest.start = interval.range.end;
+            }
         }
         Ok(())
+    }
+
+    fn restore_object(&self, store: &mut impl Store, entry: &Entry<'_>) -> Result<(), JournalError> {
+        let Entry { key, encoding, version, .. } = entry;
+        let value = self.value_of(entry).map_err(|fault| self.read_error(fault, &format!("the value of {key:?}")))?;
+        let place = store.place(key, *encoding, value.len());
+        let place = place.map_err(|_| self.no_room(store.usage().capacity_bytes))?;
+        store.fill(place, 0, &value);
+        store.publish_with_time(key, Hint::default(), place, (*version, entry.modified()), false);
+        Ok(())
+    }
+
+    /// Describes a failure to read `what` from this journal.
+    pub fn read_error(&self, fault: ValueFault, what: &str) -> JournalError {
+        let path = &self.options.directory;
+        match fault {
+            ValueFault::Inaccessible(why) => JournalError::io("read", path)(std::io::Error::other(why)),
+            _ => JournalError::Damaged { path: path.clone(), what: format!("{what} cannot be read") },
+        }
     }
 }

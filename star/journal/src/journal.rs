@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fs::TryLockError, path::PathBuf, sync::Arc};
 
-use star_core::StarId;
+use star_core::{StarId, object::Catalog};
 
 use crate::{
     DiskList, JournalOptions,
@@ -13,6 +13,7 @@ use crate::{
     directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
     fs::{File, FileSystem, Mode, Os},
+    key_index::{IndexTree, attach_indexes},
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
     value_log::ValueLog,
     wal::recovery::{Evidence, Recovered},
@@ -56,7 +57,7 @@ pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> R
 }
 
 impl Journal {
-    /// Opens and locks a journal. It creates a missing directory and lock file, and changes nothing else.
+    /// Opens and locks a journal. It creates a missing directory and lock file, and removes only the unused tables of key indexes.
     ///
     /// Corrupt data is not an error here: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
     /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].
@@ -111,6 +112,7 @@ impl Journal {
                 _ => {}
             }
         }
+        attach_indexes(&directory, &listing.names, access, &mut snapshots)?;
         checkpoints.extend(checkpoint.records.clone());
         checkpoints.sort_by_key(|records| records.batch);
         checkpoints.dedup();
@@ -243,9 +245,41 @@ impl Journal {
         self.usable_snapshots().map(|snapshot| snapshot.count).sum()
     }
 
-    /// Returns the objects in the usable snapshots, by star.
+    /// Returns the objects in the usable snapshots, by star. A star with a key index has one error instead: see [`Journal::indexes`].
     pub fn objects(&self) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
-        self.usable_snapshots().map(|snapshot| (snapshot.star, snapshot.objects()))
+        self.usable_snapshots().map(|snapshot| {
+            let refusal = snapshot.index.as_ref().map(|_| JournalError::Unusable {
+                path: self.options.directory.clone(),
+                what: format!("star {} has a key index, which this program does not read", snapshot.star),
+            });
+            (snapshot.star, refusal.map(Err).into_iter().chain(snapshot.objects()))
+        })
+    }
+
+    /// Like [`Journal::objects`], without the stars that have a key index.
+    pub fn objects_outside_indexes(
+        &self,
+    ) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
+        let plain = self.usable_snapshots().filter(|snapshot| snapshot.index.is_none());
+        plain.map(|snapshot| (snapshot.star, snapshot.objects()))
+    }
+
+    /// Returns the key indexes that hold usable snapshots, each with the catalog of its objects.
+    pub fn indexes(&self) -> impl Iterator<Item = (&Arc<IndexTree>, &Catalog)> {
+        self.usable_snapshots()
+            .filter_map(|snapshot| snapshot.index.as_ref())
+            .map(|index| (&index.tree, &index.catalog))
+    }
+
+    /// Treats a star's snapshot as lost, because a replay needs a part of its key index that is unreadable.
+    pub fn reject_index(&mut self, star: StarId) {
+        for snapshot in self.snapshots.iter_mut().filter(|snapshot| snapshot.star == star) {
+            let Some(index) = snapshot.index.take() else { continue };
+            let what = "the replay needs keys that are unreadable";
+            snapshot.needed_from = None;
+            snapshot.damage = Some(Damage::new(DamageKind::Snapshot(star), index.tree.path().to_owned(), 0, what));
+            self.damage.extend(snapshot.damage.clone());
+        }
     }
 
     /// Returns what is readable of each snapshot that parity cannot correct, object by object.

@@ -1,7 +1,7 @@
 //! A server's persistent storage, the *journal*, from which a restart recovers every acknowledged write.
 //!
 //! A journal is a directory with a write-ahead log, the latest snapshot of each star (shard), and a log of large values.
-//! The values may be on further disks, which the [`DiskList`] names.
+//! A star with more keys than memory has its snapshot in a key index ([`IndexTree`]). The values may be on further disks, which the [`DiskList`] names.
 //! [`Journal`] reads it and reports damage. [`Journal::start`] turns it into an [`Engine`], whose threads write it.
 //!
 //! ```
@@ -37,6 +37,7 @@ mod fs;
 mod inspect;
 mod io_pool;
 mod journal;
+mod key_index;
 mod retention;
 mod scrub_position;
 mod scrubber;
@@ -64,6 +65,10 @@ pub use engine::{Engine, Event};
 pub use error::{Damage, DamageKind, JournalError};
 pub use io_pool::{IoPool, Job, ValueRead};
 pub use journal::Journal;
+pub use key_index::{
+    CheckpointResult, INDEXED_KEY_BYTES_MAX, IndexChange, IndexJob, IndexReader, IndexResult, IndexTree, Interval,
+    KeyRange, Record, RemovedKeys, ScanSource, Totals,
+};
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
 pub use value_log::{

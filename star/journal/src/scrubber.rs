@@ -1,7 +1,7 @@
 //! The scrubber: a background thread that finds damaged or deleted journal files while the server runs.
 //!
 //! Each second it checks that files and disks are still in place, and maintains the disk space reserve. In between it verifies the checksums of
-//! the log and the snapshots at a bounded rate. A damaged file is then replaced by taking new snapshots.
+//! the log, the snapshots and the key indexes at a bounded rate. A damaged file is then replaced by taking new snapshots.
 
 use std::{
     io::{self, Read},
@@ -150,6 +150,9 @@ impl Scrubber {
                 report_snapshot(&shared, star, stat, &cause);
             }
         }
+        for index in shared.indexes.trees() {
+            is_complete &= index.scrub(|bytes| self.pace(bytes));
+        }
         is_complete
     }
 
@@ -200,6 +203,14 @@ pub(crate) fn check_files(shared: &Shared) {
     for (star, known) in snapshots.into_iter().filter(|(star, known)| differs(Name::Snapshot(*star), *known)) {
         report_snapshot(shared, star, known, CHANGED);
     }
+    for index in shared.indexes.trees().iter().filter(|index| shared.indexes.is_published(index)) {
+        let known = shared.retention.lock().trusted_snapshot(index.star());
+        if let Some(known) = known.filter(|_| !index.has_intact_manifest()) {
+            report_snapshot(shared, index.star(), known, "the manifest of its key index is not intact");
+        }
+    }
+    shared.indexes.measure(shared);
+    let _ = shared.indexes.remove_repaired(directory);
     let saved = shared.values.check_files();
     shared.retention.lock().repairs += saved;
     // This frees damaged files that no star needs, and repeats what failed after a snapshot. The next check tries again.

@@ -21,6 +21,7 @@ use crate::{
     directory::{Directory, Name},
     disk_health::DiskHealth,
     fs::{File, if_found, is_full, is_out_of_descriptors},
+    key_index::Registry,
     retention::Retention,
     scrub_position::ScrubPosition,
     value_log::{Spot, ValueLog},
@@ -80,6 +81,13 @@ pub(crate) struct Gauges {
     pub(crate) sealed_bytes: AtomicU64,
     pub(crate) held_bytes: AtomicU64,
     pub(crate) largest_snapshot: AtomicU64,
+    /// The size of the key indexes, and the disk space that their compaction needs.
+    pub(crate) index_bytes: AtomicU64,
+    pub(crate) compaction_bytes: AtomicU64,
+    /// Changed keys fill the store, so writes wait for the checkpoint in flight.
+    pub(crate) is_memory_short: AtomicBool,
+    /// The turn that must be synced before the last snapshot can end.
+    pub(crate) snapshot_turn: AtomicU64,
     /// Disk space that is reserved for values that snapshots must still write.
     pub(crate) unstored_bytes: AtomicU64,
     /// How many other journals share the disk.
@@ -129,6 +137,7 @@ pub(crate) struct Shared {
     pub(crate) has_work: Condvar,
     is_synced: Condvar,
     pub(crate) values: Arc<ValueLog>,
+    pub(crate) indexes: Registry,
     pub(crate) scrub_position: ScrubPosition,
     pub(crate) health: DiskHealth,
     pub(crate) gauges: Gauges,
@@ -168,6 +177,7 @@ impl Shared {
             has_work: Condvar::new(),
             is_synced: Condvar::new(),
             values,
+            indexes: Registry::default(),
             health: DiskHealth::default(),
             gauges,
             notify,

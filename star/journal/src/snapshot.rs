@@ -22,6 +22,7 @@ use crate::{
     directory::{Directory, Name},
     error::{Damage, DamageKind, JournalError},
     fs::{BLOCK, File, Stat},
+    key_index::{OpenIndex, Pointer},
 };
 
 /// Batches begin at multiples of this.
@@ -44,6 +45,8 @@ pub(crate) struct SnapshotFile {
     /// The value files that it references, and how long each must be.
     pub(crate) value_ends: BTreeMap<u32, u64>,
     pub(crate) damage: Option<Damage>,
+    /// The key index that has its objects and its state.
+    pub(crate) index: Option<OpenIndex>,
     contents: Contents,
     state: Option<Range<usize>>,
     objects: Vec<Range<usize>>,
@@ -109,7 +112,46 @@ impl SnapshotFile {
                 "the snapshot has more damage than its parity can correct",
             )),
         };
-        Ok(Self { star, needed_from, count, value_ends, damage, contents, state, objects, intact })
+        Ok(Self { star, needed_from, count, value_ends, damage, index: None, contents, state, objects, intact })
+    }
+
+    /// Stands for the missing snapshot file of a star that has a key index.
+    pub(crate) fn missing(directory: &Directory, star: StarId) -> Self {
+        let path = directory.path_of(Name::Snapshot(star));
+        Self {
+            star,
+            needed_from: None,
+            count: 0,
+            value_ends: BTreeMap::new(),
+            damage: Some(Damage::new(DamageKind::Snapshot(star), path, 0, "the file is missing")),
+            index: None,
+            contents: Contents::missing(),
+            state: None,
+            objects: Vec::new(),
+            intact: Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.contents.stat == Stat::default()
+    }
+
+    /// Makes a key index its snapshot. Damage to this file then loses nothing.
+    pub(crate) fn attach(&mut self, index: OpenIndex) {
+        self.needed_from = Some(index.needed_from);
+        self.count = 0;
+        self.objects.clear();
+        self.value_ends = index.tree.totals().files.into_iter().map(|(file, (_, end))| (file, end)).collect();
+        self.index = Some(index);
+        if let Some(damage) = &mut self.damage {
+            damage.kind = DamageKind::Corrected;
+            damage.what = "the file is not intact, but its key index has every object".into();
+        }
+    }
+
+    /// Returns whether the file only names a key index.
+    pub(crate) fn is_pointer(&self) -> bool {
+        self.stored_state().and_then(Pointer::decode).is_some()
     }
 
     /// Returns what is readable of an unusable snapshot, unless it belongs to another star. `log_from` is the log file from which on
@@ -117,12 +159,21 @@ impl SnapshotFile {
     pub(crate) fn readable_part(&self, log_from: Option<u64>) -> Option<DamagedSnapshot<'_>> {
         let (items, mark) = damaged::read(&self.contents, &self.intact);
         let is_in_log = mark.zip(log_from).is_some_and(|(mark, first)| first <= mark.needed_from);
-        let state = self.state().or_else(|| mark?.state);
+        let state = self.stored_state().or_else(|| mark?.state);
         let snapshot = DamagedSnapshot { star: self.star, state, is_in_log, items };
-        mark.is_none_or(|mark| mark.star == u64::from(self.star.0)).then_some(snapshot)
+        // A pointer has no objects, which must not be taken for those of an empty star.
+        let has_objects = state.and_then(Pointer::decode).is_none();
+        (has_objects && mark.is_none_or(|mark| mark.star == u64::from(self.star.0))).then_some(snapshot)
     }
 
+    /// Returns the replica's state.
     pub(crate) fn state(&self) -> Option<&[u8]> {
+        let in_file = || self.stored_state().filter(|_| !self.is_pointer());
+        self.index.as_ref().map(|index| &index.state[..]).or_else(in_file)
+    }
+
+    /// Returns the first batch: the state, or a pointer to a key index.
+    pub(crate) fn stored_state(&self) -> Option<&[u8]> {
         self.state.clone().map(|state| &self.contents[state])
     }
 

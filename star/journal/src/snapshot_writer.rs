@@ -1,5 +1,5 @@
-//! The thread that writes snapshot files. It installs each by an atomic rename once the log records and values that it depends on are
-//! durable, and then frees obsolete log files.
+//! The thread that writes snapshots, as files or as checkpoints of key indexes. It installs each atomically once the log records and
+//! values that it depends on are durable, and then frees obsolete log files.
 
 use std::{
     collections::BTreeSet,
@@ -8,10 +8,18 @@ use std::{
     time::Duration,
 };
 
-use star_core::Clock;
+use star_core::{Clock, planted::is_planted};
 use tracing::warn;
 
-use crate::{Event, directory::Name, retention::Ticket, shared::Shared, snapshot::NewSnapshot, value_log::Spot};
+use crate::{
+    Event,
+    directory::Name,
+    key_index::{Checkpoint, CheckpointRequest, Compactor, IndexChange, IndexTree, Pointer},
+    retention::Ticket,
+    shared::Shared,
+    snapshot::NewSnapshot,
+    value_log::Spot,
+};
 
 /// How long a finished snapshot waits for its turn and its values to be written.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,90 +37,180 @@ pub enum Piece {
     End(BTreeSet<u32>, Option<Spot>),
     /// The snapshot is abandoned.
     Abandoned,
+    /// More changes of a [checkpoint](crate::Engine::begin_checkpoint).
+    Changes(Vec<IndexChange>),
+}
+
+impl Piece {
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Objects(objects) => objects.len() as u64,
+            Self::Changes(changes) => changes.iter().map(|change| (change.bytes() + size_of_val(change)) as u64).sum(),
+            Self::End(..) | Self::Abandoned => 0,
+        }
+    }
+}
+
+pub(crate) struct Begin {
+    pub(crate) ticket: Ticket,
+    pub(crate) state: Vec<u8>,
+    pub(crate) turn: u64,
 }
 
 pub(crate) enum Command {
-    Begin { ticket: Ticket, state: Vec<u8>, turn: u64 },
+    Begin(Begin, Option<CheckpointRequest>),
     Piece(Piece),
 }
 
-struct InFlight {
-    ticket: Ticket,
-    turn: u64,
-    /// After an error the remaining pieces are ignored.
-    file: io::Result<NewSnapshot>,
+/// The contents of [`Piece::End`].
+struct Values {
+    files: BTreeSet<u32>,
+    last: Option<Spot>,
 }
 
 pub(crate) struct SnapshotWriter {
     shared: Arc<Shared>,
-    in_flight: Option<InFlight>,
+    compactor: Compactor,
+    /// A command that has ended the previous snapshot.
+    next: Option<Command>,
 }
 
 impl SnapshotWriter {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, in_flight: None }
+        Self { compactor: Compactor::new(Arc::clone(&shared)), shared, next: None }
     }
 
     /// Runs until the engine is dropped.
     pub(crate) fn run(mut self, commands: &Receiver<Command>) {
-        for command in commands {
+        if !self.shared.indexes.trees().is_empty() {
+            self.compactor.wake();
+        }
+        while let Some(command) = self.next.take().or_else(|| commands.recv().ok()) {
             match command {
-                Command::Begin { ticket, state, turn } => {
-                    self.end(None);
-                    // This takes an inode from the ballast if necessary, and does not wait for one.
-                    let file =
-                        self.shared.retry(|| true, || NewSnapshot::begin(&self.shared.directory, ticket.star, &state));
-                    self.in_flight = Some(InFlight { ticket, turn, file });
+                Command::Begin(begin, None) => {
+                    let installed = self.write_file(&begin, commands);
+                    self.end(&begin, installed);
                 }
-                Command::Piece(Piece::Objects(objects)) => {
-                    self.shared.gauges.snapshot_waits.fetch_sub(objects.len() as u64, Ordering::Relaxed);
-                    if let Some(InFlight { file, .. }) = &mut self.in_flight
-                        && let Some(error) = file.as_mut().ok().and_then(|file| file.add_objects(&objects).err())
-                    {
-                        *file = Err(error);
-                    }
-                    self.wake_if_urgent();
+                Command::Begin(begin, Some(request)) => {
+                    let mut result = None;
+                    let installed = self.write_checkpoint(&begin, &request, commands, &mut result);
+                    *self.shared.indexes.result.lock() = Some(result);
+                    self.compactor.wake();
+                    self.end(&begin, installed);
                 }
-                Command::Piece(Piece::End(referenced, last)) => self.end(Some((referenced, last))),
-                Command::Piece(Piece::Abandoned) => self.end(None),
+                Command::Piece(piece) => {
+                    self.shared.gauges.snapshot_waits.fetch_sub(piece.bytes(), Ordering::Relaxed);
+                }
             }
         }
     }
 
-    fn wake_if_urgent(&self) {
-        if self.shared.gauges.has_urgent.load(Ordering::Relaxed) {
-            (self.shared.notify)(Event::Kept);
+    /// Passes the pieces of a snapshot to `add`, until `sink` or `add` fails. Returns `None` if the snapshot is abandoned.
+    fn receive<S>(
+        &mut self,
+        commands: &Receiver<Command>,
+        mut sink: io::Result<S>,
+        add: impl Fn(&mut S, Piece) -> io::Result<()>,
+    ) -> io::Result<Option<(S, Values)>> {
+        let gauges = &self.shared.gauges;
+        for command in commands {
+            match command {
+                Command::Piece(Piece::End(files, last)) => return Ok(Some((sink?, Values { files, last }))),
+                Command::Piece(Piece::Abandoned) => break,
+                Command::Piece(piece) => {
+                    gauges.snapshot_waits.fetch_sub(piece.bytes(), Ordering::Relaxed);
+                    let is_checkpoint = matches!(piece, Piece::Changes(_));
+                    sink = sink.and_then(|mut sink| add(&mut sink, piece).map(|()| sink));
+                    if is_checkpoint || gauges.has_urgent.load(Ordering::Relaxed) {
+                        (self.shared.notify)(Event::Kept);
+                    }
+                }
+                begin @ Command::Begin(..) => {
+                    self.next = Some(begin);
+                    break;
+                }
+            }
         }
+        Ok(None)
     }
 
-    /// Installs the snapshot in flight with these values, or abandons it.
-    fn end(&mut self, values: Option<(BTreeSet<u32>, Option<Spot>)>) {
-        let Some(in_flight) = self.in_flight.take() else { return };
-        let Shared { directory, gauges, .. } = &*self.shared;
-        let name = Name::Snapshot(in_flight.ticket.star);
-        let was_urgent = gauges.has_urgent.load(Ordering::Relaxed);
-        let installed = values.map_or(Ok(false), |(referenced, last)| self.install(in_flight, referenced, last));
-        self.shared.retention.lock().replacing = None;
-        if !matches!(installed, Ok(true)) {
-            // If this fails, the file is removed at the next startup.
-            let _ = directory.remove(&directory.new_path_of(name));
-        }
-        if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
-            gauges.retry_at.store((Clock.now() + FAILURE_PAUSE).0, Ordering::Relaxed);
-            let directory = directory.path.display();
-            warn!(%directory, %error, "cannot write a snapshot or free old log files; the log grows until a later attempt succeeds");
-        }
-        gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
-        if was_urgent {
-            (self.shared.notify)(Event::Kept);
-        }
+    fn create_file(&self, ticket: Ticket, state: &[u8]) -> io::Result<NewSnapshot> {
+        // This takes an inode from the ballast if necessary, and does not wait for one.
+        self.shared.retry(|| true, || NewSnapshot::begin(&self.shared.directory, ticket.star, state))
     }
 
-    /// Makes a snapshot durable, after everything that it depends on. Returns false if it was discarded meanwhile.
-    fn install(&self, in_flight: InFlight, referenced: BTreeSet<u32>, last: Option<Spot>) -> io::Result<bool> {
-        let InFlight { ticket, turn, file } = in_flight;
+    /// Writes a snapshot file. Returns false if it was abandoned or discarded.
+    fn write_file(&mut self, begin: &Begin, commands: &Receiver<Command>) -> io::Result<bool> {
+        let file = self.create_file(begin.ticket, &begin.state);
+        let add = |file: &mut NewSnapshot, piece| {
+            if let Piece::Objects(objects) = piece { file.add_objects(&objects) } else { Ok(()) }
+        };
+        let Some((file, values)) = self.receive(commands, file, add)? else { return Ok(false) };
+        self.wait_for_dependencies(begin.turn, values.last)?;
+        self.install(begin.ticket, file, values.files, None)
+    }
+
+    /// Writes a checkpoint, and sets `result` once an index has it. Returns whether it has become the star's snapshot.
+    fn write_checkpoint(
+        &mut self,
+        begin: &Begin,
+        request: &CheckpointRequest,
+        commands: &Receiver<Command>,
+        result: &mut Option<Arc<IndexTree>>,
+    ) -> io::Result<bool> {
+        let shared = Arc::clone(&self.shared);
+        let index = match shared.indexes.target(&shared.directory, begin.ticket.star, request) {
+            Ok(index) => index,
+            Err(error) => return self.receive(commands, Err::<(), _>(error), |(), _| Ok(())).map(|_| false),
+        };
+        let ingested = self.ingest(&index, begin, request.is_snapshot, commands);
+        let Ok(Some(files)) = ingested else {
+            if request.base.as_ref().is_none_or(|base| !Arc::ptr_eq(base, &index)) {
+                shared.indexes.discard(&shared.directory, &index)?;
+            }
+            return ingested.map(|_| false);
+        };
+        *result = Some(Arc::clone(&index));
+        if !request.is_snapshot {
+            return Ok(false);
+        }
+        self.install(begin.ticket, self.create_file(begin.ticket, &Pointer::to(&index))?, files, Some(&index))
+    }
+
+    /// Returns the value files that the index references with the checkpoint; `None` if that is abandoned or discarded.
+    fn ingest(
+        &mut self,
+        index: &IndexTree,
+        Begin { ticket, state, turn }: &Begin,
+        is_snapshot: bool,
+        commands: &Receiver<Command>,
+    ) -> io::Result<Option<BTreeSet<u32>>> {
+        let checkpoint = self.compactor.wait_for(index).and_then(|()| Checkpoint::begin(index));
+        let add = |checkpoint: &mut Checkpoint<'_>, piece| match piece {
+            Piece::Changes(changes) => changes.into_iter().try_for_each(|change| checkpoint.add(change)),
+            _ => Ok(()),
+        };
+        let Some((mut checkpoint, Values { mut files, last })) = self.receive(commands, checkpoint, add)? else {
+            return Ok(None);
+        };
+        checkpoint.end_objects()?;
+        self.wait_for_dependencies(*turn, last)?;
+        if !is_planted("index-values-unreferenced") {
+            files.extend(checkpoint.totals.files.keys());
+        }
+        if is_snapshot {
+            if !self.shared.retention.lock().accepts(*ticket) || self.shared.has_failed() {
+                return Ok(None);
+            }
+            // A restart may use the checkpoint even if what follows fails.
+            self.shared.update(|retention| files.iter().for_each(|file| retention.log_value(ticket.star, *file, 0)));
+        }
+        checkpoint.finish(ticket.needed_from, state)?;
+        Ok(Some(files))
+    }
+
+    fn wait_for_dependencies(&self, turn: u64, last: Option<Spot>) -> io::Result<()> {
         let shared = &*self.shared;
-        let file = file?;
         let deadline = Clock.now() + TIMEOUT;
         if !shared.wait_for(turn, TIMEOUT) {
             return Err(io::Error::new(
@@ -126,7 +224,18 @@ impl SnapshotWriter {
                 "the values that it references were not written in time",
             ));
         }
-        shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
+        shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))
+    }
+
+    /// Makes a file the star's snapshot. Returns false if it was discarded meanwhile.
+    fn install(
+        &self,
+        ticket: Ticket,
+        file: NewSnapshot,
+        referenced: BTreeSet<u32>,
+        index: Option<&IndexTree>,
+    ) -> io::Result<bool> {
+        let shared = &*self.shared;
         let stat = file.finish(ticket.needed_from)?;
         let mut retention = shared.retention.lock();
         if !retention.accepts(ticket) || shared.has_failed() {
@@ -137,6 +246,25 @@ impl SnapshotWriter {
         shared.directory.publish(Name::Snapshot(ticket.star))?;
         shared.directory.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
         shared.update(|retention| retention.end_snapshot(ticket, stat, referenced));
+        shared.indexes.publish(&shared.directory, ticket.star, index)?;
         Ok(true)
+    }
+
+    /// Cleans up after a snapshot, and frees the log files that it has made obsolete.
+    fn end(&self, begin: &Begin, installed: io::Result<bool>) {
+        let Shared { directory, gauges, .. } = &*self.shared;
+        self.shared.retention.lock().replacing = None;
+        if !matches!(installed, Ok(true)) {
+            // If this fails, the file is removed at the next startup.
+            let _ = directory.remove(&directory.new_path_of(Name::Snapshot(begin.ticket.star)));
+        }
+        if let Err(error) = installed.and_then(|_| self.shared.reclaim()) {
+            gauges.retry_at.store((Clock.now() + FAILURE_PAUSE).0, Ordering::Relaxed);
+            let directory = directory.path.display();
+            warn!(%directory, %error, "cannot write a snapshot or free old log files; the log grows until a later attempt succeeds");
+        }
+        self.shared.indexes.measure(&self.shared);
+        gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
+        (self.shared.notify)(Event::Kept);
     }
 }

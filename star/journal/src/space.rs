@@ -21,7 +21,8 @@ const RECOVERED_INODES: u64 = 4;
 impl Shared {
     /// Returns the free space below which the disk is nearly full.
     pub(crate) fn reserved_bytes(&self) -> u64 {
-        let for_snapshots = self.gauges.largest_snapshot.load(Relaxed) + self.gauges.unstored_bytes.load(Relaxed);
+        let largest = self.gauges.largest_snapshot.load(Relaxed).max(self.gauges.compaction_bytes.load(Relaxed));
+        let for_snapshots = largest + self.gauges.unstored_bytes.load(Relaxed);
         // Replicas on one disk get the same writes, so they all take snapshots and compact a value file at the same time.
         let for_compaction = self.values.bytes().min(self.options.segment_bytes) * (self.journals_on_disk() - 1);
         let segment_bytes = self.options.segment_bytes;

@@ -1,7 +1,7 @@
 //! Makes a recovered journal writable: removes temporary files, syncs the recovered write-ahead log, reopens its last file or creates a new
 //! one, and starts the background threads.
 
-use std::{collections::BTreeSet, io};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use star_core::StarId;
 
@@ -12,6 +12,7 @@ use crate::{
     directory::{Directory, Name},
     disk_monitor::DiskMonitor,
     fs::Mode,
+    key_index::Registry,
     retention::Retention,
     shared::Shared,
     wal::{Log, recovery::Recovered},
@@ -43,6 +44,7 @@ impl Journal {
         notify: Box<dyn Fn(Event) + Send + Sync>,
     ) -> io::Result<(Shared, CheckpointFile)> {
         let mut retention = self.retention(stars, referenced);
+        let indexes = Registry::new(&self.listing.names, self.indexes().map(|(index, _)| Arc::clone(index)));
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
         } = self;
@@ -67,8 +69,11 @@ impl Journal {
         // This also covers renames that a killed process left unsynced.
         directory.sync()?;
         file.write_watermark(log.durable);
-        let shared = Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
+        let mut shared =
+            Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
         *shared.ballast.lock() = ballast;
+        shared.indexes = indexes;
+        shared.indexes.measure(&shared);
         Ok((shared, file))
     }
 

@@ -194,14 +194,21 @@ impl WalWriter {
     #[allow(clippy::disallowed_methods, reason = "this thread does nothing else")]
     fn let_snapshots_catch_up(&self, bytes: u64) {
         let shared = &*self.shared;
-        let mut end =
-            Clock.now() + Duration::from_millis(1000 * bytes / THROTTLED_BYTES_PER_SECOND).min(THROTTLE_PAUSE_MAX);
+        let begin = Clock.now();
+        let paced_until = begin + Duration::from_millis(1000 * bytes / THROTTLED_BYTES_PER_SECOND);
+        let mut end = begin + THROTTLE_PAUSE_MAX;
         if let (Some(since), Some(within)) = (self.unsynced, shared.options.sync_within) {
             end = end.min(since + within);
         }
         let allowed = shared.backlog_max();
-        while shared.sealed_backlog() > allowed && shared.is_taking_snapshot() && Clock.now() < end && !shared.is_over()
-        {
+        let gauges = &shared.gauges;
+        // Only a checkpoint frees memory, so writes wait for its end, unless it waits for them.
+        let lacks_memory = || {
+            gauges.is_memory_short.load(Ordering::Relaxed)
+                && gauges.synced.load(Ordering::Acquire) >= gauges.snapshot_turn.load(Ordering::Relaxed)
+        };
+        let is_behind = || lacks_memory() || shared.sealed_backlog() > allowed && Clock.now() < paced_until;
+        while is_behind() && shared.is_taking_snapshot() && Clock.now() < end && !shared.is_over() {
             shared.gauges.is_throttling_writes.store(true, Ordering::Relaxed);
             // The server continues the snapshot in each turn, and has nothing else to do.
             (shared.notify)(Event::Kept);

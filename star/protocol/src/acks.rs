@@ -28,11 +28,11 @@ const URGENT_ACKS_FOR: Duration = Duration::from_millis(500);
 impl Replica {
     /// Returns whether an ack must be sent in this turn, and clears that flag.
     pub(crate) fn take_ack_due(&mut self, config: &NodeConfig) -> bool {
-        if !self.stamps_due.is_empty() && !config.is_durable {
+        if !self.outgoing.stamps_due.is_empty() && !config.is_durable {
             // Without journals the leader's stamps count as its acks, because it holds every write that it stamps.
-            self.ack_due = self.ready != self.log.last();
+            self.outgoing.ack_due = self.ready != self.log.last();
         }
-        std::mem::take(&mut self.ack_due) && self.installed
+        std::mem::take(&mut self.outgoing.ack_due) && self.installed
     }
 
     /// Returns the seq that an ack reports now.
@@ -44,7 +44,7 @@ impl Replica {
     /// reads ask it what is committed.
     pub(crate) fn is_ack_urgent(&self, config: &NodeConfig, to: ServerId) -> bool {
         let is_asked = || config.dirty_reads == DirtyReads::Leader && to == self.view.leader;
-        self.ack_awaited_by.contains(&to) || self.urgent_ack_peers.contains(&to) || is_asked()
+        self.outgoing.ack_awaited_by.contains(&to) || self.outgoing.urgent_ack_peers.contains(&to) || is_asked()
     }
 
     /// Acknowledges what became ready in this turn, in a message of its own instead of a peer batch.
@@ -61,23 +61,23 @@ impl Replica {
 
     /// Records that a client of `origin` waits for a write that becomes ready in this turn.
     pub(crate) fn add_ack_waiter(&mut self, origin: ServerId) {
-        if !self.ack_awaited_by.contains(&origin) {
-            self.ack_awaited_by.push(origin);
+        if !self.outgoing.ack_awaited_by.contains(&origin) {
+            self.outgoing.ack_awaited_by.push(origin);
         }
     }
 
     /// Requests immediate acks, because a read waits here. The request is sent to all peers at once, unless it is already in effect.
     pub(crate) fn request_urgent_acks(&mut self, now: Time) {
         if !self.wants_urgent_acks(now) {
-            self.ack_due = true;
-            self.ack_awaited_by.clone_from(&self.peers);
+            self.outgoing.ack_due = true;
+            self.outgoing.ack_awaited_by.clone_from(&self.peers);
         }
-        self.urgent_acks_until = now + URGENT_ACKS_FOR;
+        self.outgoing.urgent_acks_until = now + URGENT_ACKS_FOR;
     }
 
     /// Returns whether this server currently requests immediate acks.
     pub(crate) fn wants_urgent_acks(&self, now: Time) -> bool {
-        now < self.urgent_acks_until
+        now < self.outgoing.urgent_acks_until
     }
 
     pub(crate) fn on_ack<S: Store, E: Effects<Message>>(
@@ -92,13 +92,13 @@ impl Replica {
     }
 
     pub(crate) fn record_ack(&mut self, from: ServerId, ready: Seq, hurry: bool) {
-        let index = self.urgent_ack_peers.iter().position(|member| *member == from);
+        let index = self.outgoing.urgent_ack_peers.iter().position(|member| *member == from);
         match index {
-            Some(index) if !hurry => drop(self.urgent_ack_peers.swap_remove(index)),
+            Some(index) if !hurry => drop(self.outgoing.urgent_ack_peers.swap_remove(index)),
             None if hurry => {
                 // Send it the ack that may have been deferred.
-                self.urgent_ack_peers.push(from);
-                self.ack_due = true;
+                self.outgoing.urgent_ack_peers.push(from);
+                self.outgoing.ack_due = true;
             }
             _ => {}
         }

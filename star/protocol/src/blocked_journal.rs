@@ -127,9 +127,9 @@ impl Replica {
     fn answer_waiting_reads<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, member: ServerId) {
         let refusal = error(cx, member, ErrorCode::NoSpace, "the read depends on a write that cannot finish");
         let is_current = self.has_all_committed(cx);
-        let asked = std::mem::take(&mut self.asked).into_values().map(|(read, _)| read);
-        let mut reads: Vec<_> = asked.chain(std::mem::take(&mut self.postponed)).collect();
-        for waiter in std::mem::take(&mut self.waiting).into_values().flatten() {
+        let asked = std::mem::take(&mut self.reads.asked).into_values().map(|(read, _)| read);
+        let mut reads: Vec<_> = asked.chain(std::mem::take(&mut self.reads.postponed)).collect();
+        for waiter in std::mem::take(&mut self.reads.waiting).into_values().flatten() {
             match waiter {
                 Waiter::Read(read) => reads.push(read),
                 Waiter::List(number) if is_current => cx.shared.lists.release(self.star, number),
@@ -143,6 +143,7 @@ impl Replica {
             }
         }
         for read in reads {
+            let Some(read) = self.with_key(cx, read) else { continue };
             let header = cx.store.header_of(&read.key);
             let may_be_expired = header.and_then(|header| header.trailer?.expires_ms()).is_some();
             if is_current && !may_be_expired && cx.store.value_fault(&read.key).is_none() {

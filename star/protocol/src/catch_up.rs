@@ -10,6 +10,7 @@
 //! This file has the transitions between those states. `DESIGN/catch_up.md` explains why the copy is consistent, and why it ends.
 
 mod apply;
+mod cold_keys;
 mod large_parts;
 mod requests;
 mod source;
@@ -45,29 +46,29 @@ impl Replica {
     pub(crate) fn may_advance(&self, config: &NodeConfig) -> bool {
         let me = config.me;
         if self.view.learners.contains(&me) {
-            return self.catch_up.is_exact() && self.has_synced(config, Seq(0));
+            return self.copy.catch_up.is_exact() && self.has_synced(config, Seq(0));
         }
         if self.view.leaving.contains(&me) {
             return self.leaving.is_ready();
         }
         // What an earlier run had begun to copy may be newer than the order that this server took over.
-        let is_of_one_seq = !config.is_durable || self.committed >= self.catch_up.goal;
+        let is_of_one_seq = !config.is_durable || self.committed >= self.copy.catch_up.goal;
         let holds_base = self.installed && self.ready >= self.base && self.has_synced(config, self.base);
         self.view.joining.contains(&me) && holds_base && is_of_one_seq
     }
 
     fn lacks_objects(&self, me: ServerId) -> bool {
-        self.view.learners.contains(&me) || (self.view.joining.contains(&me) && self.catch_up.is_behind)
+        self.view.learners.contains(&me) || (self.view.joining.contains(&me) && self.copy.catch_up.is_behind)
     }
 
     /// A new view: answers to questions of the one before are not taken any more.
     pub(crate) fn restart_catch_up(&mut self, me: ServerId, now: Time) {
         let serves = self.serves(me);
-        self.catch_up.restart(serves);
-        self.transfer.on_view(self.view.learners.contains(&me));
-        self.write_limits.on_view(&self.view, now);
-        self.questions.clear();
-        self.offers_nothing &= !serves;
+        self.copy.catch_up.restart(serves);
+        self.copy.transfer.on_view(self.view.learners.contains(&me));
+        self.copy.write_limits.on_view(&self.view, now);
+        self.copy.questions.clear();
+        self.copy.offers_nothing &= !serves;
         self.end_wait_for_space();
     }
 
@@ -75,12 +76,12 @@ impl Replica {
     /// of that order comes another way now, object by object, so it must not stand beside it. Nothing is lost with it:
     /// a joining member is nobody's copy.
     pub(crate) fn fall_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, committed: Seq) {
-        if !self.catch_up.is_behind {
-            self.catch_up.is_behind = true;
+        if !self.copy.catch_up.is_behind {
+            self.copy.catch_up.is_behind = true;
             self.leave_order(cx, committed);
             // A client's results are listed at its latest one, which is earlier in the leader's list than in that of a
             // member that is ahead of it: how far this server has come in the one says nothing of the other.
-            if let Some(Since::Writes { after, .. }) = &mut self.catch_up.since {
+            if let Some(Since::Writes { after, .. }) = &mut self.copy.catch_up.since {
                 *after = self.committed.min(*after);
             }
             self.ask_for_changes(cx);
@@ -90,7 +91,7 @@ impl Replica {
     /// Moves the position back to `committed`, before writes of the log are applied. Those may overwrite later objects that a part has
     /// brought, and a catch-up that continued behind that part would never fetch them again.
     pub(crate) fn rewind_catch_up(&mut self) {
-        if let Some(Since::Writes { after, objects_after }) = &mut self.catch_up.since {
+        if let Some(Since::Writes { after, objects_after }) = &mut self.copy.catch_up.since {
             *after = self.committed.min(*after);
             *objects_after = self.committed.min(*objects_after);
         }
@@ -111,13 +112,13 @@ impl Replica {
         self.reset_log(seq);
         self.mark_complete();
         // Nobody knows which epochs that goes through.
-        self.journaled.taken_over = self.journaled.taken_over.max(self.view.founded);
+        self.disk.journaled.taken_over = self.disk.journaled.taken_over.max(self.view.founded);
         if cx.config.is_durable {
             self.schedule_ack_to_all(cx);
             // A member that started again with writes under way may have been asked for a list meanwhile.
             self.release_waiters(cx);
         }
-        if self.catch_up.finish(seq) {
+        if self.copy.catch_up.finish(seq) {
             self.report(cx);
         }
     }
@@ -143,6 +144,7 @@ impl Replica {
         if cx.config.has_bug(Bug::FoundingKeepsObjects) {
             return;
         }
+        cx.shared.counters.objects_dropped += cx.store.drop_cold_keys(self.star);
         let keys = cx.store.keys(self.star);
         keys.iter().for_each(|key| cx.store.remove(key, false));
         cx.shared.counters.objects_dropped += keys.len() as u64;
@@ -154,9 +156,9 @@ impl Replica {
         self.drop_order(cx, Seq(0));
         self.reset_log(Seq(0));
         self.sessions = Sessions::default();
-        self.recent = RecentChanges::default();
-        self.catch_up.reset();
-        self.transfer = Transfer::default();
-        self.skipped = Skipped::Nothing;
+        self.copy.recent = RecentChanges::default();
+        self.copy.catch_up.reset();
+        self.copy.transfer = Transfer::default();
+        self.disk.skipped = Skipped::Nothing;
     }
 }

@@ -91,7 +91,7 @@ impl Replica {
             if expected <= self.ready && self.ready.next() < self.log.last() {
                 expected = self.expect_ready(cx);
             }
-            if !self.make_ready(cx, self.ready.next(), &stamp) {
+            if self.awaits_key(cx) || !self.make_ready(cx, self.ready.next(), &stamp) {
                 break;
             }
             self.ready = self.ready.next();
@@ -235,7 +235,7 @@ impl Replica {
             cx.store.note_applying(self.star, seq, key, after);
             let written = (version, head.modified());
             dirty_keys::apply_with_time(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
-            self.recent.push(seq, key, self.changes_retained(cx.config));
+            self.copy.recent.push(seq, key, self.changes_retained(cx.config));
         } else if let Some(place) = write.place {
             cx.store.discard(place);
         }
@@ -249,7 +249,7 @@ impl Replica {
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);
         if let Some(asker) = asker {
-            let response = result(stamp.outcome, || self.no_space_error(cx, stamp.write));
+            let response = result(stamp.outcome, || self.no_space_error(cx, stamp.write, value_bytes));
             cx.answer(asker, &response, &[]);
         }
     }

@@ -6,6 +6,7 @@ pub use star_core::config::{DirtyReads, Route};
 use star_core::ids::{Incarnation, ServerId};
 
 use super::{
+    cold_keys::IndexBug,
     journal::{JournalBug, MergeBug},
     moved::{DropBug, DropPolicy},
     objects::ObjectBug,
@@ -78,6 +79,8 @@ pub struct NodeConfig {
     pub merge_bug: Option<MergeBug>,
     /// A bug of dropping moved stars to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub drop_bug: Option<DropBug>,
+    /// A bug in the use of a key index to plant. It has an effect only with the cargo feature `planted-bugs`.
+    pub index_bug: Option<IndexBug>,
     /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub object_bug: Option<ObjectBug>,
     /// A bug of the ring route to plant. It has an effect only with the cargo feature `planted-bugs`.
@@ -119,6 +122,7 @@ impl NodeConfig {
             drop_policy: None,
             is_durable: false,
             drop_bug: None,
+            index_bug: None,
             object_bug: None,
             journal_bug: None,
             merge_bug: None,
@@ -170,6 +174,13 @@ impl PlantedBug for MergeBug {
 impl PlantedBug for DropBug {
     fn is_planted(self, config: &NodeConfig) -> bool {
         BUGS_ENABLED && config.drop_bug == Some(self)
+    }
+}
+
+impl PlantedBug for IndexBug {
+    #[inline]
+    fn is_planted(self, config: &NodeConfig) -> bool {
+        BUGS_ENABLED && config.index_bug == Some(self)
     }
 }
 

@@ -41,18 +41,18 @@ impl Replica {
 
     /// Whether the next catch-up request waits for disk space, or for the next view. Even an empty reply adds a batch to the log.
     pub(crate) fn awaits_space(&self, me: ServerId, store: &impl Store) -> bool {
-        (self.is_between_passes() || self.catch_up.is_exact()) && self.learns_without_space(me, store)
+        (self.is_between_passes() || self.copy.catch_up.is_exact()) && self.learns_without_space(me, store)
     }
 
     /// Allows another pass, in a new view.
     pub(crate) fn end_wait_for_space(&mut self) {
-        if self.catch_up.since.is_none() {
-            self.skipped = Skipped::Nothing;
+        if self.copy.catch_up.since.is_none() {
+            self.disk.skipped = Skipped::Nothing;
         }
     }
 
     fn is_between_passes(&self) -> bool {
-        self.skipped == Skipped::InLastPass && self.catch_up.since.is_none()
+        self.disk.skipped == Skipped::InLastPass && self.copy.catch_up.since.is_none()
     }
 
     /// Applies only the removals of a catch-up reply, if the disk has no space for its values. Returns the reply if all of it is to be
@@ -64,11 +64,11 @@ impl Replica {
         values: &Bytes,
     ) -> Option<Changes> {
         let lacks_space = self.learns_without_space(cx.me(), cx.store);
-        if self.skipped != Skipped::InThisPass && (!lacks_space || values.is_empty()) {
+        if self.disk.skipped != Skipped::InThisPass && (!lacks_space || values.is_empty()) {
             return Some(changes);
         }
         // Only a pass over all keys may be incomplete, because it begins again after a crash.
-        if !lacks_space || !matches!(self.catch_up.since, Some(Since::Objects { .. })) {
+        if !lacks_space || !matches!(self.copy.catch_up.since, Some(Since::Objects { .. })) {
             self.forget_order(cx);
             self.ask_for_changes(cx);
             return None;
@@ -82,11 +82,11 @@ impl Replica {
         self.take_part(cx, changes, &Bytes::new());
         cx.shared.copy_pace.took(cx.now, values.len(), cx.config.copy_bytes_per_second);
         if matches!(next, Since::Objects { .. }) {
-            self.skipped = Skipped::InThisPass;
-            self.catch_up.advance(next);
+            self.disk.skipped = Skipped::InThisPass;
+            self.copy.catch_up.advance(next);
         } else {
             self.forget_order(cx);
-            self.skipped = Skipped::InLastPass;
+            self.disk.skipped = Skipped::InLastPass;
         }
         None
     }

@@ -115,7 +115,7 @@ impl Replica {
                 ));
             }
         }
-        if let Some((seq, _)) = self.waiting.first_key_value()
+        if let Some((seq, _)) = self.reads.waiting.first_key_value()
             && *seq <= committed
         {
             return Err(format!("star {star}: a read waits for seq {seq}, which is committed ({committed})"));
@@ -139,7 +139,7 @@ impl<S: Store> StarNode<S> {
         if held != counted {
             return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }
-        let assemblies = self.replicas.iter().flat_map(|replica| &replica.assemblies);
+        let assemblies = self.replicas.iter().flat_map(|replica| &replica.reads.assemblies);
         let (held, counted): (usize, _) = (assemblies.map(|one| one.wanted_bytes).sum(), self.shared.assembling_bytes);
         if held != counted {
             return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));

@@ -44,7 +44,7 @@ use super::{
     context::Context,
     message::{Changes, Message, Stamp},
     node::StarNode,
-    replica::{Buffered, Replica},
+    replica::{Buffered, Durability, Replica},
 };
 
 /// The journal's write buffer: the records of the current turn.
@@ -143,7 +143,7 @@ pub(crate) struct JournalProgress {
 impl Replica {
     /// Returns the highest seq that this server may acknowledge: it is ready and, with a journal, synced.
     pub(crate) fn ackable_seq(&self, config: &NodeConfig) -> Seq {
-        if config.is_durable { self.journaled.synced.unwrap_or_default().min(self.ready) } else { self.ready }
+        if config.is_durable { self.disk.journaled.synced.unwrap_or_default().min(self.ready) } else { self.ready }
     }
 
     /// Returns the seq to acknowledge in a `Hello`, or in the reply to one.
@@ -153,7 +153,7 @@ impl Replica {
 
     /// Schedules an immediate ack to all peers, after a view is installed or a copy is complete. Any member may be waiting for that.
     pub(crate) fn schedule_ack_to_all<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
-        self.ack_awaited_by.clone_from(&self.peers);
+        self.outgoing.ack_awaited_by.clone_from(&self.peers);
         self.schedule_ack(cx);
     }
 
@@ -163,12 +163,12 @@ impl Replica {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
             let journal = &cx.shared.journal;
             let turn = journal.turn - u64::from(journal.records.is_empty());
-            match self.journaled.due.back_mut().filter(|due| due.turn == turn) {
+            match self.disk.journaled.due.back_mut().filter(|due| due.turn == turn) {
                 Some(due) => due.seq = self.ready,
-                None => self.journaled.due.push_back(DueAck { turn, seq: self.ready }),
+                None => self.disk.journaled.due.push_back(DueAck { turn, seq: self.ready }),
             }
-            let awaited_by = &mut self.journaled.awaited_by;
-            for origin in &self.ack_awaited_by {
+            let awaited_by = &mut self.disk.journaled.awaited_by;
+            for origin in &self.outgoing.ack_awaited_by {
                 if !awaited_by.iter().rev().take_while(|one| one.turn == turn).any(|one| one.origin == *origin) {
                     awaited_by.push_back(AckWaiter { turn, origin: *origin });
                 }
@@ -177,43 +177,43 @@ impl Replica {
         if !cx.config.is_durable || cx.config.has_bug(JournalBug::OwnAckBeforeSync) {
             self.count_ack(cx.me(), self.ready);
         }
-        self.ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
+        self.outgoing.ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
     }
 
     /// Returns whether `seq` is on disk in this epoch. Always true without a journal.
     pub(crate) fn has_synced(&self, config: &NodeConfig, seq: Seq) -> bool {
-        !config.is_durable || self.journaled.synced >= Some(seq)
+        !config.is_durable || self.disk.journaled.synced >= Some(seq)
     }
 
     /// Acknowledges what is due, now that all batches up to that of `turn` are on disk.
     fn on_synced<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, turn: u64) {
-        let before = self.journaled.synced;
-        while let Some(DueAck { seq, .. }) = self.journaled.due.pop_front_if(|due| due.turn <= turn) {
-            self.journaled.synced = Some(seq);
+        let before = self.disk.journaled.synced;
+        while let Some(DueAck { seq, .. }) = self.disk.journaled.due.pop_front_if(|due| due.turn <= turn) {
+            self.disk.journaled.synced = Some(seq);
         }
-        while let Some(AckWaiter { origin, .. }) = self.journaled.awaited_by.pop_front_if(|one| one.turn <= turn) {
+        while let Some(AckWaiter { origin, .. }) = self.disk.journaled.awaited_by.pop_front_if(|one| one.turn <= turn) {
             self.add_ack_waiter(origin);
         }
-        if self.journaled.synced == before || !self.installed {
+        if self.disk.journaled.synced == before || !self.installed {
             return;
         }
-        self.ack_due = true;
+        self.outgoing.ack_due = true;
         self.count_ack(cx.me(), self.ackable_seq(cx.config));
         self.advance(cx);
     }
 
     /// Records the start of a new epoch, in which nothing is acknowledged yet.
     pub(crate) fn journal_epoch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.journaled.synced = None;
-        self.journaled.due.clear();
-        self.journaled.awaited_by.clear();
+        self.disk.journaled.synced = None;
+        self.disk.journaled.due.clear();
+        self.disk.journaled.awaited_by.clear();
         let View { epoch, founded, resumed, .. } = self.view;
         self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
     }
 
     /// Returns the latest epoch in which this server held all writes that preceded it.
     pub(crate) fn taken_over(&self) -> Epoch {
-        if self.installed && self.ready >= self.base { self.view.epoch } else { self.journaled.taken_over }
+        if self.installed && self.ready >= self.base { self.view.epoch } else { self.disk.journaled.taken_over }
     }
 
     /// Records the epoch a second time once this server holds all writes that preceded it. Otherwise the journal would not show that until
@@ -221,8 +221,8 @@ impl Replica {
     pub(crate) fn journal_taken_over<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let View { founded, resumed, .. } = self.view;
         let epoch = self.taken_over();
-        if self.journaled.taken_over < epoch {
-            self.journaled.taken_over = epoch;
+        if self.disk.journaled.taken_over < epoch {
+            self.disk.journaled.taken_over = epoch;
             self.follow_order(&mut cx.shared.journal, self.ready);
             self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
         }
@@ -230,7 +230,7 @@ impl Replica {
 
     pub(crate) fn journal_reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::Anew, &[]);
-        self.tally.order = Epoch(0);
+        self.disk.tally.order = Epoch(0);
     }
 
     pub(crate) fn journal_cut<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
@@ -247,7 +247,7 @@ impl Replica {
 
     /// Records the next ready write with its value.
     pub(crate) fn journal_ready<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, stamp: &Stamp) {
-        if self.tally.order != self.view.epoch {
+        if self.disk.tally.order != self.view.epoch {
             self.follow_order(&mut cx.shared.journal, Seq(self.ready.0 - 1));
         }
         if !self.count_record(&mut cx.shared.journal) {
@@ -255,13 +255,13 @@ impl Replica {
         }
         let write = self.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
         if cx.shared.journal.ready(cx.store, self.star, stamp, write) {
-            self.journaled.last_referenced = self.ready;
+            self.disk.journaled.last_referenced = self.ready;
         }
     }
 
     /// Records that the log follows the current epoch's order from now on. It has kept the writes up to `kept`, which are committed.
     fn follow_order(&mut self, journal: &mut Journal, kept: Seq) {
-        let before = std::mem::replace(&mut self.tally.order, self.view.epoch);
+        let before = std::mem::replace(&mut self.disk.tally.order, self.view.epoch);
         if before != self.view.epoch && before > Epoch(0) && self.count_record(journal) {
             journal.add(&Record::Star(self.star, Change::Superseded { epoch: before, committed: kept }), &[]);
         }
@@ -269,10 +269,10 @@ impl Replica {
 
     /// Counts the star's next record. Returns false if the journal accepts no records of the star.
     fn count_record(&mut self, journal: &mut Journal) -> bool {
-        let is_written = journal.is_on && self.attachment.is_writing();
+        let is_written = journal.is_on && self.disk.attachment.is_writing();
         if is_written {
-            self.tally.records += 1;
-            if std::mem::replace(&mut self.tally.turn, journal.turn) != journal.turn {
+            self.disk.tally.records += 1;
+            if std::mem::replace(&mut self.disk.tally.turn, journal.turn) != journal.turn {
                 journal.positions.changed.push(self.star);
             }
         }
@@ -285,8 +285,8 @@ impl Replica {
 
     pub(crate) fn journal_forgotten<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.write(cx, Change::OrderForgotten, &[]);
-        self.journaled.committed = Seq(0);
-        self.tally.order = Epoch(0);
+        self.disk.journaled.committed = Seq(0);
+        self.disk.tally.order = Epoch(0);
     }
 
     /// Records a catch-up reply that was applied.
@@ -302,8 +302,8 @@ impl Replica {
             if is_lost {
                 changes.to_mut().objects.clear();
             }
-            let since = self.catch_up.since.clone();
-            let may_reference = self.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
+            let since = self.copy.catch_up.since.clone();
+            let may_reference = self.disk.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
             match may_reference.then(|| references::log_copied(cx.store, &changes, values)).flatten() {
                 Some((referenced, rest)) => {
                     self.write(cx, Change::CopiedByReference { since, changes, referenced }, &rest);
@@ -315,8 +315,8 @@ impl Replica {
 
     pub(crate) fn journal_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.write(cx, Change::Exact(seq), &[]);
-        self.journaled.committed = seq;
-        self.tally.order = Epoch(0);
+        self.disk.journaled.committed = seq;
+        self.disk.tally.order = Epoch(0);
     }
 
     /// Records a change, preceded by the committed seq if that has changed.
@@ -329,8 +329,8 @@ impl Replica {
 
     /// Records the committed seq. This may lag, because a restarted server learns it from its peers.
     fn journal_committed(&mut self, journal: &mut Journal) {
-        if self.journaled.committed != self.committed && self.count_record(journal) {
-            self.journaled.committed = self.committed;
+        if self.disk.journaled.committed != self.committed && self.count_record(journal) {
+            self.disk.journaled.committed = self.committed;
             journal.add(&Record::Star(self.star, Change::Committed(self.committed)), &[]);
         }
     }
@@ -368,7 +368,7 @@ impl<S: Store> StarNode<S> {
         if self.shared.journal.is_on {
             let synced = self.store.synced_journal();
             for star in 0..self.replicas.len() {
-                let Replica { journaled, attachment, .. } = &self.replicas[star];
+                let Durability { journaled, attachment, .. } = &self.replicas[star].disk;
                 let is_attached =
                     || *attachment == Attachment::Attached || self.config.has_bug(JournalBug::AckBeforeAttached);
                 if journaled.due.front().is_some_and(|due| due.turn <= synced) && is_attached() {

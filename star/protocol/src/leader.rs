@@ -15,14 +15,17 @@ use super::{
 };
 
 impl Replica {
-    /// Stamps a write that is complete here, unless it has a stamp or must wait for a learner or for space. Only called at the leader, once installed.
+    /// Stamps a write that is complete here, unless it has a stamp or must wait for keys, a learner or space. Only called at the leader, once installed.
     pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+        if !self.has_keys_for(cx, id) {
+            return;
+        }
         if cx.store.catalog(self.star).has_deadlines() {
             self.expire_before(cx, id);
         }
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
-        if self.write_limits.is_reached(self.log.last()) {
-            cx.shared.counters.writes_delayed += u64::from(self.write_limits.delay(id));
+        if self.copy.write_limits.is_reached(self.log.last()) {
+            cx.shared.counters.writes_delayed += u64::from(self.copy.write_limits.delay(id));
             return;
         }
         let (value_bytes, mut hint) = (u64::from(write.head.value_bytes), write.hint);
@@ -44,7 +47,7 @@ impl Replica {
             (write.seq, write.hint) = (Some(seq), hint);
         }
         cx.shared.counters.stamped += 1;
-        self.stamps_due.push(stamp);
+        self.outgoing.stamps_due.push(stamp);
         // `ready` follows at once, because the decision about the next write rests on the dirty marks of this one.
         self.advance_ready(cx);
     }
@@ -100,7 +103,7 @@ impl Replica {
             Standing::New => Stamp { write: head.id, outcome: Outcome::NoSpace, repeat: false },
         };
         self.add_stamp(stamp);
-        self.stamps_due.push(stamp);
+        self.outgoing.stamps_due.push(stamp);
         self.advance(cx);
     }
 

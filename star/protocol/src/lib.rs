@@ -8,6 +8,7 @@
 mod acks;
 mod blocked_journal;
 mod catch_up;
+mod cold_keys;
 mod commit;
 pub mod config;
 mod context;
@@ -46,6 +47,7 @@ mod uncommitted_writes;
 mod value_repair;
 mod write_batch;
 
+pub use cold_keys::IndexBug;
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};

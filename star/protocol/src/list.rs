@@ -7,10 +7,11 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::lists::{List, ListKind},
-    store::Store,
+    store::{Availability, Store},
 };
 
 use super::{
+    cold_keys::{IndexBug, fetch_scan},
     message::Message,
     node::StarNode,
     replica::{Replica, Waiter},
@@ -45,11 +46,11 @@ impl<S: Store> StarNode<S> {
     /// Answers the lists that wait for nothing any more.
     pub(crate) fn finish_lists<E: Effects<Message>>(&mut self, effects: &mut E) {
         while let Some(list) = self.shared.lists.next_ready() {
-            self.answer_list(effects, &list);
+            self.answer_list(effects, list);
         }
     }
 
-    fn answer_list<E: Effects<Message>>(&mut self, effects: &mut E, list: &List) {
+    fn answer_list<E: Effects<Message>>(&mut self, effects: &mut E, list: List) {
         let mut refusal = list.stars.iter().find_map(|star| {
             let (replica, cx) = self.parts(star.0.into(), effects);
             replica.refuse_service(&cx)
@@ -57,13 +58,25 @@ impl<S: Store> StarNode<S> {
         if let Some(ResponseBody::Error(failure)) = &mut refusal
             && failure.code == ErrorCode::NotServing
         {
-            failure.message.push_str(&self.say_what_can_be_listed(list));
+            failure.message.push_str(&self.say_what_can_be_listed(&list));
         }
         if let Some(refusal) = refusal {
             return effects.reply(list.token, &refusal, &[]);
         }
+        match fetch_scan(&self.store, || list.scan()) {
+            Availability::Ready => {}
+            _ if self.config.has_bug(IndexBug::ListWithoutKeys) => {}
+            Availability::Pending => return self.shared.lists.wait_for_disk(list),
+            _ => {
+                let is_damaged = |star: &usize| self.replicas[*star].index_damaged_since(&self.store).is_some();
+                let star = list.stars.iter().map(|star| usize::from(star.0)).find(is_damaged).unwrap_or_default();
+                let (replica, cx) = self.parts(star, effects);
+                let error = replica.index_damage_error(&cx);
+                return effects.reply(list.token, &error, &[]);
+            }
+        }
         if matches!(list.kind, ListKind::Delete) {
-            return self.delete_listed(effects, list);
+            return self.delete_listed(effects, &list);
         }
         effects.reply(list.token, &list.page(&self.store), &[]);
     }

@@ -56,7 +56,7 @@ impl Replica {
         mut salvaged: SalvagedEntries,
     ) {
         self.add_tail(cx, &mut salvaged);
-        self.log_repair = Some(Box::new(LogRepair { salvaged, ..LogRepair::default() }));
+        self.disk.log_repair = Some(Box::new(LogRepair { salvaged, ..LogRepair::default() }));
     }
 
     /// Adds the writes that are ready, but not known to be committed.
@@ -72,9 +72,9 @@ impl Replica {
             let loaded = place.filter(|_| reference.is_none());
             let value = loaded.map_or_else(Bytes::new, |place| Bytes::copy_from_slice(cx.store.placed(place)));
             let head = write.map(|write| write.head.clone());
-            salvaged.insert(seq, self.tally.order, SalvagedEntry { stamp: *stamp, head, value, reference });
+            salvaged.insert(seq, self.disk.tally.order, SalvagedEntry { stamp: *stamp, head, value, reference });
         }
-        salvaged.commit(self.tally.order, self.committed);
+        salvaged.commit(self.disk.tally.order, self.committed);
     }
 
     /// Fetches and applies salvaged entries while the star has no members, and no server has a copy to resume from.
@@ -89,13 +89,13 @@ impl Replica {
             RecoveryGoal::Unknown => None,
             _ => return,
         };
-        if self.log_repair.is_none() {
+        if self.disk.log_repair.is_none() {
             self.begin_log_repair(cx, SalvagedEntries::default());
         }
         let me = cx.me();
         let first = (self.committed, Epoch(u64::MAX));
         for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= 1) {
-            let Some(repair) = &mut self.log_repair else { return };
+            let Some(repair) = &mut self.disk.log_repair else { return };
             let new = Source { incarnation: peer.incarnation, after: Some(first), asked_at: None, repeats: 0 };
             if repair.sources.get(&peer.id).is_none_or(|source| source.incarnation != peer.incarnation) {
                 repair.sources.insert(peer.id, new);
@@ -111,7 +111,7 @@ impl Replica {
 
     /// Asks a server for its next salvaged entries, unless a reply is still expected.
     fn ask_for_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
-        let Some(source) = self.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
+        let Some(source) = self.disk.log_repair.as_mut().and_then(|repair| repair.sources.get_mut(&to)) else { return };
         let timeout = retransmit_timeout(cx.config.repair_after, source.repeats, 0);
         let is_due = source.asked_at.is_none_or(|at| cx.now.since(at) >= timeout);
         if let Some(after) = source.after.filter(|_| is_due) {
@@ -129,10 +129,10 @@ impl Replica {
         if !self.view.is_lost() {
             return; // The sender retries its request.
         }
-        if self.log_repair.is_none() {
+        if self.disk.log_repair.is_none() {
             self.begin_log_repair(cx, SalvagedEntries::default());
         }
-        let Some(LogRepair { salvaged, .. }) = self.log_repair.as_deref() else { return };
+        let Some(LogRepair { salvaged, .. }) = self.disk.log_repair.as_deref() else { return };
         let commits = salvaged.commits().take(COMMITS_MAX).collect();
         let mut batch = SalvagedBatch { after, writes: Vec::new(), commits, is_last: true };
         let mut values = Vec::new();
@@ -162,7 +162,7 @@ impl Replica {
         batch: SalvagedBatch,
         values: &Bytes,
     ) {
-        let Some(repair) = &mut self.log_repair else { return };
+        let Some(repair) = &mut self.disk.log_repair else { return };
         let Some(source) = repair.sources.get_mut(&from).filter(|source| source.after == Some(batch.after)) else {
             return; // A stale reply.
         };
@@ -192,7 +192,7 @@ impl Replica {
     /// Whether this server's log is of the star's present history.
     fn is_of_history(&self) -> bool {
         let is_empty = self.committed == Seq(0) && self.view.resumed.is_none();
-        is_empty || self.journaled.taken_over >= self.view.history()
+        is_empty || self.disk.journaled.taken_over >= self.view.history()
     }
 
     /// The seq after which the writes of the star's present history can be applied to this server's log.
@@ -202,7 +202,7 @@ impl Replica {
         }
         let start = self.view.resumed_log()?;
         let is_same_order = self.log_end().covers(start)
-            && (self.journaled.taken_over >= start.epoch || self.tally.order == start.epoch);
+            && (self.disk.journaled.taken_over >= start.epoch || self.disk.tally.order == start.epoch);
         (is_same_order && self.committed <= start.ready).then_some(start.ready)
     }
 
@@ -215,7 +215,9 @@ impl Replica {
         if self.is_of_history() && self.log_end().covers(goal) {
             return;
         }
-        let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else { return };
+        let Some(repair) = self.disk.log_repair.as_mut().filter(|repair| repair.unreached != Some(goal)) else {
+            return;
+        };
         repair.unreached = Some(goal);
         let mut path = repair.salvaged.path(from, goal, self.view.history());
         if path.is_none() && cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
@@ -240,7 +242,7 @@ impl Replica {
         path: Vec<(SalvagedEntry, bool)>,
         goal: LogEnd,
     ) {
-        let taken_over = self.journaled.taken_over;
+        let taken_over = self.disk.journaled.taken_over;
         let no_space = cx.shared.counters.no_space;
         for (SalvagedEntry { stamp, head, value, reference }, is_committed) in path {
             self.redo_ready(cx, stamp, head, &value, reference.as_ref());
@@ -252,8 +254,8 @@ impl Replica {
                 self.commit_to(cx, self.ready);
             }
         }
-        self.tally.order = goal.epoch;
-        self.journaled.taken_over = taken_over.max(goal.epoch);
+        self.disk.tally.order = goal.epoch;
+        self.disk.journaled.taken_over = taken_over.max(goal.epoch);
         if cx.config.has_bug(JournalBug::MissingFragmentSkipped) {
             self.reset_log(goal.ready);
         }
@@ -271,7 +273,7 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         history: Epoch,
     ) {
-        let Some(repair) = self.log_repair.take() else { return };
+        let Some(repair) = self.disk.log_repair.take() else { return };
         let salvaged = &repair.salvaged;
         let later = || salvaged.after((self.committed, Epoch(u64::MAX))).filter(|(_, epoch, _)| *epoch >= history);
         // What the latest order has beyond its committed part may have been acknowledged too.

@@ -23,6 +23,7 @@ use star_core::{
 
 pub use self::bug::DropBug;
 use crate::{
+    cold_keys::has_cold_keys,
     config::NodeConfig,
     context::Context,
     journal::Attachment,
@@ -146,7 +147,7 @@ impl Replica {
         let is_imported = !relies_on_journal || cx.store.journal_usage().is_none_or(|journal| journal.counts);
         let is_complete = self.serves(cx.me()) && cx.lease_valid() && self.installed && self.committed >= self.base;
         let is_on_disk =
-            self.attachment == Attachment::Attached && self.has_synced(cx.config, self.base) && is_imported;
+            self.disk.attachment == Attachment::Attached && self.has_synced(cx.config, self.base) && is_imported;
         if !is_complete || !is_on_disk {
             return CopyState::Unsynced;
         }
@@ -166,7 +167,9 @@ impl Replica {
     /// Returns whether this server has objects of a star whose view does not name it.
     fn has_moved(&self, me: ServerId, store: &impl Store) -> bool {
         let is_named = self.view.is_member(me) || self.view.learners.contains(&me);
-        self.view.exists() && !is_named && !first_keys(store, self.star, 1).is_empty()
+        self.view.exists()
+            && !is_named
+            && (has_cold_keys(store, self.star) || !first_keys(store, self.star, 1).is_empty())
     }
 
     /// Returns why the members are not even asked.
@@ -176,7 +179,10 @@ impl Replica {
         let is_offered = me.claims.iter().chain(&me.doubtful).any(|claim| claim.star == self.star);
         let is_needed =
             is_offered || me.held.contains_key(&self.star) || !view.last_holders.is_empty() || self.is_in_doubt();
-        if is_needed || view.members.is_empty() || self.attachment != Attachment::Attached || self.log_repair.is_some()
+        if is_needed
+            || view.members.is_empty()
+            || self.disk.attachment != Attachment::Attached
+            || self.disk.log_repair.is_some()
         {
             return Some(Obstacle::Recovery);
         }
@@ -247,7 +253,7 @@ impl Replica {
             return;
         }
         self.moved.is_removing = false;
-        if cx.config.is_durable && self.attachment == Attachment::Attached {
+        if cx.config.is_durable && self.disk.attachment == Attachment::Attached {
             if self.committed == Seq(0) {
                 // A snapshot may have been taken meanwhile. A replay must not keep the objects that it has.
                 self.journal_reset(cx);
@@ -312,7 +318,7 @@ impl<S: Store> StarNode<S> {
     }
 
     fn own_join(&self) -> Option<Obstacle> {
-        let is_joining = |replica: &Replica| replica.is_joining(self.config.me) && !replica.join.has_stalled;
+        let is_joining = |replica: &Replica| replica.is_joining(self.config.me) && !replica.copy.join.has_stalled;
         // A join that lacks space needs the drop first.
         (self.store.has_disk_room() && self.replicas.iter().any(is_joining)).then_some(Obstacle::OwnJoin)
     }

@@ -145,7 +145,7 @@ impl<S: Store> StarNode<S> {
 
     /// Why this server must restart, if it must.
     pub fn failure(&self) -> Option<String> {
-        let star = self.replicas.iter().find(|replica| replica.attachment == Attachment::Failed)?.star;
+        let star = self.replicas.iter().find(|replica| replica.disk.attachment == Attachment::Failed)?.star;
         Some(format!(
             "its journal lacks writes of star {star} that other servers have committed, so it is an older copy or was truncated. \
              Restart the server: it then treats the star as damaged"
@@ -242,6 +242,7 @@ impl<S: Store> StarNode<S> {
         if !keys.is_empty() {
             let keys: Set<Key> = keys.into_iter().collect();
             self.each_replica(effects, |replica, cx| replica.on_fetched(cx, &keys));
+            self.shared.lists.on_fetched();
         }
     }
 
@@ -438,7 +439,9 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
         // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
         let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
-        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
+        let memberships = || self.replicas.iter().filter(|replica| replica.view.is_member(self.config.me));
+        let damaged = || memberships().filter_map(|replica| replica.index_damaged_since(&self.store)).min();
+        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled).or_else(damaged)
     }
 
     fn disk_capacity_bytes(&self) -> u64 {

@@ -38,7 +38,7 @@ use crate::{
 const UNCOMMITTED_MAX: u64 = 4096;
 
 /// Returns the trailer of an uncommitted write.
-fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
+pub(crate) fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<Trailer<'s>> {
     let is_extended = write.head.operation == Operation::Set(StoredEncoding::Extended) && write.is_complete();
     Trailer::split(store.placed(write.place.filter(|_| is_extended)?)).map(|(_, trailer)| trailer)
 }
@@ -55,7 +55,7 @@ impl Replica {
             && self.leads(cx.me())
             && self.serves(cx.me())
             && cx.lease_valid()
-            && !self.write_limits.is_reached(self.log.last())
+            && !self.copy.write_limits.is_reached(self.log.last())
     }
 
     /// Starts a delete that no client has asked for. [`Self::advance`] is due.
@@ -77,7 +77,7 @@ impl Replica {
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
     pub(crate) fn maintain_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.continue_assemblies(cx);
-        std::mem::take(&mut self.postponed).into_iter().for_each(|read| self.read(cx, read));
+        std::mem::take(&mut self.reads.postponed).into_iter().for_each(|read| self.read(cx, read));
         let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);
         self.collector.review(cx.now, cx.store.catalog(self.star), cx.config.garbage_delay);
         self.check_unknown_readers(cx);

@@ -217,11 +217,13 @@ impl Replica {
     /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
     pub(crate) fn add_to_peer_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let is_ack_due = self.take_ack_due(cx.config);
-        if self.peers.is_empty() || (self.write_batch.is_empty() && self.stamps_due.is_empty() && !is_ack_due) {
-            return self.stamps_due.clear();
+        if self.peers.is_empty()
+            || (self.outgoing.write_batch.is_empty() && self.outgoing.stamps_due.is_empty() && !is_ack_due)
+        {
+            return self.outgoing.stamps_due.clear();
         }
         let ack = is_ack_due.then(|| Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
-        let is_for_all = !self.write_batch.is_empty() || !self.stamps_due.is_empty();
+        let is_for_all = !self.outgoing.write_batch.is_empty() || !self.outgoing.stamps_due.is_empty();
         let mut peer_batches = mem::take(&mut cx.shared.peer_batches);
         let batch = peer_batches.for_peers(&self.peers);
         if batch.sections.is_empty() {
@@ -242,28 +244,28 @@ impl Replica {
         let Ack { ready, hurry } = ack.unwrap_or_default();
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
         let flags = flag(FLAG_ACK, ack.is_some()) | flag(FLAG_URGENT, hurry) | flag(FLAG_CONCURRENT, is_concurrent);
-        let mut header = header(self.star, self.view.epoch, flags, self.write_batch.len());
+        let mut header = header(self.star, self.view.epoch, flags, self.outgoing.write_batch.len());
         header[11..19].copy_from_slice(&ready.0.to_le_bytes());
         header[19..27].copy_from_slice(&self.first_stamp_due().0.to_le_bytes());
-        header[31..].copy_from_slice(&(self.stamps_due.len() as u32).to_le_bytes());
-        out.reserve(HEADER_BYTES + self.write_batch.len() + self.stamps_due.len() * STAMP_BYTES);
+        header[31..].copy_from_slice(&(self.outgoing.stamps_due.len() as u32).to_le_bytes());
+        out.reserve(HEADER_BYTES + self.outgoing.write_batch.len() + self.outgoing.stamps_due.len() * STAMP_BYTES);
         out.extend_from_slice(&header);
-        out.extend_from_slice(&self.write_batch);
-        self.write_batch.clear();
-        self.stamps_due.drain(..).for_each(|stamp| put_stamp(out, &stamp));
+        out.extend_from_slice(&self.outgoing.write_batch);
+        self.outgoing.write_batch.clear();
+        self.outgoing.stamps_due.drain(..).for_each(|stamp| put_stamp(out, &stamp));
     }
 
     /// Returns the seq of the first stamp that this turn sends.
     pub(crate) fn first_stamp_due(&self) -> Seq {
-        Seq(self.log.last().0 + 1 - self.stamps_due.len() as u64)
+        Seq(self.log.last().0 + 1 - self.outgoing.stamps_due.len() as u64)
     }
 
     /// Sends the write batch before the turn ends.
     pub(crate) fn flush_write_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let mut section = BytesMut::new();
-        let stamps = mem::take(&mut self.stamps_due);
+        let stamps = mem::take(&mut self.outgoing.stamps_due);
         self.put_section(&mut section, None, true);
-        self.stamps_due = stamps;
+        self.outgoing.stamps_due = stamps;
         cx.effects.broadcast(&self.peers, &Message { tail: section.freeze(), ..self.message(Body::Letter) });
     }
 
@@ -362,13 +364,13 @@ mod tests {
         let mut other = replica(1023, 2);
         for stamp in stamps {
             one.log.push(stamp);
-            one.stamps_due.push(stamp);
+            one.outgoing.stamps_due.push(stamp);
         }
-        other.write_batch.extend_from_slice(b"writes");
+        other.outgoing.write_batch.extend_from_slice(b"writes");
         let mut batch = BytesMut::new();
         one.put_section(&mut batch, None, false);
         other.put_section(&mut batch, Some(Ack { ready: Seq(9), hurry: true }), true);
-        assert!(one.stamps_due.is_empty() && other.write_batch.is_empty(), "nothing is pending");
+        assert!(one.outgoing.stamps_due.is_empty() && other.outgoing.write_batch.is_empty(), "nothing is pending");
 
         let first = Section::read(&batch, 0).expect("a section");
         assert_eq!((first.star, first.epoch, first.ack, first.first), (StarId(3), Epoch(1 << 33), None, Seq(1)));

@@ -379,6 +379,11 @@ impl Replica {
     fn on_complete<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
         if self.installed && self.leads(cx.me()) {
             self.stamp(cx, id);
+        } else if let Some(index) = cx.store.key_index()
+            && let Some(write) = self.buffer.get(&id)
+        {
+            // The leader reads the key from its own disk meanwhile.
+            index.fetch_key(&write.head.key, false);
         }
     }
 
@@ -426,6 +431,7 @@ fn place<S: Store, E: Effects<Message>>(
     };
     match placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value)) {
         Ok(place) => Ok(place),
+        Err(_) if let Some(refusal) = crate::cold_keys::retry_after_checkpoint(cx.store, value.len()) => Err(refusal),
         Err(full) => {
             cx.shared.counters.no_space += 1;
             let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };

@@ -12,10 +12,11 @@ use star_core::{
     message::{ReadPart, ResponseBody},
     protocol::Effects,
     replication::requests::Asker,
-    store::{Store, ValueFault},
+    store::{Availability, Store, ValueFault},
 };
 
 use super::{
+    cold_keys::{IndexBug, fetch_key},
     config::{Bug, DirtyReads},
     context::Context,
     message::{Body, Message},
@@ -44,6 +45,7 @@ impl Replica {
     /// A client's GET. A clean, plain object in memory is served here, and all else by [`Self::read`].
     pub(crate) fn get<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
         if self.refuse_service(cx).is_none()
+            && (fetch_key(cx.store, key, true) == Availability::Ready || cx.config.has_bug(IndexBug::ReadWithoutKey))
             && cx.store.missing_bytes(key, true) == 0
             && cx.answer_if(asker, key, |entry| !entry.dirty)
         {
@@ -59,6 +61,7 @@ impl Replica {
         if let Some(refusal) = self.refuse_service(cx) {
             return cx.answer(read.asker, &refusal, &[]);
         }
+        let Some(read) = self.with_key(cx, read) else { return };
         if cx.config.has_bug(ObjectBug::ExpiredByOwnClock) && self.seems_due(cx, &read.key) {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
         }
@@ -66,7 +69,7 @@ impl Replica {
             match self.expire_if_due(cx, &read.key) {
                 Expiration::NotDue => {}
                 Expiration::Stamped => self.advance(cx),
-                Expiration::Postponed => return self.postponed.push(read),
+                Expiration::Postponed => return self.reads.postponed.push(read),
             }
         } else if self.seems_due(cx, &read.key) {
             return self.ask_leader(cx, read);
@@ -75,9 +78,26 @@ impl Replica {
             cx.shared.counters.reads_dirty += 1;
             return self.read_dirty(cx, read);
         }
-        let waiting = self.fetching.len();
+        let waiting = self.reads.fetching.len();
         self.respond(cx, read);
-        cx.shared.counters.reads_clean += u64::from(self.fetching.len() == waiting);
+        cx.shared.counters.reads_clean += u64::from(self.reads.fetching.len() == waiting);
+    }
+
+    /// Returns a read whose key is in memory. Otherwise the read waits for the key index, or is refused.
+    pub(crate) fn with_key<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        read: Read,
+    ) -> Option<Read> {
+        match fetch_key(cx.store, &read.key, true) {
+            Availability::Ready => return Some(read),
+            Availability::Pending => self.reads.fetching.push(read),
+            _ => {
+                let error = self.index_damage_error(cx);
+                cx.answer(read.asker, &error, &[]);
+            }
+        }
+        None
     }
 
     fn read_dirty<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
@@ -89,9 +109,9 @@ impl Replica {
     }
 
     fn ask_leader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
-        self.last_asked += 1;
-        self.send(cx, self.view.leader, Body::Read { read: self.last_asked, key: read.key.clone() });
-        self.asked.insert(self.last_asked, (read, cx.now));
+        self.reads.last_asked += 1;
+        self.send(cx, self.view.leader, Body::Read { read: self.reads.last_asked, key: read.key.clone() });
+        self.reads.asked.insert(self.reads.last_asked, (read, cx.now));
     }
 
     /// The last seq here that changes the key, if it is not committed; else what is committed.
@@ -100,12 +120,12 @@ impl Replica {
     }
 
     pub(crate) fn wait(&mut self, seq: Seq, waiter: Waiter) {
-        self.waiting.entry(seq).or_default().push(waiter);
+        self.reads.waiting.entry(seq).or_default().push(waiter);
     }
 
     /// Serves those who waited for what is committed now.
     pub(crate) fn release_waiters<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        while let Some(entry) = self.waiting.first_entry() {
+        while let Some(entry) = self.reads.waiting.first_entry() {
             if *entry.key() > self.committed {
                 break;
             }
@@ -136,7 +156,7 @@ impl Replica {
         } else if let Some(refusal) = self.refuse_unreadable(cx, &read.key) {
             cx.answer(read.asker, &refusal, &[]);
         } else {
-            self.fetching.push(read);
+            self.reads.fetching.push(read);
         }
     }
 
@@ -155,13 +175,21 @@ impl Replica {
         }
     }
 
-    /// Values have come from the disk: those who wait for them read again, as if they had only asked now.
+    /// Keys or values have come from the disk: those who wait for them read again, as if they had only asked now.
     pub(crate) fn on_fetched<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keys: &Set<Key>) {
-        let come: Vec<_> = self.fetching.extract_if(.., |read| keys.contains(&read.key)).collect();
+        let come: Vec<_> = self.reads.fetching.extract_if(.., |read| keys.contains(&read.key)).collect();
         come.into_iter().for_each(|read| self.read(cx, read));
+        for ((from, read), (epoch, key)) in std::mem::take(&mut self.reads.fetching_remote) {
+            if epoch == self.view.epoch {
+                self.on_read(cx, from, read, &key);
+            }
+        }
         self.continue_assemblies(cx);
         self.answer_questions(cx);
         self.answer_value_requests(cx, keys);
+        self.continue_writes(cx, keys);
+        self.continue_catch_up(cx);
+        self.continue_collection(cx);
     }
 
     /// At the leader: another server asks which write to a key is the latest.
@@ -177,6 +205,15 @@ impl Replica {
         }
         if read == READER_REPORT {
             return self.record_reader(cx, key);
+        }
+        match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
+            None | Some(Availability::Ready) => {}
+            Some(Availability::Pending) => {
+                self.reads.fetching_remote.insert((from, read), (self.view.epoch, key.clone()));
+                return;
+            }
+            // This server leaves the star, and the asker asks the next leader.
+            Some(_) => return,
         }
         match self.expire_if_due(cx, key) {
             Expiration::NotDue => {}
@@ -198,7 +235,7 @@ impl Replica {
         read: u64,
         seq: Seq,
     ) {
-        let Some((read, _)) = self.asked.remove(&read) else { return };
+        let Some((read, _)) = self.reads.asked.remove(&read) else { return };
         self.commit_to(cx, seq);
         self.answer_read(cx, read);
     }

@@ -200,7 +200,7 @@ impl Replica {
             return; // They are looked at anew once the view is installed, by whoever leads then.
         }
         let mut due = Vec::new();
-        for (number, (read, said_at)) in &mut self.asked {
+        for (number, (read, said_at)) in &mut self.reads.asked {
             if cx.now.since(*said_at) >= cx.config.repair_after {
                 *said_at = cx.now;
                 due.push(Body::Read { read: *number, key: read.key.clone() });

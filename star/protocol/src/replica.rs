@@ -1,42 +1,37 @@
 //! One star at one server: its state, and where each input goes.
 
+mod parts;
+
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::BytesMut;
 use star_core::{
     View,
     collections::Map,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     protocol::Effects,
     replication::{
-        catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
-        log::Log, requests::Asker, retransmit::RetransmitTimer,
+        dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave, log::Log, requests::Asker,
+        retransmit::RetransmitTimer,
     },
-    store::{Hint, Modified, Place, Store},
+    store::{Hint, Place, Store},
     time::Time,
 };
 
+pub(crate) use self::parts::{Copying, Durability, Outgoing, WaitingReads};
 use super::{
-    catch_up::{Question, Transfer, WriteLimits, stall::JoinProgress},
+    cold_keys::AwaitingKeys,
     config::Bug,
     context::{Context, Shared},
-    disk_space::Skipped,
     invariants::Watermarks,
-    journal::{Attachment, JournalProgress, Tally},
-    log_repair::LogRepair,
     message::{Body, Message, Stamp, WriteHead, WriteId},
     moved::Moved,
-    objects::{Assembly, Collector, WriteClock},
+    objects::{Collector, WriteClock},
     peer_batch::Section,
     read::Read,
-    recent_changes::RecentChanges,
     repair::Obstacle,
-    resume::RecordedProgress,
-    ring_route::RingLink,
     sessions::Sessions,
     space::Space,
     uncommitted_writes::UncommittedWrites,
-    value_repair::ValueRepairs,
 };
 
 /// One star at one server.
@@ -78,66 +73,22 @@ pub struct Replica {
     /// The highest version that a deleted key of this star ever had: a key that comes back goes on from here.
     pub(crate) version_floor: Version,
     pub(crate) sessions: Sessions,
-    /// The keys that were changed lately, for servers that catch up.
-    pub(crate) recent: RecentChanges,
-    /// Reads and lists that wait until a seq is committed.
-    pub(crate) waiting: BTreeMap<Seq, Vec<Waiter>>,
-    /// Reads for which the leader was asked.
-    pub(crate) asked: BTreeMap<u64, (Read, Time)>,
-    pub(crate) last_asked: u64,
-    /// Reads of values that are being read from disk.
-    pub(crate) fetching: Vec<Read>,
-    /// Reads that wait for a chunk from the disk.
-    pub(crate) assemblies: Vec<Assembly>,
-    /// At the leader: reads of objects that are due, and cannot be deleted yet.
-    pub(crate) postponed: Vec<Read>,
     pub(crate) collector: Collector,
     pub(crate) write_clock: WriteClock,
-    /// Questions for objects that wait for such values, one of each server.
-    pub(crate) questions: Vec<Question>,
 
     /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.
     pub(crate) promised_bytes: u64,
     pub(crate) space: Space,
-    /// Whether all other members support peer batches ([`Body::Letter`]).
-    pub(crate) peers_support_batches: bool,
-    pub(crate) ring: RingLink,
-    /// The encoded writes of this turn, which are sent at its end.
-    pub(crate) write_batch: BytesMut,
-    /// The time of the last write in `write_batch`.
-    pub(crate) write_batch_time: Modified,
-    /// Stamps given in this turn, to be sent at its end; the last is at `log.last()`.
-    pub(crate) stamps_due: Vec<Stamp>,
-    /// Whether `ready` has changed in this turn.
-    pub(crate) ack_due: bool,
-    /// Whose clients wait for that ack: the origins of what has become ready in this turn, above all.
-    pub(crate) ack_awaited_by: Vec<ServerId>,
-    /// The members where reads wait for what is to be committed.
-    pub(crate) urgent_ack_peers: Vec<ServerId>,
-    /// Until when this server requests immediate acks, because reads wait here.
-    pub(crate) urgent_acks_until: Time,
+    pub(crate) awaiting_keys: AwaitingKeys,
     pub(crate) early: EarlyMessages<Message>,
     pub(crate) progress: RetransmitTimer<Obstacle>,
     /// The last seq of the order with which this server installed its view.
     pub(crate) base: Seq,
-    pub(crate) catch_up: CatchUp,
-    pub(crate) transfer: Transfer,
-    pub(crate) join: JoinProgress,
-    pub(crate) write_limits: WriteLimits,
-    /// Something that this server said it had kept was not there: it offers nothing any more.
-    pub(crate) offers_nothing: bool,
-    pub(crate) skipped: Skipped,
-    pub(crate) journaled: JournalProgress,
-    pub(crate) tally: Tally,
-    pub(crate) attachment: Attachment,
-    /// The salvaged entries of damaged logs, until the star is served again.
-    pub(crate) log_repair: Option<Box<LogRepair>>,
-    pub(crate) value_repairs: ValueRepairs,
     pub(crate) moved: Moved,
-    /// It joins again, and what its journal has after what was committed may not be in the order.
-    pub(crate) has_old_tail: bool,
-    /// The progress record in this server's store.
-    pub(crate) recorded: RecordedProgress,
+    pub(crate) reads: WaitingReads,
+    pub(crate) outgoing: Outgoing,
+    pub(crate) copy: Copying,
+    pub(crate) disk: Durability,
     pub(crate) leaving: GracefulLeave,
     /// Whether this turn had to do with this star: then the end of the turn looks at it.
     pub(crate) is_touched: bool,
@@ -209,44 +160,19 @@ impl Replica {
             dirty: DirtyKeys::default(),
             version_floor: Version(0),
             sessions: Sessions::default(),
-            recent: RecentChanges::default(),
-            waiting: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            last_asked: 0,
-            fetching: Vec::new(),
-            assemblies: Vec::new(),
-            postponed: Vec::new(),
             collector: Collector::default(),
             write_clock: WriteClock::default(),
-            questions: Vec::new(),
             promised_bytes: 0,
             space: Space::default(),
-            peers_support_batches: false,
-            ring: RingLink::default(),
-            write_batch: BytesMut::new(),
-            write_batch_time: Modified::NONE,
-            stamps_due: Vec::new(),
-            ack_due: false,
-            ack_awaited_by: Vec::new(),
-            urgent_ack_peers: Vec::new(),
-            urgent_acks_until: Time::ZERO,
+            awaiting_keys: AwaitingKeys::default(),
             early: EarlyMessages::default(),
             progress: RetransmitTimer::default(),
             base: Seq(0),
-            catch_up: CatchUp::default(),
-            transfer: Transfer::default(),
-            join: JoinProgress::default(),
-            write_limits: WriteLimits::default(),
-            offers_nothing: false,
-            skipped: Skipped::Nothing,
-            journaled: JournalProgress::default(),
-            tally: Tally::default(),
-            attachment: Attachment::default(),
-            log_repair: None,
-            value_repairs: ValueRepairs::default(),
             moved: Moved::default(),
-            has_old_tail: false,
-            recorded: RecordedProgress::default(),
+            reads: WaitingReads::default(),
+            outgoing: Outgoing::default(),
+            copy: Copying::default(),
+            disk: Durability::default(),
             leaving: GracefulLeave::default(),
             is_touched: false,
         }
@@ -365,11 +291,11 @@ impl Replica {
     pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.collect_released(cx);
         self.reserve_memory(cx);
-        if self.peers_support_batches {
+        if self.outgoing.peers_support_batches {
             self.add_to_ring_batch(cx);
             self.add_to_peer_batch(cx);
         } else {
-            let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.stamps_due));
+            let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.outgoing.stamps_due));
             if !stamps.is_empty() {
                 let first = Seq(self.log.last().0 + 1 - stamps.len() as u64);
                 self.broadcast(cx, Body::Stamps { first, stamps });
@@ -378,7 +304,7 @@ impl Replica {
                 self.send_ack(cx);
             }
         }
-        self.ack_awaited_by.clear();
+        self.outgoing.ack_awaited_by.clear();
         // Nothing of this turn has left yet.
         self.record_progress(cx);
     }
@@ -399,11 +325,11 @@ impl Replica {
     pub(crate) fn is_idle(&self) -> bool {
         self.buffer.is_empty()
             && self.committed == self.log.last()
-            && self.waiting.is_empty()
-            && self.asked.is_empty()
-            && self.fetching.is_empty()
-            && self.assemblies.is_empty()
-            && self.postponed.is_empty()
+            && self.reads.waiting.is_empty()
+            && self.reads.asked.is_empty()
+            && self.reads.fetching.is_empty()
+            && self.reads.assemblies.is_empty()
+            && self.reads.postponed.is_empty()
             && (self.installed || !self.view.exists() || self.peers.is_empty())
     }
 
@@ -416,6 +342,7 @@ impl Replica {
         self.answer_while_blocked(cx);
         self.repair(cx);
         self.ask_reads_again(cx);
+        self.discard_damaged_copy(cx);
         self.tend_catch_up(cx);
         self.watch_join(cx);
         self.repair_log(cx);

@@ -48,7 +48,7 @@ impl Replica {
     /// Loads the progress record of an earlier incarnation.
     pub(crate) fn load_progress_record(&mut self, record: Option<Note>) {
         // The planner decides whether the store has enough to resume from.
-        self.recorded = RecordedProgress {
+        self.disk.recorded = RecordedProgress {
             record,
             may_resume: record.is_some(),
             is_complete: false,
@@ -64,7 +64,7 @@ impl Replica {
         cluster: u64,
     ) {
         // A damaged star always has a claim: its files stay until that is withdrawn.
-        let is_damaged = !self.attachment.is_writing();
+        let is_damaged = !self.disk.attachment.is_writing();
         if self.view.founded == Epoch(0) && !is_damaged {
             return;
         }
@@ -72,14 +72,16 @@ impl Replica {
             self.forget_tail(cx, |_| true);
         }
         // This server may never have held any of the star.
-        if (self.journaled.taken_over, self.ready, self.catch_up.goal) == (Epoch(0), Seq(0), Seq(0)) && !is_damaged {
+        if (self.disk.journaled.taken_over, self.ready, self.copy.catch_up.goal) == (Epoch(0), Seq(0), Seq(0))
+            && !is_damaged
+        {
             return;
         }
         cx.shared.journal.is_in_doubt = true;
-        let epoch = self.journaled.taken_over;
+        let epoch = self.disk.journaled.taken_over;
         let founded = self.view.founded;
         // The star cannot resume from a copy that was never completed.
-        let whole = self.ready >= self.catch_up.goal;
+        let whole = self.ready >= self.copy.catch_up.goal;
         let base = self.ready;
         let ready = self.ready;
         let committed = self.ready;
@@ -92,15 +94,23 @@ impl Replica {
         cx.store.note(self.star, &record);
         self.load_progress_record(Some(record));
         let turn = cx.shared.journal.turn;
-        self.recorded =
-            RecordedProgress { may_resume: whole, is_from_journal: true, turn, ..std::mem::take(&mut self.recorded) };
+        self.disk.recorded = RecordedProgress {
+            may_resume: whole,
+            is_from_journal: true,
+            turn,
+            ..std::mem::take(&mut self.disk.recorded)
+        };
     }
 
     /// Lowers a record of the journal's contents to the committed seq, after the writes beyond it were discarded.
     pub(crate) fn record_truncation(&mut self) {
         let committed = self.committed;
-        if let Some(record) =
-            self.recorded.record.as_mut().filter(|record| self.recorded.is_from_journal && record.committed > committed)
+        if let Some(record) = self
+            .disk
+            .recorded
+            .record
+            .as_mut()
+            .filter(|record| self.disk.recorded.is_from_journal && record.committed > committed)
         {
             record.base = committed;
             record.ready = committed;
@@ -112,45 +122,45 @@ impl Replica {
     /// too, which is on disk up to turn `synced`.
     pub(crate) fn offer(&self, synced: u64) -> Option<Offer> {
         // Other servers could mistake a partial copy for what is left of the star.
-        let claim = self.claim().filter(|claim| claim.whole || claim.damaged || !self.recorded.is_from_journal);
-        let is_on_disk = self.recorded.turn <= synced && !self.attachment.awaits_snapshot();
+        let claim = self.claim().filter(|claim| claim.whole || claim.damaged || !self.disk.recorded.is_from_journal);
+        let is_on_disk = self.disk.recorded.turn <= synced && !self.disk.attachment.awaits_snapshot();
         (self.view.is_lost() && is_on_disk).then_some(Offer { star: self.star, epoch: self.view.epoch, claim })
     }
 
     /// Returns the progress record as a recovery report ([`Claim`]) for the control plane.
     pub(crate) fn claim(&self) -> Option<Claim> {
-        let log = self.recorded.is_from_journal.then(|| self.log_end());
+        let log = self.disk.recorded.is_from_journal.then(|| self.log_end());
         // The next start may read more or less of a damaged log. So its prefix proves nothing until a snapshot holds it.
-        let is_prefix = log.is_some() && self.attachment != Attachment::Attached;
+        let is_prefix = log.is_some() && self.disk.attachment != Attachment::Attached;
         let claim = |record: Note| Claim {
             log,
             whole: record.whole && !is_prefix,
             damaged: record.whole && is_prefix,
             ..Claim::new(self.star, &record)
         };
-        self.recorded.record.map(claim)
+        self.disk.recorded.record.map(claim)
     }
 
     /// Allows the star to resume from this server's recorded state, if that is complete. Called when the star loses its members while this
     /// server is running.
     pub(crate) fn allow_resume(&mut self) {
-        self.recorded.may_resume |= self.recorded.record.is_some_and(|record| record.whole);
+        self.disk.recorded.may_resume |= self.disk.recorded.record.is_some_and(|record| record.whole);
     }
 
     /// Gives up resuming from this server's copy, on which the star does not depend.
     pub(crate) fn end_doubt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.recorded.may_resume = false;
+        self.disk.recorded.may_resume = false;
         self.leave(cx);
     }
 
     /// Returns whether the star may still resume from the recorded state.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        self.recorded.may_resume
+        self.disk.recorded.may_resume
     }
 
     /// Returns whether the star may still resume from the recorded state, and that state comes from the journal.
     pub(crate) fn is_journal_in_doubt(&self) -> bool {
-        self.recorded.may_resume && self.recorded.is_from_journal
+        self.disk.recorded.may_resume && self.disk.recorded.is_from_journal
     }
 
     /// Returns whether the star may still resume from what an earlier incarnation left in the mapped store, and from no other data of this
@@ -161,9 +171,9 @@ impl Replica {
         let is_offered =
             cluster.relies_on_journals() && offered.any(|claim| claim.star == self.star && claim.log.is_none());
         let continues_elsewhere = |record: Note| self.view.exists() && self.view.epoch > record.epoch && !is_offered;
-        self.recorded.may_resume
-            && !self.recorded.is_from_journal
-            && !self.recorded.record.is_some_and(continues_elsewhere)
+        self.disk.recorded.may_resume
+            && !self.disk.recorded.is_from_journal
+            && !self.disk.recorded.record.is_some_and(continues_elsewhere)
     }
 
     /// Returns whether this view resumes the star from this server's store.
@@ -172,10 +182,10 @@ impl Replica {
             let is_same_history = record.cluster == cx.shared.cluster_mark && record.founded == view.founded;
             let is_unknown = !record.is_exact() && record.founded == Epoch(0);
             // The journal may still have writes that the offering incarnation had truncated.
-            let least = if self.recorded.is_from_journal { self.committed } else { record.committed };
-            let has_advanced = self.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
+            let least = if self.disk.recorded.is_from_journal { self.committed } else { record.committed };
+            let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
             let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
-            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.recorded.is_from_journal);
+            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.disk.recorded.is_from_journal);
             (is_same_history || is_unknown)
                 && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > record.epoch)
         };
@@ -183,7 +193,7 @@ impl Replica {
         let is_leader = view.leader == cx.me() && view.is_member(cx.me());
         let is_source =
             self.holds_without_resumption(cx.me(), view) && view.resumed_order == Some(self.log_end().epoch);
-        self.recorded.may_resume && (is_leader || is_source) && self.recorded.record.is_some_and(fits)
+        self.disk.recorded.may_resume && (is_leader || is_source) && self.disk.recorded.record.is_some_and(fits)
     }
 
     /// Whether this server restarted as a holder, from a journal that ends before the star resumed with some writes. The server that
@@ -199,26 +209,26 @@ impl Replica {
     /// Resumes from the store, whose contents become the order up to the recorded committed seq. Unless a journal has every write, the
     /// request results are lost, so every retry by a client of that time is refused.
     pub(crate) fn resume<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
-        let Some(mut record) = self.recorded.record else { return };
-        if self.recorded.is_from_journal {
+        let Some(mut record) = self.disk.recorded.record else { return };
+        if self.disk.recorded.is_from_journal {
             record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
             self.discard_after(cx, record.committed);
         }
         self.commit_to(cx, record.committed);
-        if self.recorded.is_from_journal && !view.may_lack_writes {
+        if self.disk.recorded.is_from_journal && !view.may_lack_writes {
             // The journal has every write, and with them the results of requests and the highest version.
-            self.recorded.may_resume = false;
-            self.recorded.is_complete = true;
+            self.disk.recorded.may_resume = false;
+            self.disk.recorded.is_complete = true;
             cx.shared.counters.resumed += 1;
             return;
         }
-        let is_of_history = self.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
-        if self.recorded.is_from_journal && is_of_history {
+        let is_of_history = self.disk.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
+        if self.disk.recorded.is_from_journal && is_of_history {
             self.apply_readable_salvaged(cx, self.view.history());
             record.version_floor = record.version_floor.max(self.version_floor);
         }
         self.reset_log(record.committed);
-        self.recent = RecentChanges::after(record.committed);
+        self.copy.recent = RecentChanges::after(record.committed);
         // Writes that this store lacks had versions too, and clients may have seen them.
         let is_certain = !view.may_lack_writes && record.is_exact();
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
@@ -226,8 +236,8 @@ impl Replica {
             let youngest = ClientId { born: record.youngest, draw: u32::MAX };
             self.sessions = Sessions::after(Evicted { youngest, last: record.committed });
         }
-        self.recorded.may_resume = false;
-        self.recorded.is_complete = true;
+        self.disk.recorded.may_resume = false;
+        self.disk.recorded.is_complete = true;
         cx.shared.counters.resumed += 1;
     }
 
@@ -249,7 +259,7 @@ impl Replica {
     /// Ends the chance to resume once the view names this server: a learner copies from others, and a member continues with all that it
     /// has.
     pub(crate) fn update_resumability(&mut self, me: ServerId) {
-        self.recorded.may_resume &= !self.view.learners.contains(&me) && !self.view.is_member(me);
+        self.disk.recorded.may_resume &= !self.view.learners.contains(&me) && !self.view.is_member(me);
     }
 
     /// Returns whether the store is complete and its recorded committed seq, in the star's current order, is beyond `seq`.
@@ -257,15 +267,15 @@ impl Replica {
         let began = self.view.resumed.map_or(self.view.founded, |resumed| resumed.epoch);
         let is_of_order =
             |record: &Note| record.is_exact() && record.founded == self.view.founded && record.epoch >= began;
-        self.recorded.record.filter(is_of_order).is_some_and(|record| record.whole && record.committed > seq)
+        self.disk.recorded.record.filter(is_of_order).is_some_and(|record| record.whole && record.committed > seq)
     }
 
     /// Marks the store as incomplete, just before it copies objects from another server one by one. Until then it is unchanged, and the
     /// star may resume from it if no server is left to copy from.
     pub(crate) fn record_copy_start<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.recorded.is_complete = false;
+        self.disk.recorded.is_complete = false;
         let is_outdated = |record: &&mut Note| record.whole || record.life != cx.config.incarnation;
-        if let Some(record) = self.recorded.record.as_mut().filter(is_outdated) {
+        if let Some(record) = self.disk.recorded.record.as_mut().filter(is_outdated) {
             // An inexact record stays inexact until this server has installed a view.
             let life = if record.is_exact() { cx.config.incarnation } else { record.life };
             record.whole = false;
@@ -290,16 +300,16 @@ impl Replica {
             let whole = true;
             let record = Note { cluster, life, founded, epoch, base, ready, committed, whole, ..Note::default() };
             cx.store.note(self.star, &record);
-            self.recorded.record = Some(record);
+            self.disk.recorded.record = Some(record);
         }
     }
 
     /// Clears the progress record, because the star is reset.
     pub(crate) fn clear_progress_record<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if self.recorded.record.take().is_some() {
+        if self.disk.recorded.record.take().is_some() {
             cx.store.note(self.star, &Note::default());
         }
-        self.recorded = RecordedProgress::default();
+        self.disk.recorded = RecordedProgress::default();
     }
 
     /// Records that the star starts empty, and that this server has not acknowledged anything in it yet. Nothing is committed before it
@@ -310,8 +320,8 @@ impl Replica {
         let founded = view.founded;
         let record = Note { cluster, life, founded, epoch: founded, whole: true, ..Note::default() };
         cx.store.note(self.star, &record);
-        self.recorded.record = Some(record);
-        self.recorded.is_complete = true;
+        self.disk.recorded.record = Some(record);
+        self.disk.recorded.is_complete = true;
     }
 
     /// Records an epoch as soon as a write may be committed in it: direct readers of the store do not wait for the end of the turn.
@@ -323,12 +333,12 @@ impl Replica {
 
     /// Marks the store as holding exactly the result of the ordered writes up to some seq.
     pub(crate) fn mark_complete(&mut self) {
-        self.recorded.is_complete = true;
+        self.disk.recorded.is_complete = true;
     }
 
     /// Records progress as soon as the store has every write up to the base. A direct reader of the store may see the very next write.
     pub(crate) fn record_if_complete<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if !self.recorded.is_complete && self.committed >= self.base {
+        if !self.disk.recorded.is_complete && self.committed >= self.base {
             self.record_progress(cx);
         }
     }
@@ -338,21 +348,21 @@ impl Replica {
         if !self.installed || !self.verify_order(cx.shared) {
             return;
         }
-        if !self.recorded.is_complete {
+        if !self.disk.recorded.is_complete {
             let is_holder = self.view.holders().any(|holder| holder == cx.me());
-            self.recorded.is_complete = is_holder && self.committed >= self.base;
+            self.disk.recorded.is_complete = is_holder && self.committed >= self.base;
         }
-        let whole = self.recorded.is_complete;
+        let whole = self.disk.recorded.is_complete;
         let epoch = self.view.epoch;
         let founded = self.view.founded;
         let cluster = cx.shared.cluster_mark;
-        let before = std::mem::replace(&mut self.recorded.last_turn, (epoch, self.ready));
+        let before = std::mem::replace(&mut self.disk.recorded.last_turn, (epoch, self.ready));
         let is_late = cx.config.has_bug(Bug::ReadyNotedLate) && before.0 == epoch;
         let ready = if is_late { before.1 } else { self.ready };
         let is_same = |record: &&mut Note| {
             record.epoch == epoch && record.founded == founded && record.cluster == cluster && record.whole == whole
         };
-        if let Some(record) = self.recorded.record.as_mut().filter(is_same) {
+        if let Some(record) = self.disk.recorded.record.as_mut().filter(is_same) {
             if (record.ready, record.committed) != (ready, self.committed) {
                 record.ready = ready;
                 record.committed = self.committed;
@@ -370,15 +380,15 @@ impl Replica {
         let committed = self.committed;
         let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
         cx.store.note(self.star, &record);
-        self.recorded.record = Some(record);
-        self.recorded.is_from_journal = false;
+        self.disk.recorded.record = Some(record);
+        self.disk.recorded.is_from_journal = false;
     }
 
     /// Records the version floor and the youngest client before a write is applied.
     pub(crate) fn record_bounds<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let version_floor = self.version_floor;
         let youngest = self.sessions.youngest();
-        if let Some(record) = &mut self.recorded.record
+        if let Some(record) = &mut self.disk.recorded.record
             && (record.version_floor < version_floor || record.youngest < youngest)
         {
             record.version_floor = record.version_floor.max(version_floor);

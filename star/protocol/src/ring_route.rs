@@ -111,7 +111,7 @@ impl<S: Store> StarNode<S> {
         for star in &self.shared.touched {
             let replica = &mut self.replicas[usize::from(star.0)];
             ring.in_flight += replica.buffer.len();
-            ring.in_flight -= mem::replace(&mut replica.ring.in_flight, replica.buffer.len());
+            ring.in_flight -= mem::replace(&mut replica.outgoing.ring.in_flight, replica.buffer.len());
         }
     }
 
@@ -142,48 +142,48 @@ impl Replica {
     pub(crate) fn reset_ring<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
         let me = cx.me();
         let is_possible = self.peers.len() > 1
-            && self.peers_support_batches
+            && self.outgoing.peers_support_batches
             && self.peers.iter().all(|peer| cx.level_of(*peer) >= RING_LEVEL);
         let lowest = self.peers.iter().copied().min().unwrap_or(me);
         let next = self.peers.iter().copied().filter(|peer| *peer > me).min().unwrap_or(lowest);
-        self.ring.successor = is_possible.then_some(next);
-        self.ring.coordinator = lowest.min(me);
-        self.ring.has_sent_stamps = false;
+        self.outgoing.ring.successor = is_possible.then_some(next);
+        self.outgoing.ring.coordinator = lowest.min(me);
+        self.outgoing.ring.has_sent_stamps = false;
         if !cx.config.has_bug(RingBug::OldEpochForwarded) {
-            self.ring.forwarded.clear();
-            self.ring.forwarded_acks.clear();
+            self.outgoing.ring.forwarded.clear();
+            self.outgoing.ring.forwarded_acks.clear();
         }
     }
 
     fn is_coordinator(&self, me: ServerId) -> bool {
-        self.ring.successor.is_some() && self.ring.coordinator == me
+        self.outgoing.ring.successor.is_some() && self.outgoing.ring.coordinator == me
     }
 
     /// Returns whether this turn's own writes, stamps and ack take the ring. They do not before the view's first commit, because
     /// stamps must not overtake `Install`.
     fn takes_ring<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
         // The last member of a lap commits at once, so it may have nothing in flight.
-        (cx.shared.ring.in_flight > cx.config.ring.direct_up_to || !self.ring.forwarded_acks.is_empty())
-            && cx.shared.ring.is_chosen_by(cx.now, self.ring.coordinator)
+        (cx.shared.ring.in_flight > cx.config.ring.direct_up_to || !self.outgoing.ring.forwarded_acks.is_empty())
+            && cx.shared.ring.is_chosen_by(cx.now, self.outgoing.ring.coordinator)
             && self.installed
             && self.committed > self.base
     }
 
     /// Adds the forwarded items to the successor's batch, and this server's own if they take the ring.
     pub(crate) fn add_to_ring_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let Some(successor) = self.ring.successor else { return };
+        let Some(successor) = self.outgoing.ring.successor else { return };
         if self.takes_ring(cx) {
             self.add_own_items(cx);
         } else {
             self.set_route_of_stamps(cx.config, false);
         }
-        for (author, ready) in self.ring.forwarded_acks.drain(..) {
-            items::put_ack(&mut self.ring.forwarded, author, ready);
+        for (author, ready) in self.outgoing.ring.forwarded_acks.drain(..) {
+            items::put_ack(&mut self.outgoing.ring.forwarded, author, ready);
         }
-        if !self.ring.forwarded.is_empty() {
+        if !self.outgoing.ring.forwarded.is_empty() {
             let out = cx.shared.peer_batches.for_successor(successor, self.star, self.view.epoch);
-            put_item_section(out, self.star, self.view.epoch, &self.ring.forwarded);
-            self.ring.forwarded.clear();
+            put_item_section(out, self.star, self.view.epoch, &self.outgoing.ring.forwarded);
+            self.outgoing.ring.forwarded.clear();
             cx.shared.ring.sections_sent += 1;
         }
     }
@@ -192,27 +192,29 @@ impl Replica {
         let me = cx.me();
         if self.take_ack_due(cx.config) {
             let ready = self.seq_to_ack(cx.config);
-            self.ring.forwarded_acks.push((me, ready));
+            self.outgoing.ring.forwarded_acks.push((me, ready));
         }
-        if !self.write_batch.is_empty() {
-            items::put_writes(&mut self.ring.forwarded, me, &self.write_batch);
-            self.write_batch.clear();
+        if !self.outgoing.write_batch.is_empty() {
+            items::put_writes(&mut self.outgoing.ring.forwarded, me, &self.outgoing.write_batch);
+            self.outgoing.write_batch.clear();
         }
         self.set_route_of_stamps(cx.config, true);
-        if !self.stamps_due.is_empty() {
+        if !self.outgoing.stamps_due.is_empty() {
             let first = self.first_stamp_due();
-            items::put_stamps(&mut self.ring.forwarded, me, first, &self.stamps_due);
-            self.stamps_due.clear();
+            items::put_stamps(&mut self.outgoing.ring.forwarded, me, first, &self.outgoing.stamps_due);
+            self.outgoing.stamps_due.clear();
         }
     }
 
     /// A member drops stamps that follow a gap. So after a change of route, the leader repeats those that may be on the other one.
     fn set_route_of_stamps(&mut self, config: &NodeConfig, is_ring: bool) {
-        if self.stamps_due.is_empty() || mem::replace(&mut self.ring.has_sent_stamps, is_ring) == is_ring {
+        if self.outgoing.stamps_due.is_empty()
+            || mem::replace(&mut self.outgoing.ring.has_sent_stamps, is_ring) == is_ring
+        {
             return;
         }
         if !config.has_bug(RingBug::StampsNotRepeated) {
-            self.stamps_due = self.stamps_after(self.committed, self.log.last());
+            self.outgoing.stamps_due = self.stamps_after(self.committed, self.log.last());
         }
     }
 
@@ -228,7 +230,7 @@ impl Replica {
             if !self.peers.contains(&author) {
                 continue;
             }
-            let successor = self.ring.successor.filter(|successor| *successor != author);
+            let successor = self.outgoing.ring.successor.filter(|successor| *successor != author);
             match item {
                 Item::Writes(batch) => {
                     self.forward(cx, successor, encoded);
@@ -245,7 +247,7 @@ impl Replica {
                     self.count_ack(author, ready);
                     if successor.is_some() {
                         let is_raised = cx.config.has_bug(RingBug::ForwardedAckRaised);
-                        self.ring.forward_ack(author, if is_raised { ready.max(self.ready) } else { ready });
+                        self.outgoing.ring.forward_ack(author, if is_raised { ready.max(self.ready) } else { ready });
                     }
                 }
                 Item::Choice { uses_ring } => cx.shared.ring.follow(cx.now, &cx.config.ring, author, uses_ring),
@@ -260,10 +262,10 @@ impl Replica {
         item: &[u8],
     ) {
         let Some(to) = to else { return };
-        self.ring.forwarded.extend_from_slice(item);
-        if self.ring.forwarded.len() >= FORWARDED_BYTES_MAX {
-            cx.effects.send(to, &self.item_message(|out| out.extend_from_slice(&self.ring.forwarded)));
-            self.ring.forwarded.clear();
+        self.outgoing.ring.forwarded.extend_from_slice(item);
+        if self.outgoing.ring.forwarded.len() >= FORWARDED_BYTES_MAX {
+            cx.effects.send(to, &self.item_message(|out| out.extend_from_slice(&self.outgoing.ring.forwarded)));
+            self.outgoing.ring.forwarded.clear();
         }
     }
 

@@ -34,6 +34,8 @@ pub struct Source {
     node: StarNode<MemoryStore>,
     recovered: Recovered,
     has_end: bool,
+    /// The stars that lack the keys in an unreadable part of a key index.
+    unreadable: BTreeSet<StarId>,
 }
 
 /// An object that the journals have.
@@ -62,6 +64,8 @@ pub struct Loss {
     pub is_end_unknown: bool,
     /// The result rests on an unfinished copy, or on data from before the star last resumed.
     pub is_base_uncertain: bool,
+    /// The best copy lacks the keys in an unreadable part of its key index.
+    pub has_unreadable_keys: bool,
     /// The best copy of the star in the journals.
     pub replica: ReplicaKind,
 }
@@ -116,11 +120,17 @@ impl Source {
     /// `has_end` is false if the journal may lack its last writes without showing a gap.
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
         node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
-            if replica.log_repair.is_none() {
+            if replica.disk.log_repair.is_none() {
                 replica.begin_log_repair(cx, SalvagedEntries::default());
             }
         });
-        Self { name, node, recovered, has_end }
+        Self { name, node, recovered, has_end, unreadable: BTreeSet::new() }
+    }
+
+    /// Names the stars that lack the keys in an unreadable part of a key index.
+    #[must_use]
+    pub fn with_unreadable_keys(self, stars: BTreeSet<StarId>) -> Self {
+        Self { unreadable: stars, ..self }
     }
 
     fn replica(&self, star: StarId) -> &Replica {
@@ -156,7 +166,7 @@ impl Source {
 /// A journal records a commit only along with a later record, so these writes may have been acknowledged.
 pub fn with_logged_writes(mut node: StarNode<MemoryStore>) -> MemoryStore {
     node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
-        if replica.log_repair.is_none() {
+        if replica.disk.log_repair.is_none() {
             replica.commit_to(cx, replica.ready);
         }
     });
@@ -183,7 +193,7 @@ fn is_chunk(key: &Key) -> bool {
 }
 
 fn is_complete(replica: &Replica) -> bool {
-    replica.ready >= replica.catch_up.goal
+    replica.ready >= replica.copy.catch_up.goal
 }
 
 impl<'a> Merged<'a> {
@@ -228,8 +238,7 @@ impl<'a> Merged<'a> {
             }
         }
         for (history, base) in histories.into_iter().zip(bases) {
-            let base = base.map(|index| sources[index].replica(history.star));
-            merged.finish_star(history, base, views.get(&history.star).copied());
+            merged.finish_star(history, base.map(|index| &sources[index]), views.get(&history.star).copied());
         }
         merged
     }
@@ -237,19 +246,21 @@ impl<'a> Merged<'a> {
     /// Returns the source whose committed objects of a star are the best start.
     fn best_prefix(&self, history: &View) -> Option<usize> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
-        let has_data = |replica: &Replica| replica.committed.max(replica.catch_up.goal) > Seq(0);
+        let has_data = |replica: &Replica| replica.committed.max(replica.copy.catch_up.goal) > Seq(0);
         let rank = |replica: &Replica| {
-            (is_complete(replica), replica.journaled.taken_over >= history.history(), replica.committed)
+            (is_complete(replica), replica.disk.journaled.taken_over >= history.history(), replica.committed)
         };
         replicas
             .filter(|(_, replica)| replica.view.founded == history.founded && has_data(replica))
-            .max_by_key(|(_, replica)| rank(replica))
+            .max_by_key(|(index, replica)| (rank(replica), !self.sources[*index].unreadable.contains(&history.star)))
             .map(|(index, _)| index)
     }
 
     /// Applies the salvaged entries that follow a star's prefix, and records what is missing.
-    fn finish_star(&mut self, history: &View, base: Option<&Replica>, newest: Option<(&ClusterState, &View)>) {
+    fn finish_star(&mut self, history: &View, base: Option<&Source>, newest: Option<(&ClusterState, &View)>) {
         let star = history.star;
+        let has_unreadable_keys = base.is_some_and(|source| source.unreadable.contains(&star));
+        let base = base.map(|source| source.replica(star));
         let sources = self.sources;
         let logs = sources.iter().filter_map(|source| source.recovered.logs.get(&star));
         let mut ends: Vec<LogEnd> = logs.map(|log| log.reached()).collect();
@@ -269,7 +280,7 @@ impl<'a> Merged<'a> {
         let mut commits = SalvagedEntries::default();
         let mut writes = BTreeMap::<(Seq, Epoch), &'a SalvagedEntry>::new();
         for source in sources {
-            let Some(repair) = source.replica(star).log_repair.as_deref() else { continue };
+            let Some(repair) = source.replica(star).disk.log_repair.as_deref() else { continue };
             repair.salvaged.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
             for (seq, epoch, entry) in repair.salvaged.after((Seq(0), Epoch(0))) {
                 if let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) {
@@ -294,7 +305,7 @@ impl<'a> Merged<'a> {
         let mut done = prefix;
         let mut written = BTreeMap::new();
         let mut is_base_uncertain =
-            base.is_some_and(|base| !is_complete(base) || base.journaled.taken_over < history.history());
+            base.is_some_and(|base| !is_complete(base) || base.disk.journaled.taken_over < history.history());
         let mut missing = Vec::new();
         for ((seq, epoch), entry) in writes {
             if seq > done && (epoch == latest || commits.is_committed(seq, epoch)) {
@@ -314,7 +325,7 @@ impl<'a> Merged<'a> {
                 *first = (complete.0 + 1).max(*first.start())..=*first.end();
             }
         }
-        if !missing.is_empty() || !is_end_known || is_base_uncertain {
+        if !missing.is_empty() || !is_end_known || is_base_uncertain || has_unreadable_keys {
             let has_holder =
                 newest.is_some_and(|(cluster, view)| sources.iter().any(|source| source.is_holder(cluster, view)));
             let replica = match base {
@@ -323,7 +334,14 @@ impl<'a> Merged<'a> {
                 Some(_) => ReplicaKind::Unfinished,
                 None => ReplicaKind::Absent,
             };
-            self.losses.push(Loss { star, missing, is_end_unknown: !is_end_known, is_base_uncertain, replica });
+            self.losses.push(Loss {
+                star,
+                missing,
+                is_end_unknown: !is_end_known,
+                is_base_uncertain,
+                has_unreadable_keys,
+                replica,
+            });
         }
     }
 
@@ -338,7 +356,7 @@ impl<'a> Merged<'a> {
         written: &BTreeMap<&Key, Known>,
     ) -> Seq {
         let stars = self.stars;
-        let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).log_repair.as_deref());
+        let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).disk.log_repair.as_deref());
         let snapshots = repairs.flat_map(|repair| repair.snapshots.decode(cluster, history, stars));
         let snapshots: Vec<_> = snapshots.filter(|snapshot| snapshot.may_be_after(prefix, history)).collect();
         if snapshots.is_empty() {

@@ -21,6 +21,7 @@ use star_core::{
 
 use crate::{
     blocked_journal::{BLOCKED_NUMBER, Blockage},
+    cold_keys::retry_after_checkpoint,
     context::Context,
     message::{Body, Message, Operation, WriteHead, WriteId},
     replica::Replica,
@@ -258,6 +259,7 @@ impl Replica {
         &self,
         cx: &Context<'_, S, E>,
         write: WriteId,
+        value_bytes: u32,
     ) -> ResponseBody {
         let star = self.star;
         let leader = self.view.leader;
@@ -265,6 +267,8 @@ impl Replica {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )
+        } else if let Some(refusal) = retry_after_checkpoint(cx.store, value_bytes as usize) {
+            return refusal;
         } else if self.leader_acks && cx.level_of(leader) < LEVEL {
             "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()
         } else {

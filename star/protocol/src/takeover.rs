@@ -22,7 +22,7 @@ use super::{
     context::Context,
     journal::{Attachment, JournalBug},
     message::{Body, Message, Stamp, WriteId},
-    replica::{Buffered, Replica, Waiter},
+    replica::{Buffered, Durability, Outgoing, Replica, Waiter},
     sessions::Sessions,
 };
 
@@ -31,12 +31,12 @@ impl Replica {
     pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
         let is_known = (view.epoch, view.founded) == (self.view.epoch, self.view.founded);
         let is_named = view.is_member(cx.me()) || view.learners.contains(&cx.me());
-        let awaits_holders = matches!(self.attachment, Attachment::Detached(_)) && !is_named;
+        let awaits_holders = matches!(self.disk.attachment, Attachment::Detached(_)) && !is_named;
         if is_known && self.view.is_lost() && (view.is_lost() || awaits_holders) {
             // The journal has only the epochs of a view. A repair needs its last holders, and a damaged star its members.
             self.view = View { resumed: self.view.resumed, ..view.clone() };
         }
-        if view.epoch <= self.view.epoch || self.attachment == Attachment::Failed {
+        if view.epoch <= self.view.epoch || self.disk.attachment == Attachment::Failed {
             return;
         }
         let me = cx.me();
@@ -55,7 +55,7 @@ impl Replica {
         }
         // Progress in the old view is recorded before any message reports it, whatever else happens in the same turn.
         self.record_progress(cx);
-        self.journaled.taken_over = self.taken_over();
+        self.disk.journaled.taken_over = self.taken_over();
         // The planner may still choose the log that this server has reported. So it stays as it is until the server joins again.
         let keeps_log = self.is_journal_in_doubt() && !is_named && !view.is_lost() && view.founded == self.view.founded;
         let resumed = if keeps_log { self.view.resumed } else { view.resumed };
@@ -80,9 +80,9 @@ impl Replica {
         // joining may have been away: then that is of an order which others have not gone on with. They say so when they are there.
         let comes_back =
             cx.config.is_durable && !self.view.is_member(me) && !cx.config.has_bug(JournalBug::JoiningKeepsTail);
-        self.has_old_tail = (comes_back || self.has_old_tail) && view.joining.contains(&me);
+        self.disk.has_old_tail = (comes_back || self.disk.has_old_tail) && view.joining.contains(&me);
         self.view = View { resumed, ..view.clone() };
-        if self.has_old_tail && cx.config.has_bug(JournalBug::TailForgotten) {
+        if self.disk.has_old_tail && cx.config.has_bug(JournalBug::TailForgotten) {
             self.forget_old_tail(cx);
         }
         let leader = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(view.leader));
@@ -93,16 +93,16 @@ impl Replica {
         }
         self.installed = false;
         self.recount_promised(cx);
-        self.write_batch.clear();
-        self.stamps_due.clear();
-        self.ack_due = false;
-        self.ack_awaited_by.clear();
-        self.urgent_ack_peers.clear();
+        self.outgoing.write_batch.clear();
+        self.outgoing.stamps_due.clear();
+        self.outgoing.ack_due = false;
+        self.outgoing.ack_awaited_by.clear();
+        self.outgoing.urgent_ack_peers.clear();
         self.reports.clear();
         self.acked = view.members.iter().map(|member| (*member, Seq(0))).collect();
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
-        self.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
+        self.outgoing.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
         self.reset_ring(cx);
         self.restart_catch_up(me, cx.now);
         self.update_resumability(me);
@@ -139,7 +139,7 @@ impl Replica {
         if self.leads(cx.me()) {
             self.on_report(cx, cx.me(), self.ready, self.committed);
         } else {
-            let ready = if self.has_old_tail { self.committed } else { self.ready };
+            let ready = if self.disk.has_old_tail { self.committed } else { self.ready };
             self.send(cx, self.view.leader, Body::Report { ready, committed: self.committed });
         }
     }
@@ -196,7 +196,7 @@ impl Replica {
     /// At the leader: brings a member to its order.
     pub(crate) fn send_install<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId) {
         // Stamps of this very turn go out at its end, after this.
-        let last = Seq(self.log.last().0 - self.stamps_due.len() as u64);
+        let last = Seq(self.log.last().0 - self.outgoing.stamps_due.len() as u64);
         let stamps = self.stamps_after(self.committed, last);
         self.send(cx, to, Body::Install { from: self.committed, stamps });
     }
@@ -221,7 +221,7 @@ impl Replica {
             let first = from.next();
             return self.on_stamps(cx, leader, first, stamps);
         }
-        if std::mem::take(&mut self.has_old_tail) {
+        if std::mem::take(&mut self.disk.has_old_tail) {
             self.forget_old_tail(cx);
         }
         if self.is_behind(cx, from) {
@@ -338,8 +338,8 @@ impl Replica {
 
     /// What is to be said and done once the order is known.
     fn after_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.ack_due = true;
-        self.ack_awaited_by.clone_from(&self.peers);
+        self.outgoing.ack_due = true;
+        self.outgoing.ack_awaited_by.clone_from(&self.peers);
         self.progress.touch(cx.now);
         self.advance(cx);
         let peers = self.peers.clone();
@@ -363,7 +363,7 @@ impl Replica {
 
     /// Looks at every waiting read anew: what it waited for may have another place now, or none.
     fn read_again<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let waiting = std::mem::take(&mut self.waiting);
+        let waiting = std::mem::take(&mut self.reads.waiting);
         for (seq, waiter) in waiting.into_iter().flat_map(|(seq, list)| list.into_iter().map(move |one| (seq, one))) {
             match waiter {
                 Waiter::Read(read) => self.read(cx, read),
@@ -372,7 +372,7 @@ impl Replica {
             }
         }
         self.release_waiters(cx);
-        for (read, _) in std::mem::take(&mut self.asked).into_values() {
+        for (read, _) in std::mem::take(&mut self.reads.asked).into_values() {
             self.read(cx, read);
         }
     }
@@ -391,11 +391,12 @@ impl Replica {
     pub(crate) fn reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
-        let (tally, attachment, log_repair) = (self.tally, self.attachment, self.log_repair.take());
+        let (tally, attachment, log_repair) = (self.disk.tally, self.disk.attachment, self.disk.log_repair.take());
         let watermarks = self.watermarks;
-        let ring = std::mem::take(&mut self.ring);
-        *self =
-            Self { view, watermarks, ring, early, tally, attachment, log_repair, is_touched, ..Self::new(self.star) };
+        let ring = std::mem::take(&mut self.outgoing.ring);
+        let disk = Durability { tally, attachment, log_repair, ..Durability::default() };
+        let outgoing = Outgoing { ring, ..Outgoing::default() };
+        *self = Self { view, watermarks, early, outgoing, disk, is_touched, ..Self::new(self.star) };
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
@@ -405,17 +406,17 @@ impl Replica {
         cx.shared.lists.give_up(self.star);
         let text = "this server is no longer a member of the key's star; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
-        for waiter in std::mem::take(&mut self.waiting).into_values().flatten() {
+        for waiter in std::mem::take(&mut self.reads.waiting).into_values().flatten() {
             match waiter {
                 Waiter::Read(read) => cx.answer(read.asker, &refusal, &[]),
                 Waiter::List(_) | Waiter::Remote { .. } => {}
             }
         }
-        for (read, _) in std::mem::take(&mut self.asked).into_values() {
+        for (read, _) in std::mem::take(&mut self.reads.asked).into_values() {
             cx.answer(read.asker, &refusal, &[]);
         }
-        std::mem::take(&mut self.fetching).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
-        std::mem::take(&mut self.postponed).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
-        std::mem::take(&mut self.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
+        std::mem::take(&mut self.reads.fetching).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
+        std::mem::take(&mut self.reads.postponed).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
+        std::mem::take(&mut self.reads.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
     }
 }

@@ -18,11 +18,12 @@ use star_core::{
     object::is_internal,
     protocol::Effects,
     replication::retransmit::retransmit_timeout,
-    store::{Object, Store, ValueFault},
+    store::{Availability, Object, Store, ValueFault},
     time::Time,
 };
 
 use super::{
+    cold_keys::fetch_key,
     context::Context,
     message::{Body, Message},
     node::StarNode,
@@ -88,7 +89,7 @@ impl Replica {
         // A server has no list of peers until it has registered.
         let summary = cx.store.summary(key)?;
         let cluster = cx.shared.cluster.clone()?;
-        if self.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
+        if self.disk.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
             let others = cluster.present().filter(|server| server.id != cx.me() && server.level >= 1);
             let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
@@ -97,10 +98,10 @@ impl Replica {
             let sources = sources.into();
             let unanswered = Vec::new();
             let repair = Repair { version, value_bytes, sources, unanswered, lacks_space: false, at: cx.now };
-            self.value_repairs.repairs.insert(key.clone(), repair);
+            self.disk.value_repairs.repairs.insert(key.clone(), repair);
             self.ask_for_value(cx, key);
         }
-        let repair = self.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
+        let repair = self.disk.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
         let released =
             cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
         let unanswered = cluster.names(repair.unanswered.iter().copied().chain(released));
@@ -123,7 +124,7 @@ impl Replica {
     }
 
     fn ask_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
-        let Some(repair) = self.value_repairs.repairs.get_mut(key) else { return };
+        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key) else { return };
         repair.at = cx.now;
         if let (Some(source), version) = (repair.sources.front().copied(), repair.version) {
             self.send(cx, source, Body::AskValue { key: key.clone(), version });
@@ -132,7 +133,7 @@ impl Replica {
 
     /// Asks the next server, because the last one has no copy or has timed out.
     fn ask_next_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
-        let Some(repair) = self.value_repairs.repairs.get_mut(key) else { return };
+        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key) else { return };
         repair.sources.pop_front();
         let has_failed = repair.sources.is_empty();
         self.ask_for_value(cx, key);
@@ -148,15 +149,17 @@ impl Replica {
         key: Key,
         version: Version,
     ) {
-        let has_version = cx.store.look_up(&key).0 == Some(version);
+        let availability = fetch_key(cx.store, &key, false);
+        let is_pending = availability == Availability::Pending;
         let tail = match cx.store.value_fault(&key) {
-            _ if !has_version => None,
+            _ if availability == Availability::Damaged => return, // The copy may be intact.
+            _ if !is_pending && cx.store.look_up(&key).0 != Some(version) => None,
             Some(ValueFault::Damaged) if !cx.store.is_searching_for(&key) => None,
             Some(_) => return, // The copy may be intact, so the requester must not treat it as lost.
-            None if cx.store.missing_bytes(&key, false) > 0 => {
+            None if is_pending || cx.store.missing_bytes(&key, false) > 0 => {
                 let request = (from, key, version);
-                if !self.value_repairs.requests.contains(&request) {
-                    self.value_repairs.requests.push(request);
+                if !self.disk.value_repairs.requests.contains(&request) {
+                    self.disk.value_repairs.requests.push(request);
                 }
                 return;
             }
@@ -172,7 +175,8 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         keys: &Set<Key>,
     ) {
-        let fetched: Vec<_> = self.value_repairs.requests.extract_if(.., |(_, key, _)| keys.contains(key)).collect();
+        let fetched: Vec<_> =
+            self.disk.value_repairs.requests.extract_if(.., |(_, key, _)| keys.contains(key)).collect();
         fetched.into_iter().for_each(|(from, key, version)| self.on_ask_value(cx, from, key, version));
     }
 
@@ -185,13 +189,14 @@ impl Replica {
         value: Option<&[u8]>,
     ) {
         if value.is_some_and(|value| cx.store.repair_value(key, version, value)) {
-            self.value_repairs.repairs.remove(key);
+            self.disk.value_repairs.repairs.remove(key);
             return;
         }
         let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
-        let Some(repair) = self.value_repairs.repairs.get_mut(key).filter(is_awaited) else { return };
-        if let (Some(value), Some(encoding), Some(summary)) =
-            (value, cx.store.header_of(key).map(|header| header.encoding), cx.store.summary(key))
+        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key).filter(is_awaited) else { return };
+        if let Some(value) = value.filter(|_| fetch_key(cx.store, key, false) == Availability::Ready)
+            && let (Some(encoding), Some(summary)) =
+                (cx.store.header_of(key).map(|header| header.encoding), cx.store.summary(key))
         {
             repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
         }
@@ -204,7 +209,7 @@ impl Replica {
 
     /// Handles the timeouts of repairs.
     pub(crate) fn expire_value_repairs<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let repairs = &mut self.value_repairs.repairs;
+        let repairs = &mut self.disk.value_repairs.repairs;
         repairs.retain(|_, repair| !repair.sources.is_empty() || cx.now.since(repair.at) < FAILURE_KEPT);
         let mut late = Vec::new();
         for (key, repair) in repairs {
@@ -225,7 +230,7 @@ impl<S: Store> StarNode<S> {
         if self.shared.now < pass.paused_until || !self.store.accepts_repairs() {
             return;
         }
-        let in_flight: usize = self.replicas.iter().map(|replica| replica.value_repairs.in_flight()).sum();
+        let in_flight: usize = self.replicas.iter().map(|replica| replica.disk.value_repairs.in_flight()).sum();
         let count = BACKGROUND_MAX.saturating_sub(in_flight);
         let keys = self.store.damaged_keys(pass.after.as_ref(), count);
         if keys.len() < count {

@@ -57,10 +57,10 @@ impl Replica {
         if self.peers.is_empty() {
             return true;
         }
-        let is_added = self.peers_support_batches
-            && encode(&mut self.write_batch, &mut self.write_batch_time, head, value).is_some();
+        let is_added = self.outgoing.peers_support_batches
+            && encode(&mut self.outgoing.write_batch, &mut self.outgoing.write_batch_time, head, value).is_some();
         cx.shared.ring.selector.batched += u64::from(is_added && cx.shared.linger.has_concurrent_writes());
-        if self.write_batch.len() >= MESSAGE_BYTES_MAX {
+        if self.outgoing.write_batch.len() >= MESSAGE_BYTES_MAX {
             self.flush_write_batch(cx);
         }
         is_added

@@ -118,12 +118,14 @@ pub(super) fn open_with_journal(
     journal.begin()?;
     let lacks_end = journal.lacks_end();
     // An existing mapped store is derived from the journal and may predate a reboot, so it is replaced.
-    let (mut node, recovered) = MappedStore::rebuild(store, &journal, |mapped| {
-        let capacity_bytes = mapped.usage().capacity_bytes;
-        StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
-            .and_then(|(mut node, recovered)| add_damaged_snapshots(&mut node, &journal).map(|()| (node, recovered)))
-            .map_err(|error| StartError::from(journal_error(error, &options.directory, capacity_bytes)))
-    })?;
+    let (mut node, recovered) = loop {
+        let (node, recovered) = replay(&journal, &config, store)?;
+        let rejected = node.store().rejected_indexes();
+        if rejected.is_empty() {
+            break (node, recovered);
+        }
+        rejected.into_iter().for_each(|star| journal.reject_index(star));
+    };
     if let Some(violation) = node.violation() {
         let what = format!("after the replay, {violation}. Keep the journal, and report this as a bug");
         return Err(JournalError::Unusable { path: options.directory.clone(), what }.into());
@@ -139,6 +141,15 @@ pub(super) fn open_with_journal(
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
     node.store_mut().start_journal(journal, on_event)?;
     sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
+}
+
+fn replay(journal: &Journal, config: &NodeConfig, store: &Options) -> Result<(Node, Recovered), StartError> {
+    MappedStore::rebuild(store, journal, |mapped| {
+        let capacity_bytes = mapped.usage().capacity_bytes;
+        StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
+            .and_then(|(mut node, recovered)| add_damaged_snapshots(&mut node, journal).map(|()| (node, recovered)))
+            .map_err(|error| StartError::from(journal_error(error, &journal.options().directory, capacity_bytes)))
+    })
 }
 
 /// Converts the error of a replay into a store of `capacity_bytes`, so that operators and programs can tell what to do.

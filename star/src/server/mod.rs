@@ -1,6 +1,7 @@
 //! [`StarServer`]: one server of a cluster, on threads of its own; see [`star_host`].
 
 mod journal;
+mod key_index;
 mod local;
 mod options;
 mod plane;
@@ -21,16 +22,17 @@ use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-pub use self::{
-    options::{ServerOptions, StartError},
-    plane::control_plane,
-};
 use self::{
+    key_index::IndexSwitch,
     ports::Ports,
     prepared::PreparedServer,
     retirement::Retirement,
     security::{KeyThread, ServerKeys},
     writers::WriteThread,
+};
+pub use self::{
+    options::{ServerOptions, StartError},
+    plane::control_plane,
 };
 use crate::protocol::StarNode;
 
@@ -155,20 +157,33 @@ impl Drop for StarServer {
 }
 
 /// Answers processes of this machine, and tells people of the control plane and of full stops.
-fn companions(server: &mut Server<Node>, plane: ControlPlane, retirement: Option<Retirement>) -> Companions {
+fn companions(
+    server: &mut Server<Node>,
+    plane: ControlPlane,
+    retirement: Option<Retirement>,
+    index_switch: Option<IndexSwitch>,
+) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
     let mut warnings = trouble::Trouble::default();
-    let mut known: Option<Arc<ClusterState>> = None;
+    let (known, cluster) = watch::channel::<Option<Arc<ClusterState>>>(None);
     let listener = move |event: &ControlEvent| {
         report_trouble.send_replace(warnings.update(event));
         if let ControlEvent::Cluster(cluster) = event {
-            tell_of_full_stops(known.as_deref(), cluster);
+            tell_of_full_stops(known.send_replace(Some(Arc::clone(cluster))).as_deref(), cluster);
             retirement.iter().for_each(|retirement| retirement.on_cluster_change(cluster));
-            known = Some(Arc::clone(cluster));
         }
     };
-    Companions { listener: Box::new(listener), task: Box::pin(plane::report(plane, trouble, server.handle())) }
+    let follow_switch = index_switch.map(|switch| switch.follow(plane.client.clone(), cluster));
+    let report = plane::report(plane, trouble, server.handle());
+    let task = async move {
+        if let Some(follow_switch) = follow_switch {
+            tokio::join!(report, follow_switch);
+        } else {
+            report.await;
+        }
+    };
+    Companions { listener: Box::new(listener), task: Box::pin(task) }
 }
 
 /// Says so when a star went on with what a store held after all of its servers had ended, and when it was founded anew, empty,

@@ -8,7 +8,10 @@ use star_host::{Company, ControlPlane, Host, HostError, HostOptions, PlacementOp
 use star_readers::Readers;
 use tracing::info;
 
-use super::{Node, StartError, companions, journal, readers, retirement::Retirement, writers::WriteThread};
+use super::{
+    Node, StartError, companions, journal, key_index::IndexSwitch, readers, retirement::Retirement,
+    writers::WriteThread,
+};
 use crate::protocol::DropPolicy;
 
 /// A server whose resources are open, but that does not run yet.
@@ -21,6 +24,7 @@ pub(super) struct PreparedServer {
     /// Whether `[server] readers` is 0. The server may then take reads back from its reader threads while it is CPU-starved.
     has_auto_readers: bool,
     records_metrics: bool,
+    index_switch: Option<IndexSwitch>,
 }
 
 impl PreparedServer {
@@ -117,6 +121,7 @@ impl PreparedServer {
             company,
         };
         Ok(Self {
+            index_switch: IndexSwitch::configure(&node, options.key_index),
             listener,
             host,
             node,
@@ -129,7 +134,7 @@ impl PreparedServer {
 
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self { listener, host, node, waker, readers, has_auto_readers, records_metrics } = self;
+        let Self { listener, host, node, waker, readers, has_auto_readers, records_metrics, index_switch } = self;
         let plane = host.plane.clone();
         let retirement = Retirement::for_host(&host);
         let companions = move |server: &mut Server<Node>| {
@@ -144,7 +149,7 @@ impl PreparedServer {
             if records_metrics {
                 server.record_metrics();
             }
-            companions(server, plane, retirement)
+            companions(server, plane, retirement, index_switch)
         };
         Host::start(listener, host, move || node, companions)
     }

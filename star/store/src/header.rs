@@ -48,6 +48,9 @@ mod word {
     // 39, the last of this line: the extent of the index.
     pub(super) const SERVING: usize = 64;
     pub(super) const SERVING_END: usize = 80;
+    // The stars that are served, but have keys that are not in the file. Readers before 0.2.0 see them as not served.
+    pub(super) const PARTIAL: usize = 80;
+    pub(super) const PARTIAL_END: usize = 96;
     // The writer's own count, away from what readers look at.
     pub(super) const PLACED: usize = 96;
     // The number of scans of the pins that may free a chunk, and the complement of the incarnation that counts them.
@@ -99,6 +102,8 @@ pub(crate) struct Header<'a>(pub(crate) &'a Memory);
 pub(crate) struct Permit {
     generation: u64,
     lease_until: Time,
+    /// Whether a key that is not in the file may still have an object.
+    pub(crate) is_partial: bool,
 }
 
 /// While this stays the same, no chunk has left its place in the file.
@@ -204,7 +209,7 @@ impl Header<'_> {
         self.begin_change();
         self.set(word::LEASE, 0);
         self.set(word::SUPERSEDED, 0);
-        (word::SERVING..word::SERVING_END).for_each(|at| self.set(at, 0));
+        (word::SERVING..word::PARTIAL_END).for_each(|at| self.set(at, 0));
     }
 
     pub(crate) fn set_writer(self, incarnation: Incarnation, pid: u32, boot: [u64; 2]) {
@@ -284,11 +289,20 @@ impl Header<'_> {
 
     /// The stars that are served, for people.
     pub(crate) fn serving(self, stars: u16) -> Vec<u16> {
-        let serves = |star: &u16| {
-            let (at, bit) = serving_bit(StarId(*star));
-            self.get(at) & bit != 0
-        };
-        (0..stars).filter(serves).collect()
+        (0..stars).filter(|star| self.serves(StarId(*star))).collect()
+    }
+
+    pub(crate) fn serves(self, star: StarId) -> bool {
+        let (at, bit) = serving_bit(star);
+        self.get(at) & bit != 0 || self.is_partial(star)
+    }
+
+    /// Returns whether a star is served, but has keys that are not in the file. A server before 0.2.0 does not clear these bits.
+    #[inline]
+    pub(crate) fn is_partial(self, star: StarId) -> bool {
+        let (at, bit) = serving_bit(star);
+        let load = |word| self.0.load_header(word, Acquire);
+        load(at - word::SERVING + word::PARTIAL) & bit != 0 && load(word::TIMES) == !load(word::INCARNATION)
     }
 
     /// Values that are placed and not published: what a crash would leave to be dropped.
@@ -312,13 +326,14 @@ impl Header<'_> {
         }
     }
 
-    pub(crate) fn set_serving(self, star: StarId, serving: bool) {
+    pub(crate) fn set_serving(self, star: StarId, serving: bool, is_partial: bool) {
         let (at, bit) = serving_bit(star);
-        let old = self.get(at);
-        let new = if serving { old | bit } else { old & !bit };
-        if old != new {
+        let with_bit = |at, is_set| (at, if is_set { self.get(at) | bit } else { self.get(at) & !bit });
+        let words =
+            [with_bit(at, serving && !is_partial), with_bit(at - word::SERVING + word::PARTIAL, serving && is_partial)];
+        if words.iter().any(|(at, new)| self.get(*at) != *new) {
             self.begin_change();
-            self.set(at, new);
+            words.into_iter().for_each(|(at, new)| self.set(at, new));
             self.end_change();
         }
     }
@@ -343,10 +358,11 @@ impl Header<'_> {
             return Err(if superseded { Reason::Moved } else { Reason::NoLease });
         }
         let (at, bit) = serving_bit(star);
-        if self.0.load_header(at, Acquire) & bit == 0 {
+        let is_partial = self.0.load_header(at, Acquire) & bit == 0;
+        if is_partial && !self.is_partial(star) {
             return Err(Reason::NotServing);
         }
-        Ok(Permit { generation, lease_until })
+        Ok(Permit { generation, lease_until, is_partial })
     }
 
     /// A reader's last step: whether what it was allowed at the first has held all the time. `in_time` says whether the

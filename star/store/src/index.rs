@@ -323,6 +323,12 @@ impl Index {
         self.entries_max = self.entries_max.min(entries);
     }
 
+    /// Returns the most keys that it may grow to.
+    #[inline]
+    pub(crate) fn entries_limit(&self) -> u64 {
+        self.entries_limit
+    }
+
     /// Whether a new key may be placed, while `reserved` placed values may each still need a slot.
     pub(crate) fn has_room_for_key(&self, reserved: u64) -> bool {
         self.has_room(reserved, self.entries_max)

@@ -74,7 +74,7 @@ pub enum Answer {
 /// Why a reader cannot answer by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// A write to the key is in flight, its object is due to expire, or some of its bytes are evicted.
+    /// A write to the key is in flight, its object is due to expire, some of its bytes are evicted, or the key may be only on disk.
     Dirty,
     /// The server holds no lease now, so the file may be behind.
     NoLease,

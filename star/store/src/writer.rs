@@ -39,7 +39,7 @@ pub struct MappedStore {
     gauges: Gauges,
     /// Set if the file is sparse.
     growth: Option<Growth>,
-    /// The keys that have an object, by star, in order.
+    /// The keys that have an object in the file, by star, in order.
     keys: Vec<BTreeSet<CompactString>>,
     /// An estimate of the memory that `keys` takes.
     key_heap_bytes: u64,
@@ -52,6 +52,8 @@ pub struct MappedStore {
     /// What changed, for those who watch.
     journal: Journal,
     arriving: Arriving,
+    /// Keys that are only on disk.
+    cold: ColdKeys,
     /// Values that are only on disk. Ends before the journal does, which waits for what is written there.
     tiering: Tiering,
     /// The journal of the server, if it keeps one.
@@ -68,7 +70,7 @@ pub struct MappedStore {
     reads: Arc<ReadStats>,
     /// Bytes that were moved to make room in one piece.
     moved_bytes: u64,
-    /// Objects that are published; equal to the number of `keys`.
+    /// Objects in the file; equal to the number of `keys`.
     objects: u64,
     /// Values that are placed and neither published nor discarded; the header has the same number.
     placed: u64,
@@ -153,6 +155,7 @@ fn is_dirty(slot: Slot, block: Block) -> bool {
 
 mod catalog;
 mod chunks;
+mod cold;
 mod gauges;
 mod giving;
 mod growth;
@@ -170,6 +173,7 @@ mod store_impl;
 mod tiering;
 mod watching;
 
+use cold::ColdKeys;
 use gauges::Gauges;
 pub use giving::Pinned;
 use growth::Growth;

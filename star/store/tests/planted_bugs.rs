@@ -10,11 +10,35 @@ fn the_tests_of_memory_find_their_planted_bugs() {
         ("no-probation", "scans::scans_of_three_times_the_store"),
         ("unchecked-value-range", "scans::a_range_is_not_served_from_a_block_that_was_damaged"),
     ] {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        let output = command.arg(test).env("STAR_PLANTED_BUG", bug).output().unwrap();
-        let report = String::from_utf8_lossy(&output.stdout);
-        // An optimized build has no planted bugs.
-        let expected = if cfg!(debug_assertions) { "0 passed; 1 failed" } else { "1 passed; 0 failed" };
-        assert!(report.contains(expected), "{bug}: {report}");
+        assert_found(bug, test);
     }
+}
+
+#[test]
+fn the_tests_of_the_key_index_find_their_planted_bugs() {
+    let bugs = [
+        ("index-damage-reads-as-absent", "cold_keys::a_damaged_table_reads_as_damage"),
+        ("index-manifest-unchecked", "cold_keys::a_damaged_or_lost_manifest"),
+        ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
+        ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),
+        ("index-miss-proves-absence", "cold_keys::a_reader_does_not_take"),
+        ("index-values-unreferenced", "cold_keys::a_repair_that_never_ends"),
+        ("index-relocation-forgotten", "cold_keys::values_of_cold_keys"),
+        ("index-outdated-read-used", "cold_keys::random_operations"),
+        ("index-removal-forgotten", "cold_keys::random_operations"),
+        ("index-changed-key-evicted", "cold_keys::random_operations"),
+    ];
+    // These tests mostly wait for the disk.
+    for some in bugs.chunks(5) {
+        std::thread::scope(|scope| some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test)))));
+    }
+}
+
+fn assert_found(bug: &str, test: &str) {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    let output = command.arg(test).env("STAR_PLANTED_BUG", bug).output().unwrap();
+    let report = String::from_utf8_lossy(&output.stdout);
+    // An optimized build has no planted bugs.
+    let expected = if cfg!(debug_assertions) { "0 passed; 1 failed" } else { "1 passed; 0 failed" };
+    assert!(report.contains(expected), "{bug}: {report}");
 }

@@ -98,7 +98,7 @@ impl<S: Subject> World<S> {
         // Only the first server has damaged values, so that others can repair them.
         if let Some(node) = self.servers[0].node.as_mut().and_then(S::as_star_mut)
             && objects.settings.damages_values
-            && let Some(key) = damaged_values::damage_one(node, &mut objects.random)
+            && let Some(key) = stores::with_all_keys(node, |node| damaged_values::damage_one(node, &mut objects.random))
         {
             self.trace.event(self.now, &[41], &[], || format!("FAULT the value of {key:?} is damaged at server 0"));
         }
@@ -167,7 +167,7 @@ impl<S: Subject> World<S> {
         if std::mem::replace(&mut objects.checked[usize::from(id.0)], state) == state {
             return Ok(());
         }
-        stores::check(node, &mut objects.ledger, &objects.clocks, self.now)
+        stores::with_all_keys(node, |node| stores::check(node, &mut objects.ledger, &objects.clocks, self.now))
             .map_err(|what| format!("server {id}: {what}"))
     }
 
@@ -198,7 +198,7 @@ impl<S: Subject> World<S> {
         }
         let now_ms = objects.clocks.time_ms(ServerId(0), self.now);
         let mut nodes = self.servers.iter().filter_map(|server| server.node.as_ref()?.as_star());
-        nodes.find_map(|node| stores::leftover(node, now_ms))
+        nodes.find_map(|node| stores::with_all_keys(node, |node| stores::leftover(node, now_ms)))
     }
 
     /// Starts a last read of each object.

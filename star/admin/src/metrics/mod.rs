@@ -55,6 +55,9 @@ pub(super) async fn respond(state: &State) -> Response {
             }
             out.common.push(("writer", writer.to_owned()));
             server::add_write_thread(&mut out, status);
+            if let Some(index) = storage.key_indexes.get(&line.name) {
+                server::add_key_index(&mut out, index);
+            }
             if let Some(requests) = requests {
                 add_requests(&mut out, "star", &requests);
                 out.add(

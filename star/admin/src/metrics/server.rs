@@ -4,7 +4,7 @@ use star_core::{
     config::Config,
     security::Refusal,
     status::ServerStatus,
-    storage::{DiskState, DiskStatus},
+    storage::{DiskState, DiskStatus, KeyIndexStatus},
     store::JournalUsage,
 };
 
@@ -77,6 +77,13 @@ pub(super) fn add_write_thread(out: &mut Exposition, status: &ServerStatus) {
         out.add(name, help, value);
     }
     status.journal.iter().for_each(|journal| add_journal(out, journal));
+}
+
+/// Adds the metrics of a write thread's key index.
+pub(super) fn add_key_index(out: &mut Exposition, index: &KeyIndexStatus) {
+    out.add("star_index_cold_keys", "Keys that are only in the key index on disk.", index.cold_keys);
+    out.add("star_index_size_bytes", "The size of the key index's files.", index.bytes);
+    out.add("star_index_blocking_reads_total", "Reads of the key index by the write thread.", index.blocking_reads);
 }
 
 fn add_journal(out: &mut Exposition, journal: &JournalUsage) {

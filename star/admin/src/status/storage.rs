@@ -11,7 +11,7 @@ use star_core::{
     StarId,
     health::{Assessment, Level, ProblemKind},
     status::field,
-    storage::{DiskState, DiskStatus, MovedStar, PlacementStatus, StorageStatus, Wait},
+    storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, StorageStatus, Wait},
 };
 
 use super::{
@@ -38,6 +38,8 @@ pub struct Storage {
     waits: Vec<Wait>,
     /// By the names of the write threads.
     moved: BTreeMap<String, Vec<MovedStar>>,
+    /// By the names of the write threads.
+    pub key_indexes: BTreeMap<String, KeyIndexStatus>,
 }
 
 impl Storage {
@@ -56,6 +58,7 @@ impl Storage {
             add_space(machines.entry(machine_of(name)).or_default(), &own, &placement);
             storage.disks_of_threads.insert(name.clone(), own.disks.clone());
             storage.add_disks(machine_of(name), own.disks);
+            storage.key_indexes.insert(name.clone(), own.key_index);
             if !own.moved.is_empty() {
                 storage.moved.insert(name.clone(), own.moved);
             }
@@ -143,6 +146,11 @@ impl Storage {
                     format::bytes(disk.value_bytes)
                 )
             }));
+        }
+        for (name, index) in self.key_indexes.iter().filter(|(_, index)| !index.stars.is_empty()) {
+            let [cold, all] = [index.cold_keys, index.cold_keys + index.resident_keys].map(format::count);
+            let bytes = format::bytes(index.bytes);
+            lines.push(format!("{name}: {cold} of {all} keys are only on disk, in an index of {bytes}"));
         }
         for (name, moved) in &self.moved {
             let mut by_reason = BTreeMap::<&str, Vec<StarId>>::new();

@@ -10,6 +10,7 @@ pub(crate) mod demo;
 pub(crate) mod disk;
 pub(crate) mod fault;
 pub(crate) mod get;
+pub(crate) mod index;
 pub(crate) mod keys;
 pub(crate) mod ls;
 pub(crate) mod man;
@@ -45,6 +46,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::S3(args) => s3::run(&global, &args),
         Command::Server(args) => server::run(&global, &args),
         Command::Disk(args) => disk::run(&global, &args),
+        Command::Index(args) => index::run(&global, &args),
         Command::Keys(args) => keys::run(&global, &args),
         Command::Set(args) => set::run(&global, &args),
         Command::Get(args) => get::run(&global, &args),
@@ -79,6 +81,7 @@ fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
         Command::Up(_) => Some(("up", "starts its own cluster")),
         Command::Demo(_) => Some(("demo", "starts its own cluster")),
         Command::Serve(_) => Some(("serve", "finds its cluster through the configuration")),
+        Command::Index(_) => Some(("index", "finds its cluster through the configuration")),
         Command::Store(_) => Some(("store", "reads only local files")),
         Command::Check(_) => Some(("check", "reads only local files")),
         Command::Config(_) => Some(("config", "reads only local files")),

@@ -132,15 +132,21 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
 fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
     let directories = journal::directories(std::iter::once(&args.file).chain(&args.journals))?;
     let journals = Journals::open(&directories)?;
-    let objects = journals.merge();
-    let report = journal::Report::new(&directories, &journals, &objects.merged);
+    let mut report = journal::Report::new(&directories, &journals);
+    let mut has_matches = false;
+    let mut highest = Version::default();
+    for slice in journals.slices() {
+        let slice = slice?;
+        let merged = journals.merge(&slice).merged;
+        report.add_findings(&merged);
+        has_matches |= merged.objects.keys().any(|key| is_match(key.as_str(), &options.prefix));
+        highest = merged.objects.values().map(|found| found.version).fold(highest, Version::max);
+    }
     // The operator can still interrupt a restore of stale objects.
     report.print_findings();
-    let has_matches = objects.merged.objects.keys().any(|key| is_match(key.as_str(), &options.prefix));
     require_match(options, has_matches, "the journals")?;
-    let highest = objects.merged.objects.values().map(|found| found.version).max().unwrap_or_default();
     let progress = value::waiting("restoring", None);
-    let mut source = JournalSource { objects: &objects, report, progress: progress.clone() };
+    let mut source = JournalSource { report, progress: progress.clone() };
     let Some(totals) = restore(global, args, options, highest, &mut source, &progress)? else {
         return Ok(Exit::Interrupted);
     };

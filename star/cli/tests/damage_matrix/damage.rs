@@ -41,7 +41,19 @@ pub(crate) fn numbered_files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
 }
 
 pub(crate) fn number_of(path: &Path, prefix: &str) -> Option<usize> {
-    path.file_name()?.to_str()?.strip_prefix(prefix)?.parse().ok()
+    // The marker of key indexes is named like a log file, with a longer number.
+    path.file_name()?.to_str()?.strip_prefix(prefix)?.parse::<u32>().ok().map(|number| number as usize)
+}
+
+/// Returns the star whose key index has this table.
+fn star_of_table(path: &Path) -> Option<usize> {
+    path.ancestors().nth(2)?.file_name()?.to_str()?.strip_prefix("index-")?.split('-').next()?.parse().ok()
+}
+
+fn index_tables(journal: &Path) -> impl Iterator<Item = PathBuf> {
+    let mut indexes: Vec<_> = fs::read_dir(journal).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    indexes.sort();
+    indexes.into_iter().flat_map(|index| numbered_files(&index.join("tables"), ""))
 }
 
 /// A file, and the writes in it with their offsets.
@@ -55,7 +67,7 @@ pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Tar
     let journal = directory(&template.live(), "journal", server);
     let mut paths = match file {
         File::NewestLog | File::OlderLog => numbered_files(&journal, "log-"),
-        File::Snapshot => numbered_files(&journal, "star-"),
+        File::Snapshot => numbered_files(&journal, "star-").into_iter().chain(index_tables(&journal)).collect(),
         File::Values => numbered_files(&journal, "values-"),
         File::ControlPlane => {
             let entries = fs::read_dir(directory(&template.live(), "control", server)).into_iter().flatten().flatten();
@@ -214,7 +226,7 @@ impl Damage {
             (File::NewestLog, Fault::LastBit) => writes.first().copied(),
             _ => None,
         };
-        Loss { writes, star: number_of(path, "star-"), end_from }
+        Loss { writes, star: number_of(path, "star-").or_else(|| star_of_table(path)), end_from }
     }
 
     fn move_away(&mut self, path: &Path) -> bool {

@@ -50,7 +50,11 @@ fn run(cells: &[Cell], seed: u64) {
     };
     thread::scope(|scope| (0..number_from("DAMAGE_JOBS", 3)).for_each(|_| drop(scope.spawn(work))));
     let repeat = |(cell, outcome): (Cell, Result<String, String>)| {
-        Some(format!("make damage CELLS={cell} SEED={seed}  # {}", outcome.err()?))
+        Some(format!(
+            "make damage CELLS={cell} SEED={seed}{}  # {}",
+            if cluster::has_cold_keys(cell) { " COLD_KEYS=1" } else { "" },
+            outcome.err()?
+        ))
     };
     let failed: Vec<String> = results.into_inner().unwrap().into_iter().filter_map(repeat).collect();
     assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));

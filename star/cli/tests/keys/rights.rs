@@ -309,7 +309,7 @@ fn only_an_admin_key_writes_the_s3_entry() {
 #[test]
 fn only_an_admin_key_uses_the_reserve() {
     let cluster = KeysCluster::stopped(1, "[control]\nlease_ttl_ms = 4000");
-    cluster.edit_config("[store]\n", "[store]\nentries_max = 8\n");
+    cluster.edit_config("[store]\n", "[store]\nentries_max = 8\nkey_index = \"off\"\n");
     cluster.keys(&["init"]);
     let cluster = cluster.started();
     let writer = cluster.client(Some(&cluster.add_key("writer", &["--write", ""])));

@@ -122,8 +122,7 @@ impl Agent {
         let before = match found {
             None => {
                 self.check_store_belongs_to(None)?;
-                // This id is unique because incarnations are, so two clusters with the same name do not mix.
-                let cluster = format!("{}-{:x}", self.config.cluster, self.me.incarnation.0);
+                let cluster = ClusterState::new_id(&self.config.cluster, self.me.incarnation);
                 let state = Arc::new(ClusterState::new(cluster, self.config.plan.stars));
                 BaseState { revision: Revision::ABSENT, state }
             }

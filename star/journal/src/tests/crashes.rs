@@ -318,10 +318,12 @@ fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
 }
 
 /// Returns the places in the engine's source that sync a file or a directory.
+///
+/// A key index cannot run on the simulated file system, because its library calls the real one. `star chaos` cuts its power instead.
 fn syncs_in_source(directory: &Path, sites: &mut BTreeSet<(PathBuf, u32)>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() && !path.ends_with("tests") {
+        if path.is_dir() && !path.ends_with("tests") && !path.ends_with("key_index") {
             syncs_in_source(&path, sites);
         } else if path.is_file() && !path.ends_with("fs.rs") {
             let calls = [".sync_all()", ".sync_data()", "directory.sync()", "archive.sync()", "self.sync()"];

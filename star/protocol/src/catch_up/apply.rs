@@ -41,8 +41,8 @@ impl Replica {
         referenced: &CopiedValues,
     ) -> bool {
         self.record_copy_start(cx);
-        self.catch_up.goal = self.catch_up.goal.max(changes.committed);
-        if let Some(Since::Objects { after, .. }) = &self.catch_up.since {
+        self.copy.catch_up.goal = self.copy.catch_up.goal.max(changes.committed);
+        if let Some(Since::Objects { after, .. }) = &self.copy.catch_up.since {
             let end = if let Since::Objects { after: end, .. } = &changes.next { end.as_deref() } else { None };
             kept::remove_others(cx.store, cx.config, self.star, (after.as_deref(), end), &changes.objects);
         }
@@ -51,9 +51,9 @@ impl Replica {
         }
         self.journal_copy(cx, &changes, values);
         let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, .. } = changes;
-        if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (&self.catch_up.since, &next) {
+        if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (&self.copy.catch_up.since, &next) {
             self.sessions = Sessions::default();
-            self.recent = RecentChanges::after(*objects_after);
+            self.copy.recent = RecentChanges::after(*objects_after);
         }
         self.note_recent(objects, forgotten, self.changes_retained(cx.config));
         if cx.config.has_bug(Bug::SessionsLostAtCatchUp) {
@@ -69,8 +69,8 @@ impl Replica {
         let mut changed: Vec<(Seq, Key)> = objects.into_iter().map(|one| (one.seq, one.key)).collect();
         changed.retain(|(seq, _)| *seq > Seq(0));
         changed.sort_unstable();
-        changed.into_iter().for_each(|(seq, key)| self.recent.push(seq, &key, max));
-        self.recent.forget_up_to(forgotten);
+        changed.into_iter().for_each(|(seq, key)| self.copy.recent.push(seq, &key, max));
+        self.copy.recent.forget_up_to(forgotten);
     }
 }
 

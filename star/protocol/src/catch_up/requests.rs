@@ -6,10 +6,11 @@ use star_core::{
     object::is_internal,
     protocol::Effects,
     replication::{catch_up::Since, retransmit::retransmit_timeout},
-    store::Store,
+    store::{Availability, Store},
 };
 
 use super::{
+    cold_keys::{Deferred, DeferredPart},
     large_parts::{Ask, LargePart, allowed_bytes},
     stall::Response,
     write_limit::WriteBudget,
@@ -41,6 +42,7 @@ pub(crate) struct Transfer {
     budget: WriteBudget,
     /// Set if the part of the request in flight has a value that needs a place in the queue.
     large_part: Option<LargePart>,
+    pub(super) deferred: Option<Deferred>,
 }
 
 impl Transfer {
@@ -48,6 +50,7 @@ impl Transfer {
     pub(super) fn on_view(&mut self, is_learner: bool) {
         self.asks_leader = false;
         self.large_part = None;
+        self.deferred = None;
         if !is_learner {
             self.budget = WriteBudget::default();
         }
@@ -62,7 +65,9 @@ impl Transfer {
 impl Replica {
     /// Sends the next request, unless an answer is still to be expected.
     pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.continue_catch_up(cx);
         if self.lacks_objects(cx.me())
+            && self.copy.transfer.deferred.is_none()
             && !self.awaits_drop(cx.config)
             && !self.awaits_space(cx.me(), cx.store)
             && self.is_request_due(cx)
@@ -74,8 +79,8 @@ impl Replica {
     /// Returns whether a request must be sent now. That of a large part waits for its turn, and has a longer timeout.
     fn is_request_due<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
         let NodeConfig { repair_after, catch_up_bytes_max, .. } = *cx.config;
-        let Some(part) = self.transfer.large_part.as_mut().filter(|_| !self.catch_up.is_behind) else {
-            return self.catch_up.is_due(cx.now, repair_after);
+        let Some(part) = self.copy.transfer.large_part.as_mut().filter(|_| !self.copy.catch_up.is_behind) else {
+            return self.copy.catch_up.is_due(cx.now, repair_after);
         };
         let timeout = retransmit_timeout(repair_after, part.requests.saturating_sub(1), part.value_bytes);
         let is_due = cx.shared.large_parts.poll(self.star, part.value_bytes.into(), cx.now, catch_up_bytes_max)
@@ -89,24 +94,24 @@ impl Replica {
 
     /// Handles a source that has refused a part, because one of its values has `value_bytes`.
     fn on_part_refused<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, value_bytes: u32) {
-        if self.transfer.large_part.is_none_or(|part| part.value_bytes < value_bytes) {
-            self.transfer.large_part = Some(LargePart { value_bytes, requested_at: None, requests: 0 });
+        if self.copy.transfer.large_part.is_none_or(|part| part.value_bytes < value_bytes) {
+            self.copy.transfer.large_part = Some(LargePart { value_bytes, requested_at: None, requests: 0 });
             self.tend_catch_up(cx);
         }
     }
 
     /// Repeats the request in flight, or chooses between the scan and the changes.
     fn request_next<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (follows, scan_waits) = match self.catch_up.in_flight() {
+        let (follows, scan_waits) = match self.copy.catch_up.in_flight() {
             Some(request) => (matches!(request, Since::Writes { .. }), false),
             None => {
                 let scan_waits = self.is_ahead_of_pace(cx);
-                (scan_waits || (self.transfer.scans_due == 0 && self.writes_behind() > 0), scan_waits)
+                (scan_waits || (self.copy.transfer.scans_due == 0 && self.writes_behind() > 0), scan_waits)
             }
         };
         match self.follow_request().filter(|_| follows && self.may_follow(cx)) {
             Some(since) => {
-                let ask = self.catch_up.next_request_at(cx.now, &since);
+                let ask = self.copy.catch_up.next_request_at(cx.now, &since);
                 self.send_request(cx, ask, since);
             }
             None if scan_waits => {}
@@ -116,16 +121,17 @@ impl Replica {
 
     /// Whether the scan must wait for the rate limit. A joining member has no limit, because writes wait for it.
     pub(super) fn is_ahead_of_pace<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
-        self.is_scanning() && !self.catch_up.is_behind && cx.shared.copy_pace.must_wait(cx.now)
+        self.is_scanning() && !self.copy.catch_up.is_behind && cx.shared.copy_pace.must_wait(cx.now)
     }
 
     fn is_scanning(&self) -> bool {
-        matches!(self.catch_up.since, Some(Since::Objects { .. }))
+        matches!(self.copy.catch_up.since, Some(Since::Objects { .. }))
     }
 
     /// Whether this is a learner that can keep up with writes. One that lacks space takes no values.
     fn may_follow<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
-        let has_space = cx.store.has_disk_room() && self.skipped != Skipped::InThisPass && !self.transfer.lacks_memory;
+        let has_space =
+            cx.store.has_disk_room() && self.disk.skipped != Skipped::InThisPass && !self.copy.transfer.lacks_memory;
         self.view.learners.contains(&cx.me()) && has_space
     }
 
@@ -136,7 +142,7 @@ impl Replica {
 
     /// Returns the seq after which this server still needs the changed keys.
     fn copy_position(&self) -> Option<Seq> {
-        match self.catch_up.since.as_ref()? {
+        match self.copy.catch_up.since.as_ref()? {
             Since::Objects { begun, .. } => *begun,
             Since::Writes { objects_after, .. } => Some(*objects_after),
         }
@@ -144,31 +150,42 @@ impl Replica {
 
     /// Returns the number of committed writes that this catch-up has yet to fetch, according to the answers so far.
     pub(crate) fn writes_behind(&self) -> u64 {
-        self.copy_position().map_or(0, |position| self.catch_up.goal.0.saturating_sub(position.0))
+        self.copy_position().map_or(0, |position| self.copy.catch_up.goal.0.saturating_sub(position.0))
     }
 
     /// Returns the number of objects that the scan has passed, if one is in progress.
     pub(crate) fn objects_scanned(&self) -> Option<u64> {
-        self.is_scanning().then_some(self.transfer.scanned)
+        self.is_scanning().then_some(self.copy.transfer.scanned)
     }
 
     /// Requests the next part of the scan or, after the scan, the next changes.
     pub(crate) fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let (ask, since) = self.catch_up.next_request(cx.now, self.committed);
+        let (ask, since) = self.copy.catch_up.next_request(cx.now, self.committed);
         self.send_request(cx, ask, since);
     }
 
-    fn send_request<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, ask: u64, since: Since) {
+    pub(super) fn send_request<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        ask: u64,
+        since: Since,
+    ) {
         let Some(source) = self.source(cx.me()) else { return };
         let kept = match &since {
-            Since::Objects { after, .. } if !self.offers_nothing => {
-                kept::offer(cx.store, cx.config, self.star, after.as_deref(), cx.level_of(source))
+            Since::Objects { after, .. } if !self.copy.offers_nothing => {
+                match self.fetch_own_keys(cx, after.as_deref()) {
+                    Availability::Ready => {
+                        kept::offer(cx.store, cx.config, self.star, after.as_deref(), cx.level_of(source))
+                    }
+                    Availability::Pending => return self.copy.transfer.deferred = Some(Deferred::Request(ask, since)),
+                    _ => return,
+                }
             }
             _ => Vec::new(),
         };
-        let value_bytes = match self.transfer.large_part {
+        let value_bytes = match self.copy.transfer.large_part {
             // Writes wait for a joining member, so it must not wait for another star.
-            _ if self.catch_up.is_behind => 0,
+            _ if self.copy.catch_up.is_behind => 0,
             Some(LargePart { value_bytes, requested_at: Some(_), .. }) => value_bytes,
             _ => allowed_bytes(cx.config),
         };
@@ -180,18 +197,18 @@ impl Replica {
     /// from time to time, in case one does not answer. After a stall the leader takes its turn too.
     fn source(&self, me: ServerId) -> Option<ServerId> {
         let leader = self.view.leader;
-        let is_source = |id: &ServerId| *id != me && (*id != leader || self.join.has_stalled);
+        let is_source = |id: &ServerId| *id != me && (*id != leader || self.copy.join.has_stalled);
         let others: Vec<ServerId> = self.view.serving().filter(is_source).collect();
-        if self.catch_up.is_behind || self.transfer.asks_leader || others.is_empty() {
+        if self.copy.catch_up.is_behind || self.copy.transfer.asks_leader || others.is_empty() {
             return (leader != me).then_some(leader);
         }
-        self.catch_up.choose_source(me, &others)
+        self.copy.catch_up.choose_source(me, &others)
     }
 
     /// Returns the request with this number, unless the catch-up has moved on since. An answer is valid only at its request's position.
-    fn open_request(&self, me: ServerId, ask: u64) -> Option<Since> {
-        let request = self.catch_up.request(Ask::decode(ask).number).filter(|_| self.lacks_objects(me)).cloned();
-        request.clone().filter(|_| request == self.catch_up.since || request == self.follow_request())
+    pub(super) fn open_request(&self, me: ServerId, ask: u64) -> Option<Since> {
+        let request = self.copy.catch_up.request(Ask::decode(ask).number).filter(|_| self.lacks_objects(me)).cloned();
+        request.clone().filter(|_| request == self.copy.catch_up.since || request == self.follow_request())
     }
 
     /// Handles a source that has dropped the requested changes. A member that joined or restarted recently has few of them, so the scan
@@ -210,7 +227,7 @@ impl Replica {
         } else if from == self.view.leader {
             self.forget_order(cx);
             self.ask_for_changes(cx);
-        } else if !std::mem::replace(&mut self.transfer.asks_leader, true) {
+        } else if !std::mem::replace(&mut self.copy.transfer.asks_leader, true) {
             self.request_next(cx);
         }
     }
@@ -223,15 +240,21 @@ impl Replica {
         changes: Changes,
         values: &Bytes,
     ) {
-        let Some(request) = self.open_request(cx.me(), ask) else { return };
-        if self.transfer.large_part.take().is_some() {
+        self.on_part(cx, DeferredPart { ask, changes, values: values.clone(), fetched: 0 });
+    }
+
+    pub(super) fn on_part<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, part: DeferredPart) {
+        let Some(request) = self.open_request(cx.me(), part.ask) else { return };
+        if self.copy.transfer.large_part.take().is_some() {
             cx.shared.large_parts.leave(self.star);
         }
-        self.join.response = Response::Useless;
-        let committed = changes.committed;
+        self.copy.join.response = Response::Useless;
+        let committed = part.changes.committed;
         if self.has_recorded_beyond(committed) && !cx.config.has_bug(Bug::OlderSourceTaken) {
             return; // The source has yet to apply what clients may know from here. It is asked again.
         }
+        let Some(DeferredPart { changes, values, .. }) = self.with_own_keys(cx, &request, part) else { return };
+        let values = &values;
         let before = self.copy_position();
         let next = match (&request, self.is_scanning()) {
             (Since::Objects { .. }, _) => self.take_scanned(cx, changes, values),
@@ -240,27 +263,27 @@ impl Replica {
         };
         let Some(next) = next else { return };
         self.record_source_early(cx, committed);
-        let is_complete = cx.config.has_bug(Bug::EarlyPromotion) || self.catch_up.is_complete(&next, committed);
-        let has_moved = !is_complete && self.catch_up.advance(next);
-        if has_moved && !self.catch_up.is_exact() {
-            self.join.count_part();
+        let is_complete = cx.config.has_bug(Bug::EarlyPromotion) || self.copy.catch_up.is_complete(&next, committed);
+        let has_moved = !is_complete && self.copy.catch_up.advance(next);
+        if has_moved && !self.copy.catch_up.is_exact() {
+            self.copy.join.count_part();
         }
         if is_complete {
-            self.join.response = Response::Missing;
+            self.copy.join.response = Response::Missing;
             self.now_exact(cx, committed);
         }
         let is_caught_up = self.writes_behind() == 0;
         if is_caught_up {
-            self.transfer.asks_leader = false;
-            self.transfer.budget = WriteBudget::default();
+            self.copy.transfer.asks_leader = false;
+            self.copy.transfer.budget = WriteBudget::default();
         } else if let (Since::Writes { .. }, Some(before), Some(position)) = (request, before, self.copy_position())
             && (before < position && position < committed)
         {
-            self.transfer.budget.add(position.0 - before.0, self.catch_up.goal);
+            self.copy.transfer.budget.add(position.0 - before.0, self.copy.catch_up.goal);
         }
         // A learner that makes no progress lets its limit expire.
         if let Some(position) = self.copy_position().filter(|_| (has_moved || is_caught_up) && self.may_follow(cx)) {
-            self.send_write_limit(cx, self.transfer.budget.limit(cx.config, position));
+            self.send_write_limit(cx, self.copy.transfer.budget.limit(cx.config, position));
         }
         let has_more =
             if self.is_scanning() { !self.is_ahead_of_pace(cx) || (has_moved && !is_caught_up) } else { has_moved };
@@ -277,8 +300,8 @@ impl Replica {
         values: &Bytes,
     ) -> Option<Since> {
         if !kept::are_here(cx.store, cx.config, &changes.objects) {
-            self.catch_up.goal = self.catch_up.goal.max(changes.committed);
-            self.offers_nothing = true;
+            self.copy.catch_up.goal = self.copy.catch_up.goal.max(changes.committed);
+            self.copy.offers_nothing = true;
             self.ask_for_changes(cx);
             return None;
         }
@@ -288,7 +311,7 @@ impl Replica {
         let new_bytes = new_bytes(cx.store, &changes.objects);
         self.take_or_count(cx, changes, values)?;
         cx.shared.copy_pace.took(cx.now, new_bytes, cx.config.copy_bytes_per_second);
-        let transfer = &mut self.transfer;
+        let transfer = &mut self.copy.transfer;
         transfer.scanned += count as u64;
         transfer.scans_due = if new_bytes > 0 { 0 } else { transfer.scans_due.saturating_sub(1) };
         if matches!(next, Since::Writes { .. }) {
@@ -308,7 +331,7 @@ impl Replica {
         values: &Bytes,
     ) -> Option<Since> {
         let (Some(Since::Objects { after: key, .. }), Since::Writes { after, .. }) =
-            (&self.catch_up.since, &changes.next)
+            (&self.copy.catch_up.since, &changes.next)
         else {
             return None;
         };
@@ -316,7 +339,7 @@ impl Replica {
         if !self.may_follow(cx) {
             return None; // The disk has filled up since the request.
         }
-        self.catch_up.goal = self.catch_up.goal.max(changes.committed);
+        self.copy.catch_up.goal = self.copy.catch_up.goal.max(changes.committed);
         if !changes.objects.is_empty() && !cx.config.has_bug(Bug::ChangesLostInScan) {
             // The request results and the list of recent changes start at the end of the scan.
             changes.remembered = Vec::new();
@@ -324,13 +347,13 @@ impl Replica {
             changes.objects.iter_mut().for_each(|changed| changed.seq = Seq(0));
             // `take_part` and the journal tell changes from a range of keys by this position.
             let request = self.follow_request();
-            let scan = std::mem::replace(&mut self.catch_up.since, request);
+            let scan = std::mem::replace(&mut self.copy.catch_up.since, request);
             let taken = self.take_or_count(cx, changes, values);
-            self.catch_up.since = scan;
-            self.transfer.lacks_memory = taken.is_none();
+            self.copy.catch_up.since = scan;
+            self.copy.transfer.lacks_memory = taken.is_none();
             taken?;
         }
-        self.transfer.scans_due = SCANS_PER_FOLLOW;
+        self.copy.transfer.scans_due = SCANS_PER_FOLLOW;
         Some(next)
     }
 
@@ -358,7 +381,7 @@ impl Replica {
         let is_taken = self.take_part(cx, changes, values);
         if !is_taken {
             cx.shared.counters.no_space += 1;
-            self.join.response = Response::TooLarge;
+            self.copy.join.response = Response::TooLarge;
         }
         is_taken.then_some(())
     }

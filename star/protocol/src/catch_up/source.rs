@@ -8,11 +8,12 @@ use star_core::{
     object::{OBJECTS_LEVEL, TIMES_LEVEL, Trailer},
     protocol::Effects,
     replication::catch_up::Since,
-    store::{Modified, Store, StoredEncoding, Summary, ValueFault},
+    store::{Availability, KeyScan, Modified, Store, StoredEncoding, Summary, ValueFault},
 };
 
 use super::{PLACEHOLDER_BYTES, large_parts::Ask, times, write_limit::RETAINED_PARTS};
 use crate::{
+    cold_keys::{IndexBug, fetch_key, fetch_scan, has_cold_keys},
     config::NodeConfig,
     context::Context,
     kept::Offer,
@@ -21,7 +22,10 @@ use crate::{
     replica::Replica,
 };
 
-/// A question for objects that waits for values from the disk.
+/// What a key that is being read from disk counts towards a part. That bounds the reads of one part.
+const PENDING_KEY_BYTES: usize = 1024;
+
+/// A question for objects that waits for keys or values from the disk.
 #[derive(Debug)]
 pub(crate) struct Question {
     from: ServerId,
@@ -48,6 +52,8 @@ struct Part {
     allowed_bytes: usize,
     /// The length of a longer value that the part would have.
     refused_bytes: Option<usize>,
+    /// Whether the key index is damaged at one of its keys.
+    is_unreadable: bool,
 }
 
 impl Part {
@@ -77,6 +83,11 @@ impl Part {
         if let Some(place) = self.places.get(key) {
             self.objects[*place].seq = seq;
             return;
+        }
+        match fetch_key(store, key, false) {
+            Availability::Ready => {}
+            Availability::Pending => return self.missing_bytes += PENDING_KEY_BYTES,
+            _ => return self.is_unreadable = true,
         }
         let value_bytes = store.header_of(key).map_or(0, |header| header.value_bytes);
         if self.allowed_bytes > 0 && value_bytes > self.allowed_bytes {
@@ -136,12 +147,20 @@ impl Replica {
         if level < OBJECTS_LEVEL && !cx.store.catalog(self.star).is_empty() {
             return; // It would serve chunks as objects, and could not decode the rest.
         }
-        let unrepaired = if level >= 1 { self.value_repairs.failed() } else { Set::default() };
+        let unrepaired = if level >= 1 { self.disk.value_repairs.failed() } else { Set::default() };
         let mut part = Part { unrepaired, allowed_bytes: Ask::decode(ask).value_bytes as usize, ..Part::default() };
-        self.questions.retain(|question| question.from != from);
+        self.copy.questions.retain(|question| question.from != from);
         let question = Question { from, ask, since: since.clone(), kept: kept.to_vec() };
         let next = match since {
             Since::Objects { begun, after } => {
+                match fetch_scan(cx.store, || {
+                    KeyScan::of_star(self.star, "", after.as_deref(), cx.config.part_entries + 1)
+                }) {
+                    Availability::Ready => {}
+                    _ if cx.config.has_bug(IndexBug::PartWithoutKeys) => {}
+                    Availability::Pending => return self.copy.questions.push(question),
+                    _ => return, // The asker asks another.
+                }
                 // Older learners fetch no changes before the scan ends, so the set would only grow.
                 let deferred = begun.filter(|_| level >= 2).map(|begun| self.changed_keys(cx.config, begun));
                 let offer = Offer::new(kept, cx.config, level);
@@ -149,25 +168,30 @@ impl Replica {
                 self.part_of_objects(cx, begun, after.as_deref(), offer, &deferred, &mut part)
             }
             // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
-            Since::Writes { after, objects_after } if objects_after >= self.recent.forgotten().min(self.committed) => {
+            Since::Writes { after, objects_after }
+                if objects_after >= self.copy.recent.forgotten().min(self.committed) =>
+            {
                 self.part_of_writes(cx, after, objects_after, &mut part)
             }
             // Which objects were changed since then is forgotten here.
             Since::Writes { .. } => return self.send(cx, from, Body::TooOld { ask }),
         };
+        if part.is_unreadable {
+            return;
+        }
         if let Some(value_bytes) = part.refused_bytes {
             let ask = Ask { value_bytes: value_bytes as u32, is_refusal: true, ..Ask::decode(ask) }.encode();
             return self.send(cx, from, Body::TooOld { ask });
         }
         if part.missing_bytes > 0 {
             part.damaged.iter().for_each(|key| drop(self.repair_value(cx, key)));
-            return self.questions.push(question);
+            return self.copy.questions.push(question);
         }
         let Part { objects, remembered, mut values, .. } = part;
         if level >= TIMES_LEVEL && !cx.config.has_bug(ObjectBug::TimesNotCopied) {
             times::append(cx.store, &objects, &mut values);
         }
-        let forgotten = self.recent.forgotten();
+        let forgotten = self.copy.recent.forgotten();
         let evicted = self.sessions.evicted();
         let committed = self.committed;
         let version_floor = self.version_floor;
@@ -179,7 +203,8 @@ impl Replica {
     /// Returns keys that changed after `begun`. The asker gets them with the changes, so the scan may omit any of them. If it sent them, a
     /// scan with a rate limit would never overtake a client that appends keys.
     fn changed_keys(&self, config: &NodeConfig, begun: Seq) -> Set<Key> {
-        self.recent
+        self.copy
+            .recent
             .after_seq(begun)
             .take(config.part_entries.saturating_mul(RETAINED_PARTS))
             .map(|(_, key)| key)
@@ -199,14 +224,17 @@ impl Replica {
         let begun = begun.map_or(self.committed, |begun| begun.min(self.committed));
         let mut last = None;
         let mut is_all = true;
+        // Only so many cold keys were fetched. Deferred keys add nothing to the part.
+        let mut keys_left = if has_cold_keys(cx.store, self.star) { cx.config.part_entries } else { usize::MAX };
         cx.store.list(self.star, "", after, &mut |key| {
             // The asker has more to offer, perhaps, when all that it offered is kept.
-            if part.is_full(cx.config) || offer.is_used_up() {
+            if part.is_full(cx.config) || offer.is_used_up() || keys_left == 0 {
                 is_all = false;
                 return false;
             }
             part.add_unless_kept(cx.store, &Key::new(key), &mut offer, deferred);
             last = Some(key.into());
+            keys_left -= 1;
             true
         });
         if !is_all {
@@ -223,7 +251,7 @@ impl Replica {
         objects_after: Seq,
         part: &mut Part,
     ) -> Since {
-        let mut changed = self.recent.after_seq(after.max(objects_after)).peekable();
+        let mut changed = self.copy.recent.after_seq(after.max(objects_after)).peekable();
         // The part is full before it reaches the last of that many results.
         let texts_max = cx.config.part_entries.saturating_add(1);
         let mut results = self.sessions.changes(after, self.committed, texts_max).into_iter().peekable();
@@ -247,7 +275,7 @@ impl Replica {
 
     /// Values have come from the disk that questions may wait for.
     pub(crate) fn answer_questions<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        for Question { from, ask, since, kept } in std::mem::take(&mut self.questions) {
+        for Question { from, ask, since, kept } in std::mem::take(&mut self.copy.questions) {
             self.on_catch_up(cx, from, ask, since, &kept);
         }
     }

@@ -100,19 +100,19 @@ impl Replica {
         let me = cx.me();
         let timeout = cx.config.join_timeout;
         if !self.is_joining(me) {
-            if self.serves(me) || cx.now.since(self.join.in_view_at) >= timeout {
-                self.join = JoinProgress::default();
+            if self.serves(me) || cx.now.since(self.copy.join.in_view_at) >= timeout {
+                self.copy.join = JoinProgress::default();
             }
             return;
         }
         // The rate limit, the queue and a drop wait on purpose, and a full disk has its own report.
-        let is_waiting = self.is_ahead_of_pace(cx) || self.transfer.is_queued() || self.awaits_drop(cx.config);
+        let is_waiting = self.is_ahead_of_pace(cx) || self.copy.transfer.is_queued() || self.awaits_drop(cx.config);
         if is_waiting || self.learns_without_space(me, cx.store) {
-            self.join.progress_at = None;
+            self.copy.join.progress_at = None;
         }
         let ready = (self.view.is_member(me) && self.installed).then(|| self.ready.min(self.base));
-        let stage = Stage { parts: self.join.parts, is_exact: self.catch_up.is_exact(), ready };
-        self.join.update(cx.now, stage, self.view.epoch, timeout);
+        let stage = Stage { parts: self.copy.join.parts, is_exact: self.copy.catch_up.is_exact(), ready };
+        self.copy.join.update(cx.now, stage, self.view.epoch, timeout);
     }
 
     /// Returns this server's join and its time without progress, if that is long enough to report.
@@ -122,8 +122,9 @@ impl Replica {
         config: &NodeConfig,
         cluster: Option<&ClusterState>,
     ) -> Option<(StalledJoin, Duration)> {
-        let stalled_for = self.join.stalled_for(now, config.join_timeout).filter(|_| self.is_joining(config.me))?;
-        let restart = self.join.restart_in.filter(|epoch| *epoch == self.view.epoch);
+        let stalled_for =
+            self.copy.join.stalled_for(now, config.join_timeout).filter(|_| self.is_joining(config.me))?;
+        let restart = self.copy.join.restart_in.filter(|epoch| *epoch == self.view.epoch);
         Some((StalledJoin::new(self.star, self.stall_cause(config, cluster), restart), stalled_for))
     }
 
@@ -132,10 +133,10 @@ impl Replica {
         let name =
             |id: ServerId| cluster.and_then(|it| it.server(id)).map_or_else(|| id.to_string(), |it| it.name.clone());
         let leader = name(self.view.leader);
-        if self.lacks_objects(me) && !self.catch_up.is_exact() {
+        if self.lacks_objects(me) && !self.copy.catch_up.is_exact() {
             let sources: Vec<String> = self.view.serving().map(name).collect();
             let sources = sources.join(", ");
-            return match self.join.response {
+            return match self.copy.join.response {
                 Response::TooLarge => "its store is full: give the server more memory or a larger [store] \
                                        capacity_bytes, or delete objects"
                     .to_owned(),
@@ -149,7 +150,7 @@ impl Replica {
         }
         if self.view.is_member(me) && !self.installed {
             format!("the leader {leader} has not completed the view change: check its log, and the network to it")
-        } else if self.view.is_member(me) && (self.ready < self.base || self.committed < self.catch_up.goal) {
+        } else if self.view.is_member(me) && (self.ready < self.base || self.committed < self.copy.catch_up.goal) {
             format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
         } else if !self.may_advance(config) {
             "its journal is not synced: check its disk".to_owned()

@@ -149,18 +149,18 @@ impl Replica {
         last: Seq,
     ) {
         if self.leads(cx.me()) && self.view.learners.contains(&from) {
-            self.write_limits.set(from, last, cx.now);
+            self.copy.write_limits.set(from, last, cx.now);
             self.release_writes(cx);
         }
     }
 
     /// Expires old limits, and stamps the waiting writes that the others permit.
     pub(crate) fn release_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.write_limits.update(cx.now);
-        if self.write_limits.waiting.is_empty() || !self.installed || !self.leads(cx.me()) {
+        self.copy.write_limits.update(cx.now);
+        if self.copy.write_limits.waiting.is_empty() || !self.installed || !self.leads(cx.me()) {
             return;
         }
-        while let Some(id) = self.write_limits.release(self.log.last()) {
+        while let Some(id) = self.copy.write_limits.release(self.log.last()) {
             // The write may have been dropped meanwhile, and a late copy of it may be incomplete.
             if self.buffer.get(&id).is_some_and(Buffered::is_complete) {
                 self.stamp(cx, id);

@@ -48,29 +48,29 @@ impl Attachment {
 impl Replica {
     /// Stops writing records, before the star is changed in a way that no record describes.
     pub(crate) fn detach<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.attachment = Attachment::Detached(self.position());
+        self.disk.attachment = Attachment::Detached(self.position());
         cx.store.suspend_snapshots(self.star);
     }
 
     /// Asks for the snapshot that attaches a detached star again.
     pub(crate) fn request_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        if let Attachment::Detached(position) = self.attachment {
-            self.attachment = Attachment::Requested(position);
+        if let Attachment::Detached(position) = self.disk.attachment {
+            self.disk.attachment = Attachment::Requested(position);
             cx.store.request_snapshot(self.star);
         }
     }
 
     /// Takes the next step towards attachment, if one is due.
     pub(crate) fn update_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        match self.attachment {
+        match self.disk.attachment {
             Attachment::Detached(_) if self.may_replace_files(cx) => self.request_attachment(cx),
             Attachment::Snapshotting if cx.store.has_requested_snapshot(self.star) => {
-                self.attachment = Attachment::Attached;
+                self.disk.attachment = Attachment::Attached;
             }
             _ => {}
         }
-        if self.attachment == Attachment::Attached && self.log_repair.is_some() && self.is_served() {
-            self.log_repair = None;
+        if self.disk.attachment == Attachment::Attached && self.disk.log_repair.is_some() && self.is_served() {
+            self.disk.log_repair = None;
         }
     }
 
@@ -83,7 +83,7 @@ impl Replica {
         let me = cx.me();
         let View { learners, .. } = &self.view;
         if learners.contains(&me) {
-            return self.catch_up.is_exact();
+            return self.copy.catch_up.is_exact();
         }
         // The agent withdraws the claim once it has seen a holder run.
         let is_withdrawn = |record: &ServerRecord| record.doubtful.iter().all(|claim| claim.star != self.star);
@@ -93,17 +93,17 @@ impl Replica {
 
     /// Prepares the star for a snapshot. Returns false if it must not have one.
     pub(super) fn attach_for_snapshot<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
-        if let Attachment::Requested(frozen) = self.attachment {
-            self.attachment = Attachment::Snapshotting;
-            self.tally.records = self.tally.records.max(frozen.map_or(0, |frozen| frozen.records));
+        if let Attachment::Requested(frozen) = self.disk.attachment {
+            self.disk.attachment = Attachment::Snapshotting;
+            self.disk.tally.records = self.disk.tally.records.max(frozen.map_or(0, |frozen| frozen.records));
             self.mark_discontinuity();
             // Two incarnations may continue from the same prefix. Their counts must differ, or a replay could mix their records.
-            self.tally.records += (cx.config.incarnation.0 % (1 << 16)) << 20;
-            self.journaled.committed = self.committed;
+            self.disk.tally.records += (cx.config.incarnation.0 % (1 << 16)) << 20;
+            self.disk.journaled.committed = self.committed;
             // Without this snapshot, a replay must not apply what follows to what came before.
             self.write(cx, Change::Detached, &[]);
         }
-        self.attachment.is_writing()
+        self.disk.attachment.is_writing()
     }
 
     /// Stops serving the star, because another server has committed a write that this holder lacks: its journal was truncated. The next
@@ -111,7 +111,7 @@ impl Replica {
     pub(crate) fn fail_as_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.leave(cx);
         self.write(cx, Change::Detached, &[]);
-        self.attachment = Attachment::Failed;
+        self.disk.attachment = Attachment::Failed;
         cx.store.suspend_snapshots(self.star);
         cx.store.set_serving(self.star, false);
         let View { star, epoch, founded, resumed, .. } = self.view;

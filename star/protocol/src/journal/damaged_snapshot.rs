@@ -186,7 +186,7 @@ impl<S: Store> StarNode<S> {
     ) -> Result<(), RecoverError> {
         let replica = self.replicas.get_mut(usize::from(star.0));
         // Without a repair, the log alone has rebuilt the star.
-        let Some(repair) = replica.and_then(|replica| replica.log_repair.as_deref_mut()) else { return Ok(()) };
+        let Some(repair) = replica.and_then(|replica| replica.disk.log_repair.as_deref_mut()) else { return Ok(()) };
         let mut snapshot = DamagedSnapshot { cluster: None, base: None, state: None, parts, is_own: true };
         if let Some(state) = state {
             let mut collector = Collector::default();

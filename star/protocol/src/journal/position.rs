@@ -60,21 +60,21 @@ pub(super) struct Positions {
 impl Replica {
     /// Where this server's log of the star ends.
     pub(crate) fn log_end(&self) -> LogEnd {
-        LogEnd::new(self.tally.order, self.ready, self.committed)
+        LogEnd::new(self.disk.tally.order, self.ready, self.committed)
     }
 
     /// What the journal has of the star; `None` if its end is damaged.
     pub(super) fn position(&self) -> Option<Position> {
-        if self.attachment.is_writing() {
-            Some(Position { star: self.star, records: self.tally.records, end: self.log_end() })
+        if self.disk.attachment.is_writing() {
+            Some(Position { star: self.star, records: self.disk.tally.records, end: self.log_end() })
         } else {
-            self.attachment.frozen()
+            self.disk.attachment.frozen()
         }
     }
 
     /// Records that the store has objects of the star that no journal record explains.
     pub(crate) fn mark_discontinuity(&mut self) {
-        self.tally.records += DISCONTINUITY;
+        self.disk.tally.records += DISCONTINUITY;
     }
 }
 

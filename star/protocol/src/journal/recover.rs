@@ -154,7 +154,7 @@ impl<S: Store> StarNode<S> {
         }
         if let Some(position) = position {
             let star = self.index_of(position.star)?;
-            self.replicas[star].tally.order = position.end.epoch;
+            self.replicas[star].disk.tally.order = position.end.epoch;
         }
         Ok(position)
     }

@@ -29,8 +29,8 @@ impl Replica {
         match change {
             Change::Epoch { epoch, founded, resumed } => {
                 if self.view.epoch == epoch {
-                    self.journaled.taken_over = epoch;
-                    self.tally.order = epoch;
+                    self.disk.journaled.taken_over = epoch;
+                    self.disk.tally.order = epoch;
                 }
                 self.view.epoch = epoch;
                 self.view.founded = founded;
@@ -49,7 +49,7 @@ impl Replica {
                 self.redo(cx, Change::CopiedByReference { since, changes, referenced: CopiedValues::new() }, value);
             }
             Change::CopiedByReference { since, changes, referenced } => {
-                self.catch_up.since = since;
+                self.copy.catch_up.since = since;
                 if !self.apply_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value), &referenced) {
                     cx.shared.counters.no_space += 1;
                 }
@@ -103,8 +103,8 @@ impl Replica {
                 repeats: 0,
             });
         }
-        self.journaled.taken_over = self.view.epoch;
-        self.tally.order = self.view.epoch;
+        self.disk.journaled.taken_over = self.view.epoch;
+        self.disk.tally.order = self.view.epoch;
         self.add_stamp(stamp);
         if self.make_ready(cx, self.ready.next(), &stamp) {
             self.ready = self.ready.next();
@@ -130,16 +130,16 @@ impl Replica {
             self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
         }
         if cx.config.has_bug(JournalBug::GoalNotInJournal) {
-            self.catch_up.reset();
+            self.copy.catch_up.reset();
         }
-        self.catch_up = self.catch_up.after_restart();
+        self.copy.catch_up = self.copy.catch_up.after_restart();
         let View { star, mut epoch, founded, resumed, .. } = self.view;
         if cx.config.has_bug(JournalBug::SameEpochAgain) {
             epoch = Epoch(epoch.0.saturating_sub(1));
         }
         self.view = View { star, epoch, founded, resumed, ..View::default() };
-        let taken_over = self.journaled.taken_over;
-        self.journaled = JournalProgress { committed: self.committed, taken_over, ..JournalProgress::default() };
+        let taken_over = self.disk.journaled.taken_over;
+        self.disk.journaled = JournalProgress { committed: self.committed, taken_over, ..JournalProgress::default() };
         self.missing.clear();
         cx.store.set_serving(self.star, false);
     }

@@ -103,7 +103,7 @@ impl<S: Store> StarNode<S> {
     /// Records the commits of writes with references, even on an idle server. From then on, damage to such a value affects only its key.
     pub(crate) fn record_referenced_commits(&mut self) {
         for replica in &mut self.replicas {
-            if replica.journaled.committed < replica.journaled.last_referenced {
+            if replica.disk.journaled.committed < replica.disk.journaled.last_referenced {
                 replica.journal_committed(&mut self.shared.journal);
             }
         }

@@ -118,7 +118,7 @@ impl<'b> StarReplay<'b> {
         if self.mode == Mode::Applying {
             self.records = position.records;
             self.is_counted = true;
-            replica.tally.order = position.end.epoch;
+            replica.disk.tally.order = position.end.epoch;
             replica.commit_to(cx, position.end.committed);
         } else {
             self.collector.take_position(position.end);
@@ -148,11 +148,11 @@ impl<'b> StarReplay<'b> {
         replica: &mut Replica,
         cx: &mut Context<'_, S, E>,
     ) -> Replayed {
-        replica.tally.records = self.records;
+        replica.disk.tally.records = self.records;
         if self.mode == Mode::Applying {
             return Replayed::Intact(replica.log_end());
         }
-        replica.attachment = Attachment::Detached(self.end);
+        replica.disk.attachment = Attachment::Detached(self.end);
         cx.store.suspend_snapshots(replica.star);
         replica.begin_log_repair(cx, self.collector.salvaged);
         Replayed::Damaged { prefix: replica.log_end(), end: self.end.map(|position| position.end) }

@@ -70,7 +70,7 @@ impl Replica {
             resumed,
             committed: self.committed,
             version_floor: self.version_floor,
-            goal: self.catch_up.goal,
+            goal: self.copy.catch_up.goal,
             remembered: remembered.iter().map(|(_, change)| change.to_remembered()).collect(),
             evicted: self.sessions.evicted(),
         }
@@ -89,10 +89,10 @@ impl Replica {
         let State { committed, version_floor, goal, remembered, evicted, .. } = state;
         self.reset_log(committed);
         self.version_floor = version_floor;
-        self.catch_up.goal = goal;
+        self.copy.catch_up.goal = goal;
         // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
         let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
-        self.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
+        self.copy.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
         self.sessions = Sessions::default();
         self.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);
     }

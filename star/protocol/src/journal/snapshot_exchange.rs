@@ -81,7 +81,9 @@ impl Replica {
     ) {
         let me = cx.me();
         for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= LEVEL) {
-            let Some(repair) = self.log_repair.as_mut().filter(|repair| repair.snapshots.own.is_some()) else { return };
+            let Some(repair) = self.disk.log_repair.as_mut().filter(|repair| repair.snapshots.own.is_some()) else {
+                return;
+            };
             let to = (peer.incarnation, self.view.epoch);
             let sending = &mut repair.snapshots.sending;
             if sending.get(&peer.id).is_none_or(|sending| sending.to != to) {
@@ -92,7 +94,7 @@ impl Replica {
     }
 
     fn send_snapshot_piece<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
-        let Some(repair) = &mut self.log_repair else { return };
+        let Some(repair) = &mut self.disk.log_repair else { return };
         let (Some(own), Some(sending)) = (repair.snapshots.own.clone(), repair.snapshots.sending.get_mut(&to)) else {
             return;
         };
@@ -116,7 +118,7 @@ impl Replica {
         message: &SnapshotMessage<'_>,
     ) {
         // Without a repair nothing is acknowledged, so the sender repeats its piece.
-        let Some(repair) = self.log_repair.as_mut().filter(|_| self.view.is_lost()) else { return };
+        let Some(repair) = self.disk.log_repair.as_mut().filter(|_| self.view.is_lost()) else { return };
         let snapshots = &mut repair.snapshots;
         match *message {
             SnapshotMessage::Piece { owner, offset, is_last, bytes } => {

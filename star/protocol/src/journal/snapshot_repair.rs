@@ -108,7 +108,7 @@ impl Replica {
         if self.log_end().covers(goal) {
             return;
         }
-        let Some(mut repair) = self.log_repair.take_if(is_due) else { return };
+        let Some(mut repair) = self.disk.log_repair.take_if(is_due) else { return };
         let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
         if let Some(plan) = Plan::new(cx.config, &snapshots, &repair.salvaged, &self.view, goal) {
             repair.has_advanced = true;
@@ -124,7 +124,7 @@ impl Replica {
                 self.record_journal_progress(cx, cx.shared.cluster_mark);
             }
         }
-        self.log_repair = Some(repair);
+        self.disk.log_repair = Some(repair);
     }
 
     /// Adds what the damaged snapshots know to a copy that lacks writes, once their loss is accepted. `written` has the last write of

@@ -9,10 +9,11 @@ use star_core::{
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ChunkRanges, ObjectInfo, Run, Trailer},
     protocol::Effects,
-    store::Store,
+    store::{Availability, Store},
 };
 
 use crate::{
+    cold_keys::fetch_key,
     config::NodeConfig,
     context::Context,
     message::Message,
@@ -44,12 +45,13 @@ fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
 
 /// Returns whether the object that a read has found is still the key's, and no write to the key is in flight.
 fn is_current(store: &impl Store, read: &Read, info: &ObjectInfo) -> bool {
-    store.look_up(&read.key) == (Some(info.version), false)
+    fetch_key(store, &read.key, true) == Availability::Ready && store.look_up(&read.key) == (Some(info.version), false)
 }
 
 impl Replica {
     /// Responds to a read with the key's committed object, once its bytes are available.
     pub(crate) fn respond<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+        let Some(read) = self.with_key(cx, read) else { return };
         let Some(header) = cx.store.header_of(&read.key) else {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
         };
@@ -118,9 +120,17 @@ impl Replica {
     fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
         while let Some(part) = assembly.left.peek() {
             let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
+            match fetch_key(cx.store, &key, true) {
+                Availability::Ready => {}
+                Availability::Pending => return self.reads.assemblies.push(assembly),
+                _ => {
+                    let error = self.index_damage_error(cx);
+                    return assembly.fail(cx, &error);
+                }
+            }
             let Some(bytes) = cx.store.fetch_range(&key, part.range.clone()) else {
                 match self.refuse_unreadable(cx, &key) {
-                    None => return self.assemblies.push(assembly),
+                    None => return self.reads.assemblies.push(assembly),
                     Some(refusal) if is_current(cx.store, &assembly.read, &assembly.info) => {
                         return assembly.fail(cx, &refusal);
                     }
@@ -148,7 +158,7 @@ impl Replica {
 
     /// Continues the reads that wait for a chunk from the disk.
     pub(crate) fn continue_assemblies<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        for assembly in std::mem::take(&mut self.assemblies) {
+        for assembly in std::mem::take(&mut self.reads.assemblies) {
             self.assemble(cx, assembly);
         }
     }

@@ -15,12 +15,13 @@ use star_core::{
     message::Condition,
     object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
     protocol::Effects,
-    store::Store,
+    store::{Availability, KeyScan, Store},
     time::Time,
 };
 
 use super::{ObjectBug, early_collection::RecentReaders, trailer_of};
 use crate::{
+    cold_keys::fetch_scan,
     context::Context,
     message::{Message, Operation, WriteHead},
     replica::Replica,
@@ -44,6 +45,8 @@ pub(crate) struct Collector {
     next_review: Time,
     /// [`star_core::status::Counters::no_space`] at the last tick.
     shortages: u64,
+    /// Whether the keys of a run are being read from disk.
+    awaits_keys: bool,
 }
 
 impl Collector {
@@ -115,6 +118,15 @@ impl Replica {
         trailers.flat_map(Trailer::runs).map(|run| run.id).collect()
     }
 
+    /// Continues a collection that waits for keys from the disk.
+    pub(crate) fn continue_collection<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        let has_capacity = self.log.last().0 - self.committed.0 < super::UNCOMMITTED_MAX;
+        if std::mem::take(&mut self.collector.awaits_keys) && has_capacity && self.can_delete(cx) {
+            self.collect_chunks(cx, false);
+            self.advance(cx);
+        }
+    }
+
     /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
     pub(super) fn collect_chunks<S: Store, E: Effects<Message>>(
         &mut self,
@@ -135,7 +147,19 @@ impl Replica {
             let queue = if unread.is_empty() { due } else { unread };
             let Some(run) = queue.pop() else { break };
             if garbage.contains(&run) && !referenced.contains(&run) {
-                cx.store.list(self.star, &run.chunk_prefix(), None, &mut |key| {
+                let prefix = run.chunk_prefix();
+                // The deletes of the last ticks may still be in flight.
+                let limit = 8 * DELETES_PER_TICK;
+                match fetch_scan(cx.store, || KeyScan::of_star(self.star, &prefix, None, limit)) {
+                    Availability::Ready => {}
+                    Availability::Pending => {
+                        queue.push(run);
+                        self.collector.awaits_keys = true;
+                        break;
+                    }
+                    _ => continue,
+                }
+                cx.store.list(self.star, &prefix, None, &mut |key| {
                     keys.extend(Some(Key::new(key)).filter(|key| !self.dirty.contains_key(key)));
                     keys.len() < DELETES_PER_TICK
                 });

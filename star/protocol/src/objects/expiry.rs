@@ -1,10 +1,17 @@
 //! Expiry. An object expires when its star's leader deletes it, which is a write like any other. So clocks decide only when that
 //! happens, and every history stays linearizable.
 
-use star_core::{key::Key, message::Condition, object::Trailer, protocol::Effects, store::Store};
+use star_core::{
+    key::Key,
+    message::Condition,
+    object::Trailer,
+    protocol::Effects,
+    store::{Availability, Store},
+};
 
 use super::{ObjectBug, trailer_of};
 use crate::{
+    cold_keys::fetch_key,
     context::Context,
     message::{Message, Operation, WriteId},
     replica::Replica,
@@ -84,7 +91,7 @@ impl Replica {
         }
         let due = catalog.due(now_ms).filter(|key| !self.dirty.contains_key(*key));
         for key in due.take(DELETES_PER_TICK).cloned().collect::<Vec<_>>() {
-            if self.can_delete(cx) {
+            if self.can_delete(cx) && fetch_key(cx.store, &key, true) == Availability::Ready {
                 self.expire(cx, key);
             }
         }

@@ -36,7 +36,7 @@ pub struct Chunk {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Evicted {
-    /// The key's own value.
+    /// The key's own value, or the key itself. Such a key may have no object.
     Value,
     /// Some chunks of the key's object.
     Chunks(EvictedChunks),
@@ -56,7 +56,8 @@ impl Reader {
     /// Returns what is evicted of a key's object, or is about to be. This is only a hint, for a read that was refused.
     pub fn evicted<'k>(&self, key: impl Into<KeyRef<'k>>) -> Option<Evicted> {
         let key = key.into();
-        let block = self.guess_block(key)?;
+        let is_partial = Header(&self.memory).is_partial(key.star(self.stars()));
+        let Some(block) = self.guess_block(key) else { return is_partial.then_some(Evicted::Value) };
         if block.is_hidden() {
             return Some(Evicted::Value);
         }
@@ -66,7 +67,7 @@ impl Reader {
         let (head, block) = self.pin_block(self.holder.as_ref()?, key, &mut Live(&self.clock)).ok()??;
         // A shared object is in memory.
         let trailer = head.shared().is_none().then(|| block.told_encoding().trailer(&head))??;
-        let is_hidden = |chunk: &Chunk| self.guess_block((&chunk.key).into()).is_some_and(Block::is_hidden);
+        let is_hidden = |chunk: &Chunk| self.guess_block((&chunk.key).into()).map_or(is_partial, Block::is_hidden);
         let size = trailer.size();
         let chunks = self.chunks(key, trailer).filter(is_hidden).collect::<Vec<_>>();
         (!chunks.is_empty()).then(|| Evicted::Chunks(EvictedChunks { size, chunks, _head: head }))

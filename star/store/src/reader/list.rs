@@ -93,7 +93,11 @@ impl Reader {
         let permit = header.permit(StarId(0))?;
         // The same generation means the same stars, and the permit that is confirmed is the first: its lease is the
         // earliest of all.
-        (1..self.geometry.stars).try_for_each(|star| header.permit(StarId(star)).map(|_| ()))?;
+        for star in (0..self.geometry.stars).map(StarId) {
+            if header.permit(star)?.is_partial {
+                return Err(Reason::NotServing);
+            }
+        }
         Ok(permit)
     }
 

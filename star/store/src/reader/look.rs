@@ -168,6 +168,7 @@ impl Reader {
                 true
             }
             _ if !Table::is_home(memory, aim) => return None,
+            _ if permit.is_partial => return Some(Err(Reason::Dirty)),
             _ => false,
         };
         surroundings.at(Step::Taken);

@@ -31,7 +31,7 @@ impl MappedStore {
         if now >= self.gauges.next_update {
             self.gauges.next_update = now + UPDATE_EVERY;
             self.gauges.store.set(self.reserved_bytes());
-            self.gauges.keys.set(self.key_heap_bytes);
+            self.gauges.keys.set(self.key_heap_bytes + self.cold.heap_bytes());
             self.gauges.disk_reads.set(self.tiering.heap_bytes());
         }
     }

@@ -31,7 +31,14 @@ pub struct Pinned {
 impl MappedStore {
     /// Whether the index has room for one more value that is placed.
     pub(super) fn has_entry_for(&mut self, key: &Key) -> bool {
-        self.reserve_entries(self.placed) || self.index.has_room_for_mark(self.placed) && self.find(key).is_some()
+        self.reserve_entries(self.placed)
+            || self.index.has_room_for_mark(self.placed) && self.find(key).is_some()
+            || self.evict_keys_for_entry(key)
+    }
+
+    /// Returns whether evicting other keys has made space for one more entry.
+    pub(super) fn evict_keys_for_entry(&mut self, key: &Key) -> bool {
+        self.evict_keys_for(key, |store| store.index.has_room_for_key(store.placed).then_some(())).is_some()
     }
 
     /// A block for a value that comes now.
@@ -82,7 +89,8 @@ impl MappedStore {
     #[inline]
     pub(super) fn allocate_block(&mut self, key: &Key, shape: Shape) -> Option<usize> {
         let footprint = Footprint { bytes: shape.total(), is_aligned: is_mapped_chunk(key, shape.value_bytes()) };
-        let span = self.room_for(footprint.span())?;
+        let span = self.room_for(footprint.span());
+        let span = span.or_else(|| self.evict_keys_for(key, |store| store.allocator.allocate(footprint.span())))?;
         Some(self.position_in(span, footprint))
     }
 

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Spot};
 use crate::{
+    block::Block,
     checksum,
     index::{KEYS_PER_BUCKET, Slot},
 };
@@ -65,7 +66,7 @@ impl MappedStore {
         let mut keys = vec![BTreeSet::new(); self.keys.len()];
         thread::scope(|scope| {
             let mut sorting = Vec::new();
-            for (star, entries) in journal.objects() {
+            for (star, entries) in journal.objects_outside_indexes() {
                 // More stars than the cluster has are refused with the log.
                 let Some(files) = files.get_mut(usize::from(star.0)) else { break };
                 let names = self.restore_star(journal, entries, files)?;
@@ -78,6 +79,11 @@ impl MappedStore {
             }
             Ok(())
         })?;
+        for (tree, catalog) in journal.indexes() {
+            if let Some(files) = files.get_mut(usize::from(tree.star().0)) {
+                self.restore_index(tree, catalog, files);
+            }
+        }
         self.referenced_files = files;
         self.keys = keys;
         self.count_key_heap();
@@ -105,7 +111,9 @@ impl MappedStore {
                 let (modified, trailer) = Modified::split_trailer(encoding, trailer);
                 let written = (version, modified);
                 let restored = match body {
-                    Body::Here(value) => self.insert_resident(&key, encoding, written, value),
+                    Body::Here(value) => {
+                        self.insert_value(&key, encoding, written, value).map(|block| self.add_to_catalog(&key, block))
+                    }
                     Body::Stored(stored) => {
                         files.insert(stored.spot.file);
                         let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
@@ -117,14 +125,14 @@ impl MappedStore {
         }
     }
 
-    /// Inserts an object with its value under a new key. The caller adds the key to the sorted set.
-    fn insert_resident(
+    /// Inserts an object with its value under a new key. The caller adds it to the sorted keys and to the catalog.
+    pub(super) fn insert_value(
         &mut self,
         key: &Key,
         encoding: StoredEncoding,
         written: (Version, Modified),
         value: &[u8],
-    ) -> Result<(), NoSpace> {
+    ) -> Result<Block, NoSpace> {
         if !self.has_entry_for(key) {
             return Err(self.no_space(value.len()));
         }
@@ -133,8 +141,7 @@ impl MappedStore {
         block.seal(&self.memory, written, key.hash(), checksum::of_value(value));
         self.insert(key, Slot::new(key.hash(), block.at, true, false));
         self.count_published(block);
-        self.add_to_catalog(key, block);
-        Ok(())
+        Ok(block)
     }
 
     /// Starts the journal's threads, and sends all further records there. These threads call `notify` with each event.
@@ -157,10 +164,11 @@ impl MappedStore {
         self.suspended.iter().for_each(|star| engine.suspend_snapshots(*star));
         self.requested.iter().for_each(|star| engine.request_snapshot(*star));
         self.start_background_io(engine.io_pool(), &options);
+        self.cold.start_reads(engine.index_reader());
         let request_turn = Box::new(move || notify(Event::Kept));
         let is_idle = engine.is_incomplete();
         if is_idle {
-            self.count_large();
+            self.count_block_bytes();
         }
         self.journaling = Some(Journaling {
             request_turn,
@@ -246,6 +254,7 @@ impl MappedStore {
         let faults = &self.tiering.faults;
         let scrubber = &self.tiering.scrubber;
         usage.damaged_values = faults.damaged_count();
+        usage.damaged_files += self.cold.damaged_stars().count() as u64;
         usage.repairs += faults.repairs;
         usage.scrub_passes = usage.scrub_passes.min(scrubber.passes);
         let age = scrubber.last_pass.filter(|_| usage.scrub_passes > 0).map(|end| Clock.now().since(end).as_secs());
@@ -272,7 +281,7 @@ impl MappedStore {
             return;
         }
         if !relies && !self.try_unhide_all() {
-            // Only the journal has the evicted values, so a restart must still recover from it.
+            // Only the journal has the evicted keys and values, so a restart must still recover from it.
             return;
         }
         let Some(journaling) = &mut self.journaling else { return };

@@ -1,7 +1,9 @@
 //! The sorted keys of each star, which are on the heap, and the memory that they take.
 
+use std::ops::Bound;
+
 use compact_str::CompactString;
-use star_core::Key;
+use star_core::{Key, StarId};
 
 use super::MappedStore;
 
@@ -13,6 +15,18 @@ fn heap_bytes(key: &str) -> u64 {
 }
 
 impl MappedStore {
+    /// Iterates over the keys of a star that are in memory, begin with `prefix`, and sort after `after`.
+    pub(super) fn resident_keys<'s, 'p>(
+        &'s self,
+        star: StarId,
+        prefix: &'p str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'s str> + use<'s, 'p> {
+        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+        let keys = self.keys.get(usize::from(star.0)).map(|keys| keys.range::<str, _>((start, Bound::Unbounded)));
+        keys.unwrap_or_default().map(CompactString::as_str).take_while(move |key| key.starts_with(prefix))
+    }
+
     /// Records that a key has an object.
     pub(super) fn add_key(&mut self, key: &Key) {
         if self.keys[usize::from(key.star(self.geometry.stars).0)].insert(CompactString::new(key.as_str())) {

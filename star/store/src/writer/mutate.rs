@@ -16,8 +16,15 @@ use crate::{
 impl MappedStore {
     /// Marks a key dirty, and adds a slot for it if it has none.
     pub(super) fn mark(&mut self, key: &Key, hint: Hint) -> Result<Hint, NoSpace> {
-        let Some((position, slot, block)) = self.find_at(key, hint) else {
-            let has_space = self.index.has_room_for_mark(self.placed) || self.reserve_entries(self.placed);
+        let mut found = self.find_at(key, hint);
+        if found.is_none() && !self.cold.is_unused() {
+            self.pin_for_write(key)?;
+            found = self.find(key);
+        }
+        let Some((position, slot, block)) = found else {
+            let has_space = self.index.has_room_for_mark(self.placed)
+                || self.reserve_entries(self.placed)
+                || self.evict_keys_for_entry(key);
             return if has_space { self.insert_mark(key).map(|()| Hint::default()) } else { Err(self.no_space(0)) };
         };
         if block.is_hidden() {
@@ -52,7 +59,7 @@ impl MappedStore {
         written: (Version, Modified),
         dirty: bool,
     ) {
-        self.copy_before_change(key);
+        self.before_change(key);
         let block = self.block_of(place);
         if block.is_evicted() {
             return self.publish_reference(key, block, written, dirty);
@@ -88,7 +95,10 @@ impl MappedStore {
 
     /// Removes a key's object, and records the change for watchers. `dirty`: another write is in flight.
     pub(super) fn remove_object(&mut self, key: &Key, dirty: bool) {
-        self.copy_before_change(key);
+        if let Some(version) = self.before_change(key) {
+            self.notify(key, version, None);
+        }
+        self.after_removal(key);
         let Some((position, slot, block)) = self.find(key) else {
             if dirty {
                 // By the order of calls the later write has marked the key already, so this is a key with a slot.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, fs, io, path::Path, sync::Arc};
 use star_core::{Key, StarId, object::Catalog, store::Store};
 
 use super::{
-    Gauges, MappedStore,
+    ColdKeys, Gauges, MappedStore,
     growth::{AREA_BYTES_MIN, explain_shortage, first_buckets, geometry_for, geometry_instead_of, reserve_tables},
     tiering::Tiering,
 };
@@ -112,6 +112,7 @@ impl MappedStore {
             journal: Journal::new(options.incarnation),
             catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
+            cold: ColdKeys::default(),
             tiering: Tiering::default(),
             journaling: None,
             referenced_files: Vec::new(),
@@ -223,6 +224,7 @@ impl MappedStore {
             journal: Journal::new(options.incarnation),
             catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
+            cold: ColdKeys::default(),
             tiering: Tiering::default(),
             journaling: None,
             referenced_files: Vec::new(),

@@ -1,15 +1,15 @@
 //! Copies the objects of a star (shard) into a snapshot on disk while writes continue, and decides when to take snapshots and how fast.
 //!
 //! A snapshot has each object as it was at the end of one turn, but is copied in small steps. An object that changes meanwhile is copied
-//! right before the change.
+//! right before the change. The snapshot of a star with a key index is a checkpoint of that index, which has only the changed keys.
 
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{Clock, Key, StarId, Time, collections::Set, store::Modified};
 
-use super::{MappedStore, tiering::LOG_RESERVE_BYTES};
-use crate::journal::{Body, Entry, Piece, Spot};
+use super::{MappedStore, cold::SnapshotKind, tiering::LOG_RESERVE_BYTES};
+use crate::journal::{Body, Engine, Entry, IndexChange, Piece, Record, Spot};
 
 /// The snapshot bytes to copy for each byte written to the log, so that the log does not outgrow the snapshots.
 pub(super) const COPIED_PER_WRITTEN: u64 = 4;
@@ -44,7 +44,11 @@ pub(super) struct ActiveSnapshot {
     after: Option<CompactString>,
     /// Later keys that were copied before a change, or that did not exist when the snapshot began.
     done: Set<CompactString>,
+    kind: SnapshotKind,
+    /// What is not sent to the snapshot writer yet: the objects of a file, or the changes of a checkpoint and their bytes.
     objects: Vec<u8>,
+    changes: Vec<IndexChange>,
+    change_bytes: usize,
     /// The value files that it references, and the last location in them.
     pub(super) values: BTreeSet<u32>,
     last: Option<Spot>,
@@ -57,6 +61,27 @@ impl ActiveSnapshot {
     fn lacks(&self, key: &str) -> bool {
         self.after.as_deref().is_none_or(|after| key > after) && !self.done.contains(key)
     }
+
+    /// Sends what is copied to the snapshot writer, if that is at least `bytes_min`.
+    fn flush(&mut self, engine: &Engine, bytes_min: usize) {
+        if self.objects.len() + self.change_bytes >= bytes_min {
+            self.change_bytes = 0;
+            engine.add_to_snapshot(match self.kind {
+                SnapshotKind::File => Piece::Objects(std::mem::take(&mut self.objects)),
+                _ => Piece::Changes(std::mem::take(&mut self.changes)),
+            });
+        }
+    }
+
+    fn add_change(&mut self, key: &Key, record: Option<Record>, is_new: bool, is_scanned: bool) -> usize {
+        let mut change = IndexChange::new(key.as_str(), record);
+        change.is_new = is_new;
+        change.is_in_order = is_scanned;
+        let bytes = change.bytes() + size_of::<IndexChange>();
+        self.change_bytes += bytes;
+        self.changes.push(change);
+        bytes
+    }
 }
 
 impl MappedStore {
@@ -68,15 +93,24 @@ impl MappedStore {
             self.review_snapshots(now);
             self.review_disk_reserve();
         }
+        let for_memory = self.maintain_keys(now);
         let journaling = self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
         if journaling.snapshot.is_none() {
-            let wanted = journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files());
+            if self.has_checkpoint_in_flight() {
+                return None;
+            }
+            let wanted = for_memory
+                .or_else(|| journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files()));
             let star = wanted.or_else(|| self.is_disk_low().then(|| journaling.engine.oldest_snapshot())?)?;
             let missing_bytes =
                 (self.snapshot_space() + 2 * self.snapshot_margin()).saturating_sub(self.tiering.snapshot_free_bytes());
             // Only snapshots free space, and without writes nothing else would shrink the ballast.
             if missing_bytes > 0 && journaling.engine.shrink_ballast(missing_bytes) {
                 self.tiering.measure_disk();
+            }
+            if missing_bytes == 0 && for_memory.is_some() && self.suspended.contains(&star) {
+                self.start_snapshot(star, None);
+                return None;
             }
             return (missing_bytes == 0).then_some(star);
         }
@@ -124,11 +158,17 @@ impl MappedStore {
     pub(super) fn suspend(&mut self, star: StarId) {
         self.suspended.insert(star);
         self.requested.remove(&star);
-        if let Some(journaling) = &mut self.journaling {
-            if journaling.snapshot.take_if(|snapshot| snapshot.star == star).is_some() {
-                journaling.engine.add_to_snapshot(Piece::Abandoned);
-            }
+        self.abandon_snapshot_of(star);
+        if let Some(journaling) = &self.journaling {
             journaling.engine.suspend_snapshots(star);
+        }
+    }
+
+    pub(super) fn abandon_snapshot_of(&mut self, star: StarId) {
+        if let Some(journaling) = &mut self.journaling
+            && journaling.snapshot.take_if(|snapshot| snapshot.star == star).is_some()
+        {
+            journaling.engine.add_to_snapshot(Piece::Abandoned);
         }
     }
 
@@ -151,16 +191,44 @@ impl MappedStore {
         journaling.is_none_or(|journaling| journaling.engine.has_requested_snapshot(star))
     }
 
-    pub(super) fn start_snapshot(&mut self, star: StarId, state: &[u8]) {
-        if let Some(journaling) = &mut self.journaling {
-            journaling.engine.begin_snapshot(star, state.to_vec(), journaling.last_turn + 1);
-            journaling.owed_bytes = if journaling.engine.is_incomplete() { u64::MAX } else { 0 };
-            let seen = (journaling.last_turn, Clock.now());
+    /// Without a `state`, it only moves the keys of a suspended star to an index.
+    pub(super) fn start_snapshot(&mut self, star: StarId, state: Option<&[u8]>) {
+        let (kind, index) = self.prepare_snapshot(star);
+        let Some(journaling) = &mut self.journaling else { return };
+        let turn = journaling.last_turn + u64::from(state.is_some());
+        match kind {
+            SnapshotKind::File => journaling.engine.begin_snapshot(star, state.unwrap_or_default().to_vec(), turn),
+            _ => journaling.engine.begin_checkpoint(star, index, state, turn),
+        }
+        journaling.owed_bytes = if journaling.engine.is_incomplete() { u64::MAX } else { 0 };
+        journaling.snapshot = Some(ActiveSnapshot {
+            star,
+            after: None,
+            done: Set::default(),
+            kind,
+            objects: Vec::new(),
+            changes: Vec::new(),
+            change_bytes: 0,
             // The state references the values of uncommitted writes, which were logged in this turn.
-            let values = journaling.logged.iter().filter(|(of, _)| *of == star).map(|(_, spot)| spot.file).collect();
-            let done = Set::default();
-            let objects = Vec::new();
-            journaling.snapshot = Some(ActiveSnapshot { star, after: None, done, objects, values, last: None, seen });
+            values: journaling.logged.iter().filter(|(of, _)| *of == star).map(|(_, spot)| spot.file).collect(),
+            last: None,
+            seen: (journaling.last_turn, Clock.now()),
+        });
+        if kind != SnapshotKind::File {
+            (journaling.request_turn)();
+        }
+    }
+
+    /// Returns the next keys that a snapshot must copy.
+    fn next_keys(&self, snapshot: &ActiveSnapshot) -> Vec<CompactString> {
+        let after = snapshot.after.as_deref();
+        match self.keys_of_checkpoint(snapshot.star).filter(|_| snapshot.kind == SnapshotKind::Checkpoint) {
+            Some(changed) => {
+                let later =
+                    changed.range::<str, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+                later.take(KEYS_PER_SCAN).map(|(key, _)| key.clone()).collect()
+            }
+            None => self.resident_keys(snapshot.star, "", after).take(KEYS_PER_SCAN).map(Into::into).collect(),
         }
     }
 
@@ -173,6 +241,7 @@ impl MappedStore {
                 snapshot.seen = (journaling.last_turn, now);
             }
             let is_urgent = is_disk_low
+                || snapshot.kind != SnapshotKind::File
                 || now.since(snapshot.seen.1) >= IDLE_AFTER
                 || journaling.engine.is_throttling_writes()
                 || journaling.engine.is_snapshot_urgent();
@@ -190,16 +259,11 @@ impl MappedStore {
             let mut copied = 0;
             let mut is_last = false;
             while !is_last && copied < budget {
-                let begin = snapshot.after.take().map_or(Bound::Unbounded, Bound::Excluded);
-                let names = &self.keys[usize::from(snapshot.star.0)];
-                let chunk = names.range::<CompactString, _>((begin, Bound::Unbounded)).take(KEYS_PER_SCAN);
-                let chunk: Vec<CompactString> = chunk.cloned().collect();
+                let chunk = self.next_keys(&snapshot);
                 is_last = chunk.len() < KEYS_PER_SCAN;
                 for key in chunk {
                     if !snapshot.done.remove(&key) {
-                        let start = snapshot.objects.len();
-                        copied += self.copy_object(&Key::new(key.as_str()), &mut snapshot) as u64;
-                        Entry::mark_scanned(&mut snapshot.objects[start..]);
+                        copied += self.copy_object(&Key::new(key.as_str()), &mut snapshot, true) as u64;
                     }
                     snapshot.after = Some(key);
                     if copied >= budget {
@@ -210,9 +274,7 @@ impl MappedStore {
                 }
             }
             journaling.owed_bytes = journaling.owed_bytes.saturating_sub(copied);
-            if is_last || snapshot.objects.len() >= PIECE_BYTES {
-                journaling.engine.add_to_snapshot(Piece::Objects(std::mem::take(&mut snapshot.objects)));
-            }
+            snapshot.flush(&journaling.engine, if is_last { 0 } else { PIECE_BYTES });
             if is_last {
                 journaling.referenced_files.clone_from(&snapshot.values);
                 journaling.engine.add_to_snapshot(Piece::End(snapshot.values, snapshot.last));
@@ -223,27 +285,32 @@ impl MappedStore {
         self.journaling = Some(journaling);
     }
 
-    /// Adds an object, if there is one. Returns the bytes that are written for it.
-    fn copy_object(&mut self, key: &Key, snapshot: &mut ActiveSnapshot) -> usize {
-        let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
-        let Some((.., block)) = found else { return 0 };
+    /// Adds a key as it is now, if the snapshot is to have it. Returns the bytes that are written for it.
+    fn copy_object(&mut self, key: &Key, snapshot: &mut ActiveSnapshot, is_scanned: bool) -> usize {
+        let is_new = match snapshot.kind {
+            SnapshotKind::Checkpoint => {
+                self.keys_of_checkpoint(snapshot.star).and_then(|keys| keys.get(key.as_str())).copied()
+            }
+            _ => Some(true),
+        };
+        let Some(is_new) = is_new else { return 0 };
+        let found = self.find(key);
+        let Some((.., block)) = found.filter(|(_, slot, block)| slot.has_object() || block.is_hidden()) else {
+            if found.is_some() && snapshot.kind == SnapshotKind::Checkpoint {
+                // A write to the key is in flight.
+                self.record_absent(key);
+            }
+            return if is_new { 0 } else { snapshot.add_change(key, None, is_new, is_scanned) };
+        };
         let encoding = block.told_encoding();
         let (version, modified) = block.written(&self.memory);
-        let is_large = self.is_evictable(block);
-        let before = snapshot.objects.len();
-        let (stored, mut written) = match (block.is_evicted(), is_large) {
+        self.cold.is_copying = true;
+        let (stored, value_bytes) = match (block.is_evicted(), self.is_evictable(block)) {
             (true, _) => (Some(self.location_of(block)), 0),
             (_, true) => (self.store_value(block), block.shape.value_bytes()),
             _ => (None, 0),
         };
-        let body = stored.map_or_else(|| Body::Here(self.value_of(block)), Body::Stored);
-        let time = modified.to_bytes();
-        let trailer = match encoding.plain() {
-            Some(_) if modified != Modified::NONE => &time,
-            None if stored.is_some() => self.trailer_at(block),
-            _ => &[][..],
-        };
-        Entry { key: key.clone(), encoding, version, body, trailer }.write(&mut snapshot.objects);
+        self.cold.is_copying = false;
         if let Some(stored) = stored {
             snapshot.values.insert(stored.spot.file);
             // The snapshot waits until its last value is written, which a value of a missing file never is.
@@ -251,23 +318,42 @@ impl MappedStore {
                 snapshot.last = snapshot.last.max(Some(stored.spot));
             }
         }
-        written += snapshot.objects.len() - before;
-        written
+        let body = stored.map_or_else(|| Body::Here(self.value_of(block)), Body::Stored);
+        let time = modified.to_bytes();
+        let trailer = match encoding.plain() {
+            Some(_) if modified != Modified::NONE => &time,
+            None if stored.is_some() => self.trailer_at(block),
+            _ => &[][..],
+        };
+        if snapshot.kind != SnapshotKind::File {
+            let record = Record::new(encoding, version, &body, trailer);
+            return value_bytes + snapshot.add_change(key, Some(record), is_new, is_scanned);
+        }
+        let start = snapshot.objects.len();
+        Entry { key: key.clone(), encoding, version, body, trailer }.write(&mut snapshot.objects);
+        if is_scanned {
+            Entry::mark_scanned(&mut snapshot.objects[start..]);
+        }
+        value_bytes + snapshot.objects.len() - start
     }
 
     /// Copies a key's object into the current snapshot before it changes, if the snapshot still lacks it.
+    #[inline]
     pub(super) fn copy_before_change(&mut self, key: &Key) {
-        let Some(mut snapshot) = self.journaling.as_mut().and_then(|journaling| journaling.snapshot.take()) else {
-            return;
+        let lacks = |snapshot: &mut ActiveSnapshot| {
+            key.star(self.geometry.stars) == snapshot.star && snapshot.lacks(key.as_str())
         };
-        if key.star(self.geometry.stars) == snapshot.star && snapshot.lacks(key.as_str()) {
-            self.copy_object(key, &mut snapshot);
-            snapshot.done.insert(key.as_str().into());
+        if let Some(snapshot) = self.journaling.as_mut().and_then(|journaling| journaling.snapshot.take_if(lacks)) {
+            self.copy_early(key, snapshot);
         }
+    }
+
+    #[inline(never)]
+    fn copy_early(&mut self, key: &Key, mut snapshot: ActiveSnapshot) {
+        self.copy_object(key, &mut snapshot, false);
+        snapshot.done.insert(key.as_str().into());
         if let Some(journaling) = &mut self.journaling {
-            if snapshot.objects.len() >= PIECE_BYTES {
-                journaling.engine.add_to_snapshot(Piece::Objects(std::mem::take(&mut snapshot.objects)));
-            }
+            snapshot.flush(&journaling.engine, PIECE_BYTES);
             journaling.snapshot = Some(snapshot);
         }
     }

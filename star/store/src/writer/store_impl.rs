@@ -1,6 +1,6 @@
 //! [`MappedStore`] as the [`Store`] that the protocols drive.
 
-use std::ops::{Bound, Range};
+use std::ops::Range;
 
 use star_core::{
     Key, StarId, Time, Version,
@@ -9,8 +9,8 @@ use star_core::{
     object::Catalog,
     storage::StorageStatus,
     store::{
-        self, Entry, Hint, JournalUsage, Modified, NoSpace, Place, ReadersUsage, Store, StoredEncoding, Summary, Usage,
-        ValueFault, ValueRef,
+        self, Entry, Hint, JournalUsage, KeyIndex, Modified, NoSpace, Place, ReadersUsage, Store, StoredEncoding,
+        Summary, Usage, ValueFault, ValueRef,
     },
 };
 
@@ -18,6 +18,7 @@ use super::{Journaling, MappedStore, is_dirty};
 use crate::{
     block::{LARGE_BYTES, SHORT_BLOCK_BYTES},
     checksum,
+    journal::Record,
     layout::WORD,
     notes::{Applying, Notes},
     pins::PinTable,
@@ -108,8 +109,13 @@ impl Store for MappedStore {
         if let Some(slot) = self.index.table.guess(&self.memory, key.hash()) {
             self.memory.prefetch(slot.block_at(), SHORT_BLOCK_BYTES);
         }
-        let Some((_, slot, block)) = self.find(key) else { return Entry { object: None, dirty: false } };
-        Entry { object: self.object_at(key, slot, block), dirty: is_dirty(slot, block) }
+        let Some((_, slot, block)) = self.find(key) else {
+            return Entry { object: self.cold_object(key), dirty: false };
+        };
+        Entry {
+            object: self.object_at(key, slot, block).or_else(|| self.cold_object(key)),
+            dirty: is_dirty(slot, block),
+        }
     }
 
     fn missing_bytes(&self, key: &Key, by_client: bool) -> usize {
@@ -125,22 +131,26 @@ impl Store for MappedStore {
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {
-        self.finish_reads()
+        let mut keys = self.finish_reads();
+        self.finish_lookups(&mut keys);
+        keys
     }
 
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
-        let Some((_, slot, block)) = self.find(key) else { return (None, false) };
-        (self.version_at(slot, block), is_dirty(slot, block))
+        let cold = || self.cold_record(key).map(Record::version);
+        let Some((_, slot, block)) = self.find(key) else { return (cold(), false) };
+        (self.version_at(slot, block).or_else(cold), is_dirty(slot, block))
     }
 
     fn look_for(&self, key: &Key) -> (Option<Version>, Hint) {
-        let Some((position, slot, block)) = self.find(key) else { return (None, Hint::default()) };
-        (self.version_at(slot, block), self.index.hint(position))
+        let cold = || self.cold_record(key).map(Record::version);
+        let Some((position, slot, block)) = self.find(key) else { return (cold(), Hint::default()) };
+        (self.version_at(slot, block).or_else(cold), self.index.hint(position))
     }
 
     fn summary(&self, key: &Key) -> Option<Summary> {
-        let (_, slot, block) = self.find(key)?;
-        self.summary_of(key, slot, block)
+        let resident = self.find(key).and_then(|(_, slot, block)| self.summary_of(key, slot, block));
+        resident.or_else(|| self.cold_record(key).map(Record::summary))
     }
 
     fn free_bytes(&self) -> u64 {
@@ -203,16 +213,7 @@ impl Store for MappedStore {
     }
 
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
-        let Some(keys) = self.keys.get(usize::from(star.0)) else { return };
-        let start = match after {
-            Some(after) if after >= prefix => Bound::Excluded(after),
-            _ => Bound::Included(prefix),
-        };
-        for key in keys.range::<str, _>((start, Bound::Unbounded)) {
-            if !key.starts_with(prefix) || !visit(key) {
-                break;
-            }
-        }
+        self.list_keys(star, prefix, after, visit);
     }
 
     fn set_lease(&mut self, until: Time) {
@@ -221,12 +222,12 @@ impl Store for MappedStore {
 
     fn set_serving(&mut self, star: StarId, serving: bool) {
         assert!(star.0 < self.geometry.stars, "star {star} of a cluster of {} stars", self.geometry.stars);
-        self.header().set_serving(star, serving);
+        self.update_serving(star, serving);
     }
 
     fn usage(&self) -> Usage {
         Usage {
-            objects: self.objects - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>(),
+            objects: self.objects + self.cold.count() - self.catalogs.iter().map(Catalog::internal_keys).sum::<u64>(),
             used_bytes: self.allocator.used_bytes(),
             capacity_bytes: self.allocator.limit_bytes(),
         }
@@ -318,7 +319,7 @@ impl Store for MappedStore {
     }
 
     fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
-        self.start_snapshot(star, state);
+        self.start_snapshot(star, Some(state));
     }
 
     fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
@@ -364,11 +365,13 @@ impl Store for MappedStore {
     }
 
     fn accepts_repairs(&self) -> bool {
-        !self.tiering.is_behind()
+        !self.tiering.is_behind() && !self.awaits_checkpoint()
     }
 
     fn storage(&self) -> Option<StorageStatus> {
-        Some(self.journaling.as_ref()?.engine.storage())
+        let mut storage = self.journaling.as_ref()?.engine.storage();
+        storage.key_index = self.key_index_status();
+        Some(storage)
     }
 
     fn verify_star(&mut self, star: StarId, bytes_per_second: u64) -> bool {
@@ -380,12 +383,13 @@ impl Store for MappedStore {
     }
 
     fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let cold = self.drop_index(star);
         let keys = store::first_keys(self, star, count);
         // They were not deleted: other servers have them.
         self.journal.is_muted = true;
         keys.iter().for_each(|key| self.remove_object(key, false));
         self.journal.is_muted = false;
-        keys.len()
+        keys.len() + cold as usize
     }
 
     fn reclaim_space(&mut self) {
@@ -393,8 +397,17 @@ impl Store for MappedStore {
     }
 
     fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {
-        let (_, slot, block) = self.find(key)?;
-        self.version_at(slot, block).map(|_| self.header_at(block))
+        let resident = self.find(key).filter(|(_, slot, block)| self.version_at(*slot, *block).is_some());
+        resident.map(|(.., block)| self.header_at(block)).or_else(|| self.cold_record(key).map(Record::header))
+    }
+
+    #[inline]
+    fn key_index(&self) -> Option<&dyn KeyIndex> {
+        self.cold.affects_requests().then_some(self)
+    }
+
+    fn drop_cold_keys(&mut self, star: StarId) -> u64 {
+        self.drop_index(star)
     }
 
     fn catalog(&self, star: StarId) -> &Catalog {

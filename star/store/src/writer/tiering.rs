@@ -30,6 +30,7 @@ use crate::{
 };
 
 mod append;
+mod cold_values;
 mod compaction;
 mod damaged_values;
 mod eviction;
@@ -61,7 +62,7 @@ use replaced::ReplacedRun;
 use scrub::Scrubber;
 use search::Search;
 use verification::Verification;
-use walk::Walk;
+pub(super) use walk::{Reach, Step, Walk};
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);
@@ -114,11 +115,14 @@ pub(super) struct Tiering {
     search: Search,
     /// Keys that became readable since the server last asked for fetched keys.
     repaired: Vec<Key>,
-    /// The number of objects that are hidden from readers of the mapped file: eviction candidates, and evicted objects.
+    /// The number of objects that are hidden from readers of the mapped file: eviction candidates and evicted objects. Each key
+    /// index counts as one more.
     hidden: Cell<u64>,
     evicted: u64,
     /// Bytes of blocks whose values are large enough to be evicted.
     large_bytes: u64,
+    /// Bytes of all other objects' blocks, including stubs. Only a key index frees them.
+    pub(super) key_bytes: u64,
     /// Bytes of the blocks in `stored`.
     stored_bytes: u64,
     /// Bytes placed since the clock hands last moved.
@@ -263,6 +267,8 @@ impl MappedStore {
     pub(super) fn count_published(&mut self, block: Block) {
         if self.is_evictable(block) {
             self.tiering.large_bytes += block.shape.total() as u64;
+        } else {
+            self.tiering.key_bytes += block.shape.total() as u64;
         }
     }
 
@@ -322,14 +328,15 @@ impl MappedStore {
         self.tiering.compaction.is_thorough = true;
     }
 
-    /// Recounts the evictable bytes of a store that was reopened instead of rebuilt.
-    pub(super) fn count_large(&mut self) {
-        let sizes = self.keys.iter().flatten().filter_map(|key| {
-            let (_, slot, block) = self.find(&Key::new(key.as_str()))?;
-            let is_large = slot.has_object() && self.is_evictable(block);
-            is_large.then_some(block.shape.total() as u64)
-        });
-        self.tiering.large_bytes = sizes.sum();
+    /// Recounts the bytes of a store that was reopened instead of rebuilt.
+    pub(super) fn count_block_bytes(&mut self) {
+        let (mut large_bytes, mut key_bytes) = (0, 0);
+        for (_, slot, block) in self.keys.iter().flatten().filter_map(|key| self.find(&Key::new(key.as_str()))) {
+            let sum = if slot.has_object() && self.is_evictable(block) { &mut large_bytes } else { &mut key_bytes };
+            *sum += block.shape.total() as u64;
+        }
+        self.tiering.large_bytes = large_bytes;
+        self.tiering.key_bytes = key_bytes;
     }
 
     /// Returns whether values may be evicted. They may not while a restart would recover from the store file instead of the journal.
@@ -347,7 +354,7 @@ impl MappedStore {
     }
 
     /// Counts one more object that readers of the mapped file do not see.
-    fn count_hidden(&mut self) {
+    pub(super) fn count_hidden(&mut self) {
         if !self.tiering.has_hidden() {
             self.set_complete_flags(false);
         }
@@ -361,7 +368,11 @@ impl MappedStore {
         if !self.tiering.has_hidden() {
             return 0;
         }
-        let Some((position, _, block)) = self.find(key).filter(|(.., block)| block.is_hidden()) else { return 0 };
+        let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
+        let Some((position, _, block)) = found else { return self.missing_cold_bytes(key) };
+        if !block.is_hidden() {
+            return 0;
+        }
         if !block.is_evicted() {
             if by_client {
                 self.unhide(position, block);
@@ -418,13 +429,13 @@ impl MappedStore {
         self.remove_from_catalog(key, block);
         if block.is_evicted() {
             self.tiering.evicted -= 1;
-            self.tiering.remove_live(self.location_of(block), key.len());
-            self.tiering.faults.clear(key);
-            self.tiering.fetch_cache.remove(key);
-            self.tiering.ranges.remove(key);
+            self.tiering.uncount_key(block);
+            self.tiering.forget_evicted(key, self.location_of(block));
         } else if self.is_evictable(block) {
             self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
             self.forget_copy(block);
+        } else {
+            self.tiering.uncount_key(block);
         }
         if block.is_hidden() {
             self.tiering.hidden.update(|hidden| hidden - 1);
@@ -433,9 +444,9 @@ impl MappedStore {
 
     /// Unhides all objects, so that a restart can recover from the store file. Returns false if any value is evicted.
     pub(super) fn try_unhide_all(&mut self) -> bool {
-        if self.tiering.has_evicted() {
+        if self.tiering.has_evicted() || !self.cold.is_unused() {
             warn!(
-                "the cluster has a server without a journal, but this server has evicted values, so it still relies on its own journal. \
+                "the cluster has a server without a journal, but this server has evicted keys or values, so it still relies on its own journal. \
                  Set [journal] sync = \"always\" on the other server"
             );
             return false;

@@ -1,6 +1,7 @@
 //! Tests of a store that holds more data than fits in memory, and keeps the rest on disk: eviction, damaged values, full disks, restarts.
 #![allow(clippy::disallowed_methods, reason = "waits for the disk, on a thread of the test")]
 
+mod cold_keys;
 mod damage;
 mod disks;
 mod eviction;

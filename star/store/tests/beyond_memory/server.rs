@@ -228,10 +228,12 @@ impl Server {
     pub(crate) fn try_read(&mut self, key: &str) -> Result<bool, ValueFault> {
         let name = Key::new(key);
         let mut waited = false;
+        let begin = Instant::now();
         while self.store.missing_bytes(&name, true) > 0 {
             if let Some(fault) = self.store.value_fault(&name) {
                 return Err(fault);
             }
+            assert!(begin.elapsed() < TIMEOUT, "{key} is never fetched");
             waited = true;
             sleep(Duration::from_micros(50));
             self.store.take_fetched();

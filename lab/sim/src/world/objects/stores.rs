@@ -1,6 +1,9 @@
 //! Checks the chunks, heads and catalogs in one server's store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
 
 use star_core::{
     ids::StarId,
@@ -14,6 +17,14 @@ use crate::campaign::Star;
 
 /// Longer than any short lifetime, so that nothing expires while the final checks run.
 const SOON_MS: u64 = 60_000;
+
+/// Lets `inspect` see the keys that are only on disk.
+pub(super) fn with_all_keys<N: Deref<Target = Star>, T>(mut node: N, inspect: impl FnOnce(&mut N) -> T) -> T {
+    node.store().hide_cold_keys(false);
+    let result = inspect(&mut node);
+    node.store().hide_cold_keys(true);
+    result
+}
 
 /// Checks the modification times, that the catalogs match the objects, and that each readable head has all its chunks.
 pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64) -> Result<(), String> {

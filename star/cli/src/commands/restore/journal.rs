@@ -22,7 +22,7 @@ use super::unreadable;
 use crate::{
     backup_report::key_or_record,
     commands::store::{
-        merge::{Journals, Objects, loss_json, loss_lines},
+        merge::{Journals, Objects, add_losses, loss_json, loss_lines},
         stored_object::StoredObject,
     },
     error::CliError,
@@ -58,7 +58,6 @@ pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Resul
 
 /// The merged objects of journals, as the source of a restore.
 pub(super) struct JournalSource<'a> {
-    pub(super) objects: &'a Objects<'a>,
     pub(super) report: Report<'a>,
     pub(super) progress: ProgressBar,
 }
@@ -66,11 +65,25 @@ pub(super) struct JournalSource<'a> {
 impl Source for JournalSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.report.missing_objects());
+        let journals = self.report.journals;
+        for slice in journals.slices() {
+            let slice = slice.map_err(|error| {
+                self.progress.suspend(|| output::note(error.to_string()));
+                Error::UnreadableValue
+            })?;
+            self.supply_slice(&journals.merge(&slice), restorer).await?;
+        }
+        Ok(())
+    }
+}
+
+impl JournalSource<'_> {
+    async fn supply_slice(&mut self, objects: &Objects<'_>, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         // The iterator reads every value that it passes.
-        let Some(last) = self.objects.merged.objects.keys().rfind(|key| restorer.wants(key.as_str())) else {
+        let Some(last) = objects.merged.objects.keys().rfind(|key| restorer.wants(key.as_str())) else {
             return Ok(());
         };
-        for (key, object) in self.objects.iter().take_while(|(key, _)| *key <= last) {
+        for (key, object) in objects.iter().take_while(|(key, _)| *key <= last) {
             if !restorer.wants(key.as_str()) {
                 continue;
             }
@@ -95,25 +108,32 @@ impl restore::Value for StoredObject<'_> {
 pub(super) struct Report<'a> {
     directories: Vec<String>,
     journals: &'a Journals,
-    merged: &'a Merged<'a>,
+    losses: Vec<Loss>,
+    other_members: BTreeSet<String>,
     /// The keys whose values are unreadable in every journal.
     unreadable: Vec<String>,
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(directories: &[PathBuf], journals: &'a Journals, merged: &'a Merged<'a>) -> Self {
+    pub(super) fn new(directories: &[PathBuf], journals: &'a Journals) -> Self {
         let directories = directories.iter().map(|path| path.display().to_string()).collect();
-        Self { directories, journals, merged, unreadable: Vec::new() }
+        Self { directories, journals, losses: Vec::new(), other_members: BTreeSet::new(), unreadable: Vec::new() }
+    }
+
+    /// Records what the merge of a slice has found.
+    pub(super) fn add_findings(&mut self, merged: &Merged<'_>) {
+        add_losses(&mut self.losses, &merged.losses);
+        self.other_members.clone_from(&merged.other_members);
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.merged.losses.is_empty() && self.unreadable.is_empty() && self.journals.skipped.is_empty()
+        self.losses.is_empty() && self.unreadable.is_empty() && self.journals.skipped.is_empty()
     }
 
     fn missing_objects(&self) -> MissingObjects {
         let mut missing = MissingObjects::default();
         self.unreadable.iter().for_each(|key| missing.add(Some(key)));
-        if !self.merged.losses.is_empty() {
+        if !self.losses.is_empty() {
             missing.add(None);
         }
         missing
@@ -124,7 +144,7 @@ impl<'a> Report<'a> {
         self.directories.iter().for_each(|directory| output::note(format!("reading the journal {directory}")));
         self.journals.damage().for_each(output::note);
         self.journals.skipped.iter().for_each(|why| output::note(format!("journal skipped: {why}")));
-        let of_kind = |kind| self.merged.losses.iter().filter(move |loss| loss.replica == kind);
+        let of_kind = |kind| self.losses.iter().filter(move |loss| loss.replica == kind);
         for (kind, what) in [
             (ReplicaKind::Absent, "not in these journals, because no journal is from a member"),
             (ReplicaKind::Unfinished, "only partly in these journals, because the server was still copying"),
@@ -140,7 +160,7 @@ impl<'a> Report<'a> {
             }
         }
         of_kind(ReplicaKind::Member).flat_map(loss_lines).for_each(output::note);
-        let others: Vec<&str> = self.merged.other_members.iter().map(String::as_str).collect();
+        let others: Vec<&str> = self.other_members.iter().map(String::as_str).collect();
         if !others.is_empty() {
             output::note(format!(
                 "other servers may have later writes: {}. If their journals still exist, name all journals in one restore",
@@ -169,10 +189,10 @@ impl<'a> Report<'a> {
     pub(super) fn json(&self) -> Value {
         let mut fields = json!({
             "journals": self.directories,
-            "stars": self.merged.losses.iter().map(star_json).collect::<Vec<_>>(),
+            "stars": self.losses.iter().map(star_json).collect::<Vec<_>>(),
             "unreadable_keys": self.unreadable,
             "skipped_journals": self.journals.skipped,
-            "other_members": self.merged.other_members,
+            "other_members": self.other_members,
         });
         if !self.is_complete() {
             fields["status"] = "INCOMPLETE".into();

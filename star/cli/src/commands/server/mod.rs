@@ -356,7 +356,7 @@ async fn change(
     }
 }
 
-async fn state(plane: &Plane) -> Result<(Revision, ClusterState), CliError> {
+pub(super) async fn state(plane: &Plane) -> Result<(Revision, ClusterState), CliError> {
     find_state(plane).await?.ok_or_else(|| {
         CliError::new("the cluster has not been created yet").hint("start all servers of the configuration")
     })

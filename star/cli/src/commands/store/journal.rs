@@ -16,13 +16,14 @@ use star::{
 use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
-    object::is_internal,
-    store::{Hint, MemoryStore, Modified, Object, Store, Summary},
+    object::{INTERNAL_PREFIX, is_internal},
+    store::{MemoryStore, Object, Store},
 };
-use star_objstore::journal::{Body, Entry, Journal, JournalError};
+use star_objstore::journal::{Body, Entry, Journal, JournalError, KeyRange};
 
 use super::{
     dump::print_object,
+    slices::{self, Loaded},
     stored_object::{Chunks, StoredObject},
 };
 use crate::{
@@ -81,31 +82,21 @@ impl OfflineJournal {
         self.journal.damaged_snapshots().filter_map(|snapshot| snapshot.state)
     }
 
-    /// Replays the journal as a server does. Values in value files stay there: the store has only their digests, as for damaged values.
-    pub(crate) fn replay(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
+    /// Replays the journal as a server does, for its claims. The node has only the objects that the log changes, and chunks.
+    pub(crate) fn replay_log(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
+        let mut no_keys = KeyRange::new("", None);
+        no_keys.end.clear();
+        self.replay(stars, &no_keys).map(|(node, recovered, _)| (node, recovered))
+    }
+
+    /// Replays the journal as a server does. The node's objects are right for chunks, and for the keys in `slice`.
+    pub(super) fn replay(
+        &self,
+        stars: u16,
+        slice: &KeyRange,
+    ) -> Result<(StarNode<MemoryStore>, Recovered, Loaded), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX).with_value_files(self.journal.values().clone());
-        for entry in self.journal.objects().flat_map(|(_, objects)| objects) {
-            let Entry { key, encoding, version, body, trailer } = entry?;
-            let stored = match body {
-                Body::Here(value) => store.place(&key, encoding, value.len()).map(|place| {
-                    store.fill(place, 0, value);
-                    store.publish_with_time(
-                        &key,
-                        Hint::default(),
-                        place,
-                        (version, Modified::from_bytes(trailer)),
-                        false,
-                    );
-                }),
-                Body::Stored(stored) => store.publish_damaged(
-                    &key,
-                    encoding,
-                    Summary { version, value_bytes: 0, digest: stored.digest },
-                    trailer,
-                ),
-            };
-            stored.map_err(|_| self.journal.no_room(u64::MAX))?;
-        }
+        let loaded = slices::load(&self.journal, slice, &mut store)?;
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
         let damaged = |error: RecoverError| self.damaged(error.to_string());
         let (mut node, mut recovered) =
@@ -113,18 +104,35 @@ impl OfflineJournal {
                 .map_err(damaged)?;
         add_damaged_snapshots(&mut node, &self.journal).map_err(damaged)?;
         recovered.cluster = recovered.cluster.or_else(|| Recovered::first_cluster(self.damaged_states()));
-        Ok((node, recovered))
+        Ok((node, recovered, loaded))
     }
 
-    fn contents(&self) -> Result<Contents<'_>, JournalError> {
+    fn slices(&self) -> Result<Vec<KeyRange>, JournalError> {
+        slices::slices([&self.journal].into_iter())
+    }
+
+    /// Reads every object.
+    fn check(&self) -> Result<Findings, JournalError> {
+        let mut findings = Findings::default();
+        for slice in self.slices()? {
+            let contents = self.contents(slice)?;
+            findings.objects += contents.keys().count() as u64;
+            findings.damaged_values.extend(contents.damaged_values());
+            findings.damaged_indexes.extend(contents.loaded.unreadable.iter().map(|star| star.0));
+            findings.damaged_stars = contents.damaged_stars;
+        }
+        Ok(findings)
+    }
+
+    fn contents(&self, slice: KeyRange) -> Result<Contents<'_>, JournalError> {
         let stars = self.metadata()?.cluster.map(|cluster| cluster.stars.len() as u16);
         if stars.is_none() && !self.damage.is_empty() {
             return Err(self.damaged("it has no readable record of its cluster".to_owned()));
         }
         let stars = stars.unwrap_or(1);
-        let (node, recovered) = self.replay(stars)?;
+        let (node, recovered, loaded) = self.replay(stars, &slice)?;
         let damaged_stars = recovered.logs.iter().filter(|(_, log)| log.is_damaged()).map(|(star, _)| star.0).collect();
-        let entries = self.journal.objects().flat_map(|(_, objects)| objects).flatten();
+        let entries = self.journal.objects_outside_indexes().flat_map(|(_, objects)| objects).flatten();
         let stored = entries.filter(|entry| matches!(entry.body, Body::Stored(_)));
         let stored = stored.map(|entry| (entry.key.clone(), entry)).collect();
         let uncommitted = node.store().dirty_keys().filter(|key| !is_internal(key.as_str())).cloned().collect();
@@ -132,7 +140,9 @@ impl OfflineJournal {
             journal: &self.journal,
             store: with_logged_writes(node),
             stars,
+            slice,
             stored,
+            loaded,
             damaged_stars,
             uncommitted,
         })
@@ -143,13 +153,36 @@ impl OfflineJournal {
     }
 }
 
-/// The objects of a replayed journal.
+/// What a read of all objects has found.
+#[derive(Default)]
+struct Findings {
+    objects: u64,
+    /// The keys whose values are not completely readable.
+    damaged_values: Vec<String>,
+    /// The stars that have lost records.
+    damaged_stars: Vec<u16>,
+    /// The stars whose key indexes are not completely readable.
+    damaged_indexes: BTreeSet<u16>,
+}
+
+impl Findings {
+    /// Describes the unreadable keys and values.
+    fn unreadable(&self) -> impl Iterator<Item = String> {
+        let indexes =
+            self.damaged_indexes.iter().map(|star| format!("a part of the key index of star {star} cannot be read"));
+        indexes.chain(self.damaged_values.iter().map(|key| format!("the value of {key:?} cannot be read")))
+    }
+}
+
+/// The objects in one slice of a replayed journal.
 struct Contents<'j> {
     journal: &'j Journal,
     store: MemoryStore,
     stars: u16,
     /// The snapshots' objects whose values are in value files.
     stored: BTreeMap<Key, Entry<'j>>,
+    slice: KeyRange,
+    loaded: Loaded,
     /// The stars that have lost records.
     damaged_stars: Vec<u16>,
     /// The keys whose last write is logged, but not recorded as committed.
@@ -167,12 +200,14 @@ impl Contents<'_> {
         }
         let summary = self.store.summary(key)?;
         let is_current = |entry: &&Entry<'_>| (entry.version, digest_of(entry)) == (summary.version, summary.digest);
-        self.journal.value_of(self.stored.get(key).filter(is_current)?).ok()
+        let indexed = self.loaded.stored.get(key).map(|record| record.entry(key.clone()));
+        self.journal.value_of(self.stored.get(key).or(indexed.as_ref()).filter(is_current)?).ok()
     }
 
     /// Iterates over the keys of the objects, without those of chunks and holds.
     fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.store.objects().map(|(key, ..)| key).filter(|key| !is_internal(key.as_str()))
+        let keys = self.store.objects().map(|(key, ..)| key);
+        keys.filter(|key| self.slice.contains(key.as_str().as_bytes()) && !is_internal(key.as_str()))
     }
 
     /// Returns a key's object; `None` if its stored value is unreadable.
@@ -237,8 +272,11 @@ pub(super) fn stat(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {
     // Only damage is worth a replay. A deleted snapshot is in no list of damage.
     let stars = cluster.as_ref().map_or(0, |cluster| cluster.stars.len() as u16);
     let is_suspect = !journal.is_incomplete() && (!damage.is_empty() || journal.check_snapshots(stars).is_err());
-    let damaged_stars =
-        if is_suspect { opened.contents().ok().map(|found| found.damaged_stars) } else { Some(Vec::new()) };
+    let damaged_stars = if is_suspect {
+        opened.contents(KeyRange::new(INTERNAL_PREFIX, None)).ok().map(|found| found.damaged_stars)
+    } else {
+        Some(Vec::new())
+    };
     let is_intact = damage.is_empty() && damaged_stars.as_ref().is_some_and(Vec::is_empty);
     if global.json {
         output::json_line(&json!({
@@ -300,15 +338,15 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     let mut values = Vec::new();
     let mut is_replayed = true;
     if !journal.is_incomplete() {
-        match opened.contents() {
-            Ok(contents) => {
-                values = contents.damaged_values();
-                stars = contents.damaged_stars;
-                if damage.is_empty() && !stars.is_empty() {
+        match opened.check() {
+            Ok(findings) => {
+                if damage.is_empty() && !findings.damaged_stars.is_empty() {
                     damage.push("a snapshot or a part of the log is missing".to_owned());
                 }
-                damage.extend(values.iter().map(|key| format!("the value of {key:?} cannot be read")));
-                objects = damage.is_empty().then(|| contents.store.usage().objects);
+                damage.extend(findings.unreadable());
+                objects = damage.is_empty().then_some(findings.objects);
+                values = findings.damaged_values;
+                stars = findings.damaged_stars;
             }
             Err(error) => {
                 is_replayed = false;
@@ -360,20 +398,26 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     if !opened.damage.is_empty() {
         return Err(refuse(opened.damage.remove(0)));
     }
-    let contents = opened.contents().map_err(refuse)?;
-    if !contents.damaged_stars.is_empty() {
-        return Err(refuse(opened.damaged(lost_records(&contents.damaged_stars))));
+    // A partial dump could be taken for a complete one, so all values are checked first.
+    let findings = opened.check().map_err(refuse)?;
+    let lost = (!findings.damaged_stars.is_empty()).then(|| lost_records(&findings.damaged_stars));
+    if let Some(what) = lost.or_else(|| findings.unreadable().next()) {
+        return Err(refuse(opened.damaged(what)));
     }
     let unreadable = |key: &str| refuse(opened.damaged(format!("the value of {key:?} cannot be read")));
-    // A partial dump could be taken for a complete one, so all values are checked first.
-    if let Some(key) = contents.damaged_values().first() {
-        return Err(unreadable(key));
+    let mut uncommitted = BTreeSet::new();
+    for slice in opened.slices().map_err(refuse)? {
+        let contents = opened.contents(slice).map_err(refuse)?;
+        if !contents.loaded.unreadable.is_empty() {
+            return Err(refuse(opened.damaged("a part of a key index cannot be read".to_owned())));
+        }
+        for key in contents.keys().filter(|key| key.as_str().starts_with(prefix)) {
+            let object = contents.object(key).ok_or_else(|| unreadable(key.as_str()))?;
+            print_object(global, &object, contents.uncommitted.contains(key))?;
+        }
+        uncommitted = contents.uncommitted;
     }
-    for key in contents.keys().filter(|key| key.as_str().starts_with(prefix)) {
-        let object = contents.object(key).ok_or_else(|| unreadable(key.as_str()))?;
-        print_object(global, &object, contents.uncommitted.contains(key))?;
-    }
-    let uncommitted = contents.uncommitted.iter().map(Key::as_str).filter(|key| key.starts_with(prefix));
+    let uncommitted = uncommitted.iter().map(Key::as_str).filter(|key| key.starts_with(prefix));
     let uncommitted: Vec<_> = uncommitted.map(output::key_field).collect();
     if !uncommitted.is_empty() {
         output::note(format!(

@@ -1,7 +1,7 @@
 //! Merges the journals (write-ahead logs and snapshots) of stopped servers into one set of objects, for `star store salvage` and
 //! `star restore`. Values in value files are read one at a time.
 
-use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap, path::PathBuf};
+use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap, path::PathBuf, rc::Rc};
 
 use serde_json::json;
 use star::protocol::{
@@ -9,20 +9,56 @@ use star::protocol::{
     salvage::{Found, Loss, Merged, Source},
 };
 use star_core::{Version, key::Key, object::is_internal, store::Object};
-use star_objstore::journal::{Entry, Journal, SnapshotItem};
+use star_objstore::journal::{Entry, Journal, JournalError, KeyRange, SnapshotItem};
 
 use super::{
     journal::{OfflineJournal, open_error},
+    slices::{Loaded, slices},
     stored_object::{Chunks, StoredObject},
 };
 use crate::error::CliError;
 
-/// Replayed journals of one cluster. No server can use them while they are open.
+/// Journals of one cluster. No server can use them while they are open.
 pub(crate) struct Journals {
     opened: Vec<OfflineJournal>,
-    sources: Vec<Source>,
+    stars: u16,
+    /// The first slice, which is the only one unless a journal has a key index.
+    first: Rc<Slice>,
+    later: Vec<KeyRange>,
     /// Why journals could not be replayed.
     pub(crate) skipped: Vec<String>,
+}
+
+/// A range of keys, as each journal has it.
+pub(crate) struct Slice {
+    range: KeyRange,
+    sources: Vec<Source>,
+    /// For each source, the number of its journal, and what else was loaded from that.
+    loaded: Vec<(usize, Loaded)>,
+}
+
+impl Slice {
+    fn new(range: KeyRange) -> Self {
+        Self { range, sources: Vec::new(), loaded: Vec::new() }
+    }
+
+    fn add(&mut self, number: usize, journal: &OfflineJournal, stars: u16) -> Result<(), JournalError> {
+        let (node, recovered, loaded) = journal.replay(stars, &self.range)?;
+        let source = Source::new(journal.name(), node, recovered, journal.has_end());
+        self.sources.push(source.with_unreadable_keys(loaded.unreadable.clone()));
+        self.loaded.push((number, loaded));
+        Ok(())
+    }
+}
+
+/// Adds the losses of a slice to those of earlier ones. Only unreadable keys differ between slices.
+pub(crate) fn add_losses(all: &mut Vec<Loss>, of_slice: &[Loss]) {
+    for loss in of_slice {
+        match all.binary_search_by_key(&loss.star, |known| known.star) {
+            Ok(place) => all[place].has_unreadable_keys |= loss.has_unreadable_keys,
+            Err(place) => all.insert(place, loss.clone()),
+        }
+    }
 }
 
 impl Journals {
@@ -31,19 +67,15 @@ impl Journals {
         let opened = directories.iter().map(|path| OfflineJournal::new(path).map_err(open_error));
         let opened = opened.collect::<Result<Vec<_>, _>>()?;
         let stars = stars_of(&opened)?;
-        let mut sources = Vec::new();
-        let mut skipped = Vec::new();
-        for journal in &opened {
-            match journal.replay(stars) {
-                Ok((node, recovered)) => sources.push(Source::new(journal.name(), node, recovered, journal.has_end())),
-                Err(error) => skipped.push(error.to_string()),
-            }
-        }
-        if sources.is_empty() {
+        let mut later = slices(opened.iter().map(OfflineJournal::journal))?;
+        let mut first = Slice::new(later.remove(0));
+        let errors = opened.iter().enumerate().filter_map(|(number, journal)| first.add(number, journal, stars).err());
+        let skipped: Vec<String> = errors.map(|error| error.to_string()).collect();
+        if first.sources.is_empty() {
             let error = CliError::new(format!("no journal can be replayed: {}", skipped.join("; ")));
             return Err(error.hint("add the journals of the cluster's other servers"));
         }
-        Ok(Self { opened, sources, skipped })
+        Ok(Self { opened, stars, first: Rc::new(first), later, skipped })
     }
 
     /// Describes each damaged place, also those that cost no object.
@@ -51,10 +83,29 @@ impl Journals {
         self.opened.iter().flat_map(OfflineJournal::damage).map(ToString::to_string)
     }
 
-    /// Chooses the latest object of each key.
-    pub(crate) fn merge(&self) -> Objects<'_> {
-        let merged = Merged::of(&self.sources);
+    /// Replays the slices one at a time, in the order of their keys.
+    pub(crate) fn slices(&self) -> impl Iterator<Item = Result<Rc<Slice>, JournalError>> {
+        let later = self.later.iter().map(|range| {
+            let mut slice = Slice::new(range.clone());
+            self.first
+                .loaded
+                .iter()
+                .try_for_each(|(number, _)| slice.add(*number, &self.opened[*number], self.stars))?;
+            Ok(Rc::new(slice))
+        });
+        std::iter::once(Ok(Rc::clone(&self.first))).chain(later)
+    }
+
+    /// Chooses the latest object of each key in a slice.
+    pub(crate) fn merge<'j>(&'j self, slice: &'j Slice) -> Objects<'j> {
+        let mut merged = Merged::of(&slice.sources);
+        merged.objects.retain(|key, _| slice.range.contains(key.as_str().as_bytes()) || is_internal(key.as_str()));
         let mut entries = Entries::new();
+        let mut add = |journal: &'j Journal, entry: Entry<'j>| {
+            if merged.objects.get(&entry.key).is_some_and(|found| found.value.is_err()) {
+                entries.entry(entry.key.clone()).or_insert_with(|| Vec::with_capacity(1)).push((journal, entry));
+            }
+        };
         for journal in self.opened.iter().map(OfflineJournal::journal) {
             let damaged =
                 journal.damaged_snapshots().flat_map(|snapshot| snapshot.items).filter_map(|item| match item {
@@ -63,12 +114,12 @@ impl Journals {
                     }
                     _ => None,
                 });
-            for entry in journal.objects().flat_map(|(_, entries)| entries).flatten().chain(damaged) {
-                if merged.objects.get(&entry.key).is_some_and(|found| found.value.is_err()) {
-                    let copies = entries.entry(entry.key.clone()).or_insert_with(|| Vec::with_capacity(1));
-                    copies.push((journal, entry));
-                }
-            }
+            let intact = journal.objects_outside_indexes().flat_map(|(_, entries)| entries).flatten();
+            intact.chain(damaged).for_each(|entry| add(journal, entry));
+        }
+        for (number, loaded) in &slice.loaded {
+            let journal = self.opened[*number].journal();
+            loaded.stored.iter().for_each(|(key, record)| add(journal, record.entry(key.clone())));
         }
         Objects { merged, entries, journals: &self.opened, logged: OnceCell::new() }
     }
@@ -102,7 +153,7 @@ type Entries<'j> = BTreeMap<Key, Vec<(&'j Journal, Entry<'j>)>>;
 /// The values in the logs, by the key and version of their writes.
 type LoggedValues<'j> = BTreeMap<(Key, Version), Vec<&'j [u8]>>;
 
-/// The merged objects of some journals.
+/// The merged objects of one slice of some journals, with all chunks.
 pub(crate) struct Objects<'j> {
     pub(crate) merged: Merged<'j>,
     entries: Entries<'j>,
@@ -177,6 +228,7 @@ pub(crate) fn loss_json(loss: &Loss) -> serde_json::Value {
         "snapshot_lost": lacks_snapshot(loss),
         "end_unknown": loss.is_end_unknown,
         "base_uncertain": loss.is_base_uncertain,
+        "index_damaged": loss.has_unreadable_keys,
     })
 }
 
@@ -187,6 +239,7 @@ pub(crate) fn loss_lines(loss: &Loss) -> Vec<String> {
     });
     let flags = [
         (lacks_snapshot(loss), "no journal has a usable snapshot or the start of the log"),
+        (loss.has_unreadable_keys, "a part of the best copy's key index is unreadable, so keys are missing"),
         (loss.is_end_unknown, "no journal proves where the log ended, so later writes may be missing"),
         (
             loss.is_base_uncertain,

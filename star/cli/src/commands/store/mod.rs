@@ -6,6 +6,7 @@ pub(super) mod journal;
 mod mapped;
 pub(super) mod merge;
 mod salvage;
+mod slices;
 pub(super) mod stored_object;
 
 use std::{

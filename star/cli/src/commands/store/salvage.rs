@@ -12,7 +12,7 @@ use star::protocol::salvage::Loss;
 use star_backup::file::Writer;
 
 use super::{
-    merge::{Journals, Objects, loss_json, loss_lines},
+    merge::{Journals, Objects, add_losses, loss_json, loss_lines},
     stored_object::StoredObject,
 };
 use crate::{
@@ -55,10 +55,8 @@ struct Report {
 pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
     let journals = Journals::open(&args.directories)?;
-    let objects = journals.merge();
-    let losses = objects.merged.losses.clone();
-    let mut report = Report { losses, skipped: journals.skipped.clone(), ..Report::default() };
-    let other_file = write(&args.file, &objects, &mut report).map_err(|error| {
+    let mut report = Report { skipped: journals.skipped.clone(), ..Report::default() };
+    let other_file = write(&args.file, &journals, &mut report).map_err(|error| {
         CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")
     })?;
     if other_file.is_some() {
@@ -83,19 +81,11 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
 /// Writes the backup. It holds one value from the value files in memory at a time.
 ///
 /// Returns the backup's name if that is not `path`.
-fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<Option<PathBuf>> {
+fn write(path: &Path, journals: &Journals, report: &mut Report) -> io::Result<Option<PathBuf>> {
     let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
-    for (key, object) in objects.iter() {
-        match object {
-            Some(object) if add(&mut writer, &object)? => {
-                report.objects += 1;
-                report.value_bytes += object.info.size;
-            }
-            _ => {
-                writer.omit(key.as_str(), "no journal had a readable value")?;
-                report.unreadable.push(key.as_str().to_owned());
-            }
-        }
+    for slice in journals.slices() {
+        let slice = slice.map_err(io::Error::other)?;
+        add_all(&mut writer, &journals.merge(&slice), report)?;
     }
     for line in report.losses.iter().flat_map(loss_lines) {
         writer.gap(&format!("the salvaged journals were incomplete ({line})"))?;
@@ -105,6 +95,23 @@ fn write(path: &Path, objects: &Objects<'_>, report: &mut Report) -> io::Result<
     }
     let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
     if report.is_complete() { file.finish().map(|()| None) } else { file.finish_without_replacing("incomplete") }
+}
+
+fn add_all(writer: &mut Writer<impl Write>, objects: &Objects<'_>, report: &mut Report) -> io::Result<()> {
+    add_losses(&mut report.losses, &objects.merged.losses);
+    for (key, object) in objects.iter() {
+        match object {
+            Some(object) if add(writer, &object)? => {
+                report.objects += 1;
+                report.value_bytes += object.info.size;
+            }
+            _ => {
+                writer.omit(key.as_str(), "no journal had a readable value")?;
+                report.unreadable.push(key.as_str().to_owned());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Writes an object. Returns false if one of its chunks is unreadable.

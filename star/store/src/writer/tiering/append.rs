@@ -40,6 +40,7 @@ impl MappedStore {
         let Some(stored) = stored else { return known };
         self.forget_copy(block);
         self.tiering.add_copy(block, stored);
+        self.record_relocation(block);
         Some(stored)
     }
 
@@ -55,6 +56,7 @@ impl MappedStore {
     pub(in crate::writer) fn forget_copy(&mut self, block: Block) {
         if let Some(stored) = self.tiering.take_copy(block) {
             self.tiering.remove_live(stored, block.key_range().1);
+            self.record_relocation(block);
         }
     }
 
@@ -68,6 +70,7 @@ impl MappedStore {
         let Some(stored) = self.append_value(record, key.len(), before.digest) else { return false };
         self.memory.write(block.value_at(), &stored.to_bytes());
         self.tiering.remove_live(before, key.len());
+        self.record_relocation(block);
         true
     }
 

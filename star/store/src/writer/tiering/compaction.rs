@@ -11,7 +11,7 @@ use std::{
 
 use star_core::Time;
 
-use super::{Disk, Purpose, append::LOG_RESERVE_BYTES, walk::Walk};
+use super::{Disk, Purpose, Reach, Step, Walk, append::LOG_RESERVE_BYTES};
 use crate::{
     journal::{Job, JournalOptions},
     writer::MappedStore,
@@ -85,13 +85,25 @@ impl MappedStore {
             return;
         }
         let mut visited = 0;
-        while self.tiering.accepts_background_reads() && !self.tiering.is_behind() {
+        while self.tiering.accepts_background_reads() && !self.tiering.is_behind() && !self.awaits_checkpoint() {
             if visited == KEYS_PER_TURN {
                 self.request_turn();
                 break;
             }
             visited += 1;
-            let Some(key) = walk.next(&self.keys) else { return };
+            let key = match walk.next(self, Reach::Values) {
+                Step::Resident(key) => key,
+                Step::Cold(key, record) => {
+                    let is_moved =
+                        record.stored().is_some_and(|stored| self.tiering.compaction.empties(stored.spot.file));
+                    if !is_moved || !self.load_key(&key, &record) {
+                        continue;
+                    }
+                    key
+                }
+                Step::Pending => break,
+                Step::End => return,
+            };
             let copy = self.disk_copy(&key).filter(|(_, stored)| self.tiering.compaction.empties(stored.spot.file));
             match copy {
                 Some((block, _)) if !block.is_evicted() => drop(self.store_value(block)),

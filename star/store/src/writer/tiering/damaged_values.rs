@@ -13,7 +13,7 @@ use star_core::{
 };
 use tracing::info;
 
-use super::walk::Walk;
+use super::{Reach, Step, Walk};
 use crate::{
     block::Block,
     journal::{Stored, VALUE_BYTES_MIN},
@@ -32,6 +32,9 @@ const KEYS_PER_TURN: usize = 2048;
 /// While more values than this are damaged, their repairs share one round of snapshots in each interval.
 const MANY_DAMAGED: usize = 1024;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
+
+/// A damaged value keeps its key in memory. So no cold key is marked while there are this many marks.
+const MARKED_KEYS_MAX: usize = 16 << 10;
 
 /// The marks of evicted values that cannot be read.
 #[derive(Debug, Default)]
@@ -94,6 +97,18 @@ impl Faults {
         self.inaccessible.remove(key.as_str());
     }
 
+    pub(super) fn start_marking(&mut self) {
+        self.marking = Some(Walk::default());
+    }
+
+    /// Returns whether a key may leave memory. If reads have added too many marks, it loses its own, and a later walk finds it again.
+    pub(super) fn release(&mut self, key: &Key) -> bool {
+        if self.damaged.len() > 2 * MARKED_KEYS_MAX && self.damaged.remove(key.as_str()) {
+            self.start_marking();
+        }
+        self.of(key).is_none()
+    }
+
     pub(super) fn expire(&mut self, now: Time) {
         self.inaccessible.retain(|_, (_, until)| *until > now);
         self.warned.retain(|_, until| *until > now);
@@ -153,9 +168,33 @@ impl MappedStore {
     /// Marks some more evicted values whose files are gone. It reads nothing, so no other work delays it.
     #[inline]
     pub(super) fn continue_marking(&mut self) {
+        let is_paused = |store: &Self| {
+            let is_full = store.tiering.faults.damaged.len() >= MARKED_KEYS_MAX || store.awaits_checkpoint();
+            is_full && !store.cold.is_unused()
+        };
+        if self.tiering.faults.marking.is_none() || is_paused(self) {
+            return;
+        }
         let Some(mut walk) = self.tiering.faults.marking.take() else { return };
+        let mut has_missed = false;
         for _ in 0..KEYS_PER_TURN {
-            let Some(key) = walk.next(&self.keys) else { return };
+            let key = match walk.next(self, Reach::Values) {
+                Step::Resident(key) => key,
+                Step::Cold(key, record) => {
+                    // Loading marks it.
+                    has_missed = record.stored().is_some_and(|stored| !self.has_record(&key, stored))
+                        && !self.load_key(&key, &record);
+                    if has_missed || is_paused(self) {
+                        break;
+                    }
+                    continue;
+                }
+                Step::Pending => {
+                    self.tiering.faults.marking.get_or_insert(walk);
+                    return;
+                }
+                Step::End => return,
+            };
             let Some((block, stored)) = self.disk_copy(&key).filter(|(block, _)| block.is_evicted()) else { continue };
             if self
                 .tiering
@@ -165,7 +204,10 @@ impl MappedStore {
                 self.found_damaged(&key, block);
             }
         }
-        self.tiering.faults.marking = Some(walk);
+        if has_missed {
+            return self.tiering.faults.start_marking();
+        }
+        self.tiering.faults.marking.get_or_insert(walk);
         self.request_turn();
     }
 
@@ -180,7 +222,7 @@ impl MappedStore {
         blocks.into_iter().for_each(|block| self.forget_copy(block));
         self.tiering.faults.outdated_snapshots.extend((0..self.geometry.stars).map(StarId));
         self.tiering.faults.next_snapshots = Time::ZERO;
-        self.tiering.faults.marking = Some(Walk::default());
+        self.tiering.faults.start_marking();
         self.tiering.verification.forget_all();
         // Compaction saves the evicted ones that are still readable.
         self.tiering.compaction.add_sources(files);
@@ -224,6 +266,7 @@ impl MappedStore {
         summary: Summary,
         trailer: &[u8],
     ) -> Result<(), NoSpace> {
+        self.load_now(key);
         if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
             // This store has the same object, and its copy may be the last intact one.
             return Ok(());
@@ -232,7 +275,7 @@ impl MappedStore {
         let stored = Stored::without_bytes(value_bytes, summary.digest);
         let (modified, trailer) = Modified::split_trailer(encoding, trailer);
         let block = self.new_stub(key, encoding, trailer.len())?;
-        self.copy_before_change(key);
+        self.before_change(key);
         let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
         self.publish_stub(key, block, (summary.version, modified), (stored, trailer), is_changing);
         self.mark_damaged(key, stored);

@@ -104,18 +104,23 @@ impl MappedStore {
     }
 
     /// Returns the index slot that points to a block, if there is one.
-    fn slot_of(&self, block: Block) -> Option<(Position, Slot)> {
+    pub(in crate::writer) fn slot_of(&self, block: Block) -> Option<(Position, Slot)> {
         self.index.table.find(&*self.memory, xxh3_64(self.key_of(block)), |slot| slot.block_at() == block.at)
     }
 
-    fn large_blocks(&self, page: usize) -> Vec<Block> {
-        let offsets = self.allocator.blocks_from(page, VALUE_BYTES_MIN);
+    /// Returns the blocks of at least about this size that begin in a page.
+    pub(in crate::writer) fn blocks_of_page(&self, page: usize, bytes_min: usize) -> Vec<Block> {
+        let offsets = self.allocator.blocks_from(page, bytes_min);
         let blocks = offsets.into_iter().filter_map(|offset| {
             let at = self.geometry.area_at + offset;
             // A producer can write to the pages of its room, so their contents are not trusted.
             Block::read(&self.memory, &self.geometry, at).filter(|_| !self.rooms.holds(at))
         });
-        blocks.filter(|block| self.is_evictable(*block)).collect()
+        blocks.collect()
+    }
+
+    fn large_blocks(&self, page: usize) -> Vec<Block> {
+        self.blocks_of_page(page, VALUE_BYTES_MIN).into_iter().filter(|block| self.is_evictable(*block)).collect()
     }
 
     /// Runs the front hand over a page: writes its clean, unpinned large values to disk and hides them. Returns their bytes.
@@ -132,7 +137,7 @@ impl MappedStore {
     }
 
     /// Evicts a value without regard to the clock. Returns false if it is pinned, dirty, or not on disk yet.
-    pub(super) fn evict_now(&mut self, block: Block) -> bool {
+    pub(in crate::writer) fn evict_now(&mut self, block: Block) -> bool {
         let is_written = |stored: &Stored| self.tiering.files().is_some_and(|files| files.is_written(stored.spot));
         if self.rooms.holds(block.at) || !self.tiering.stored.get(&block.at).is_some_and(is_written) {
             return false;
@@ -192,6 +197,7 @@ impl MappedStore {
         self.tiering.take_copy(block);
         self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
         self.tiering.evicted += 1;
+        self.tiering.key_bytes += shape.total() as u64;
         self.free_block(block);
         Ok(stored.value_bytes as usize)
     }

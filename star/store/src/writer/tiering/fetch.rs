@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use star_core::{Key, Version, store::ValueFault};
 use tracing::warn;
 
-use super::{Disk, Purpose, Tiering};
+use super::{Disk, Purpose, Reach, Step, Tiering};
 use crate::{
     block::{Block, Shape},
     checksum,
@@ -161,6 +161,7 @@ impl MappedStore {
         self.tiering.add_copy(block, self.location_of(stub));
         self.count_published(block);
         self.tiering.evicted -= 1;
+        self.tiering.uncount_key(stub);
         self.tiering.hidden.update(|hidden| hidden - 1);
         self.free_block(stub);
         Some(block)
@@ -178,10 +179,9 @@ impl MappedStore {
             if bytes >= spare_bytes.min(WARM_UP_BYTES) {
                 return;
             }
-            let Some(key) = self.tiering.warming.as_mut().and_then(|walk| walk.next(&self.keys)) else {
-                self.tiering.warming = None;
-                return;
-            };
+            let Some(mut walk) = self.tiering.warming.take() else { return };
+            let Step::Resident(key) = walk.next(self, Reach::Resident) else { return };
+            self.tiering.warming = Some(walk);
             bytes += self.fetch_if_evicted(&key, true) as u64;
         }
     }

@@ -73,6 +73,10 @@ fn buffer_bytes(read: &ValueRead) -> usize {
 }
 
 impl InFlight {
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.reads.contains_key(key)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.reads.len()
     }

@@ -57,7 +57,7 @@ impl MappedStore {
         Ok(Place(block.at as u64))
     }
 
-    fn has_record(&self, key: &Key, stored: Stored) -> bool {
+    pub(super) fn has_record(&self, key: &Key, stored: Stored) -> bool {
         self.tiering.files().is_some_and(|files| files.contains(stored, key.len()))
     }
 
@@ -89,6 +89,11 @@ impl MappedStore {
         let trailer = self.trailer_at(stub).to_vec();
         self.publish_stub(key, stub, written, (stored, &trailer), dirty);
         self.set_placed(self.placed - 1);
+        self.mark_if_missing(key, stored);
+    }
+
+    /// Marks an evicted value as damaged if its file is missing or too short.
+    pub(in crate::writer) fn mark_if_missing(&mut self, key: &Key, stored: Stored) {
         if !self.has_record(key, stored) {
             self.mark_damaged(key, stored);
         }
@@ -105,7 +110,8 @@ impl MappedStore {
     ) {
         let old = self.find(key);
         let block = self.fill_stub(stub, key, written, (stored, trailer), if is_changing { CHANGING } else { 0 });
-        self.count_evicted(key, stored);
+        self.count_stub(block);
+        self.tiering.add_live(stored, key.len());
         let slot = Slot::new(key.hash(), block.at, false, true);
         if let Some((position, old_slot, old_block)) = old {
             Index::replace(&*self.memory, position, slot);

@@ -38,11 +38,9 @@ impl MappedStore {
             if !self.catalog(star).garbage().contains(&run) || !self.can_evict() {
                 continue;
             }
-            let mut keys = Vec::new();
-            self.list(star, &run.chunk_prefix(), after.as_ref().map(Key::as_str), &mut |key| {
-                keys.push(Key::new(key));
-                keys.len() < left
-            });
+            let prefix = run.chunk_prefix();
+            let resident = self.resident_keys(star, &prefix, after.as_ref().map(Key::as_str));
+            let mut keys: Vec<Key> = resident.take(left).map(Key::new).collect();
             for key in &keys {
                 if let Some((block, _)) = self.disk_copy(key).filter(|(block, _)| !block.is_evicted()) {
                     self.evict_now(block);

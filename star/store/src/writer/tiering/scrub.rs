@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use star_core::{Time, store::ValueFault};
 
-use super::{Disk, verification::Checker, walk::Walk};
+use super::{Disk, Reach, Step, Walk, verification::Checker};
 use crate::{
     journal::{JournalOptions, VALUE_BYTES_MIN, ValueRead},
     writer::MappedStore,
@@ -54,9 +54,9 @@ impl Scrubber {
     }
 
     fn end_pass(&mut self, now: Time) {
-        let Pass { cost, has_skipped, .. } = std::mem::take(&mut self.pass);
+        let Pass { cost, has_skipped, walk, .. } = std::mem::take(&mut self.pass);
         self.busy_until = self.options.as_ref().map(|options| now + options.scrub_pause(cost));
-        if !has_skipped {
+        if !has_skipped && !walk.has_skipped() {
             self.passes += 1;
             self.last_pass = Some(now);
         }
@@ -92,36 +92,48 @@ impl MappedStore {
     /// Returns the most that a whole pass costs, in bytes of the rate limit.
     fn pass_cost_max(&self) -> u64 {
         let live_bytes = self.tiering.live_total_bytes();
-        let values_max = self.objects.min(live_bytes / VALUE_BYTES_MIN as u64);
-        live_bytes + values_max * READ_COST_MIN + self.objects * KEY_COST
+        let keys = self.objects + self.cold.count();
+        live_bytes + keys.min(live_bytes / VALUE_BYTES_MIN as u64) * READ_COST_MIN + keys * KEY_COST
+    }
+
+    /// Returns the check of a visited key's value, if that has a copy on disk.
+    pub(super) fn check_of(&self, step: Step) -> Option<ValueRead> {
+        match step {
+            Step::Resident(key) => {
+                let (block, stored) = self.disk_copy(&key)?;
+                Some(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored))
+            }
+            Step::Cold(key, record) => {
+                Some(ValueRead::new(key, record.version(), record.header().encoding, record.stored()?))
+            }
+            Step::Pending | Step::End => None,
+        }
     }
 
     /// Starts checks. Returns their cost, which exceeds `budget` by one value at most.
     fn start_checks(&mut self, budget: u64) -> u64 {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return 0 };
+        let mut walk = std::mem::take(&mut self.tiering.scrubber.pass.walk);
         let mut spent = 0;
         while spent <= budget
             && !self.tiering.scrubber.pass.is_finishing
             && self.tiering.scrubber.in_flight < IN_FLIGHT_MAX
         {
-            let next = if self.tiering.live_total_bytes() == 0 {
-                None
-            } else {
-                self.tiering.scrubber.pass.walk.next(&self.keys)
-            };
-            let Some(key) = next else {
-                self.tiering.scrubber.pass.is_finishing = true;
+            let step = if self.tiering.live_total_bytes() == 0 { Step::End } else { walk.next(self, Reach::Values) };
+            if matches!(step, Step::Pending | Step::End) {
+                self.tiering.scrubber.pass.is_finishing = matches!(step, Step::End);
                 break;
-            };
+            }
             spent += KEY_COST;
             // Damaged values are checked too: their file may be back.
-            if let Some((block, stored)) = self.disk_copy(&key) {
-                io_pool.verify(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored));
+            if let Some(check) = self.check_of(step) {
+                spent += READ_COST_MIN.max(check.stored.value_bytes.into());
+                io_pool.verify(check);
                 self.tiering.scrubber.in_flight += 1;
                 self.tiering.verification.checks.push_back(Checker::Scrubber);
-                spent += READ_COST_MIN.max(stored.value_bytes.into());
             }
         }
+        self.tiering.scrubber.pass.walk = walk;
         spent
     }
 
@@ -130,8 +142,10 @@ impl MappedStore {
         let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
         let mut position = None;
         for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
+            let is_unknown =
+                value.is_err() && !star_core::planted::is_planted("index-cold-damage-ignored") && !self.load_now(&key);
             let is_skipped = match (self.block_of_read(&key, version, stored), value) {
-                (None, _) => false,
+                (None, _) => is_unknown,
                 (Some(_), Ok(_)) => {
                     self.found_intact(&key);
                     false

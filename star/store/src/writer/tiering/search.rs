@@ -71,6 +71,7 @@ impl MappedStore {
         self.memory.write(block.value_at(), &stored.to_bytes());
         self.tiering.remove_live(before, key.len());
         self.tiering.add_live(*stored, key.len());
+        self.record_relocation(block);
         self.found_intact(key);
         self.count_repair(key);
     }

@@ -22,15 +22,28 @@ impl MappedStore {
         (stored, trailer): (Stored, &[u8]),
         is_missing: bool,
     ) -> Result<(), NoSpace> {
-        let block = self.new_stub(key, encoding, trailer.len())?;
-        let block = self.fill_stub(block, key, written, (stored, trailer), 0);
+        let block = self.insert_stub(key, encoding, written, (stored, trailer))?;
         self.add_to_catalog(key, block);
-        self.count_evicted(key, stored);
-        self.insert(key, Slot::new(key.hash(), block.at, false, true));
+        self.tiering.add_live(stored, key.len());
         if is_missing {
             self.mark_damaged(key, stored);
         }
         Ok(())
+    }
+
+    /// Inserts a stub under a new key. The caller adds it to the sorted keys, to the catalog, and to the live values.
+    pub(in crate::writer) fn insert_stub(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        written: (Version, Modified),
+        (stored, trailer): (Stored, &[u8]),
+    ) -> Result<Block, NoSpace> {
+        let block = self.new_stub(key, encoding, trailer.len())?;
+        let block = self.fill_stub(block, key, written, (stored, trailer), 0);
+        self.count_stub(block);
+        self.insert(key, Slot::new(key.hash(), block.at, false, true));
+        Ok(block)
     }
 
     pub(super) fn new_stub(
@@ -46,9 +59,9 @@ impl MappedStore {
     }
 
     /// Counts an object that enters the store as a stub.
-    pub(super) fn count_evicted(&mut self, key: &Key, stored: Stored) {
+    pub(super) fn count_stub(&mut self, block: Block) {
         self.count_hidden();
-        self.tiering.add_live(stored, key.len());
+        self.tiering.key_bytes += block.shape.total() as u64;
         self.tiering.evicted += 1;
     }
 

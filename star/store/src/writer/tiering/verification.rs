@@ -7,8 +7,8 @@ use std::{
 
 use star_core::{Clock, StarId, Time};
 
-use super::{Disk, walk::Walk};
-use crate::{journal::ValueRead, writer::MappedStore};
+use super::{Disk, Reach, Step, Walk};
+use crate::writer::MappedStore;
 
 /// The most keys that one turn visits.
 const KEYS_PER_TURN: usize = 512;
@@ -58,7 +58,7 @@ impl Verification {
         if !is_verified && self.pass.is_none() {
             self.pass = Some(Pass {
                 star,
-                walk: Some(Walk::at(star)),
+                walk: Some(Walk::of_star(star)),
                 bytes_per_second,
                 busy_until: Time::ZERO,
                 is_void: false,
@@ -94,7 +94,9 @@ impl MappedStore {
     pub(in crate::writer) fn request_verification(&mut self, star: StarId, bytes_per_second: u64) -> bool {
         self.handle_lost_files();
         let Some(journaling) = &self.journaling else { return true };
-        let is_durable = self.tiering.faults.is_current(star) && journaling.engine.has_requested_snapshot(star);
+        let is_durable = self.tiering.faults.is_current(star)
+            && journaling.engine.has_requested_snapshot(star)
+            && self.cold.damaged_stars().all(|damaged| damaged != star);
         self.tiering.verification.request(Clock.now(), star, bytes_per_second) && (is_durable || journaling.is_idle)
     }
 
@@ -121,13 +123,15 @@ impl MappedStore {
             if pass.busy_until > now || self.tiering.verification.checks.len() >= IN_FLIGHT_MAX {
                 return;
             }
-            let stars = &self.keys[..=usize::from(pass.star.0)];
-            let Some(key) = pass.walk.as_mut().and_then(|walk| walk.next(stars)) else {
-                pass.walk = None;
-                return;
+            // Reading all cold keys verifies their index.
+            let step = match pass.walk.as_mut().map_or(Step::End, |walk| walk.next(self, Reach::AllKeys)) {
+                Step::Pending => return,
+                Step::End => return pass.is_void |= pass.walk.take().is_some_and(|walk| walk.has_skipped()),
+                step => step,
             };
-            let Some((block, stored)) = self.disk_copy(&key) else { continue };
-            io_pool.verify(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored));
+            let Some(check) = self.check_of(step) else { continue };
+            let stored = check.stored;
+            io_pool.verify(check);
             self.tiering.verification.checks.push_back(Checker::Verification);
             let nanoseconds = (u64::from(stored.value_bytes) * 1_000_000_000).checked_div(pass.bytes_per_second);
             pass.busy_until = pass.busy_until + Duration::from_nanos(nanoseconds.unwrap_or_default());

@@ -7,19 +7,19 @@ use compact_str::{CompactString, format_compact};
 use crate::{
     ids::StarId,
     object::{INTERNAL_PREFIX, SYSTEM_PREFIX, is_internal, is_system},
-    store::Store,
+    store::ListKeys,
 };
 
 /// A key, or a common prefix.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Name {
-    pub(super) text: CompactString,
-    pub(super) is_prefix: bool,
+pub(crate) struct Name {
+    pub(crate) text: CompactString,
+    pub(crate) is_prefix: bool,
 }
 
 /// An iterator over names in ascending order. A name costs one seek in each star that has it, however many keys it combines.
-pub(super) struct Merge<'a, S> {
-    store: &'a S,
+pub(crate) struct Merge<'a> {
+    list: &'a ListKeys<'a>,
     prefix: &'a str,
     /// The parts of `prefix` that are listed, in ascending order.
     within: &'a [CompactString],
@@ -29,14 +29,14 @@ pub(super) struct Merge<'a, S> {
     next: BinaryHeap<Reverse<(Name, StarId)>>,
 }
 
-impl<'a, S: Store> Merge<'a, S> {
-    pub(super) fn new(
-        store: &'a S,
+impl<'a> Merge<'a> {
+    pub(crate) fn new(
+        list: &'a ListKeys<'a>,
         stars: impl Iterator<Item = StarId>,
         (prefix, within, delimiter): (&'a str, &'a [CompactString], &'a str),
         after: Option<&str>,
     ) -> Self {
-        let mut merge = Self { store, prefix, within, delimiter, next: BinaryHeap::new() };
+        let mut merge = Self { list, prefix, within, delimiter, next: BinaryHeap::new() };
         stars.for_each(|star| merge.advance(star, after));
         merge
     }
@@ -53,7 +53,7 @@ impl<'a, S: Store> Merge<'a, S> {
         loop {
             let mut first = None;
             for part in self.within {
-                self.store.list(star, part, from.as_deref(), &mut |key| {
+                (self.list)(star, part, from.as_deref(), &mut |key| {
                     // Keys that continue with the highest character follow `end_of` their folder.
                     let is_skipped = folder.is_some_and(|folder| key.starts_with(folder));
                     first = (!is_skipped).then(|| CompactString::from(key));
@@ -86,7 +86,7 @@ fn end_of(prefix: &str) -> CompactString {
     format_compact!("{prefix}{}", char::MAX)
 }
 
-impl<S: Store> Iterator for Merge<'_, S> {
+impl Iterator for Merge<'_> {
     type Item = Name;
 
     fn next(&mut self) -> Option<Name> {
@@ -111,7 +111,7 @@ mod tests {
         ids::Version,
         key::Key,
         object::RunId,
-        store::{Encoding, MemoryStore},
+        store::{Encoding, MemoryStore, Store},
     };
 
     const TEXT: &str = "[ab/\u{10FFFF}]{0,4}";
@@ -139,7 +139,8 @@ mod tests {
             let within: Vec<CompactString> = rights.readable_under(&prefix).into_iter().map(Into::into).collect();
             let visible = keys.iter().filter(|key| rights.may_read(key));
             let expected: BTreeSet<_> = visible.filter_map(name).filter(|name| Some(name) > after.as_ref()).collect();
-            let merge = Merge::new(&store, (0..3).map(StarId), (&prefix, &within, &delimiter), after.as_deref());
+            let list: &ListKeys<'_> = &|star, prefix, after, visit| store.list(star, prefix, after, visit);
+            let merge = Merge::new(list, (0..3).map(StarId), (&prefix, &within, &delimiter), after.as_deref());
             let found: Vec<String> = merge.map(|name| name.text.into()).collect();
             prop_assert_eq!(found, Vec::from_iter(expected));
         }

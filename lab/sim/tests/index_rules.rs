@@ -1,0 +1,47 @@
+//! A script for a damaged key index, which the random worlds do not have.
+
+use star_control::View;
+use star_core::{
+    error::ErrorCode,
+    ids::ServerId,
+    key::Key,
+    message::{Condition, ResponseBody},
+    protocol::Hosted,
+    store::{KeyIndex, Store},
+    time::Time,
+};
+use star_protocol::IndexBug;
+
+use crate::object_rules::{Net, get, put};
+
+/// Returns whether a member with a damaged index has an intact copy after it was a learner.
+fn is_repaired(bug: Option<IndexBug>) -> bool {
+    let mut net = Net::with_keys_on_disk(bug);
+    let key = Key::new("k");
+    let write = net.ask(0, put(None, Vec::new(), Condition::Always));
+    net.settle();
+    assert!(net.is_written(write));
+    net.nodes[2].store_mut().damage_key(&key, Time(1));
+    let read = net.ask(2, get());
+    net.settle();
+    assert!(matches!(&net.responses[&read].0, ResponseBody::Error(failure) if failure.code == ErrorCode::NotServing));
+    assert_eq!(net.nodes[2].disk_trouble(), Some(Time(1)));
+
+    let view = &net.state.stars[0];
+    let members = [0, 1].map(ServerId).into_iter().collect();
+    net.install(View {
+        epoch: view.epoch.next(),
+        members,
+        learners: [ServerId(2)].into_iter().collect(),
+        ..view.clone()
+    });
+    net.settle();
+    let store = net.nodes[2].store();
+    store.damaged_since(key.star(1)).is_none() && store.header_of(&key).is_some()
+}
+
+#[test]
+fn a_member_with_a_damaged_index_refuses_reads_and_copies_the_star_again() {
+    assert!(is_repaired(None));
+    assert!(!is_repaired(Some(IndexBug::DamagedCopyKept)));
+}

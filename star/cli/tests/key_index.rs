@@ -1,0 +1,263 @@
+//! Tests of real servers that have several times more keys than their stores hold.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use star::{BlockingClient, CasOutcome, Condition, ErrorCode, Options, WriteOptions};
+use star_test_support::{Cluster, Place, Run, Signal, Wire, pause, star, wait_until};
+
+const KEYS: usize = 12_000;
+
+fn small_place(servers: u16) -> Place {
+    let place = Place::new(servers).with_cluster("stars = 4");
+    place.edit_config("[store]\n", "[store]\nentries_max = 2048\n");
+    place
+}
+
+fn name(number: usize) -> String {
+    format!("dir-{}/key-{number:05}", number / 1_000)
+}
+
+fn value(number: usize, round: usize) -> Bytes {
+    format!("<{number} {round}>").repeat(8).into()
+}
+
+fn connect(addr: &str) -> BlockingClient {
+    BlockingClient::connect(&[addr.to_owned()], Options::default()).unwrap()
+}
+
+fn write(client: &BlockingClient, numbers: impl Iterator<Item = usize>, round: usize) {
+    let objects: Vec<_> = numbers.map(|number| (name(number), value(number, round))).collect();
+    for batch in objects.chunks(100) {
+        client.set_many(&batch.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>()).unwrap();
+    }
+}
+
+fn list(client: &BlockingClient) -> Vec<String> {
+    let mut keys: Vec<String> = Vec::new();
+    loop {
+        let page = client.list("dir-", keys.last().map(String::as_str), 1_000).unwrap();
+        keys.extend(page.keys);
+        if !page.more {
+            return keys;
+        }
+    }
+}
+
+/// Reads and lists all keys through one server. `expected` returns the round of a key's last write.
+fn check(addr: &str, expected: impl Fn(usize) -> Option<usize>) {
+    let client = connect(addr);
+    for numbers in (0..KEYS).collect::<Vec<_>>().chunks(200) {
+        let keys: Vec<String> = numbers.iter().copied().map(name).collect();
+        let found = client.get_many(&keys.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
+        for (number, found) in numbers.iter().zip(found) {
+            let found = found.map(|object| Bytes::copy_from_slice(&object.value));
+            assert_eq!(found, expected(*number).map(|round| value(*number, round)), "{}", name(*number));
+        }
+    }
+    let mut names: Vec<String> = (0..KEYS).filter(|number| expected(*number).is_some()).map(name).collect();
+    names.sort();
+    assert!(list(&client) == names);
+}
+
+fn index(addr: &str) -> Value {
+    let status = Wire::ask_once(addr, &json!({"type": "STATUS"})).unwrap_or_default();
+    status["server"]["storage"]["key_index"].clone()
+}
+
+fn filled(place: &Place) -> Cluster {
+    let running = Cluster::serve(place);
+    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
+    write(&connect(&place.addrs[0]), 0..KEYS, 0);
+    for addr in &place.addrs {
+        assert!(index(addr)["cold_keys"].as_u64().unwrap() > KEYS as u64 * 3 / 4, "{}", index(addr));
+    }
+    running
+}
+
+fn journal(place: &Place, server: &str) -> PathBuf {
+    place.path().join(".star/journal/test").join(server)
+}
+
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
+}
+
+/// Overwrites some bytes in the largest table of a stopped server, at a fraction of its length.
+fn damage_table(place: &Place, server: &str, sixteenths: u64) {
+    let tables = files_in(&journal(place, server)).into_iter().flat_map(|index| files_in(&index.join("tables")));
+    let table = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap();
+    let offset = table.metadata().unwrap().len() * sixteenths / 16;
+    fs::File::options().write(true).open(table).unwrap().write_all_at(b"damaged", offset).unwrap();
+}
+
+#[test]
+fn cold_keys_are_read_listed_and_replaced_and_survive_a_kill_of_all_servers() {
+    let place = small_place(3);
+    let mut running = filled(&place);
+    let client = connect(&place.addrs[1]);
+    write(&client, (0..KEYS).step_by(5), 1);
+    for number in (1..KEYS).step_by(50) {
+        let key = name(number);
+        assert!(!matches!(client.compare_and_set(&key, Condition::IfAbsent, "x").unwrap(), CasOutcome::Written(_)));
+        assert!(client.delete(&key, Condition::Always).unwrap().is_some());
+    }
+    let expected = |number: usize| (number % 50 != 1).then_some(usize::from(number.is_multiple_of(5)));
+    place.addrs.iter().for_each(|addr| check(addr, expected));
+    place.addrs.iter().for_each(|addr| assert_eq!(index(addr)["blocking_reads"], 0));
+    assert!(place.run(&["status"]).expect(0).stdout.contains("keys are only on disk"));
+    running.kill_at_once(&place.names);
+    place.names.iter().for_each(|name| running.start(name, &[]));
+    running.wait_until_up();
+    place.addrs.iter().for_each(|addr| check(addr, expected));
+}
+
+#[test]
+fn a_server_that_was_stopped_or_has_lost_its_disk_catches_up() {
+    let place = small_place(3);
+    let mut running = filled(&place);
+    running.stop("b", Signal::TERM);
+    running.stop("c", Signal::TERM);
+    fs::remove_dir_all(journal(&place, "c")).unwrap();
+    running.start("b", &[]);
+    running.start("c", &[]);
+    running.wait_until_up();
+    running.stop("b", Signal::TERM);
+    let client = connect(&place.addrs[0]);
+    write(&client, (0..KEYS).step_by(2), 1);
+    (1..KEYS).step_by(50).for_each(|number| _ = client.delete(&name(number), Condition::Always).unwrap());
+    running.start("b", &[]);
+    running.wait_until_up();
+    let expected = |number: usize| (number % 50 != 1).then_some(usize::from(number.is_multiple_of(2)));
+    place.addrs.iter().for_each(|addr| check(addr, expected));
+    running.stop_all(Signal::TERM);
+    for server in ["b", "c"] {
+        let run = place.run(&["--json", "store", "verify", journal(&place, server).to_str().unwrap()]).expect(0);
+        assert_eq!(run.json()["objects"], KEYS - KEYS / 50);
+    }
+}
+
+#[test]
+fn cold_objects_expire_and_keep_their_chunks() {
+    let place = small_place(1).with("[limits]\nvalue_bytes_max = \"64 KiB\"");
+    let mut running = Cluster::serve(&place);
+    wait_until("the index is on", || index(&place.addrs[0])["is_enabled"] == true);
+    let client = connect(&place.addrs[0]);
+    let put = |key: &str, value: Vec<u8>, options| {
+        client.wait(client.client().unwrap().put(key, value, options, Condition::Always)).unwrap().unwrap();
+    };
+    let large: Vec<u8> = (0..9_000_000_u32).map(|byte| (byte % 251) as u8).collect();
+    put("large", large.clone(), WriteOptions::default());
+    for number in 0..300 {
+        put(&format!("short-{number}"), vec![1], WriteOptions::default().ttl(Duration::from_secs(6)));
+    }
+    write(&client, 0..KEYS, 0);
+    running.restart("a");
+    wait_until("the objects have expired without a read", || {
+        pause();
+        let status = Wire::ask_once(&place.addrs[0], &json!({"type": "STATUS"})).unwrap_or_default();
+        status["server"]["store"]["objects"] == KEYS + 1
+    });
+    assert!(*connect(&place.addrs[0]).get("large").unwrap().unwrap().value == *large);
+}
+
+#[test]
+fn a_damaged_index_is_copied_again_from_the_other_servers() {
+    let place = small_place(3);
+    let mut running = filled(&place);
+    running.stop("b", Signal::TERM);
+    damage_table(&place, "b", 4);
+    let verify = || place.run(&["store", "verify", journal(&place, "b").to_str().unwrap()]);
+    assert!(verify().expect(1).stdout.contains("a part of the key index"));
+    running.start("b", &[]);
+    running.wait_until_up();
+    check(&place.addrs[1], |_| Some(0));
+    wait_until("the index is repaired", || index(&place.addrs[1])["damaged_stars"] == json!([]));
+    running.wait_until_up();
+    check(&place.addrs[1], |_| Some(0));
+    running.stop_all(Signal::TERM);
+    verify().expect(0);
+}
+
+#[test]
+fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
+    let place = small_place(1);
+    let mut running = filled(&place);
+    running.stop("a", Signal::TERM);
+    damage_table(&place, "a", 4);
+    running.start("a", &[]);
+    running.wait_until_up();
+    let client = connect(&place.addrs[0]);
+    let mut damaged = Vec::new();
+    for number in 0..KEYS {
+        match client.get(&name(number)) {
+            Ok(found) => assert_eq!(*found.expect("the object").value, *value(number, 0)),
+            Err(error) => {
+                assert!(error.has_code(ErrorCode::Damaged), "{error}");
+                damaged.push(name(number));
+            }
+        }
+    }
+    assert!((1..200).contains(&damaged.len()), "{} keys", damaged.len());
+    assert!(client.compare_and_set(&damaged[0], Condition::IfAbsent, "x").is_err());
+}
+
+/// Runs a command whose slices of keys are small.
+fn run_in_slices(place: &Place, args: &[&str]) -> Run {
+    Run::of(&star(place.path(), args).env("TEST_STAR_SLICE_BYTES", "1000000").output().unwrap())
+}
+
+#[test]
+fn tools_read_the_indexes_of_stopped_servers_and_merge_damaged_ones() {
+    let place = small_place(2);
+    let mut running = filled(&place);
+    write(&connect(&place.addrs[0]), (0..KEYS).step_by(100), 1);
+    let expected = |number: usize| Some(usize::from(number.is_multiple_of(100)));
+    running.kill_at_once(&place.names);
+    let journals = ["a", "b"].map(|server| journal(&place, server).display().to_string());
+    let dump = run_in_slices(&place, &["--json", "store", "dump", &journals[0]]).expect(0).stdout;
+    let dumped = dump.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let dumped: Vec<_> = dumped.map(|line| (line["key"].clone(), line["value"].clone())).collect();
+    let text = |number| String::from_utf8(value(number, expected(number).unwrap()).into()).unwrap();
+    let all: BTreeMap<_, _> = (0..KEYS).map(|number| (name(number), text(number))).collect();
+    assert!(dumped == all.into_iter().map(|(key, value)| (key.into(), value.into())).collect::<Vec<_>>());
+
+    damage_table(&place, "a", 1);
+    let alone = run_in_slices(&place, &["--json", "store", "salvage", &journals[0], "alone.bak"]).expect(1).json();
+    assert!(alone["stars"].as_array().unwrap().iter().any(|star| star["index_damaged"] == true), "{alone}");
+    assert!((KEYS as u64 - 1_000..KEYS as u64).contains(&alone["objects"].as_u64().unwrap()), "{alone}");
+    let both = run_in_slices(&place, &["--json", "store", "salvage", &journals[1], &journals[0], "both.bak"]);
+    assert_eq!(both.expect(0).json()["objects"], KEYS);
+
+    let target = Place::new(1);
+    let _running = Cluster::serve(&target);
+    run_in_slices(&target, &["restore", &journals[1], &journals[0]]).expect(0);
+    check(&target.addrs[0], expected);
+}
+
+#[test]
+fn one_command_switches_a_running_cluster_under_an_attached_client() {
+    let place = small_place(2);
+    let _running = Cluster::serve(&place);
+    let set = |choice: &str, is_on: bool| {
+        assert_eq!(place.run(&["--json", "index", choice]).expect(0).json()["key_index"], is_on);
+        wait_until("the servers follow", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == is_on));
+    };
+    assert!(place.run(&["index"]).expect(0).stdout.contains("is on"));
+    set("off", false);
+    let client = connect(&place.addrs[0]);
+    let refused = (0..KEYS).find_map(|number| client.set(&name(number), value(number, 0)).err()).unwrap();
+    assert!(refused.has_code(ErrorCode::NoSpace), "{refused}");
+    assert_eq!(index(&place.addrs[0])["stars"], json!([]));
+    set("on", true);
+    write(&client, 0..KEYS, 0);
+    (0..KEYS).step_by(9).for_each(|number| assert!(client.contains(&name(number)).unwrap()));
+    check(&place.addrs[1], |_| Some(0));
+}

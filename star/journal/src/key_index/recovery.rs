@@ -1,0 +1,117 @@
+//! Opens the key indexes of a journal at a start, and makes each the snapshot of its star.
+//!
+//! The snapshot file of such a star has no objects, and a [`Pointer`] in place of the state.
+
+use std::{io, path::Path, sync::Arc};
+
+use star_core::{StarId, message::from_postcard, object::Catalog, planted::is_planted};
+
+use super::{FORMAT, Header, IndexTree, files, is_transient, malformed, registry::DAMAGED_ID, tag};
+use crate::{
+    Damage, DamageKind, JournalError,
+    directory::{Directory, Name},
+    journal::Access,
+    snapshot::SnapshotFile,
+};
+
+/// No state begins with this.
+const MAGIC: [u8; 8] = *b"STARKEYS";
+
+/// Names an index, and the oldest manifest that has the snapshot's checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pointer {
+    id: u64,
+    manifest: u64,
+}
+
+impl Pointer {
+    pub(crate) fn to(index: &IndexTree) -> Vec<u8> {
+        [MAGIC, index.id.to_le_bytes(), index.manifest().to_le_bytes()].concat()
+    }
+
+    pub(crate) fn decode(state: &[u8]) -> Option<Self> {
+        let ([MAGIC, id, manifest], []) = state.as_chunks() else { return None };
+        Some(Self { id: u64::from_le_bytes(*id), manifest: u64::from_le_bytes(*manifest) })
+    }
+}
+
+/// An index that holds a snapshot.
+#[derive(Debug)]
+pub(crate) struct OpenIndex {
+    pub(crate) tree: Arc<IndexTree>,
+    pub(crate) needed_from: u64,
+    pub(crate) state: Vec<u8>,
+    pub(crate) catalog: Catalog,
+    /// The directory that a tool has opened instead of the index's own.
+    _mirror: Option<tempfile::TempDir>,
+}
+
+/// Gives each snapshot the index that it names. A star whose snapshot file is lost gets its latest index, which has a state of its own.
+pub(crate) fn attach_indexes(
+    directory: &Directory,
+    names: &[Name],
+    access: Access,
+    snapshots: &mut Vec<SnapshotFile>,
+) -> Result<(), JournalError> {
+    let indexes =
+        || names.iter().filter_map(|name| if let Name::Index(star, id) = name { Some((*star, *id)) } else { None });
+    for (star, _) in indexes() {
+        if let Err(place) = snapshots.binary_search_by_key(&star, |snapshot| snapshot.star) {
+            snapshots.insert(place, SnapshotFile::missing(directory, star));
+        }
+    }
+    for snapshot in snapshots.iter_mut() {
+        let star = snapshot.star;
+        let candidates: Vec<Pointer> = match snapshot.stored_state().map(Pointer::decode) {
+            Some(pointer) => pointer.into_iter().collect(),
+            None => {
+                let of_star = indexes().rev().filter(|(of, id)| *of == star && *id != DAMAGED_ID);
+                of_star.map(|(_, id)| Pointer { id, manifest: 0 }).collect()
+            }
+        };
+        for pointer in candidates {
+            let path = directory.path_of(Name::Index(star, pointer.id));
+            match open(star, pointer, &path, access) {
+                Ok(index) => {
+                    snapshot.attach(index);
+                    break;
+                }
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                    return Err(JournalError::NewerFormat { path });
+                }
+                Err(error) if is_transient(&error) || crate::fs::is_full(&error) => {
+                    return Err(JournalError::io("read", &path)(error));
+                }
+                Err(error) if snapshot.is_pointer() => {
+                    let what = format!("the key index cannot be opened: {error}");
+                    snapshot.needed_from = None;
+                    snapshot.damage = Some(Damage::new(DamageKind::Snapshot(star), path, 0, what));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    // An unfinished first checkpoint is no damage.
+    snapshots.retain(|snapshot| !snapshot.is_missing() || snapshot.needed_from.is_some());
+    Ok(())
+}
+
+fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
+    // The library would create an empty index without `current`, and would remove the tables that an older manifest lacks.
+    if !is_planted("index-manifest-unchecked") && files::verify_manifest(path)? < pointer.manifest {
+        return Err(io::Error::other("it is older than its snapshot"));
+    }
+    let mirror = (access == Access::Read).then(|| files::mirror(path)).transpose()?;
+    let tree = IndexTree::open(star, pointer.id, mirror.as_ref().map_or(path, tempfile::TempDir::path))?;
+    let bytes = tree.read(&[tag::HEADER])?.ok_or_else(|| malformed("the header"))?;
+    let Header { needed_from, totals, state } = match bytes.split_first() {
+        Some((&FORMAT, header)) => from_postcard(header).map_err(|_| malformed("the header"))?,
+        _ => return Err(io::ErrorKind::Unsupported.into()),
+    };
+    if state.is_empty() {
+        return Err(io::Error::other("it is from an unfinished repair"));
+    }
+    *tree.totals.lock() = totals;
+    let catalog = tree.catalog()?;
+    Ok(OpenIndex { tree: Arc::new(tree), needed_from, state: state.to_vec(), catalog, _mirror: mirror })
+}

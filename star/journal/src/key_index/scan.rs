@@ -1,0 +1,222 @@
+//! Reads ranges of a key index into memory.
+
+use std::{collections::BTreeSet, io, sync::Arc};
+
+use compact_str::CompactString;
+use parking_lot::Mutex;
+use star_core::{Key, store::ValueFault};
+
+use super::{IndexTree, Record, malformed, tag};
+
+/// A cursor steps over this many keys before it seeks instead.
+const STEPS_MAX: usize = 16;
+
+/// Keys whose objects have been removed since the last checkpoint. Scans omit them.
+pub type RemovedKeys = Arc<Mutex<BTreeSet<CompactString>>>;
+
+/// The keys from `start` on, and before `end`, compared as bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyRange {
+    /// The inclusive lower bound.
+    pub start: Vec<u8>,
+    /// The exclusive upper bound.
+    pub end: Vec<u8>,
+}
+
+impl KeyRange {
+    /// Returns the keys that begin with `prefix` and sort after `after`.
+    pub fn new(prefix: &str, after: Option<&str>) -> Self {
+        let start = after.filter(|after| *after >= prefix).map_or_else(|| prefix.into(), Self::successor);
+        // No UTF-8 text has this byte.
+        Self { start, end: [prefix.as_bytes(), &[0xff]].concat() }
+    }
+
+    /// Returns the first byte string after a key.
+    pub fn successor(key: &str) -> Vec<u8> {
+        [key.as_bytes(), &[0]].concat()
+    }
+
+    /// Returns whether a byte string is in the range.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.start <= *key && *key < *self.end
+    }
+}
+
+/// All that an index has in a range of keys, except for [`RemovedKeys`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Interval {
+    /// The range.
+    pub range: KeyRange,
+    /// The objects, in order.
+    pub objects: Vec<(CompactString, Record)>,
+}
+
+impl Interval {
+    /// Returns the objects from a position on.
+    pub fn from(&self, position: &[u8]) -> &[(CompactString, Record)] {
+        &self.objects[self.objects.partition_point(|(key, _)| key.as_bytes() < position)..]
+    }
+
+    /// Returns a key's object.
+    pub fn get(&self, key: &str) -> Option<&Record> {
+        self.from(key.as_bytes()).first().filter(|(found, _)| found == key).map(|(_, record)| record)
+    }
+
+    /// Estimates the memory that it takes.
+    pub fn heap_bytes(&self) -> usize {
+        self.objects.iter().map(|(key, record)| object_bytes(key, record)).sum::<usize>() + 128
+    }
+}
+
+fn object_bytes(key: &str, record: &Record) -> usize {
+    64 + key.len() + record.as_bytes().len()
+}
+
+type Objects = Box<dyn Iterator<Item = io::Result<(CompactString, Record)>>>;
+
+/// Serves calls of [`Store::list`](star_core::store::Store::list) in ascending order, and records what it reads as intervals.
+pub(super) struct Recorder<'a> {
+    tree: &'a IndexTree,
+    removed: &'a RemovedKeys,
+    /// The end of all ranges that are asked for.
+    end: Vec<u8>,
+    /// Continues the last interval.
+    cursor: Option<Objects>,
+    pub(super) intervals: Vec<Interval>,
+    pub(super) bytes: usize,
+}
+
+impl<'a> Recorder<'a> {
+    pub(super) fn new(tree: &'a IndexTree, removed: &'a RemovedKeys, prefix: &str) -> Self {
+        Self { tree, removed, end: KeyRange::new(prefix, None).end, cursor: None, intervals: Vec::new(), bytes: 0 }
+    }
+
+    /// Calls `visit` for the keys in a range, until it returns false or `bytes_max` are recorded.
+    pub(super) fn list(
+        &mut self,
+        range: &KeyRange,
+        bytes_max: usize,
+        visit: &mut dyn FnMut(&str) -> bool,
+    ) -> Result<(), ValueFault> {
+        if range.start >= self.end || self.bytes >= bytes_max {
+            return Ok(());
+        }
+        self.seek(&range.start)?;
+        let last = self.intervals.len() - 1;
+        let mut next = self.intervals[last].objects.len() - self.intervals[last].from(&range.start).len();
+        while next < self.intervals[last].objects.len() || self.bytes < bytes_max && self.step()? {
+            let key = &self.intervals[last].objects[next].0;
+            if !range.contains(key.as_bytes()) || !visit(key) {
+                break;
+            }
+            next += 1;
+        }
+        Ok(())
+    }
+
+    /// Makes the last interval reach `position`.
+    fn seek(&mut self, position: &[u8]) -> Result<(), ValueFault> {
+        for _ in 0..STEPS_MAX {
+            match self.intervals.last() {
+                Some(Interval { range, .. }) if *range.start <= *position && *position <= *range.end => return Ok(()),
+                Some(Interval { range, .. }) if *range.start <= *position => drop(self.step()?),
+                _ => break,
+            }
+        }
+        self.cursor = Some(Box::new(self.tree.objects(position, &self.end)));
+        let range = KeyRange { start: position.to_vec(), end: position.to_vec() };
+        self.intervals.push(Interval { range, objects: Vec::new() });
+        Ok(())
+    }
+
+    /// Adds the next object to the last interval. Returns false at the end.
+    fn step(&mut self) -> Result<bool, ValueFault> {
+        let (Some(cursor), Some(interval)) = (&mut self.cursor, self.intervals.last_mut()) else { return Ok(false) };
+        for object in cursor {
+            let (key, record) = object.map_err(|error| self.tree.fault(&error))?;
+            if !self.removed.lock().contains(&key) {
+                interval.range.end.clear();
+                interval.range.end.extend(key.bytes().chain([0]));
+                self.bytes += object_bytes(&key, &record);
+                interval.objects.push((key, record));
+                return Ok(true);
+            }
+        }
+        interval.range.end.clone_from(&self.end);
+        self.cursor = None;
+        Ok(false)
+    }
+}
+
+impl IndexTree {
+    fn objects(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
+        self.entries(tag::OBJECT, start, Some(end)).map(|entry| {
+            let (key, value) = entry?;
+            Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
+        })
+    }
+
+    /// Reads up to `count` objects from the start of a range. This waits for the disk.
+    pub fn read_interval(&self, range: &KeyRange, count: usize) -> Result<Interval, ValueFault> {
+        let objects = self.objects(&range.start, &range.end).take(count).collect::<io::Result<Vec<_>>>();
+        let objects = objects.map_err(|error| self.fault(&error))?;
+        let last = objects.last().filter(|_| objects.len() == count);
+        let end = last.map_or_else(|| range.end.clone(), |(key, _)| KeyRange::successor(key));
+        Ok(Interval { range: KeyRange { start: range.start.clone(), end }, objects })
+    }
+
+    /// Calls `visit` for each readable object in a range, and with `None` wherever a part of the index is unreadable.
+    pub fn salvage(&self, range: &KeyRange, mut visit: impl FnMut(Option<(Key, Record)>)) -> Result<(), ValueFault> {
+        let mut position = Some(range.start.clone());
+        while let Some(mut start) = position.take() {
+            for object in self.objects(&start.clone(), &range.end) {
+                match object.map_err(|error| self.fault(&error)) {
+                    Ok((key, record)) => {
+                        start = KeyRange::successor(&key);
+                        visit(Some((Key::new(key), record)));
+                    }
+                    Err(ValueFault::Damaged) => {
+                        visit(None);
+                        position = self.next_readable(&start, &range.end);
+                        break;
+                    }
+                    Err(fault) => return Err(fault),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a position soon after `start` from which the next object is readable. It tries ever shorter prefixes of `start`.
+    fn next_readable(&self, start: &[u8], end: &[u8]) -> Option<Vec<u8>> {
+        let later = |length: usize| {
+            let first = start.get(length).map_or(0, |byte| u16::from(*byte) + 1);
+            (first..0xff).map(move |byte| [&start[..length], &[byte as u8]].concat())
+        };
+        let mut positions = (0..=start.len()).rev().flat_map(later).take_while(|position| **position < *end);
+        positions.find(|position| !matches!(self.objects(position, end).next(), Some(Err(_))))
+    }
+
+    /// Returns up to `count` objects that expire by `now_ms`, in order of their times, with the position after the last one.
+    pub(super) fn due(&self, position: &[u8], now_ms: u64, count: usize) -> Result<Due, ValueFault> {
+        let mut due = Due { position: position.to_vec(), objects: Vec::new() };
+        for entry in self.entries(tag::DEADLINE, position, Some(&(now_ms + 1).to_be_bytes())).take(count) {
+            let (key, _) = entry.map_err(|error| self.fault(&error))?;
+            due.position = [&key[1..], &[0]].concat();
+            let name = key.get(9..).and_then(|name| str::from_utf8(name).ok());
+            let name = name.ok_or_else(|| self.fault(&malformed("a key")))?;
+            match self.get(name) {
+                Err(ValueFault::Damaged) => {}
+                found => due.objects.extend(found?.map(|record| (Key::new(name), record))),
+            }
+        }
+        Ok(due)
+    }
+}
+
+pub(super) struct Due {
+    pub(super) position: Vec<u8>,
+    pub(super) objects: Vec<(Key, Record)>,
+}

@@ -1,0 +1,98 @@
+//! The parts of a [`Replica`](super::Replica) that have one job each. The order of writes is in the replica itself.
+
+use std::collections::BTreeMap;
+
+use bytes::BytesMut;
+use star_core::{
+    ids::{Epoch, Seq, ServerId},
+    key::Key,
+    replication::catch_up::CatchUp,
+    store::Modified,
+    time::Time,
+};
+
+use super::Waiter;
+use crate::{
+    catch_up::{Question, Transfer, WriteLimits, stall::JoinProgress},
+    disk_space::Skipped,
+    journal::{Attachment, JournalProgress, Tally},
+    log_repair::LogRepair,
+    message::Stamp,
+    objects::Assembly,
+    read::Read,
+    recent_changes::RecentChanges,
+    resume::RecordedProgress,
+    ring_route::RingLink,
+    value_repair::ValueRepairs,
+};
+
+/// The reads that wait at a replica.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingReads {
+    /// Reads and lists that wait until a seq is committed.
+    pub(crate) waiting: BTreeMap<Seq, Vec<Waiter>>,
+    /// Reads for which the leader was asked.
+    pub(crate) asked: BTreeMap<u64, (Read, Time)>,
+    pub(crate) last_asked: u64,
+    /// Reads of keys or values that are being read from disk.
+    pub(crate) fetching: Vec<Read>,
+    /// At the leader: other servers' reads whose keys are being read from disk, each with the epoch in which it came.
+    pub(crate) fetching_remote: BTreeMap<(ServerId, u64), (Epoch, Key)>,
+    /// Reads that wait for a chunk from the disk.
+    pub(crate) assemblies: Vec<Assembly>,
+    /// At the leader: reads of objects that are due, and cannot be deleted yet.
+    pub(crate) postponed: Vec<Read>,
+}
+
+/// What a replica sends at the end of the turn, and how.
+#[derive(Debug, Default)]
+pub(crate) struct Outgoing {
+    /// Whether all other members support peer batches ([`Body::Letter`]).
+    pub(crate) peers_support_batches: bool,
+    pub(crate) ring: RingLink,
+    /// The encoded writes of this turn, which are sent at its end.
+    pub(crate) write_batch: BytesMut,
+    /// The time of the last write in `write_batch`.
+    pub(crate) write_batch_time: Modified,
+    /// Stamps given in this turn, to be sent at its end; the last is at `log.last()`.
+    pub(crate) stamps_due: Vec<Stamp>,
+    /// Whether `ready` has changed in this turn.
+    pub(crate) ack_due: bool,
+    /// Whose clients wait for that ack: the origins of what has become ready in this turn, above all.
+    pub(crate) ack_awaited_by: Vec<ServerId>,
+    /// The members where reads wait for what is to be committed.
+    pub(crate) urgent_ack_peers: Vec<ServerId>,
+    /// Until when this server requests immediate acks, because reads wait here.
+    pub(crate) urgent_acks_until: Time,
+}
+
+/// The copying of a star to a joining server, at that server and at its source.
+#[derive(Debug, Default)]
+pub(crate) struct Copying {
+    pub(crate) catch_up: CatchUp,
+    pub(crate) transfer: Transfer,
+    pub(crate) join: JoinProgress,
+    pub(crate) write_limits: WriteLimits,
+    /// Something that this server said it had kept was not there: it offers nothing any more.
+    pub(crate) offers_nothing: bool,
+    /// Questions for objects that wait for such values, one of each server.
+    pub(crate) questions: Vec<Question>,
+    /// The keys that were changed lately, for servers that catch up.
+    pub(crate) recent: RecentChanges,
+}
+
+/// What a replica's journal and store have recorded, and their repair.
+#[derive(Debug, Default)]
+pub(crate) struct Durability {
+    pub(crate) skipped: Skipped,
+    pub(crate) journaled: JournalProgress,
+    pub(crate) tally: Tally,
+    pub(crate) attachment: Attachment,
+    /// The salvaged entries of damaged logs, until the star is served again.
+    pub(crate) log_repair: Option<Box<LogRepair>>,
+    pub(crate) value_repairs: ValueRepairs,
+    /// It joins again, and what its journal has after what was committed may not be in the order.
+    pub(crate) has_old_tail: bool,
+    /// The progress record in this server's store.
+    pub(crate) recorded: RecordedProgress,
+}

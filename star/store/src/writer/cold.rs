@@ -1,0 +1,210 @@
+//! Keys that are only in a key index on disk (*cold keys*). `DESIGN/key_index.md` has the rules.
+//!
+//! A star's objects are those of its index, overlaid with the keys that have changed since the last checkpoint. A changed key stays in
+//! memory, or is known to have no object. So the index is right for every other key, and such a key may be evicted.
+
+mod cache;
+mod changes;
+mod checkpoints;
+mod eviction;
+mod expiry;
+mod listing;
+mod lookups;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use compact_str::CompactString;
+use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
+
+pub(super) use self::checkpoints::SnapshotKind;
+use self::{cache::Cache, eviction::Hand, expiry::DueScan};
+use super::{MappedStore, tiering::Walk};
+use crate::journal::{IndexReader, IndexTree, RemovedKeys, Totals};
+
+/// Changed keys, each with whether the index is known to lack it.
+pub(super) type ChangedKeys = BTreeMap<CompactString, bool>;
+
+/// A store's part of the key index.
+#[derive(Default)]
+pub(super) struct ColdKeys {
+    /// Whether a star may get an index.
+    is_enabled: Arc<AtomicBool>,
+    /// The stars that have an index, or whose first checkpoint is in flight.
+    stars: BTreeMap<StarId, StarIndex>,
+    /// Counts the checkpoints. A read of an index is tagged with it.
+    generation: u64,
+    /// The star whose checkpoint is in flight. If that star has no `checkpoint`, its index was dropped meanwhile.
+    in_flight: Option<StarId>,
+    /// The star that was last offered for a checkpoint, unless that has begun.
+    offered: Option<StarId>,
+    /// The last turn of the log, and when that was first seen.
+    last_turn: (u64, Time),
+    /// Whether a snapshot is copying an object, and so records the location that it gives the value.
+    pub(super) is_copying: bool,
+    /// `None` during a replay.
+    reader: Option<IndexReader>,
+    cache: Cache,
+    hand: Hand,
+    /// Whether keys have made an allocation fail since the last checkpoint, while the index was on.
+    is_out_of_memory: bool,
+    /// When a write has last lacked memory or an entry that it will soon get, if that was recently.
+    last_shortage: Option<Time>,
+    /// Loads all cold keys, once they fit into memory.
+    loading: Option<Walk>,
+    blocking_reads: Cell<u64>,
+    /// The stars of which a replay has needed unreadable keys.
+    rejected: RefCell<BTreeSet<StarId>>,
+}
+
+/// The index of one star.
+#[derive(Default)]
+struct StarIndex {
+    /// `None` until the first checkpoint has ended.
+    tree: Option<Arc<IndexTree>>,
+    /// What was read from the tree with an earlier tag is outdated.
+    generation: u64,
+    /// The objects that are only in the tree.
+    cold: Totals,
+    /// The keys that have changed since the last checkpoint began.
+    changed: ChangedKeys,
+    /// An estimate of the memory that `changed` takes.
+    changed_bytes: u64,
+    /// The keys that the checkpoint in flight writes, and their memory. A first checkpoint has all keys, and lists none.
+    checkpoint: Option<(ChangedKeys, u64)>,
+    /// Changed keys whose objects were removed. Scans on other threads step over them.
+    removed: RemovedKeys,
+    due: DueScan,
+}
+
+impl StarIndex {
+    /// Returns whether the tree may be outdated for this key.
+    fn is_changed(&self, key: &str) -> bool {
+        self.changed.contains_key(key) || self.is_in_checkpoint(key)
+    }
+
+    fn is_in_checkpoint(&self, key: &str) -> bool {
+        self.checkpoint.as_ref().is_some_and(|(keys, _)| keys.contains_key(key))
+    }
+
+    fn record_change(&mut self, key: &str, is_new: bool) {
+        /// An entry of a B-tree whose nodes are two thirds full, and the text of a key that does not fit into it.
+        const ENTRY_BYTES: u64 = 40;
+        self.changed.entry(key.into()).or_insert_with(|| {
+            self.changed_bytes += ENTRY_BYTES + key.len() as u64;
+            is_new
+        });
+    }
+
+    fn heap_bytes(&self) -> u64 {
+        self.changed_bytes + self.checkpoint.as_ref().map_or(0, |(_, bytes)| *bytes)
+    }
+
+    /// Returns the tree, if some keys are only there.
+    fn cold_tree(&self) -> Option<&Arc<IndexTree>> {
+        self.tree.as_ref().filter(|_| self.cold.objects > 0)
+    }
+}
+
+impl ColdKeys {
+    /// Returns whether no star has an index, which is all that a store checks while its keys fit.
+    #[inline]
+    pub(super) fn is_unused(&self) -> bool {
+        self.stars.is_empty()
+    }
+
+    /// Returns whether the protocol may have to wait for an index, or for its first checkpoint.
+    #[inline]
+    pub(super) fn affects_requests(&self) -> bool {
+        !self.is_unused() || self.last_shortage.is_some()
+    }
+
+    pub(super) fn has_index(&self, star: StarId) -> bool {
+        self.stars.get(&star).is_some_and(|index| index.tree.is_some())
+    }
+
+    /// Returns the number of cold keys, including those of chunks.
+    pub(super) fn count(&self) -> u64 {
+        self.stars.values().map(|index| index.cold.objects).sum()
+    }
+
+    /// Returns whether a star has cold keys whose values are in the value log.
+    pub(super) fn has_values(&self, star: StarId) -> bool {
+        self.stars.get(&star).is_some_and(|index| !index.cold.files.is_empty())
+    }
+
+    /// Returns the tag that a read of a star's index must have at least.
+    pub(super) fn generation_of(&self, star: StarId) -> u64 {
+        self.stars.get(&star).map_or(self.generation, |index| index.generation)
+    }
+
+    pub(super) fn is_changed(&self, star: StarId, key: &str) -> bool {
+        self.stars.get(&star).is_some_and(|index| index.is_changed(key))
+    }
+
+    pub(super) fn damaged_stars(&self) -> impl Iterator<Item = StarId> {
+        self.trees().filter(|tree| tree.damaged_since().is_some()).map(|tree| tree.star())
+    }
+
+    pub(super) fn heap_bytes(&self) -> u64 {
+        self.stars.values().map(StarIndex::heap_bytes).sum::<u64>() + self.cache.heap_bytes()
+    }
+
+    pub(super) fn start_reads(&mut self, reader: IndexReader) {
+        self.reader = Some(reader);
+    }
+
+    fn trees(&self) -> impl Iterator<Item = &Arc<IndexTree>> {
+        self.stars.values().filter_map(|index| index.tree.as_ref())
+    }
+}
+
+impl MappedStore {
+    /// Returns the flag that lets keys move to a key index when memory is short. It is off at first, and any thread may change it.
+    ///
+    /// A store with a journal uses an existing index in any case, until that star's keys fit into memory.
+    pub fn key_index_switch(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.cold.is_enabled)
+    }
+
+    /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
+    /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
+    pub fn rejected_indexes(&self) -> BTreeSet<StarId> {
+        self.cold.rejected.borrow().clone()
+    }
+
+    pub(super) fn key_index_status(&self) -> KeyIndexStatus {
+        let mut status = KeyIndexStatus::default();
+        status.is_enabled = self.cold.is_enabled.load(Relaxed);
+        status.resident_keys = self.objects;
+        status.cold_keys = self.cold.count();
+        status.bytes = self.cold.trees().map(|tree| tree.bytes()).sum();
+        status.stars = self.cold.trees().map(|tree| tree.star()).collect();
+        status.damaged_stars = self.cold.damaged_stars().collect();
+        status.blocking_reads = self.cold.blocking_reads.get();
+        status
+    }
+
+    fn star_of(&self, key: &Key) -> StarId {
+        key.star(self.geometry.stars)
+    }
+
+    fn index_of(&self, key: &Key) -> Option<&StarIndex> {
+        self.cold.stars.get(&self.star_of(key))
+    }
+
+    fn index_mut(&mut self, key: &Key) -> Option<&mut StarIndex> {
+        self.cold.stars.get_mut(&key.star(self.geometry.stars))
+    }
+
+    /// Returns whether a key's object is in the mapped file, with its value or as a stub.
+    pub(super) fn is_resident(&self, key: &Key) -> bool {
+        self.find(key).is_some_and(|(_, slot, block)| slot.has_object() || block.is_hidden())
+    }
+}

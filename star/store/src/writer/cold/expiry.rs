@@ -1,0 +1,76 @@
+//! Loads the cold keys whose objects are due, so that the leader finds them in the catalog.
+
+use std::{sync::Arc, time::Duration};
+
+use star_core::{Clock, Key, StarId, Time, object::Trailer, store::Header};
+
+use super::eviction::THROTTLED_FROM;
+use crate::{
+    journal::{IndexJob, Record},
+    writer::MappedStore,
+};
+
+/// The pause after a read that has found nothing.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// No more are loaded while the catalog has this many due keys.
+const DUE_KEYS_MAX: usize = 1024;
+
+/// A position among the deadlines of one index.
+#[derive(Debug, Default)]
+pub(super) struct DueScan {
+    /// No cold key before this position is due. It begins with a time.
+    position: Vec<u8>,
+    /// Whether the position has moved back since the read in flight began.
+    is_rewound: bool,
+    is_in_flight: bool,
+    next_read: Time,
+}
+
+impl DueScan {
+    /// Moves back to the deadline of an object that becomes cold.
+    pub(super) fn on_eviction(&mut self, header: &Header<'_>) {
+        let Some(deadline) = header.trailer.and_then(Trailer::expires_ms) else { return };
+        self.is_rewound |= self.is_in_flight && deadline <= Clock.unix_ms();
+        if deadline.to_be_bytes()[..] < self.position[..] {
+            self.position = deadline.to_be_bytes().into();
+        }
+    }
+}
+
+impl MappedStore {
+    pub(super) fn read_due_keys(&mut self, now: Time) {
+        let has_space = self.key_load() < THROTTLED_FROM;
+        let Some(reader) = self.cold.reader.as_ref().filter(|_| has_space) else { return };
+        for (star, index) in self.cold.stars.iter_mut().filter(|(_, index)| index.cold.deadlines > 0) {
+            let due = &mut index.due;
+            let Some(tree) = index.tree.as_ref().filter(|_| !due.is_in_flight && now >= due.next_read) else {
+                continue;
+            };
+            let now_ms = Clock.unix_ms();
+            if self.catalogs[usize::from(star.0)].due(now_ms).nth(DUE_KEYS_MAX).is_some() {
+                due.next_read = now + PAUSE / 50;
+                continue;
+            }
+            due.is_in_flight = true;
+            reader.submit(self.cold.generation, IndexJob::Due(Arc::clone(tree), due.position.clone(), now_ms));
+        }
+    }
+
+    pub(super) fn on_due(&mut self, star: StarId, tag: u64, objects: &[(Key, Record)], position: Vec<u8>) {
+        let mut is_complete = tag >= self.cold.generation_of(star);
+        for (key, record) in objects {
+            is_complete = is_complete
+                && (self.load_key(key, record) || self.find(key).is_some() || self.cold.is_changed(star, key.as_str()));
+        }
+        let Some(index) = self.cold.stars.get_mut(&star) else { return };
+        let due = &mut index.due;
+        due.is_in_flight = false;
+        if !is_complete || position == due.position {
+            due.next_read = Clock.now() + PAUSE;
+        }
+        if !std::mem::take(&mut due.is_rewound) && is_complete {
+            due.position = position;
+        }
+    }
+}
