@@ -41,6 +41,17 @@ fn is_repaired(bug: Option<IndexBug>) -> bool {
 }
 
 #[test]
+fn a_leader_that_cannot_leave_refuses_writes_to_unreadable_keys() {
+    let mut net = Net::with_keys_on_disk(None);
+    net.nodes[0].store_mut().damage_key(&Key::new("k"), Time(1));
+    let write = net.ask(1, put(None, Vec::new(), Condition::IfAbsent));
+    net.settle();
+    assert!(!net.responses.contains_key(&write), "it waits for another leader first");
+    (0..20).for_each(|_| net.settle());
+    assert!(matches!(net.responses[&write].0, ResponseBody::Error(_)));
+}
+
+#[test]
 fn a_member_with_a_damaged_index_refuses_reads_and_copies_the_star_again() {
     assert!(is_repaired(None));
     assert!(!is_repaired(Some(IndexBug::DamagedCopyKept)));

@@ -170,11 +170,17 @@ impl SnapshotWriter {
             }
             return ingested.map(|_| false);
         };
-        *result = Some(Arc::clone(&index));
+        // A restart loads all keys of a snapshot file, so none may be evicted before the pointer has replaced that.
+        *result = (request.base.is_some() || !request.is_snapshot).then(|| Arc::clone(&index));
         if !request.is_snapshot {
             return Ok(false);
         }
-        self.install(begin.ticket, self.create_file(begin.ticket, &Pointer::to(&index))?, files, Some(&index))
+        let is_installed =
+            self.install(begin.ticket, self.create_file(begin.ticket, &Pointer::to(&index))?, files, Some(&index))?;
+        if is_installed {
+            *result = Some(index);
+        }
+        Ok(is_installed)
     }
 
     /// Returns the value files that the index references with the checkpoint; `None` if that is abandoned or discarded.

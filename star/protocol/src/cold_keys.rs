@@ -24,6 +24,8 @@ use crate::{
     message::{Message, Outcome, Stamp, WriteId},
     objects::trailer_of,
     replica::Replica,
+    sessions::Standing,
+    space::LEAVE_TIMEOUT,
 };
 
 /// A member that waits for the key of its next write also fetches the keys of this many later ones.
@@ -58,7 +60,7 @@ pub(crate) fn retry_after_checkpoint(store: &impl Store, value_bytes: usize) -> 
 }
 
 /// Returns the worse of two results.
-fn worse(one: Availability, other: Availability) -> Availability {
+pub(crate) fn worse(one: Availability, other: Availability) -> Availability {
     if one == Availability::Ready || other == Availability::Damaged { other } else { one }
 }
 
@@ -104,20 +106,33 @@ impl Replica {
         }
         match availability {
             Availability::Ready => return true,
-            Availability::Damaged if self.peers.is_empty() => self.refuse_unreadable_write(cx, id),
+            Availability::Damaged if self.peers.is_empty() || self.has_failed_to_leave(cx) => {
+                self.refuse_unreadable_write(cx, id);
+            }
             // With a damaged index, this server leaves the star, and the next leader stamps the write.
             _ => drop(self.awaiting_keys.insert(id, awaits_own_key)),
         }
         false
     }
 
-    /// Ends a write whose version the only member cannot know. Its stamp is a refusal, which no replica remembers.
+    /// Returns whether the star still needs this member, although its index has been damaged for a while.
+    fn has_failed_to_leave<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+        self.index_damaged_since(cx.store).is_some_and(|since| cx.now.since(since) >= LEAVE_TIMEOUT)
+    }
+
+    /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
     fn refuse_unreadable_write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
-        if let Some(asker) = self.buffer.get_mut(&id).and_then(|write| write.asker.take()) {
+        let Some(write) = self.buffer.get_mut(&id) else { return };
+        let (outcome, repeat) = match self.sessions.judge(&write.head, None) {
+            Standing::Done(outcome) => (outcome, true),
+            Standing::Forgotten => (Outcome::Forgotten, false),
+            Standing::New => (Outcome::NoSpace, false),
+        };
+        if let Some(asker) = write.asker.take_if(|_| outcome == Outcome::NoSpace) {
             let error = self.index_damage_error(cx);
             cx.answer(asker, &error, &[]);
         }
-        let stamp = Stamp { write: id, outcome: Outcome::NoSpace, repeat: false };
+        let stamp = Stamp { write: id, outcome, repeat };
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);
         self.advance_ready(cx);
@@ -156,11 +171,20 @@ impl Replica {
         self.advance(cx);
     }
 
-    /// Starts a learner's copy again if its index is damaged. The store keeps those files until the star is served here.
-    pub(crate) fn discard_damaged_copy<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    /// With a damaged index, starts a learner's copy again, or ends the writes that have waited for another leader in vain.
+    pub(crate) fn handle_index_damage<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        if self.index_damaged_since(cx.store).is_none() {
+            return;
+        }
         let has_source = self.view.learners.contains(&cx.me()) && self.view.serving().next().is_some();
-        if has_source && self.index_damaged_since(cx.store).is_some() && !cx.config.has_bug(IndexBug::DamagedCopyKept) {
+        if has_source && !cx.config.has_bug(IndexBug::DamagedCopyKept) {
+            // The source may fail, so the star's files stay until the new copy is complete.
+            if cx.config.is_durable {
+                self.detach(cx);
+            }
             self.begin_anew(cx);
+        } else if !self.awaiting_keys.is_empty() {
+            self.continue_writes(cx, &Set::default());
         }
     }
 }

@@ -204,7 +204,9 @@ impl Replica {
             return; // The asker asks again.
         }
         if read == READER_REPORT {
-            return self.record_reader(cx, key);
+            // The empty key stands for a reader of any object.
+            let is_known = key.is_empty() || fetch_key(cx.store, key, false) == Availability::Ready;
+            return self.record_reader(cx, &if is_known { key.clone() } else { Key::new("") });
         }
         match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
             None | Some(Availability::Ready) => {}

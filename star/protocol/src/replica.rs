@@ -342,7 +342,7 @@ impl Replica {
         self.answer_while_blocked(cx);
         self.repair(cx);
         self.ask_reads_again(cx);
-        self.discard_damaged_copy(cx);
+        self.handle_index_damage(cx);
         self.tend_catch_up(cx);
         self.watch_join(cx);
         self.repair_log(cx);

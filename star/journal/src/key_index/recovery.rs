@@ -112,6 +112,10 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
         return Err(io::Error::other("it is from an unfinished repair"));
     }
     *tree.totals.lock() = totals;
-    let catalog = tree.catalog()?;
+    let catalog = match tree.catalog() {
+        // A tool salvages the readable objects, and needs no counts of runs for that.
+        Err(error) if access == Access::Read && !is_transient(&error) => Catalog::default(),
+        catalog => catalog?,
+    };
     Ok(OpenIndex { tree: Arc::new(tree), needed_from, state: state.to_vec(), catalog, _mirror: mirror })
 }

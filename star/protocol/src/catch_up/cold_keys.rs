@@ -10,7 +10,7 @@ use star_core::{
 };
 
 use crate::{
-    cold_keys::{fetch_key, fetch_scan, has_cold_keys},
+    cold_keys::{fetch_key, fetch_scan, has_cold_keys, worse},
     context::Context,
     message::{Changes, Message},
     replica::Replica,
@@ -57,10 +57,9 @@ impl Replica {
             Since::Objects { after, .. } => self.fetch_own_keys(cx, after.as_deref()),
             Since::Writes { .. } => {
                 let rest = part.changes.objects[part.fetched..].iter();
-                let is_pending: Vec<bool> =
-                    rest.map(|changed| fetch_key(cx.store, &changed.key, false) == Availability::Pending).collect();
-                part.fetched += is_pending.iter().take_while(|is_pending| !**is_pending).count();
-                if is_pending.contains(&true) { Availability::Pending } else { Availability::Ready }
+                let all: Vec<Availability> = rest.map(|changed| fetch_key(cx.store, &changed.key, false)).collect();
+                part.fetched += all.iter().take_while(|one| **one == Availability::Ready).count();
+                all.into_iter().fold(Availability::Ready, worse)
             }
         };
         match (availability, request) {

@@ -65,7 +65,8 @@ impl Replica {
         let interval = cx.config.garbage_delay / REPORTS_PER_DELAY;
         let is_due = |at: Option<Time>| leads || at.is_none_or(|at| cx.now.since(at) >= interval);
         let readers = &mut self.collector.readers;
-        let runs = cx.store.header_of(key).and_then(|header| header.trailer.map(Trailer::runs)).unwrap_or_default();
+        let header = if key.is_empty() { None } else { cx.store.header_of(key) };
+        let runs = header.and_then(|header| header.trailer.map(Trailer::runs)).unwrap_or_default();
         if key.is_empty() && is_due(readers.unknown) {
             readers.unknown = Some(cx.now);
         } else if runs.iter().any(|run| is_due(readers.runs.get(&run.id).copied())) {

@@ -169,8 +169,8 @@ impl MappedStore {
         let Some((position, slot)) = self.slot_of(block) else { return false };
         let is_large = !block.is_evicted() && self.is_evictable(block);
         // Large values have their own eviction, which knows what is in use. It frees no entries, though.
-        let stays = is_large && self.entry_load(0) < EVICTED_FROM && self.index.has_room_for_key(self.placed);
-        if stays || !(slot.has_object() || block.is_hidden()) || is_dirty(slot, block) {
+        let must_stay = is_large && self.entry_load(0) < EVICTED_FROM && self.index.has_room_for_key(self.placed);
+        if must_stay || !(slot.has_object() || block.is_hidden()) || is_dirty(slot, block) {
             return false;
         }
         let Ok(key) = str::from_utf8(self.key_of(block)).map(Key::new) else { return false };
