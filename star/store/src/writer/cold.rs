@@ -56,6 +56,8 @@ pub(super) struct ColdKeys {
     is_out_of_memory: bool,
     /// When a write has last lacked memory or an entry that it will soon get, if that was recently.
     last_shortage: Option<Time>,
+    /// Whether the index is on, and keys take half of the store. Another replica may then be short of memory before this one.
+    has_many_keys: bool,
     /// Loads all cold keys, once they fit into memory.
     loading: Option<Walk>,
     blocking_reads: Cell<u64>,
@@ -122,7 +124,7 @@ impl ColdKeys {
     /// Returns whether the protocol may have to wait for an index, or for its first checkpoint.
     #[inline]
     pub(super) fn affects_requests(&self) -> bool {
-        !self.is_unused() || self.last_shortage.is_some()
+        !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()
     }
 
     pub(super) fn has_index(&self, star: StarId) -> bool {

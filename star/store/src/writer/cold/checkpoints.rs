@@ -62,6 +62,7 @@ impl MappedStore {
             self.cold.last_turn = (journaling.last_turn, now);
         }
         self.cold.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
+        self.cold.has_many_keys = self.cold.is_enabled.load(Relaxed) && !self.has_few_keys();
         if let Some(result) = self.cold.in_flight.and_then(|_| journaling.engine.take_checkpoint_result()) {
             self.end_checkpoint(result);
         }
