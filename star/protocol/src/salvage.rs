@@ -247,12 +247,22 @@ impl<'a> Merged<'a> {
     fn best_prefix(&self, history: &View) -> Option<usize> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
         let has_data = |replica: &Replica| replica.committed.max(replica.copy.catch_up.goal) > Seq(0);
-        let rank = |replica: &Replica| {
-            (is_complete(replica), replica.disk.journaled.taken_over >= history.history(), replica.committed)
+        // If a copy lacks keys, an intact one is better, provided that its log has the writes that the other has committed.
+        let lacks_keys = |source: &Source| source.unreadable.contains(&history.star);
+        let damaged = self.sources.iter().filter(|source| lacks_keys(source));
+        let needed = damaged.map(|source| source.replica(history.star).committed).max();
+        let replaces_damaged = |source: &Source| {
+            let logged = source.recovered.logs.get(&history.star).map(|log| log.reached().rank().1);
+            let last = logged.unwrap_or_default().max(source.replica(history.star).committed);
+            needed.is_some_and(|needed| last >= needed) && !lacks_keys(source)
+        };
+        let rank = |source: &Source, replica: &Replica| {
+            let is_current = replica.disk.journaled.taken_over >= history.history();
+            (is_complete(replica), is_current, replaces_damaged(source), replica.committed)
         };
         replicas
             .filter(|(_, replica)| replica.view.founded == history.founded && has_data(replica))
-            .max_by_key(|(index, replica)| (rank(replica), !self.sources[*index].unreadable.contains(&history.star)))
+            .max_by_key(|(index, replica)| rank(&self.sources[*index], replica))
             .map(|(index, _)| index)
     }
 
