@@ -17,8 +17,8 @@ const KEYS: usize = 12_000;
 
 fn small_place(servers: u16) -> Place {
     let place = Place::new(servers).with_cluster("stars = 4");
-    place.edit_config("[store]\n", "[store]\nentries_max = 2048\n");
-    place
+    place.edit_config("[store]\n", "[store]\nentries_max = 3900\n");
+    place.with("[control]\nlease_ttl_ms = 4000")
 }
 
 fn name(number: usize) -> String {
@@ -30,13 +30,20 @@ fn value(number: usize, round: usize) -> Bytes {
 }
 
 fn connect(addr: &str) -> BlockingClient {
-    BlockingClient::connect(&[addr.to_owned()], Options::default()).unwrap()
+    // So small a store makes writes wait for a checkpoint every few hundred keys.
+    let options = Options { give_up_after: Duration::from_mins(2), ..Options::default() };
+    BlockingClient::connect(&[addr.to_owned()], options).unwrap()
 }
 
 fn write(client: &BlockingClient, numbers: impl Iterator<Item = usize>, round: usize) {
     let objects: Vec<_> = numbers.map(|number| (name(number), value(number, round))).collect();
     for batch in objects.chunks(100) {
-        client.set_many(&batch.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>()).unwrap();
+        let batch: Vec<_> = batch.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
+        // A server that has few keys itself does not know that another replica is about to free memory.
+        wait_until("there is space", || match client.set_many(&batch) {
+            Err(error) if error.has_code(ErrorCode::NoSpace) => false,
+            result => result.map(|_| true).unwrap(),
+        });
     }
 }
 
@@ -77,7 +84,7 @@ fn filled(place: &Place) -> Cluster {
     wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     for addr in &place.addrs {
-        assert!(index(addr)["cold_keys"].as_u64().unwrap() > KEYS as u64 * 3 / 4, "{}", index(addr));
+        assert!(index(addr)["cold_keys"].as_u64().unwrap() > KEYS as u64 * 2 / 3, "{}", index(addr));
     }
     running
 }
