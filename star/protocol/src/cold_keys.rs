@@ -182,7 +182,11 @@ impl Replica {
             if cx.config.is_durable {
                 self.detach(cx);
             }
+            // The epoch stays, so only its number tells a reply for the old copy from one for the new.
+            let mut catch_up = std::mem::take(&mut self.copy.catch_up);
+            catch_up.restart(true);
             self.begin_anew(cx);
+            self.copy.catch_up = catch_up;
         } else if !self.awaiting_keys.is_empty() {
             self.continue_writes(cx, &Set::default());
         }
