@@ -100,7 +100,7 @@ pub trait Store {
         false
     }
 
-    /// The keys whose bytes have come from the disk. They are at hand until the next turn at least. The empty key stands for a scan.
+    /// The keys whose bytes have come from the disk. They stay in memory until the next turn at least. The empty key stands for a scan.
     fn take_fetched(&mut self) -> Vec<Key> {
         Vec::new()
     }

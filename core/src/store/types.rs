@@ -61,7 +61,7 @@ pub struct NoSpace {
 pub struct Entry<'a> {
     /// The latest committed object: its bytes, encoding and version.
     pub object: Option<Object<'a>>,
-    /// True while a write to the key is under way that may be committed elsewhere.
+    /// True while a write to the key is in flight that may be committed elsewhere.
     pub dirty: bool,
 }
 
