@@ -39,9 +39,22 @@ def pinned_bytes(store: starstore.Client) -> int:
 
 
 def private_bytes() -> int:
-    """Returns the size of this process's private memory."""
+    """Returns the size of this process's anonymous memory.
+
+    `Private_Dirty` would also count shared memory that no other process has mapped at the moment.
+    """
     with open("/proc/self/smaps_rollup") as file:
-        return sum(int(line.split()[1]) << 10 for line in file if line.startswith(("Private_Clean", "Private_Dirty")))
+        return sum(int(line.split()[1]) << 10 for line in file if line.startswith("Anonymous:"))
+
+
+def test_a_copy_counts_as_private_memory_and_a_sole_reader_has_none(store: starstore.Client) -> None:
+    store.set_array("sole/k", np.ones(SIZE, np.uint8))
+    wait_until_local(store, "sole/k")
+    before = private_bytes()
+    shared = store.get_array("sole/k")
+    assert shared.max() == 1 and private_bytes() - before < SIZE / 4
+    copy = shared.copy()
+    assert private_bytes() - before > copy.nbytes / 2
 
 
 def test_parent_and_child_have_separate_pins(store: starstore.Client) -> None:

@@ -59,7 +59,7 @@ class Triton:
                 # Triton passes the instance name on the command line.
                 if is_child and f"{model}_0_" in (process / "cmdline").read_text():
                     lines = (process / "smaps_rollup").read_text().splitlines()
-                    found.append(sum(int(line.split()[1]) << 10 for line in lines if line.startswith("Private_")))
+                    found.append(sum(int(line.split()[1]) << 10 for line in lines if line.startswith("Anonymous:")))
             except (FileNotFoundError, ProcessLookupError):
                 continue  # The process has just exited.
         return found
