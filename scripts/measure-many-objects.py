@@ -2,20 +2,22 @@
 """Measures S3 servers that hold more objects of 100 bytes than fit into 512 MiB. It needs root.
 
     cargo build --release --bin star --example copy_objects
-    scripts/measure-many-objects.py star target/release/star --objects 3000000 30000000
-    scripts/measure-many-objects.py three target/release/star --objects 10000000
-    scripts/measure-many-objects.py garage garage --seconds 1800
-    scripts/measure-many-objects.py minio minio --seconds 1800
+    scripts/measure-many-objects.py load one star target/release/star --objects 30000000
+    scripts/measure-many-objects.py load three three target/release/star --objects 10000000
+    scripts/measure-many-objects.py load garage garage garage --seconds 1800
+    scripts/measure-many-objects.py load minio minio minio --seconds 1800
+    scripts/measure-many-objects.py measure one three garage minio
 
-Star is loaded in bulk, and the others through S3 for the given time. After each load, the servers restart.
-The script then checks a sample, and prints the servers' CPU time for each kind of request.
-$TMPDIR needs 400 bytes for each object and server.
+`load` fills a directory: Star in bulk, and the others through S3 for the given time. It continues an earlier load.
+`measure` starts the servers of each directory in turn, checks a sample, and prints their CPU time for each kind of request.
+Star needs 400 bytes of disk for each object and server.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import hashlib
 import hmac
 import http.client
@@ -24,6 +26,7 @@ import json
 import os
 import random
 import re
+import shutil
 import socket
 import subprocess
 import tempfile
@@ -126,19 +129,37 @@ def wait_until_done(attempt: Callable[[], object]) -> None:
             time.sleep(0.01)
 
 
+@dataclasses.dataclass
+class State:
+    """What a directory holds."""
+
+    kind: str
+    program: str
+    ports: list[int]
+    objects: int = 0
+
+    @staticmethod
+    def read(directory: Path) -> State:
+        return State(**json.loads((directory / "state.json").read_text()))
+
+    def write(self, directory: Path) -> None:
+        (directory / "state.json").write_text(json.dumps(dataclasses.asdict(self)))
+
+
 class System:
     """The programs under test, with their files in a directory."""
 
-    def __init__(self, kind: str, program: str, directory: Path) -> None:
-        self.kind, self.program, self.directory, self.port = kind, program, directory, free_port()
-        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    def __init__(self, directory: Path, state: State) -> None:
+        kind, program = state.kind, state.program
+        self.kind, self.program, self.directory, self.port = kind, program, directory, state.ports[0]
+        self.addresses = [f"127.0.0.1:{port}" for port in state.ports[1:]]
         self.pids: list[int] = []
         listen = f"127.0.0.1:{self.port}"
         if kind == "star":
             self.commands = [[program, "s3", "--single", "--data", "data", "--listen", listen]]
         elif kind == "three":
             servers = ", ".join(f'{{ name = "s{n}", addr = "{addr}" }}' for n, addr in enumerate(self.addresses))
-            (directory / "config.toml").write_text(f'[cluster]\nname = "many-{os.getpid()}"\nservers = [{servers}]\n')
+            (directory / "config.toml").write_text(f'[cluster]\nname = "many-{self.port}"\nservers = [{servers}]\n')
             self.commands = [[program, "serve", "--name", f"s{n}"] for n in range(3)]
             self.commands.append([program, "s3", "--listen", listen])
         elif kind == "minio":
@@ -182,8 +203,8 @@ class System:
         loader = Path(self.program).with_name("examples") / "copy_objects"
         subprocess.run([loader, address, f"{BUCKET}/", str(first), str(end)], env=os.environ | variables, check=True)
 
-    def load_for(self, seconds: float) -> int:
-        numbers, deadline = itertools.count(), time.monotonic() + seconds
+    def load_for(self, first: int, seconds: float) -> int:
+        numbers, deadline = itertools.count(first), time.monotonic() + seconds
 
         def write(_: int) -> None:
             client = Client(self.port)
@@ -213,7 +234,30 @@ class System:
                 return
 
 
-def measure(system: System, objects: int) -> None:
+def load(directory: Path, state: State, objects: int, seconds: float) -> None:
+    system = System(directory, state)
+    with system.running():
+        if state.objects == 0:
+            system.create_bucket()
+        wait_until_done(lambda: Client(system.port).expect(200, "GET", "template-0"))
+        began, before = time.monotonic(), system.cpu_seconds()
+        if state.kind in ("star", "three"):
+            system.load_in_bulk(state.objects, objects)
+            state.objects = max(state.objects, objects)
+        else:
+            state.objects = system.load_for(state.objects, seconds)
+        state.write(directory)
+        cost = f"{time.monotonic() - began:.0f} s, CPU time {system.cpu_seconds() - before:.0f} s"
+        system.wait_until_idle()
+        memory = system.memory()
+    disk = sum(path.stat().st_blocks * 512 for path in directory.rglob("*"))
+    print(f"{state.objects:,} objects: load {cost}, {memory}, disk {disk >> 20:,} MiB")
+
+
+def measure(directory: Path) -> None:
+    state = State.read(directory)
+    system, objects, suffix = System(directory, state), state.objects, f"{time.time():.0f}"
+    print(f"{state.kind}, {objects:,} objects")
     os.sync()
     Path("/proc/sys/vm/drop_caches").write_text("3")
     began = time.monotonic()
@@ -225,7 +269,7 @@ def measure(system: System, objects: int) -> None:
         requests: list[tuple[str, int, Callable[[int], object]]] = [
             ("cold GET", 3000, client.check_get),
             ("HEAD of a missing key", 3000, lambda number: client.expect(404, "HEAD", f"{key_of(number)}-missing")),
-            ("PUT of a new key", 3000, lambda n: client.expect(200, "PUT", f"{key_of(n)}-{objects}", value_of(n))),
+            ("PUT of a new key", 3000, lambda n: client.expect(200, "PUT", f"{key_of(n)}-{suffix}", value_of(n))),
             ("page of 1,000 keys", 50, client.check_page),
         ]
         for name, count, request in requests:
@@ -239,33 +283,26 @@ def measure(system: System, objects: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("kind", choices=["star", "three", "garage", "minio"])
-    parser.add_argument("program")
-    parser.add_argument(
-        "--objects", type=int, nargs="+", default=[3_000_000], help="the sizes at which Star is measured"
-    )
-    parser.add_argument("--seconds", type=float, default=1800, help="how long the others are loaded")
+    commands = parser.add_subparsers(dest="command", required=True)
+    loader = commands.add_parser("load")
+    loader.add_argument("directory", type=Path)
+    loader.add_argument("kind", choices=["star", "three", "garage", "minio"])
+    loader.add_argument("program")
+    loader.add_argument("--objects", type=int, default=3_000_000, help="how many objects Star holds afterwards")
+    loader.add_argument("--seconds", type=float, default=1800, help="how long the others are loaded")
+    commands.add_parser("measure").add_argument("directories", type=Path, nargs="+")
     args = parser.parse_args()
-    is_star = args.kind in ("star", "three")
-    with tempfile.TemporaryDirectory() as directory:
-        system = System(
-            args.kind, os.path.abspath(args.program) if "/" in args.program else args.program, Path(directory)
-        )
-        loaded = 0
-        for size in args.objects if is_star else [0]:
-            with system.running():
-                if loaded == 0:
-                    system.create_bucket()
-                wait_until_done(lambda: Client(system.port).expect(200, "GET", "template-0"))
-                began, before = time.monotonic(), system.cpu_seconds()
-                if is_star:
-                    system.load_in_bulk(loaded, size)
-                loaded = size or system.load_for(args.seconds)
-                cost = f"{time.monotonic() - began:.0f} s, CPU time {system.cpu_seconds() - before:.0f} s"
-                system.wait_until_idle()
-                disk = sum(path.stat().st_blocks * 512 for path in Path(directory).rglob("*") if path.exists())
-                print(f"{loaded:,} objects: load {cost}, {system.memory()}, disk {disk >> 20:,} MiB", flush=True)
-            measure(system, loaded)
+    if args.command == "measure":
+        for directory in args.directories:
+            measure(directory.resolve())
+        return
+    directory = args.directory.resolve()
+    directory.mkdir(exist_ok=True)
+    state = State(args.kind, args.program, [free_port() for _ in range(4)])
+    if (directory / "state.json").exists():
+        state = State.read(directory)
+    state.program = os.path.abspath(shutil.which(args.program) or args.program)
+    load(directory, state, args.objects, args.seconds)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,10 @@ type Template = (Bytes, WriteOptions);
 async fn read_template(client: &StarClient, key: &str) -> Result<Template, Box<dyn Error>> {
     let value = client.get(key).await?.ok_or("a template is missing")?.value;
     let mut options = WriteOptions::default();
-    options.attributes = client.stat(key).await?.ok_or("a template is missing")?.attributes;
+    let info = client.stat(key).await?.ok_or("a template is missing")?;
+    options.attributes = info.attributes;
+    // The gateway ignores its attribute on an object with another time.
+    options.modified_ms = info.modified_ms;
     Ok((Bytes::copy_from_slice(&value), options))
 }
 
