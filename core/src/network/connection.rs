@@ -244,7 +244,11 @@ impl Shared {
         let mut buffer = BytesMut::new();
         let mut answers = Vec::new();
         loop {
-            buffer.reserve(decoder.wanted_bytes(&buffer).max(READ_BYTES));
+            // Callers still hold their responses, so each `reserve` allocates. Small responses therefore share a buffer.
+            let wanted_bytes = decoder.wanted_bytes(&buffer);
+            if buffer.capacity() - buffer.len() < wanted_bytes.max(READ_BYTES / 2) {
+                buffer.reserve(wanted_bytes.max(READ_BYTES));
+            }
             match reader.read_buf(&mut buffer).await {
                 Ok(0) => return "the server closed it".to_owned(),
                 Ok(_) => {}
