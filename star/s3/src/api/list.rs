@@ -19,6 +19,9 @@ use crate::{
 
 const ROWS_MAX: u64 = 1000;
 
+/// The usual size of a row's XML, without its key.
+const ROW_BYTES: usize = 220;
+
 /// The rights of a listing that a policy or an ACL allows.
 static READ_ALL: LazyLock<Rights> = LazyLock::new(|| {
     let mut rights = Rights::default();
@@ -71,15 +74,20 @@ impl<'a> Page<'a> {
             .field("Prefix", if self.has_plain_prefix { prefix.into() } else { self.text(prefix) })
             .optional("Delimiter", (!delimiter.is_empty()).then(|| self.text(delimiter)))
             .optional("EncodingType", self.is_encoded.then_some("url"))
-            .field("IsTruncated", self.last(rows).is_some())
-            .with_all(shown().filter_map(|(key, item)| Some(describe(&key, item.as_ref()?))))
-            .with_all(
-                shown()
-                    .filter(|(_, item)| item.is_none())
-                    .map(|(key, _)| Element::new("CommonPrefixes").field("Prefix", key)),
-            );
-        Response::xml(&root)
+            .field("IsTruncated", self.last(rows).is_some());
+        let items = shown().filter_map(|(key, item)| Some(describe(&key, item.as_ref()?)));
+        let prefixes = shown().filter(|(_, item)| item.is_none());
+        let prefixes = prefixes.map(|(key, _)| Element::new("CommonPrefixes").field("Prefix", key));
+        let bytes = rows.iter().map(|(key, _)| key.len() + ROW_BYTES).sum();
+        Response::xml_document(root.to_document_with(items.chain(prefixes), bytes))
     }
+}
+
+/// What a listing shows of an object.
+struct Summary {
+    modified_ms: u64,
+    quoted_etag: String,
+    size: u64,
 }
 
 pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
@@ -94,7 +102,12 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
     // Some SDKs decode the prefix of version 1, and boto3 does not. A prefix that decoding would not change suits both.
     page.has_plain_prefix = !is_v2
         && !page.query.prefix.contains(|found: char| "%+".contains(found) || found.is_control() && found != '\n');
-    let rows = call.store().list_objects(page.query).await?;
+    let summarize = |object: Object| Summary {
+        modified_ms: object.modified_ms(bucket),
+        quoted_etag: object.quoted_etag(),
+        size: object.info.size,
+    };
+    let rows = call.store().list_objects_as(page.query, summarize).await?;
     let start = start.map(|start| page.text(start));
     let last = page.last(&rows).map(|(key, _)| key);
     let root = Element::new("ListBucketResult").field("Name", &bucket.name).field("MaxKeys", page.size());
@@ -107,12 +120,12 @@ pub(super) async fn objects(call: &Call, bucket: &Bucket) -> Result<Response> {
         root.field("Marker", start.unwrap_or_default()).optional("NextMarker", last.map(|key| page.text(key)))
     };
     let has_owner = !is_v2 || request.parameter("fetch-owner").is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    Ok(page.respond(root, &rows, |key, object: &Object| {
+    Ok(page.respond(root, &rows, |key, object: &Summary| {
         Element::new("Contents")
             .field("Key", key)
-            .field("LastModified", iso_time(object.modified_ms(bucket)))
-            .field("ETag", object.quoted_etag())
-            .field("Size", object.info.size)
+            .field("LastModified", iso_time(object.modified_ms))
+            .field("ETag", &object.quoted_etag)
+            .field("Size", object.size)
             .with_all(has_owner.then(|| owner("Owner")))
             .field("StorageClass", "STANDARD")
     }))

@@ -68,7 +68,11 @@ impl Response {
     }
 
     pub(crate) fn xml(root: &Element) -> Self {
-        let body = Body { first: root.to_document().into(), rest: None };
+        Self::xml_document(root.to_document())
+    }
+
+    pub(crate) fn xml_document(document: String) -> Self {
+        let body = Body { first: document.into(), rest: None };
         Self { body, ..Self::default() }.with("content-type", "application/xml")
     }
 

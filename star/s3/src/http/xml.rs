@@ -13,6 +13,7 @@ use crate::error::{Code, Result, S3Error, ensure};
 
 pub(crate) const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 
+const SHORT_DOCUMENT_BYTES: usize = 512;
 const DEPTH_MAX: usize = 16;
 /// Enough for 10,000 parts with all their fields.
 const ELEMENTS_MAX: usize = 100_000;
@@ -31,6 +32,21 @@ pub struct Element {
 
 fn malformed(why: impl Display) -> S3Error {
     Code::MalformedXML.because(format!("the XML is not valid: {why}"))
+}
+
+fn write_escaped(mut text: &str, out: &mut String) {
+    while let Some(at) = text.bytes().position(|byte| matches!(byte, ..b' ' | b'<' | b'>' | b'&' | b'"')) {
+        out.push_str(&text[..at]);
+        match text.as_bytes()[at] {
+            b'<' => out.push_str("&lt;"),
+            b'>' => out.push_str("&gt;"),
+            b'&' => out.push_str("&amp;"),
+            b'"' => out.push_str("&quot;"),
+            control => write!(out, "&#x{control:x};").expect("a string can be written"),
+        }
+        text = &text[at + 1..];
+    }
+    out.push_str(text);
 }
 
 impl Element {
@@ -58,7 +74,13 @@ impl Element {
 
     /// Returns the document that has it as the root.
     pub fn to_document(&self) -> String {
-        let mut out = DECLARATION.to_owned();
+        self.to_document_with([], 0)
+    }
+
+    /// Like [`Self::to_document`], with further children that exist only one at a time. They take about `more_bytes`.
+    pub(crate) fn to_document_with(&self, more: impl IntoIterator<Item = Self>, more_bytes: usize) -> String {
+        let mut out = String::with_capacity(SHORT_DOCUMENT_BYTES + more_bytes);
+        out.push_str(DECLARATION);
         let namespace = match &*self.name {
             // SDKs do not recognize an error of S3 that has a namespace.
             "Error" => "",
@@ -67,33 +89,38 @@ impl Element {
             }
             _ => r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#,
         };
-        self.write(namespace, &mut out);
+        self.write_contents(namespace, &mut out);
+        more.into_iter().for_each(|child| child.write(&mut out));
+        self.write_end_tag(&mut out);
         out
     }
 
-    fn write(&self, attributes: &str, out: &mut String) {
-        out.extend(["<", &self.name, attributes, ">"]);
-        for character in self.text.chars() {
-            match character {
-                '<' => out.push_str("&lt;"),
-                '>' => out.push_str("&gt;"),
-                '&' => out.push_str("&amp;"),
-                '"' => out.push_str("&quot;"),
-                ..' ' => write!(out, "&#x{:x};", u32::from(character)).expect("a string can be written"),
-                _ => out.push(character),
+    fn write(&self, out: &mut String) {
+        let attributes = match &*self.name {
+            "Grantee" if self.child("URI").is_some() => {
+                r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="Group""#
             }
-        }
-        for child in &self.children {
-            let attributes = match &*child.name {
-                "Grantee" if child.child("URI").is_some() => {
-                    r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="Group""#
-                }
-                "Grantee" => r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#,
-                _ => "",
-            };
-            child.write(attributes, out);
-        }
-        out.extend(["</", &self.name, ">"]);
+            "Grantee" => r#" xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#,
+            _ => "",
+        };
+        self.write_contents(attributes, out);
+        self.write_end_tag(out);
+    }
+
+    /// Writes all but the end tag.
+    fn write_contents(&self, attributes: &str, out: &mut String) {
+        out.push('<');
+        out.push_str(&self.name);
+        out.push_str(attributes);
+        out.push('>');
+        write_escaped(&self.text, out);
+        self.children.iter().for_each(|child| child.write(out));
+    }
+
+    fn write_end_tag(&self, out: &mut String) {
+        out.push_str("</");
+        out.push_str(&self.name);
+        out.push('>');
     }
 
     /// Parses a document. It must not have a DTD, so no entity can expand.

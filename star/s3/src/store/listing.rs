@@ -87,10 +87,19 @@ impl Store {
     }
 
     pub(crate) async fn list_objects(&self, query: Query<'_>) -> Result<Vec<Listed<Object>>> {
+        self.list_objects_as(query, |object| object).await
+    }
+
+    /// Like [`Self::list_objects`], but keeps only what `summarize` returns. An [`Object`] is large.
+    pub(crate) async fn list_objects_as<T>(
+        &self,
+        query: Query<'_>,
+        summarize: impl Fn(Object) -> T,
+    ) -> Result<Vec<Listed<T>>> {
         let root = format!("{}/", query.bucket.name);
         let describe = |(key, info): Listed<ObjectInfo>| {
-            let object = info.map(|info| Object::new(&[root.as_str(), &key].concat(), info));
-            (key, object)
+            let summary = info.map(|info| summarize(Object::new(&[root.as_str(), &key].concat(), info)));
+            (key, summary)
         };
         Ok(self.scan(&root, query).await?.into_iter().map(describe).collect())
     }
