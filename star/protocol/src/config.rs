@@ -47,6 +47,8 @@ pub struct NodeConfig {
     /// Per star: results remembered of typed clients, as many of requests with a text, so that a repeated request takes
     /// effect once; and keys known as changed lately.
     pub sessions_max: usize,
+    /// The memory for the recently changed keys of each star. A server that has missed older changes compares all keys.
+    pub recent_bytes_max: usize,
     /// How long results of requests with a text are remembered at most.
     pub session_age_max: Duration,
     /// An answer to a server that catches up holds objects until their bytes are more than this, in bytes.
@@ -108,6 +110,7 @@ impl NodeConfig {
             ring: RingPolicy::default(),
             dirty_reads: DirtyReads::Wait,
             sessions_max: 1 << 16,
+            recent_bytes_max: 64 << 20,
             session_age_max: Duration::from_secs(300),
             part_bytes: 256 << 10,
             part_entries: 1024,

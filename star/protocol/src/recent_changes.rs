@@ -7,11 +7,24 @@ use star_core::{ids::Seq, key::Key};
 /// The number of pages over which the retained changes are spread. Changes are dropped one page at a time.
 const PAGES: usize = 64;
 
-/// The latest committed changes of one star, bounded by number.
+/// The memory of a change, without its key.
+const CHANGE_BYTES: usize = size_of::<Seq>() + size_of::<u32>();
+
+/// How many changes a list retains: `count` (at least 1), unless they take more memory than `bytes`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Retention {
+    pub(crate) count: usize,
+    pub(crate) bytes: usize,
+}
+
+/// The latest committed changes of one star, bounded by number and by size.
 #[derive(Debug, Default)]
 pub(crate) struct RecentChanges {
     /// The full pages, oldest first. A key appears once per change; its last change is always in these or in `open`.
     full: VecDeque<Page>,
+    /// The number of changes in `full`, and its memory.
+    full_count: usize,
+    full_bytes: usize,
     open: Page,
     /// The seq of the latest change.
     last: Seq,
@@ -42,8 +55,14 @@ impl Page {
         self.seqs.last().copied().unwrap_or_default()
     }
 
+    fn heap_bytes(&self) -> usize {
+        CHANGE_BYTES * self.seqs.capacity() + self.keys.capacity()
+    }
+
     fn clear(&mut self) {
-        // Release the capacity that long keys once needed.
+        // Release the capacity that longer or more keys once needed.
+        self.seqs.shrink_to(2 * self.seqs.len());
+        self.lengths.shrink_to(2 * self.lengths.len());
         self.keys.shrink_to(2 * self.keys.len());
         self.seqs.clear();
         self.lengths.clear();
@@ -57,8 +76,8 @@ impl RecentChanges {
         Self { forgotten, ..Self::default() }
     }
 
-    /// Appends a change, the latest in seq order. Retains the last `count` changes (at least 1), and less than two pages more.
-    pub(crate) fn push(&mut self, seq: Seq, key: &Key, count: usize) {
+    /// Appends a change, the latest in seq order. The list exceeds `retention` by less than two pages.
+    pub(crate) fn push(&mut self, seq: Seq, key: &Key, retention: Retention) {
         if self.last >= seq {
             return; // Already received from another member.
         }
@@ -66,17 +85,34 @@ impl RecentChanges {
         self.open.seqs.push(seq);
         self.open.lengths.push(key.len() as u32);
         self.open.keys.push_str(key.as_str());
-        if self.open.seqs.len() >= count.div_ceil(PAGES) {
-            self.start_next_page(count);
+        if self.open.seqs.len() * PAGES >= retention.count || self.open.keys.len() * PAGES >= retention.bytes {
+            self.start_next_page(retention);
         }
     }
 
-    fn start_next_page(&mut self, count: usize) {
-        let has_enough = self.full.len() * self.open.seqs.len() >= count;
-        let mut next = self.full.pop_front_if(|_| has_enough).unwrap_or_default();
-        self.forget_up_to(next.last());
-        next.clear();
-        self.full.push_back(std::mem::replace(&mut self.open, next));
+    #[cold]
+    fn start_next_page(&mut self, retention: Retention) {
+        self.full_count += self.open.seqs.len();
+        self.full_bytes += self.open.heap_bytes();
+        self.full.push_back(std::mem::take(&mut self.open));
+        while let Some(oldest) = self.full.pop_front_if(|oldest| {
+            self.full_count - oldest.seqs.len() >= retention.count.max(1) || self.full_bytes > retention.bytes
+        }) {
+            self.full_count -= oldest.seqs.len();
+            self.full_bytes -= oldest.heap_bytes();
+            self.forget_up_to(oldest.last());
+            self.open = oldest;
+        }
+        self.open.clear();
+    }
+
+    /// Returns how many changes like the latest ones fit into `bytes`.
+    pub(crate) fn fitting(&self, bytes: usize) -> usize {
+        let pages = || self.full.back().into_iter().chain([&self.open]);
+        let count: usize = pages().map(|page| page.seqs.len()).sum();
+        let key_bytes: usize = pages().map(|page| page.keys.len()).sum();
+        // The capacity of a page is up to twice its length.
+        bytes / (2 * (CHANGE_BYTES + key_bytes / count.max(1)))
     }
 
     /// Returns the seq after which the list has every change.
@@ -101,11 +137,31 @@ impl RecentChanges {
 mod tests {
     use super::*;
 
+    fn by_count(count: usize) -> Retention {
+        Retention { count, bytes: usize::MAX }
+    }
+
+    #[test]
+    fn long_keys_are_bounded_by_their_memory() {
+        let retention = Retention { count: 1 << 16, bytes: 1 << 20 };
+        let mut recent = RecentChanges::default();
+        for (seqs, key_bytes) in [(1..70_000, 5), (70_000..80_000, 1_000), (80_000..150_000, 40)] {
+            for seq in seqs.clone() {
+                recent.push(Seq(seq), &Key::new("k".repeat(key_bytes)), retention);
+                assert!(recent.full_bytes <= retention.bytes && recent.open.heap_bytes() <= retention.bytes / 16);
+            }
+            assert_eq!(recent.full_bytes, recent.full.iter().map(Page::heap_bytes).sum::<usize>());
+            let retained = recent.after_seq(Seq(0)).count();
+            assert_eq!(recent.forgotten().0 + retained as u64, seqs.end - 1);
+            assert!(retained >= recent.fitting(retention.bytes), "{retained} keys of {key_bytes} bytes");
+        }
+    }
+
     #[test]
     fn the_oldest_changes_are_dropped_and_duplicates_ignored() {
         let mut recent = RecentChanges::default();
         for seq in [1, 2, 3, 5, 4, 5, 8] {
-            recent.push(Seq(seq), &Key::new(format!("k{seq}")), 3);
+            recent.push(Seq(seq), &Key::new(format!("k{seq}")), by_count(3));
         }
         assert_eq!(recent.after_seq(Seq(3)).map(|(seq, _)| seq.0).collect::<Vec<_>>(), vec![5, 8]);
         assert_eq!(recent.after_seq(Seq(0)).count(), 3);
@@ -119,7 +175,7 @@ mod tests {
             let mut recent = RecentChanges::default();
             for last in 1..600 {
                 let (seq, key) = change(last);
-                recent.push(seq, &key, count);
+                recent.push(seq, &key, by_count(count));
                 let forgotten = recent.forgotten().0 / 3;
                 let known = (last - forgotten) as usize;
                 assert!(
@@ -137,8 +193,8 @@ mod tests {
     #[test]
     fn memory_shrinks_after_long_keys_are_dropped() {
         let mut recent = RecentChanges::default();
-        (1..2000).for_each(|seq| recent.push(Seq(seq), &Key::new("long".repeat(200)), 1024));
-        (2000..5000).for_each(|seq| recent.push(Seq(seq), &Key::new(format!("k{seq}")), 1024));
+        (1..2000).for_each(|seq| recent.push(Seq(seq), &Key::new("long".repeat(200)), by_count(1024)));
+        (2000..5000).for_each(|seq| recent.push(Seq(seq), &Key::new(format!("k{seq}")), by_count(1024)));
         let bytes = |page: &Page| 8 * page.seqs.capacity() + 4 * page.lengths.capacity() + page.keys.capacity();
         assert!(recent.full.iter().chain([&recent.open]).map(bytes).sum::<usize>() <= 1024 * 24);
     }

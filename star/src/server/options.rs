@@ -132,6 +132,8 @@ impl ServerOptions {
                 piece_bytes: replication.piece_bytes as usize,
                 dirty_reads: replication.dirty_reads,
                 sessions_max: replication.sessions_max,
+                recent_bytes_max: limits.budget().share(star_core::memory::Consumer::Keys) as usize
+                    / usize::from(cluster.stars.max(1)),
                 session_age_max: Duration::from_millis(replication.session_age_ms_max),
                 copy_bytes_per_second: replication.copy_bytes_per_second,
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),

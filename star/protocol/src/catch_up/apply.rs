@@ -16,7 +16,7 @@ use crate::{
     journal::{CopiedValues, publish_reference},
     kept,
     message::{Changed, ChangedObject, Changes, Message, Remembered},
-    recent_changes::RecentChanges,
+    recent_changes::{RecentChanges, Retention},
     replica::Replica,
     sessions::Sessions,
 };
@@ -65,11 +65,11 @@ impl Replica {
     }
 
     /// Notes the keys that another member knows to be changed.
-    fn note_recent(&mut self, objects: Vec<Changed>, forgotten: Seq, max: usize) {
+    fn note_recent(&mut self, objects: Vec<Changed>, forgotten: Seq, retention: Retention) {
         let mut changed: Vec<(Seq, Key)> = objects.into_iter().map(|one| (one.seq, one.key)).collect();
         changed.retain(|(seq, _)| *seq > Seq(0));
         changed.sort_unstable();
-        changed.into_iter().for_each(|(seq, key)| self.copy.recent.push(seq, &key, max));
+        changed.into_iter().for_each(|(seq, key)| self.copy.recent.push(seq, &key, retention));
         self.copy.recent.forget_up_to(forgotten);
     }
 }

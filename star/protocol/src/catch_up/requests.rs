@@ -283,7 +283,7 @@ impl Replica {
         }
         // A learner that makes no progress lets its limit expire.
         if let Some(position) = self.copy_position().filter(|_| (has_moved || is_caught_up) && self.may_follow(cx)) {
-            self.send_write_limit(cx, self.copy.transfer.budget.limit(cx.config, position));
+            self.send_write_limit(cx, self.copy.transfer.budget.limit(cx.config, &self.copy.recent, position));
         }
         let has_more =
             if self.is_scanning() { !self.is_ahead_of_pace(cx) || (has_moved && !is_caught_up) } else { has_moved };

@@ -21,15 +21,21 @@ use crate::{
     config::NodeConfig,
     context::Context,
     message::{Body, Message, WriteId},
+    recent_changes::{RecentChanges, Retention},
     replica::{Buffered, Replica},
 };
 
 /// The least number of recent changes that members retain while a server joins, in full parts.
 pub(super) const RETAINED_PARTS: usize = 64;
 
-/// How far writes may get ahead of a learner that has caught up, in full parts. The other retained changes are a margin for a new leader,
-/// and for a source that is behind.
-const WINDOW_PARTS: usize = RETAINED_PARTS / 2;
+/// The least memory that those changes may take, whatever the member's budget.
+const RETAINED_BYTES: usize = 4 << 20;
+
+/// Returns how many writes may get ahead of a learner that has caught up. The other retained changes are a margin for a new leader, and
+/// for a source that is behind.
+fn window(config: &NodeConfig, recent: &RecentChanges) -> usize {
+    config.part_entries.saturating_mul(RETAINED_PARTS).min(recent.fitting(RETAINED_BYTES)) / 2
+}
 
 /// The bounds of a limit's lifetime, which is twice the longest time that the learner has needed for a part.
 const LIFETIME_MIN: Duration = Duration::from_millis(500);
@@ -50,10 +56,10 @@ impl WriteBudget {
     }
 
     /// Returns the last seq that the leader may assign. A learner that is behind permits one write for every two that it fetches.
-    pub(super) fn limit(&self, config: &NodeConfig, position: Seq) -> Seq {
+    pub(super) fn limit(&self, config: &NodeConfig, recent: &RecentChanges, position: Seq) -> Seq {
         match self.doubled_limit {
             Some(doubled) => Seq(doubled / 2),
-            None => Seq(position.0.saturating_add(config.part_entries.saturating_mul(WINDOW_PARTS) as u64)),
+            None => Seq(position.0.saturating_add(window(config, recent) as u64)),
         }
     }
 }
@@ -125,13 +131,17 @@ impl WriteLimits {
 }
 
 impl Replica {
-    /// Returns the number of recent changes to retain.
+    /// Returns how many recent changes to retain.
     #[inline]
-    pub(crate) fn changes_retained(&self, config: &NodeConfig) -> usize {
+    pub(crate) fn changes_retained(&self, config: &NodeConfig) -> Retention {
+        let (count, bytes) = (config.sessions_max, config.recent_bytes_max);
         if self.view.learners.is_empty() && self.view.joining.is_empty() {
-            return config.sessions_max;
+            return Retention { count, bytes };
         }
-        config.sessions_max.max(config.part_entries.saturating_mul(RETAINED_PARTS))
+        Retention {
+            count: count.max(config.part_entries.saturating_mul(RETAINED_PARTS)),
+            bytes: bytes.max(RETAINED_BYTES),
+        }
     }
 
     /// Sends this learner's limit to the leader, if the leader can decode it.
