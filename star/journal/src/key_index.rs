@@ -126,10 +126,13 @@ impl std::fmt::Debug for IndexTree {
 }
 
 fn into_io(error: lsm_tree::Error) -> io::Error {
-    match error {
-        lsm_tree::Error::Io(error) => error,
-        other => io::Error::new(io::ErrorKind::InvalidData, format!("a table is not intact ({other:?})")),
-    }
+    let what = match error {
+        lsm_tree::Error::Io(error) => return error,
+        lsm_tree::Error::ChecksumMismatch { .. } => "a block has a wrong checksum".to_owned(),
+        lsm_tree::Error::Unrecoverable => "a table is missing".to_owned(),
+        other => format!("a table is not intact ({other:?})"),
+    };
+    io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// Returns whether a read has failed for a reason that says nothing about the files.
@@ -221,7 +224,12 @@ impl IndexTree {
     }
 
     /// Iterates over the entries with a tag whose keys are in `start..end`.
-    fn entries(&self, tag: u8, start: &[u8], end: Option<&[u8]>) -> impl Iterator<Item = io::Result<KvPair>> + use<> {
+    fn entries(
+        &self,
+        tag: u8,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> impl DoubleEndedIterator<Item = io::Result<KvPair>> + use<> {
         let start = tagged(tag, start);
         let end = end.map_or_else(|| vec![tag + 1], |end| tagged(tag, end)).max(start.clone());
         let range = (Bound::Included(start), Bound::Excluded(end));

@@ -18,6 +18,7 @@ fn the_tests_of_memory_find_their_planted_bugs() {
 fn the_tests_of_the_key_index_find_their_planted_bugs() {
     let bugs = [
         ("index-damage-reads-as-absent", "cold_keys::a_damaged_table_reads_as_damage"),
+        ("index-damaged-files-removed", "cold_keys::a_damaged_index_is_kept"),
         ("index-manifest-unchecked", "cold_keys::a_damaged_or_lost_manifest"),
         ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
         ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),
@@ -29,7 +30,7 @@ fn the_tests_of_the_key_index_find_their_planted_bugs() {
         ("index-changed-key-evicted", "cold_keys::random_operations"),
     ];
     // These tests mostly wait for the disk.
-    for some in bugs.chunks(5) {
+    for some in bugs.chunks(6) {
         std::thread::scope(|scope| some.iter().for_each(|(bug, test)| drop(scope.spawn(|| assert_found(bug, test)))));
     }
 }

@@ -124,7 +124,9 @@ impl Registry {
             others.filter(|((_, id), _)| Some(*id) != kept).map(|((_, id), old)| (*id, old.clone())).collect();
         drop(state);
         for (id, old) in others {
-            if let Some(old) = old.filter(|old| old.damaged_since().is_some()) {
+            if let Some(old) =
+                old.filter(|old| old.damaged_since().is_some() && !is_planted("index-damaged-files-removed"))
+            {
                 self.keep_damaged(directory, &old)?;
             }
             self.remove(directory, star, id)?;

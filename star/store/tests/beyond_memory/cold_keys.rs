@@ -4,6 +4,7 @@ use std::{
     fs,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    process::Command,
     sync::atomic::Ordering::Relaxed,
 };
 
@@ -12,7 +13,7 @@ use star_core::{
     storage::KeyIndexStatus,
     store::{Availability, KeyIndex, KeyScan, Store},
 };
-use star_objstore::journal::Journal;
+use star_objstore::journal::{Journal, KeyRange};
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES},
@@ -60,6 +61,13 @@ impl Server {
     fn write_all(&mut self, version: u64, bytes: usize) {
         for number in 0..KEYS {
             self.write(&name(number), version, bytes);
+        }
+    }
+
+    fn delete_all_but(&mut self, count: u64) {
+        for key in (count..KEYS).map(name) {
+            self.fetch(&key, false);
+            self.delete(&key);
         }
     }
 
@@ -165,10 +173,7 @@ fn keys_with_large_values_leave_a_store_that_has_memory_but_no_entries() {
 fn the_index_is_removed_once_all_keys_fit_again() {
     let mut server = start(few_entries());
     server.write_all(1, 100);
-    for key in (200..KEYS).map(name) {
-        server.fetch(&key, false);
-        server.delete(&key);
-    }
+    server.delete_all_but(200);
     server.idle_until("the index is removed", |server| index_directories(&server.state).is_empty());
     assert_eq!(server.index().resident_keys, 200);
     let stopped = server.stop();
@@ -253,6 +258,75 @@ fn a_damaged_table_reads_as_damage_and_never_as_absent() {
     }
     assert!((1..200).contains(&damaged), "{damaged} keys are unreadable");
     assert_eq!(server.index().damaged_stars.len(), 1);
+}
+
+#[test]
+fn salvage_loses_only_the_damaged_block_wherever_it_is() {
+    let stopped = with_checkpoints();
+    let directory = index_directories(&stopped).into_iter().min().unwrap();
+    let table = files_in(&directory.join("tables")).into_iter().max_by_key(|table| table.metadata().unwrap().len());
+    let table = table.unwrap();
+    let salvage = || {
+        let (journal, ..) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+        let mut found = Vec::new();
+        let (index, _) = journal.indexes().find(|(index, _)| index.star() == StarId(0))?;
+        index.salvage(&KeyRange::new("", None), |object| found.push(object.is_some())).unwrap();
+        Some(found.iter().filter(|is_object| **is_object).count())
+    };
+    let all = salvage().unwrap();
+    let mut losses = Vec::new();
+    for offset in (100..table.metadata().unwrap().len() * 3 / 4).step_by(4_000) {
+        flip_bit(&table, offset);
+        losses.extend(salvage().map(|count| all - count));
+        flip_bit(&table, offset);
+    }
+    // A block has about 30 objects, and other tables may have as many in its range.
+    assert!(losses.iter().any(|lost| *lost > 0) && losses.iter().all(|lost| *lost < 80), "of {all}: {losses:?}");
+}
+
+#[test]
+fn a_damaged_index_is_kept_until_its_star_is_served_again() {
+    let mut stopped = with_checkpoints();
+    stopped.settings.scrub_rate = 1 << 30;
+    let directory = index_directories(&stopped).into_iter().min().unwrap();
+    let table = files_in(&directory.join("tables")).into_iter().max_by_key(|table| table.metadata().unwrap().len());
+    flip_bit(table.as_ref().unwrap(), 100);
+    let kept = stopped.journal_path().join("index-0-0/tables").join(table.unwrap().file_name().unwrap());
+    let mut server = start(stopped);
+    (0..KEYS).for_each(|number| _ = server.fetch(&name(number), false));
+    assert_eq!(server.index().damaged_stars, [StarId(0)]);
+
+    server.store.set_serving(StarId(0), false);
+    server.store.drop_cold_keys(StarId(0));
+    server.idle_until("a snapshot replaces the index", |_| !directory.exists());
+    let passes = server.store.journal_usage().unwrap().scrub_passes;
+    server
+        .idle_until("the files are checked", |server| server.store.journal_usage().unwrap().scrub_passes > passes + 1);
+    assert!(kept.exists());
+    server.store.set_serving(StarId(0), true);
+    server.idle_until("the damaged index is removed", |_| !kept.exists());
+}
+
+#[test]
+fn an_index_that_returns_after_a_power_cut_is_ignored_and_removed() {
+    let stopped = with_checkpoints();
+    let saved = stopped.directory.path().join("saved");
+    fs::create_dir(&saved).unwrap();
+    let copy = |from: &[PathBuf], to: &Path| {
+        assert!(Command::new("cp").arg("-r").args(from).arg(to).status().unwrap().success())
+    };
+    copy(&index_directories(&stopped), &saved);
+    let mut server = start(stopped);
+    server.delete_all_but(200);
+    server.idle_until("the index is removed", |server| index_directories(&server.state).is_empty());
+    let stopped = server.stop();
+    copy(&files_in(&saved), &stopped.journal_path());
+
+    let mut server = start(stopped);
+    assert_eq!(server.store.usage().objects, 200);
+    server.read_all();
+    server.checkpoint_all();
+    server.idle_until("the index is removed again", |server| index_directories(&server.state).is_empty());
 }
 
 #[test]
