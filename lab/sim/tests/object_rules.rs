@@ -32,7 +32,7 @@ pub(crate) struct Net {
     clocks_ms: [u64; 3],
     wire: Vec<(u16, u16, Message)>,
     /// The links whose messages stay on the wire.
-    stalled: Vec<(u16, u16)>,
+    pub(crate) stalled: Vec<(u16, u16)>,
     requests: u64,
     pub(crate) responses: BTreeMap<u64, (ResponseBody, Bytes)>,
 }
@@ -101,7 +101,7 @@ impl Net {
         self.deliver();
     }
 
-    fn resume_links(&mut self) {
+    pub(crate) fn resume_links(&mut self) {
         self.stalled.clear();
         self.settle();
     }

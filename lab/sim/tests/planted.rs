@@ -130,7 +130,7 @@ const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
 ];
 
-/// The bugs of keys on disk. `index_rules.rs` has a script for another.
+/// The bugs of keys on disk. `index_rules.rs` has scripts for the others.
 const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "", 10),
     (Bug::Index(Index::StampWithoutKey), Mode::Churn, "", 10),
@@ -247,7 +247,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_COLD_KEYS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
-        .chain([Bug::Index(Index::DamagedCopyKept)])
+        .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))
         .chain(DROP_SCRIPTS.map(Bug::Drop))
         .chain(RING_SCRIPTS.map(Bug::Ring))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))

@@ -18,6 +18,7 @@ use star_core::{
 };
 
 use super::{
+    cold_keys::IndexBug,
     config::Bug,
     context::Context,
     journal::{Attachment, JournalBug},
@@ -396,7 +397,13 @@ impl Replica {
         let ring = std::mem::take(&mut self.outgoing.ring);
         let disk = Durability { tally, attachment, log_repair, ..Durability::default() };
         let outgoing = Outgoing { ring, ..Outgoing::default() };
+        let mut catch_up = std::mem::take(&mut self.copy.catch_up);
         *self = Self { view, watermarks, early, outgoing, disk, is_touched, ..Self::new(self.star) };
+        // Within an epoch, only its number tells a reply for the old copy from one for the new.
+        if !cx.config.has_bug(IndexBug::RequestNumbersReused) {
+            catch_up.restart(true);
+            self.copy.catch_up = catch_up;
+        }
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.

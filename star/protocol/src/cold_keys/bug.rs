@@ -18,16 +18,19 @@ pub enum IndexBug {
     PartWithoutKeys,
     /// A learner keeps a copy whose index is damaged.
     DamagedCopyKept,
+    /// A learner that starts its copy again numbers its requests from one, and so accepts replies for the old copy.
+    RequestNumbersReused,
 }
 
 impl IndexBug {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::ReadWithoutKey,
         Self::StampWithoutKey,
         Self::HeadWithoutChunks,
         Self::ListWithoutKeys,
         Self::PartWithoutKeys,
         Self::DamagedCopyKept,
+        Self::RequestNumbersReused,
     ];
 }
