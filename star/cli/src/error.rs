@@ -176,6 +176,7 @@ fn hint(error: &anyhow::Error) -> Option<String> {
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::NoSpace => {
             Some("`star status` shows how full each server's store and disk are".to_owned())
         }
+        error if error.is_index_damage() => None,
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::Damaged => {
             Some("write the object again, restore it with `star restore FILE --damaged`, or delete it".to_owned())
         }

@@ -39,11 +39,7 @@ fn write(client: &BlockingClient, numbers: impl Iterator<Item = usize>, round: u
     let objects: Vec<_> = numbers.map(|number| (name(number), value(number, round))).collect();
     for batch in objects.chunks(100) {
         let batch: Vec<_> = batch.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
-        // A server that has few keys itself does not know that another replica is about to free memory.
-        wait_until("there is space", || match client.set_many(&batch) {
-            Err(error) if error.has_code(ErrorCode::NoSpace) => false,
-            result => result.map(|_| true).unwrap(),
-        });
+        client.set_many(&batch).unwrap();
     }
 }
 
@@ -97,12 +93,13 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Overwrites some bytes in the largest table of a stopped server, at a fraction of its length.
-fn damage_table(place: &Place, server: &str, sixteenths: u64) {
+/// Overwrites some bytes in the largest table of a stopped server, at a fraction of its length. Returns that table.
+fn damage_table(place: &Place, server: &str, sixteenths: u64) -> PathBuf {
     let tables = files_in(&journal(place, server)).into_iter().flat_map(|index| files_in(&index.join("tables")));
     let table = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap();
     let offset = table.metadata().unwrap().len() * sixteenths / 16;
-    fs::File::options().write(true).open(table).unwrap().write_all_at(b"damaged", offset).unwrap();
+    fs::File::options().write(true).open(&table).unwrap().write_all_at(b"damaged", offset).unwrap();
+    table
 }
 
 #[test]
@@ -155,6 +152,19 @@ fn a_server_that_was_stopped_or_has_lost_its_disk_catches_up() {
 }
 
 #[test]
+fn writes_through_a_large_server_wait_for_the_checkpoints_of_a_small_one() {
+    let place = small_place(2);
+    let _running = Cluster::serve_with(&place, |name, command| {
+        command.args((name == "a").then_some("--set=store.entries_max=1000000"));
+    });
+    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
+    write(&connect(&place.addrs[0]), 0..KEYS, 0);
+    assert_eq!(index(&place.addrs[0])["cold_keys"], 0);
+    assert!(index(&place.addrs[1])["cold_keys"].as_u64().unwrap() > KEYS as u64 / 2);
+    check(&place.addrs[1], |_| Some(0));
+}
+
+#[test]
 fn cold_objects_expire_and_keep_their_chunks() {
     let place = small_place(1).with("[limits]\nvalue_bytes_max = \"64 KiB\"");
     let mut running = Cluster::serve(&place);
@@ -183,12 +193,19 @@ fn a_damaged_index_is_copied_again_from_the_other_servers() {
     let place = small_place(3);
     let mut running = filled(&place);
     running.stop("b", Signal::TERM);
-    damage_table(&place, "b", 4);
+    let table = damage_table(&place, "b", 4);
     let verify = || place.run(&["store", "verify", journal(&place, "b").to_str().unwrap()]);
     assert!(verify().expect(1).stdout.contains("a part of the key index"));
     running.start("b", &[]);
     running.wait_until_up();
+    // A client may choose other servers. These lists make this one read all of its index.
+    for directory in 0..KEYS / 1_000 {
+        let list = json!({"type": "LIST", "prefix": format!("dir-{directory}/"), "limit": 1_000});
+        let page = Wire::ask_once(&place.addrs[1], &list).unwrap();
+        assert!(page["keys"].as_array().map_or(page["code"] == "NOT_SERVING", |keys| keys.len() == 1_000), "{page}");
+    }
     check(&place.addrs[1], |_| Some(0));
+    wait_until("the damaged table is replaced", || !table.exists());
     wait_until("the index is repaired", || index(&place.addrs[1])["damaged_stars"] == json!([]));
     running.wait_until_up();
     check(&place.addrs[1], |_| Some(0));
@@ -210,13 +227,17 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
         match client.get(&name(number)) {
             Ok(found) => assert_eq!(*found.expect("the object").value, *value(number, 0)),
             Err(error) => {
-                assert!(error.has_code(ErrorCode::Damaged), "{error}");
+                assert!(error.has_code(ErrorCode::Damaged) && error.is_index_damage(), "{error}");
                 damaged.push(name(number));
             }
         }
     }
     assert!((1..200).contains(&damaged.len()), "{} keys", damaged.len());
     assert!(client.compare_and_set(&damaged[0], Condition::IfAbsent, "x").is_err());
+    let advice = "its journal and then your backup";
+    let read = place.run(&["get", &damaged[0]]).stderr;
+    assert!(read.contains(advice) && !read.contains("--damaged"), "{read}");
+    assert!(place.run(&["status"]).stdout.contains(advice));
 }
 
 /// Runs a command whose slices of keys are small.
@@ -264,7 +285,7 @@ fn one_command_switches_a_running_cluster_under_an_attached_client() {
     set("off", false);
     let client = connect(&place.addrs[0]);
     let refused = (0..KEYS).find_map(|number| client.set(&name(number), value(number, 0)).err()).unwrap();
-    assert!(refused.has_code(ErrorCode::NoSpace), "{refused}");
+    assert!(refused.has_code(ErrorCode::NoSpace) && refused.to_string().contains("star index on"), "{refused}");
     assert_eq!(index(&place.addrs[0])["stars"], json!([]));
     set("on", true);
     write(&client, 0..KEYS, 0);

@@ -56,6 +56,11 @@ impl ClientError {
         matches!(self, Self::Refused(failure) if failure.code == code)
     }
 
+    /// Returns whether the only copy of a key index is damaged at the key. Unlike with a damaged value, writing the key fails too.
+    pub fn is_index_damage(&self) -> bool {
+        matches!(self, Self::Refused(failure) if failure.code == ErrorCode::Damaged && failure.message.starts_with("the key index "))
+    }
+
     /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.
     ///
     /// A full store (`NO_SPACE`) does not count as transient.

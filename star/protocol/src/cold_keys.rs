@@ -34,6 +34,9 @@ const FETCHED_AHEAD: usize = 64;
 /// The leader fetches this many of the chunks that a write references. It reads further ones on its own thread.
 const CHUNKS_FETCHED_MAX: usize = 4096;
 
+/// A value of this size fits into any store after a checkpoint.
+const SMALL_VALUE_BYTES: usize = 64 << 10;
+
 /// At the leader: the writes that get their stamps once their keys are in memory, each with whether its own key is being read.
 pub(crate) type AwaitingKeys = BTreeMap<WriteId, bool>;
 
@@ -55,8 +58,19 @@ pub(crate) fn has_cold_keys(store: &impl Store, star: StarId) -> bool {
 
 /// Returns the response to a write that lacks memory, if a checkpoint will free enough. Clients retry it.
 pub(crate) fn retry_after_checkpoint(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
+    store.key_index()?.will_have_space(value_bytes).then(checkpoint_pending)
+}
+
+/// Like [`retry_after_checkpoint`], if any replica may lack the memory. Its store may be much smaller than this one.
+pub(crate) fn retry_after_any_checkpoint(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
+    let is_enabled = || store.storage().is_some_and(|storage| storage.key_index.is_enabled);
+    retry_after_checkpoint(store, value_bytes)
+        .or_else(|| (value_bytes <= SMALL_VALUE_BYTES && is_enabled()).then(checkpoint_pending))
+}
+
+fn checkpoint_pending() -> ResponseBody {
     let text = "the write was not applied: the memory of a replica is full until it has written more keys to its index. Try again";
-    store.key_index()?.will_have_space(value_bytes).then(|| ResponseBody::error(ErrorCode::Overloaded, text))
+    ResponseBody::error(ErrorCode::Overloaded, text)
 }
 
 /// Returns the worse of two results.
@@ -72,9 +86,10 @@ impl Replica {
 
     /// Returns the response to a request that needs an unreadable part of the index.
     pub(crate) fn index_damage_error<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> ResponseBody {
+        // `ClientError::is_index_damage` depends on the first words.
         let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
         if self.peers.is_empty() {
-            let advice = "Its other keys are served. `star store salvage` recovers them, for a new cluster";
+            let advice = "Its other keys are served. Stop the server, and `star restore` its journal and then your backup into a new cluster";
             ResponseBody::error(ErrorCode::Damaged, format!("{what}, and no other server has that star. {advice}"))
         } else {
             ResponseBody::error(ErrorCode::NotServing, format!("{what}. Try another server"))
@@ -182,11 +197,7 @@ impl Replica {
             if cx.config.is_durable {
                 self.detach(cx);
             }
-            // The epoch stays, so only its number tells a reply for the old copy from one for the new.
-            let mut catch_up = std::mem::take(&mut self.copy.catch_up);
-            catch_up.restart(true);
             self.begin_anew(cx);
-            self.copy.catch_up = catch_up;
         } else if !self.awaiting_keys.is_empty() {
             self.continue_writes(cx, &Set::default());
         }

@@ -20,7 +20,7 @@ use super::{
     reserve::Allowance,
     ring::{RINGS, links_of, next_on_ring, ring_of},
     sessions::Standing,
-    space::FREE_MEMORY,
+    space::free_memory_advice,
 };
 
 impl Replica {
@@ -436,8 +436,9 @@ fn place<S: Store, E: Effects<Message>>(
             cx.shared.counters.no_space += 1;
             let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
             let text = format!(
-                "the write was not applied: the memory of server {} is full{disk}: {full}. {FREE_MEMORY}",
-                cx.config.name
+                "the write was not applied: the memory of server {} is full{disk}: {full}. {}",
+                cx.config.name,
+                free_memory_advice(cx.store)
             );
             Err(ResponseBody::error(ErrorCode::NoSpace, text))
         }

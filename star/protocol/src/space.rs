@@ -21,7 +21,7 @@ use star_core::{
 
 use crate::{
     blocked_journal::{BLOCKED_NUMBER, Blockage},
-    cold_keys::retry_after_checkpoint,
+    cold_keys::retry_after_any_checkpoint,
     context::Context,
     message::{Body, Message, Operation, WriteHead, WriteId},
     replica::Replica,
@@ -41,9 +41,13 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member with a full disk leaves its stars within this time, if the others can continue without it.
 pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to do about [`ErrorCode::NoSpace`], if memory is full.
-pub(crate) const FREE_MEMORY: &str =
-    "Delete objects, or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
+/// Returns what to do about [`ErrorCode::NoSpace`], if memory is full.
+pub(crate) fn free_memory_advice(store: &impl Store) -> String {
+    let advice =
+        "Delete objects, or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
+    let could_use_index = store.storage().is_some_and(|storage| !storage.key_index.is_enabled);
+    format!("{advice}{}", if could_use_index { ". `star index on` lets keys move to disk" } else { "" })
+}
 
 /// What one replica knows of the space in its star.
 #[derive(Debug, Default)]
@@ -267,12 +271,12 @@ impl Replica {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )
-        } else if let Some(refusal) = retry_after_checkpoint(cx.store, value_bytes as usize) {
+        } else if let Some(refusal) = retry_after_any_checkpoint(cx.store, value_bytes as usize) {
             return refusal;
         } else if self.leader_acks && cx.level_of(leader) < LEVEL {
             "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()
         } else {
-            format!("the memory of a replica of star {star} is full. {FREE_MEMORY}")
+            format!("the memory of a replica of star {star} is full. {}", free_memory_advice(cx.store))
         };
         ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))
     }

@@ -189,7 +189,7 @@ impl S3Error {
 
 impl From<ClientError> for S3Error {
     fn from(error: ClientError) -> Self {
-        if error.has_code(ErrorCode::Damaged) {
+        if error.has_code(ErrorCode::Damaged) && !error.is_index_damage() {
             // The server's message may name the key of a record.
             let message =
                 format!("a value that the request needs is damaged at every server; `star backup` names it. {REPAIR}");

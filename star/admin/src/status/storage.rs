@@ -151,6 +151,13 @@ impl Storage {
             let [cold, all] = [index.cold_keys, index.cold_keys + index.resident_keys].map(format::count);
             let bytes = format::bytes(index.bytes);
             lines.push(format!("{name}: {cold} of {all} keys are only on disk, in an index of {bytes}"));
+            if !index.damaged_stars.is_empty() {
+                lines.push(format!(
+                    "{name}: the key index of {} is damaged. Other replicas repair it. Without any, stop the server, and \
+                     `star restore` its journal and then your backup into a new cluster",
+                    star_list(&index.damaged_stars)
+                ));
+            }
         }
         for (name, moved) in &self.moved {
             let mut by_reason = BTreeMap::<&str, Vec<StarId>>::new();

@@ -12,6 +12,9 @@ use crate::{
     output, settings,
 };
 
+/// The feature level of servers that have a key index.
+const INDEX_LEVEL: u32 = 4;
+
 const EXAMPLES: &str = "\
 Examples:
   star index       show whether it is on
@@ -43,6 +46,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         if let Some(choice) = args.choice {
             write_choice(&plane, choice == Choice::On).await?;
         }
+        if state.level() < INDEX_LEVEL {
+            output::note("some servers are older than 0.2.0, and keep all keys in memory until you upgrade them");
+        }
         Ok::<_, crate::error::CliError>(is_enabled(read_choice(&plane).await?, &state))
     })?;
     if global.json {
@@ -50,7 +56,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
     } else if is_on {
         output::line("the key index is on: keys move to disk when a server's memory is short")?;
     } else {
-        output::line("the key index is off: a server refuses new keys when its memory is full")?;
+        output::line(
+            "the key index is off: no further one is created. A server without one refuses new keys when its memory is full",
+        )?;
     }
     Ok(Exit::Done)
 }

@@ -168,8 +168,10 @@ struct Findings {
 impl Findings {
     /// Describes the unreadable keys and values.
     fn unreadable(&self) -> impl Iterator<Item = String> {
-        let indexes =
-            self.damaged_indexes.iter().map(|star| format!("a part of the key index of star {star} cannot be read"));
+        let indexes = self
+            .damaged_indexes
+            .iter()
+            .map(|star| format!("a part of the key index of star {star} cannot be read (index-{star}-*)"));
         indexes.chain(self.damaged_values.iter().map(|key| format!("the value of {key:?} cannot be read")))
     }
 }
