@@ -132,11 +132,11 @@ const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
 
 /// The bugs of keys on disk. `index_rules.rs` has scripts for the others.
 const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
-    (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "", 10),
-    (Bug::Index(Index::StampWithoutKey), Mode::Churn, "", 10),
-    (Bug::Index(Index::HeadWithoutChunks), Mode::Churn, "", 10),
-    (Bug::Index(Index::ListWithoutKeys), Mode::Churn, "", 10),
-    (Bug::Index(Index::PartWithoutKeys), Mode::Churn, "", 10),
+    (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "not linearizable", 10),
+    (Bug::Index(Index::StampWithoutKey), Mode::Churn, "replicas agree on times", 10),
+    (Bug::Index(Index::HeadWithoutChunks), Mode::Churn, "a hold keeps its chunks", 10),
+    (Bug::Index(Index::ListWithoutKeys), Mode::Churn, "not linearizable", 10),
+    (Bug::Index(Index::PartWithoutKeys), Mode::Churn, "clean means latest", 10),
 ];
 
 /// `star_protocol::journal` has a script for each.
