@@ -9,7 +9,7 @@
     scripts/measure-many-objects.py measure one three garage minio
 
 `load` fills a directory: Star in bulk, and the others through S3 for the given time. It continues an earlier load.
-`measure` starts the servers of each directory in turn, checks a sample, and prints their CPU time for each kind of request.
+`measure` starts the servers of each directory in turn, checks a sample, and prints the CPU time of each request.
 Star needs 400 bytes of disk for each object and server.
 """
 

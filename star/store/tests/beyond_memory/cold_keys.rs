@@ -313,7 +313,7 @@ fn an_index_that_returns_after_a_power_cut_is_ignored_and_removed() {
     let saved = stopped.directory.path().join("saved");
     fs::create_dir(&saved).unwrap();
     let copy = |from: &[PathBuf], to: &Path| {
-        assert!(Command::new("cp").arg("-r").args(from).arg(to).status().unwrap().success())
+        assert!(Command::new("cp").arg("-r").args(from).arg(to).status().unwrap().success());
     };
     copy(&index_directories(&stopped), &saved);
     let mut server = start(stopped);
