@@ -39,22 +39,28 @@ def pinned_bytes(store: starstore.Client) -> int:
 
 
 def private_bytes() -> int:
-    """Returns the size of this process's anonymous memory.
+    """Returns the size of the anonymous memory that only this process has.
 
-    `Private_Dirty` would also count shared memory that no other process has mapped at the moment.
+    `Private_Dirty` alone includes shared memory that no other process has mapped at the moment.
+    `Anonymous` alone includes what a fork has inherited.
     """
-    with open("/proc/self/smaps_rollup") as file:
-        return sum(int(line.split()[1]) << 10 for line in file if line.startswith("Anonymous:"))
+    with open("/proc/self/smaps") as file:
+        kib = [int(line.split()[1]) for line in file if line.startswith(("Private_Dirty:", "Anonymous:"))]
+    return sum(map(min, kib[::2], kib[1::2])) << 10
 
 
 def test_a_copy_counts_as_private_memory_and_a_sole_reader_has_none(store: starstore.Client) -> None:
     store.set_array("sole/k", np.ones(SIZE, np.uint8))
     wait_until_local(store, "sole/k")
-    before = private_bytes()
-    shared = store.get_array("sole/k")
-    assert shared.max() == 1 and private_bytes() - before < SIZE / 4
-    copy = shared.copy()
-    assert private_bytes() - before > copy.nbytes / 2
+
+    def child() -> bool:
+        before = private_bytes()
+        shared = store.get_array("sole/k")
+        assert shared.max() == 1 and private_bytes() - before < SIZE / 4
+        copy = shared.copy()
+        return private_bytes() - before > int(copy.nbytes) / 2
+
+    assert forked(child)
 
 
 def test_parent_and_child_have_separate_pins(store: starstore.Client) -> None:
