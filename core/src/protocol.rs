@@ -237,6 +237,11 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         Vec::new()
     }
 
+    /// The stars of which it is a member with a damaged copy, in their epochs. It leaves them, and keeps its other stars.
+    fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
+        Vec::new()
+    }
+
     /// Why the server must stop, if the protocol has found that it cannot continue.
     fn failure(&self) -> Option<String> {
         None

@@ -25,7 +25,8 @@ fn is_repaired(bug: Option<IndexBug>, stalled: &[(u16, u16)]) -> bool {
     let read = net.ask(2, get());
     net.settle();
     assert!(matches!(&net.responses[&read].0, ResponseBody::Error(failure) if failure.code == ErrorCode::NotServing));
-    assert_eq!(net.nodes[2].disk_trouble(), Some(Time(1)));
+    assert_eq!(net.nodes[2].damaged_copies(), [(key.star(1), net.state.stars[0].epoch)]);
+    assert_eq!(net.nodes[2].disk_trouble(), None, "it would leave its intact stars too");
 
     net.stalled = stalled.to_vec();
     let view = &net.state.stars[0];

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 pub(crate) use join::restarted_joins;
+pub(crate) use leave::leave_damaged;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use placement::Placement;

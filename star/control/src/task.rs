@@ -78,6 +78,7 @@ pub struct AgentTask<P> {
     events: UnboundedSender<ControlEvent>,
     report: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
+    damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
 }
@@ -93,10 +94,12 @@ impl<P: ControlPlane> AgentTask<P> {
     ) -> Self {
         let name = me.name.as_str().into();
         let ttl = config.lease.ttl;
+        let agent = Agent::new(me, config);
         let stalled_joins = watch::channel(Vec::new()).1;
+        let damaged_copies = watch::channel(Vec::new()).1;
         let policy = watch::channel(PlacementPolicy::default()).1;
         let placement = watch::Sender::default();
-        Self { plane, name, ttl, agent: Agent::new(me, config), events, report, stalled_joins, policy, placement }
+        Self { plane, name, ttl, agent, events, report, stalled_joins, damaged_copies, policy, placement }
     }
 
     /// Describes the store of the server, if other servers may rely on it.
@@ -117,6 +120,13 @@ impl<P: ControlPlane> AgentTask<P> {
     #[must_use]
     pub fn with_stalled_joins(mut self, stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
         self.stalled_joins = stalled_joins;
+        self
+    }
+
+    /// Adds the channel on which the server names the stars that it must leave: [`Agent::set_damaged_copies`].
+    #[must_use]
+    pub fn with_damaged_copies(mut self, damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
+        self.damaged_copies = damaged_copies;
         self
     }
 
@@ -148,6 +158,7 @@ impl<P: ControlPlane> AgentTask<P> {
         loop {
             let now = PlaneClock::now();
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
+            self.agent.set_damaged_copies(&self.damaged_copies.borrow());
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
                 self.agent.set_placement(policy.clone());
             }

@@ -34,6 +34,7 @@ struct Agency {
     events: mpsc::UnboundedSender<ControlEvent>,
     word: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
+    damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     disk_bytes: watch::Receiver<u64>,
     placement: watch::Sender<PlacementStatus>,
     stops: oneshot::Receiver<()>,
@@ -61,9 +62,10 @@ impl Run {
         let (offer, offers) = watch::channel(protocol.offers());
         let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
+        let (report_damaged, damaged_copies) = watch::channel(Vec::new());
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
         let placement = self.show_placement(&mut server);
-        let agency = Agency { events, word, stalled_joins, disk_bytes, placement, stops: agent_stops };
+        let agency = Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, stops: agent_stops };
         let agent = self.start_agent(handle.clone(), agency);
         let mut measured_at = Clock.now();
         server.report_cut(report);
@@ -91,6 +93,8 @@ impl Run {
             }
             let trouble = protocol.disk_trouble();
             report_disk.send_if_modified(|known| std::mem::replace(known, trouble) != *known);
+            let damaged = protocol.damaged_copies();
+            report_damaged.send_if_modified(|known| std::mem::replace(known, damaged) != *known);
             let offers = protocol.offers();
             offer.send_if_modified(|known| std::mem::replace(known, offers) != *known);
             if *stops.borrow() {
@@ -164,7 +168,7 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stalled_joins, disk_bytes, placement, mut stops } = agency;
+        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, mut stops } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let me = ServerRecord {
@@ -200,6 +204,7 @@ impl Run {
         let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)
             .with_store(options.store)
             .with_stalled_joins(stalled_joins)
+            .with_damaged_copies(damaged_copies)
             .with_placement(policy, placement);
         if let Some(journal) = options.journal.clone() {
             agent = agent.with_journal(journal);

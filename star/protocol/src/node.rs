@@ -439,9 +439,13 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
         // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
         let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
-        let memberships = || self.replicas.iter().filter(|replica| replica.view.is_member(self.config.me));
-        let damaged = || memberships().filter_map(|replica| replica.index_damaged_since(&self.store)).min();
-        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled).or_else(damaged)
+        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
+    }
+
+    fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
+        let damaged = self.replicas.iter().filter(|replica| replica.index_damaged_since(&self.store).is_some());
+        let memberships = damaged.filter(|replica| replica.view.is_member(self.config.me));
+        memberships.map(|replica| (replica.star, replica.view.epoch)).collect()
     }
 
     fn disk_capacity_bytes(&self) -> u64 {

@@ -18,8 +18,8 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, plan_with, record_offers, reported, restarted_joins,
-        restore_dropped_fields, withdraw_claims,
+        advanced, can_do_without, clear_last_holders, given_up, leave_damaged, plan_with, record_offers, reported,
+        restarted_joins, restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
@@ -35,6 +35,8 @@ pub(super) struct Tending {
     calm: Option<Calm>,
     /// The stars whose join is to start again, in their epochs.
     stalled_joins: Vec<(StarId, Epoch)>,
+    /// The stars that this server is to leave, because its copy is damaged.
+    damaged_copies: Vec<(StarId, Epoch)>,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
     /// From when on a lease is of a server that lives: before, it may be of one that had just ended when this one came.
@@ -61,6 +63,7 @@ impl Tending {
             expired: ExpiredPeers::default(),
             calm: None,
             stalled_joins: Vec::new(),
+            damaged_copies: Vec::new(),
             grace_until: Time::ZERO,
             knows_others_at: NEVER,
             lives: BTreeMap::new(),
@@ -94,6 +97,7 @@ impl Tending {
                 && report.ready == calm.ready
                 && report.cut.is_empty()
                 && self.stalled_joins.is_empty()
+                && self.damaged_copies.is_empty()
                 && report.disk_trouble.is_none()
                 && report.offers.as_ref().is_none_or(Vec::is_empty)
                 && self.reach.is_calm()
@@ -105,6 +109,11 @@ impl Agent {
     /// Sets the stars whose join has stalled and is to start again, in their epochs.
     pub fn set_stalled_joins(&mut self, stalled: &[(StarId, Epoch)]) {
         stalled.clone_into(&mut self.tending.stalled_joins);
+    }
+
+    /// Sets the stars of which this server is a member with a damaged copy, in their epochs.
+    pub fn set_damaged_copies(&mut self, damaged: &[(StarId, Epoch)]) {
+        damaged.clone_into(&mut self.tending.damaged_copies);
     }
 
     /// Looks at the views again and again: soon, or as long as all is well when the first lease could be over. So servers
@@ -166,7 +175,8 @@ impl Agent {
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
         let placement = self.absences.update(now, self.config.lease.ttl, (&state, self.config.plan.replicas), &alive);
         let steps = self.ready_stars(now, report);
-        let Tending { reach, blocked, grace_until, stalled_joins, .. } = &mut self.tending;
+        let Tending { reach, blocked, grace_until, knows_others_at, stalled_joins, damaged_copies, .. } =
+            &mut self.tending;
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
             self.knowledge.tell(ControlEvent::Awaited(blocked.message.clone()));
         }
@@ -184,6 +194,11 @@ impl Agent {
             .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &unreachable))
             .or_else(|| restarted_joins(&state, me, stalled_joins, &alive))
+            .or_else(|| {
+                // Until then, a lease may belong to a server that has crashed together with this one.
+                let knows_others = now >= *knows_others_at && !is_patient;
+                leave_damaged(&state, me, damaged_copies, self.config.plan.replicas, &alive).filter(|_| knows_others)
+            })
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {
                 let gives_up = self.store.lose_objects && blocked.has_timed_out(now, &self.config.lease);

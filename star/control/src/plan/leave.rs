@@ -83,11 +83,40 @@ pub fn stopped(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -
 pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
     let stopping = stopping(state);
     if !stopping.is_empty() {
-        let active = state.servers.iter().filter(|server| server.standing.is_active()).map(|server| server.id);
-        let wanted = machines(state, active).min(replicas.unwrap_or(usize::MAX));
+        let wanted = full_membership(state, replicas);
         let ending: BTreeSet<ServerId> = stopping.iter().copied().filter(|id| is_ending(state, *id)).collect();
         ask_all_to_leave(state, &stopping, alive, |id, staying| ending.contains(&id) || 2 * staying >= wanted);
     }
+}
+
+/// Returns the state in which `me` is asked to leave the stars of which it has a damaged copy; `None` if nothing changes.
+///
+/// It keeps its other stars, whose remaining copies may have damage that no read has found yet. As with a degraded disk, a holder leaves
+/// only if at least half of the wanted members serve without it.
+pub(crate) fn leave_damaged(
+    state: &ClusterState,
+    me: ServerId,
+    damaged: &[(StarId, Epoch)],
+    replicas: Option<usize>,
+    alive: &BTreeSet<ServerId>,
+) -> Option<ClusterState> {
+    let mut next = None;
+    for (star, epoch) in damaged {
+        let star = usize::from(star.0);
+        let Some(view) = state.stars.get(star).filter(|view| view.epoch == *epoch) else { continue };
+        let staying = view.serving().filter(|id| *id != me && alive.contains(id) && !stops(state, *id)).count();
+        let is_spare = staying > 0 && (view.joining.contains(&me) || 2 * staying >= full_membership(state, replicas));
+        if is_spare && view.is_member(me) && !view.leaving.contains(&me) {
+            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]), &leaderships(state));
+        }
+    }
+    next.map(|next| chronicled(state, next))
+}
+
+/// Returns how many members a star has while all active servers run.
+fn full_membership(state: &ClusterState, replicas: Option<usize>) -> usize {
+    let active = state.servers.iter().filter(|server| server.standing.is_active()).map(|server| server.id);
+    machines(state, active).min(replicas.unwrap_or(usize::MAX))
 }
 
 /// Those that are to leave at once: they are about to end, or their disks are in trouble.
