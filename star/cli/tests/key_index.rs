@@ -95,7 +95,14 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
 
 /// Overwrites some bytes in the largest table of a stopped server, at a fraction of its length. Returns that table.
 fn damage_table(place: &Place, server: &str, sixteenths: u64) -> PathBuf {
-    let tables = files_in(&journal(place, server)).into_iter().flat_map(|index| files_in(&index.join("tables")));
+    damage_table_of(place, server, "index-", sixteenths)
+}
+
+/// Like [`damage_table`], among the indexes whose names begin with `prefix`.
+fn damage_table_of(place: &Place, server: &str, prefix: &str, sixteenths: u64) -> PathBuf {
+    let mut indexes = files_in(&journal(place, server));
+    indexes.retain(|index| index.file_name().unwrap().to_str().unwrap().starts_with(prefix));
+    let tables = indexes.iter().flat_map(|index| files_in(&index.join("tables")));
     let table = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap();
     let offset = table.metadata().unwrap().len() * sixteenths / 16;
     fs::File::options().write(true).open(&table).unwrap().write_all_at(b"damaged", offset).unwrap();
@@ -214,6 +221,28 @@ fn a_damaged_index_is_copied_again_from_the_other_servers() {
 }
 
 #[test]
+fn two_servers_with_damage_in_different_stars_repair_each_other() {
+    let place = small_place(2);
+    let mut running = filled(&place);
+    running.stop_all(Signal::TERM);
+    let tables =
+        [("a", "index-0-"), ("b", "index-1-")].map(|(server, index)| damage_table_of(&place, server, index, 4));
+    running.start("a", &[]);
+    running.start("b", &[]);
+    for (addr, table) in place.addrs.iter().zip(&tables) {
+        wait_until("the damaged table is replaced", || {
+            for directory in 0..KEYS / 1_000 {
+                let list = json!({"type": "LIST", "prefix": format!("dir-{directory}/"), "limit": 1_000});
+                Wire::ask_once(addr, &list);
+            }
+            !table.exists()
+        });
+    }
+    running.wait_until_up();
+    place.addrs.iter().for_each(|addr| check(addr, |_| Some(0)));
+}
+
+#[test]
 fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let place = small_place(1);
     let mut running = filled(&place);
@@ -237,7 +266,11 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let advice = "its journal and then your backup";
     let read = place.run(&["get", &damaged[0]]).stderr;
     assert!(read.contains(advice) && !read.contains("--damaged"), "{read}");
-    assert!(place.run(&["status"]).stdout.contains(advice));
+    let status = place.run(&["status"]).stdout;
+    assert!(status.contains(advice) && !status.to_lowercase().contains("keep all servers running"), "{status}");
+    running.stop("a", Signal::TERM);
+    let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1).stderr;
+    assert!(verify.contains(advice), "{verify}");
 }
 
 /// Runs a command whose slices of keys are small.

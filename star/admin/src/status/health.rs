@@ -74,10 +74,12 @@ impl Health {
                 lines.push(format!("{server}: repairs since it started: {repairs}. Check its disk"));
             }
             if damaged_values + damaged_files > 0 {
-                lines.push(format!(
-                    "{server}: its journal has {damaged_values} damaged values and {damaged_files} damaged files. Keep all \
-                     servers running, so that it can repair them. Rewrite objects whose reads still fail with DAMAGED"
-                ));
+                let found = format!("{damaged_values} damaged values and {damaged_files} damaged files");
+                let repair =
+                    if self.journals.len() > 1 { ". Keep all servers running, so that it can repair them" } else { "" };
+                let rewrite =
+                    if *damaged_values > 0 { ". Rewrite objects whose reads still fail with DAMAGED" } else { "" };
+                lines.push(format!("{server}: its journal has {found}{repair}{rewrite}"));
             }
         }
         lines.extend(self.unserved.iter().map(ToString::to_string));

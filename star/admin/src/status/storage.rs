@@ -24,6 +24,9 @@ use crate::format;
 /// A longer list of stars is given as a count.
 const LISTED_STARS_MAX: usize = 8;
 
+/// What to do about a damaged key index that no other replica can repair.
+pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
+
 /// The field `storage` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
@@ -110,13 +113,18 @@ impl Storage {
         }
     }
 
-    /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
+    /// Replaces the advice for problems whose cause is a data disk, the only server's key index, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
+        let has_damaged_index =
+            |name: &String| self.key_indexes.get(name).is_some_and(|index| !index.damaged_stars.is_empty());
         for problem in &mut health.problems {
             let action = match problem.kind {
                 ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
                     Some("that is planned maintenance".to_owned())
+                }
+                ProblemKind::Disk if self.disks.len() == 1 && problem.servers.iter().any(has_damaged_index) => {
+                    Some(format!("stop the server, and {RESTORE_ADVICE}"))
                 }
                 ProblemKind::Disk => problem
                     .servers
@@ -154,7 +162,7 @@ impl Storage {
             if !index.damaged_stars.is_empty() {
                 lines.push(format!(
                     "{name}: the key index of {} is damaged. Other replicas repair it. Without any, stop the server, and \
-                     `star restore` its journal and then your backup into a new cluster",
+                     {RESTORE_ADVICE}",
                     star_list(&index.damaged_stars)
                 ));
             }

@@ -13,6 +13,7 @@ use star::{
     add_damaged_snapshots,
     protocol::{NodeConfig, RecoverError, Recovered, StarNode, salvage::with_logged_writes},
 };
+use star_admin::status::storage::RESTORE_ADVICE;
 use star_core::{
     Clock, Incarnation, ServerId,
     key::Key,
@@ -339,6 +340,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     let mut stars = Vec::new();
     let mut values = Vec::new();
     let mut is_replayed = true;
+    let mut has_damaged_index = false;
     if !journal.is_incomplete() {
         match opened.check() {
             Ok(findings) => {
@@ -347,6 +349,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
                 }
                 damage.extend(findings.unreadable());
                 objects = damage.is_empty().then_some(findings.objects);
+                has_damaged_index = !findings.damaged_indexes.is_empty();
                 values = findings.damaged_values;
                 stars = findings.damaged_stars;
             }
@@ -381,6 +384,10 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
         output::note(format!("the journal is incomplete: {IGNORED}"));
     } else if !is_replayed {
         output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
+    } else if has_damaged_index {
+        output::note(format!(
+            "if other servers have these stars, start its server, which copies them again. Otherwise {RESTORE_ADVICE}"
+        ));
     } else if !damage.is_empty() {
         output::note(format!(
             "start its server: it keeps the journal, serves the intact stars, and repairs the rest from other servers. If that \
