@@ -243,6 +243,28 @@ fn two_servers_with_damage_in_different_stars_repair_each_other() {
 }
 
 #[test]
+fn a_former_member_repairs_the_only_member_although_another_server_is_joining() {
+    let place = small_place(3);
+    place.edit_config("stars = 4", "stars = 2\nreplicas = 2");
+    let mut running = Cluster::serve(&place);
+    let view = || place.run(&["--json", "status"]).json()["stars"][0].clone();
+    wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
+    write(&connect(&place.addrs[0]), 0..KEYS, 0);
+    let [damaged, former]: [String; 2] = serde_json::from_value(view()["members"].clone()).unwrap();
+    let new = place.names.iter().find(|name| ![&damaged, &former].contains(name)).unwrap();
+    running.kill_at_once(&place.names);
+    let table = damage_table_of(&place, &damaged, "index-0-", 4);
+    running.start(&damaged, &[]);
+    running.start(new, &[]);
+    wait_until("the copy has reached the damage", || {
+        place.addrs.iter().any(|addr| index(addr)["damaged_stars"] == json!([0])) && view()["learners"] == json!([new])
+    });
+    running.start(&former, &[]);
+    wait_until("the damaged table is removed", || !table.exists());
+    check(&place.addrs[0], |_| Some(0));
+}
+
+#[test]
 fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let place = small_place(1);
     let mut running = filled(&place);

@@ -4,6 +4,7 @@
 //! installs it, which demands that nobody whose life in the views it ends holds a lease: see [`ended_lives`].
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
+mod damaged;
 mod disaster;
 mod join;
 mod leave;
@@ -19,9 +20,9 @@ mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use damaged::replace_damaged;
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 pub(crate) use join::restarted_joins;
-pub(crate) use leave::leave_damaged;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use placement::Placement;

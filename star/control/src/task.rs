@@ -123,7 +123,7 @@ impl<P: ControlPlane> AgentTask<P> {
         self
     }
 
-    /// Adds the channel on which the server names the stars that it must leave: [`Agent::set_damaged_copies`].
+    /// Adds the channel on which the server names the stars whose copies are damaged: [`Agent::set_damaged_copies`].
     #[must_use]
     pub fn with_damaged_copies(mut self, damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
         self.damaged_copies = damaged_copies;

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, leave_damaged, plan_with, record_offers, reported,
+        advanced, can_do_without, clear_last_holders, given_up, plan_with, record_offers, replace_damaged, reported,
         restarted_joins, restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
@@ -35,7 +35,7 @@ pub(super) struct Tending {
     calm: Option<Calm>,
     /// The stars whose join is to start again, in their epochs.
     stalled_joins: Vec<(StarId, Epoch)>,
-    /// The stars that this server is to leave, because its copy is damaged.
+    /// The stars of which this server has a damaged copy, in their epochs.
     damaged_copies: Vec<(StarId, Epoch)>,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
@@ -197,7 +197,7 @@ impl Agent {
             .or_else(|| {
                 // Until then, a lease may belong to a server that has crashed together with this one.
                 let knows_others = now >= *knows_others_at && !is_patient;
-                leave_damaged(&state, me, damaged_copies, self.config.plan.replicas, &alive).filter(|_| knows_others)
+                replace_damaged(&state, me, damaged_copies, self.config.plan.replicas, &alive).filter(|_| knows_others)
             })
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {

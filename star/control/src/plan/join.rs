@@ -187,24 +187,6 @@ mod tests {
     }
 
     #[test]
-    fn a_member_leaves_only_the_star_of_its_damaged_copy_and_only_if_enough_others_serve() {
-        let me = ServerId(0);
-        let start = state(vec![view(0, &[0, 1, 2], 0), view(1, &[0, 1, 2], 0), view(2, &[0, 1], 0)]);
-        let leave = |star, epoch, replicas, alive: &BTreeSet<ServerId>| {
-            crate::plan::leave_damaged(&start, me, &[(StarId(star), Epoch(epoch))], Some(replicas), alive)
-        };
-        let next = leave(0, 5, 3, &alive(3)).expect("a change");
-        assert_eq!((&next.stars[0].leaving[..], next.stars[0].epoch), (&[me][..], Epoch(6)));
-        assert_ne!(next.stars[0].leader, me);
-        assert_eq!(next.stars[1..], start.stars[1..]);
-        assert_eq!(leave(0, 4, 3, &alive(3)), None, "the report is from an earlier view");
-        assert_eq!(leave(0, 5, 3, &alive(2)), None, "only one other member runs");
-        assert_eq!(leave(2, 5, 3, &alive(3)), None, "only one of three members would serve");
-        assert!(leave(2, 5, 2, &alive(3)).is_some());
-        assert_eq!(leave(2, 5, 2, &alive(1)), None);
-    }
-
-    #[test]
     fn nobody_else_can_be_advanced() {
         let start = state(vec![View { learners: vec![ServerId(2)], ..view(0, &[0, 1], 0) }]);
         for other in [0, 1, 3] {

@@ -89,32 +89,8 @@ pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BT
     }
 }
 
-/// Returns the state in which `me` is asked to leave the stars of which it has a damaged copy; `None` if nothing changes.
-///
-/// It keeps its other stars, whose remaining copies may have damage that no read has found yet. As with a degraded disk, a holder leaves
-/// only if at least half of the wanted members serve without it.
-pub(crate) fn leave_damaged(
-    state: &ClusterState,
-    me: ServerId,
-    damaged: &[(StarId, Epoch)],
-    replicas: Option<usize>,
-    alive: &BTreeSet<ServerId>,
-) -> Option<ClusterState> {
-    let mut next = None;
-    for (star, epoch) in damaged {
-        let star = usize::from(star.0);
-        let Some(view) = state.stars.get(star).filter(|view| view.epoch == *epoch) else { continue };
-        let staying = view.serving().filter(|id| *id != me && alive.contains(id) && !stops(state, *id)).count();
-        let is_spare = staying > 0 && (view.joining.contains(&me) || 2 * staying >= full_membership(state, replicas));
-        if is_spare && view.is_member(me) && !view.leaving.contains(&me) {
-            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]), &leaderships(state));
-        }
-    }
-    next.map(|next| chronicled(state, next))
-}
-
 /// Returns how many members a star has while all active servers run.
-fn full_membership(state: &ClusterState, replicas: Option<usize>) -> usize {
+pub(super) fn full_membership(state: &ClusterState, replicas: Option<usize>) -> usize {
     let active = state.servers.iter().filter(|server| server.standing.is_active()).map(|server| server.id);
     machines(state, active).min(replicas.unwrap_or(usize::MAX))
 }
