@@ -75,8 +75,8 @@ mod tests {
 
     #[test]
     fn a_member_leaves_only_the_damaged_star_and_only_if_enough_others_serve() {
-        let stars = vec![view(0, &[0, 1, 2]), view(1, &[0, 1, 2]), view(2, &[0, 1])];
-        let start = ClusterState { stars, ..cluster(5, 1) };
+        let views = vec![view(0, &[0, 1, 2]), view(1, &[0, 1, 2]), view(2, &[0, 1])];
+        let start = ClusterState { stars: views, ..cluster(5, 1) };
         let next = replace(&start, 0, 3, 3).expect("a change");
         assert_eq!((&next.stars[0].leaving, next.stars[0].epoch), (&vec![ME], Epoch(6)));
         assert_ne!(next.stars[0].leader, ME);
