@@ -71,7 +71,7 @@ test: ## Run the tests; installs what they need (cargo-nextest, Redis, Python pa
 	scripts/need.sh cc
 	scripts/test.sh
 
-soak: ## Run the long tests, or PARTS="sim chaos damage fuzz sanitize s3 network python dist"; resumes an interrupted run
+soak: ## Run the long tests, or PARTS="sim chaos damage disks fuzz sanitize s3 network python dist"; resumes an interrupted run
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 

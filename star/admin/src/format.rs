@@ -30,9 +30,14 @@ pub fn count(number: u64) -> String {
     text
 }
 
+/// Formats a number with a regular noun: `1 bucket`, `3,004 buckets`.
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
 /// Formats a number of objects: `1 object`, `3,004 objects`.
 pub fn objects(number: u64) -> String {
-    format!("{} {}", count(number), if number == 1 { "object" } else { "objects" })
+    counted(number, "object")
 }
 
 /// Formats a number of bytes: `12.3 MiB`.

@@ -85,7 +85,7 @@ pub fn table(header: &[&str], numbers: &[usize]) -> Table {
 
 /// Formats a number of errors: `1 error`, `3,004 errors`.
 pub fn errors(number: u64) -> String {
-    format!("{} {}", count(number), if number == 1 { "error" } else { "errors" })
+    star_admin::format::counted(number, "error")
 }
 
 /// Microseconds as people say them: `812 µs`, `1.24 ms`.

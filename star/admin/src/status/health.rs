@@ -7,6 +7,7 @@ use serde::Serialize;
 use star_core::store::JournalUsage;
 
 use super::{ClusterStatus, newest_views};
+use crate::format;
 
 const NEVER_SERVED: &str = "no server has been assigned yet. Start the cluster's other servers";
 const WAITING: &str = "the servers that last held the data are down or still recovering. Start those that are down";
@@ -74,7 +75,8 @@ impl Health {
                 lines.push(format!("{server}: repairs since it started: {repairs}. Check its disk"));
             }
             if damaged_values + damaged_files > 0 {
-                let found = format!("{damaged_values} damaged values and {damaged_files} damaged files");
+                let values = format::counted(*damaged_values, "damaged value");
+                let found = format!("{values} and {}", format::counted(*damaged_files, "damaged file"));
                 let repair =
                     if self.journals.len() > 1 { ". Keep all servers running, so that it can repair them" } else { "" };
                 let rewrite =

@@ -8,6 +8,7 @@ use clap::{
 };
 use indicatif::ProgressBar;
 use serde_json::json;
+use star_admin::format::counted;
 use star_core::{Clock, config::units::parse_duration, security::Secret};
 use star_import::{Credentials, Event, Import, Options, Setting, Source, SourceOptions, Summary};
 use star_s3::{AccessKey, Keys, Settings, embedded::Service};
@@ -224,10 +225,6 @@ impl Progress {
             if self.bar.is_hidden() { output::note(text) } else { self.bar.set_message(text) }
         }
     }
-}
-
-fn counted(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", output::count(number), if number == 1 { "" } else { "s" })
 }
 
 fn print_summary(
