@@ -329,6 +329,44 @@ fn tools_read_the_indexes_of_stopped_servers_and_merge_damaged_ones() {
 }
 
 #[test]
+fn a_restore_fills_the_gaps_of_an_index_from_a_damaged_one_that_a_former_member_has_kept() {
+    let place = small_place(2);
+    place.edit_config("stars = 4", "stars = 1");
+    let mut running = filled(&place);
+    let client = connect(&place.addrs[0]);
+    // These values are in value files.
+    let large = |number: usize| (format!("{}-large", name(number)), Bytes::from(value(number, 1).repeat(20)));
+    let mut objects: Vec<_> = (0..KEYS).step_by(3).map(large).collect();
+    for batch in objects.chunks(100) {
+        client.set_many(&batch.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>()).unwrap();
+    }
+    objects.extend((0..KEYS).map(|number| (name(number), value(number, 0))));
+    running.kill_at_once(&place.names);
+    damage_table(&place, "a", 4);
+    let former_table = damage_table(&place, "b", 9);
+    let [member, former] = ["a", "b"].map(|server| journal(&place, server));
+    // Whether a server replaces its index before it joins again depends on timing, so the test moves it.
+    let aside = place.path().join("index");
+    fs::rename(former_table.ancestors().nth(2).unwrap(), &aside).unwrap();
+    // So short a log still has all writes.
+    fs::remove_file(former.join("log-1")).unwrap();
+
+    let restore_and_count_missing = || {
+        let target = Place::new(1);
+        let _running = Cluster::serve(&target);
+        run_in_slices(&target, &["restore", member.to_str().unwrap(), former.to_str().unwrap()]).expect(1);
+        let restored = connect(&target.addrs[0]);
+        let is_missing = |(key, value): &&(String, Bytes)| {
+            restored.get(key).unwrap().inspect(|object| assert_eq!(*object.value, **value, "{key}")).is_none()
+        };
+        objects.iter().filter(is_missing).count()
+    };
+    assert!(restore_and_count_missing() > 0);
+    fs::rename(aside, former.join("index-0-0")).unwrap();
+    assert_eq!(restore_and_count_missing(), 0);
+}
+
+#[test]
 fn one_command_switches_a_running_cluster_under_an_attached_client() {
     let place = small_place(2);
     let _running = Cluster::serve(&place);

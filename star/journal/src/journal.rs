@@ -13,7 +13,7 @@ use crate::{
     directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
     fs::{File, FileSystem, Mode, Os},
-    key_index::{IndexTree, attach_indexes},
+    key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
     value_log::ValueLog,
     wal::recovery::{Evidence, Recovered},
@@ -35,6 +35,8 @@ pub struct Journal {
     pub(crate) lacks_end: bool,
     /// The snapshots, sorted by star, including those that parity cannot correct.
     pub(crate) snapshots: Vec<SnapshotFile>,
+    /// The damaged key indexes that are no snapshots any more. A server does not open them.
+    replaced_indexes: Vec<OpenIndex>,
     pub(crate) values: Arc<ValueLog>,
     pub(crate) log: Recovered,
     pub(crate) checkpoint: Checkpoint,
@@ -158,6 +160,11 @@ impl Journal {
             is_incomplete,
             obsolete: Vec::new(),
             obsolete_values: Vec::new(),
+            replaced_indexes: if access == Access::Read {
+                open_replaced_indexes(&directory, &listing.names)
+            } else {
+                Vec::new()
+            },
             values: Arc::new(values),
             options,
             directory,
@@ -269,6 +276,11 @@ impl Journal {
         self.usable_snapshots()
             .filter_map(|snapshot| snapshot.index.as_ref())
             .map(|index| (&index.tree, &index.catalog))
+    }
+
+    /// Returns the damaged key indexes whose stars the server had begun to copy again. Their objects may be outdated.
+    pub fn replaced_indexes(&self) -> impl Iterator<Item = &Arc<IndexTree>> {
+        self.replaced_indexes.iter().map(|index| &index.tree)
     }
 
     /// Treats a star's snapshot as lost, because a replay needs a part of its key index that is unreadable.

@@ -50,7 +50,7 @@ pub(crate) use self::{
     checkpoint::{Checkpoint, CheckpointRequest},
     compactor::Compactor,
     files::link_copy,
-    recovery::{OpenIndex, Pointer, attach_indexes},
+    recovery::{OpenIndex, Pointer, attach_indexes, open_replaced_indexes},
     registry::Registry,
 };
 use crate::fs::is_out_of_descriptors;

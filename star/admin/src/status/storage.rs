@@ -160,11 +160,15 @@ impl Storage {
             let bytes = format::bytes(index.bytes);
             lines.push(format!("{name}: {cold} of {all} keys are only on disk, in an index of {bytes}"));
             if !index.damaged_stars.is_empty() {
-                lines.push(format!(
-                    "{name}: the key index of {} is damaged. Other replicas repair it. Without any, stop the server, and \
-                     {RESTORE_ADVICE}",
-                    star_list(&index.damaged_stars)
-                ));
+                let advice = if self.disks.len() == 1 {
+                    format!("Stop the server, and {RESTORE_ADVICE}")
+                } else {
+                    "Other replicas repair it. If that makes no progress, stop all servers, and `star restore` all journals \
+                     together and then your backup into a new cluster"
+                        .to_owned()
+                };
+                lines
+                    .push(format!("{name}: the key index of {} is damaged. {advice}", star_list(&index.damaged_stars)));
             }
         }
         for (name, moved) in &self.moved {

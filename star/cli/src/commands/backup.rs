@@ -221,7 +221,7 @@ impl Report {
         }
         let lacks = if omitted > 0 { format!("lacks {}", output::objects(omitted)) } else { "may lack objects".into() };
         let advice = if gaps > 0 {
-            "keep it and your earlier backups. Remove the cause above, and run the backup again once `star status` shows that all stars are served"
+            "keep it and your earlier backups. Follow the advice above and that of `star status`, and then run the backup again"
         } else {
             "keep it and your earlier backups. To repair damaged objects, run `star restore EARLIER_BACKUP --damaged`. Without an \
              earlier backup, write them again or delete them; a locked version can be deleted only after its lock has ended"

@@ -96,6 +96,15 @@ pub(crate) fn attach_indexes(
     Ok(())
 }
 
+/// Opens the damaged indexes that a server has kept while it copies their stars again, to read them. Omits those that cannot be opened.
+pub(crate) fn open_replaced_indexes(directory: &Directory, names: &[Name]) -> Vec<OpenIndex> {
+    let open_replaced = |name: &Name| {
+        let Name::Index(star, DAMAGED_ID) = *name else { return None };
+        open(star, Pointer { id: DAMAGED_ID, manifest: 0 }, &directory.path_of(*name), Access::Read).ok()
+    };
+    names.iter().filter_map(open_replaced).collect()
+}
+
 fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
     // The library would create an empty index without `current`, and would remove the tables that an older manifest lacks.
     if !is_planted("index-manifest-unchecked") && files::verify_manifest(path)? < pointer.manifest {

@@ -87,17 +87,20 @@ impl OfflineJournal {
     pub(crate) fn replay_log(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
         let mut no_keys = KeyRange::new("", None);
         no_keys.end.clear();
-        self.replay(stars, &no_keys).map(|(node, recovered, _)| (node, recovered))
+        self.replay(stars, &no_keys, &[]).map(|(node, recovered, _)| (node, recovered))
     }
 
     /// Replays the journal as a server does. The node's objects are right for chunks, and for the keys in `slice`.
+    ///
+    /// The `others` supply the objects in unreadable parts of key indexes.
     pub(super) fn replay(
         &self,
         stars: u16,
         slice: &KeyRange,
+        others: &[&Journal],
     ) -> Result<(StarNode<MemoryStore>, Recovered, Loaded), JournalError> {
         let mut store = MemoryStore::new(stars, u64::MAX).with_value_files(self.journal.values().clone());
-        let loaded = slices::load(&self.journal, slice, &mut store)?;
+        let loaded = slices::load(&self.journal, slice, others, &mut store)?;
         let config = NodeConfig { is_durable: true, ..NodeConfig::new(ServerId::default(), "", Incarnation(1), stars) };
         let damaged = |error: RecoverError| self.damaged(error.to_string());
         let (mut node, mut recovered) =
@@ -131,7 +134,7 @@ impl OfflineJournal {
             return Err(self.damaged("it has no readable record of its cluster".to_owned()));
         }
         let stars = stars.unwrap_or(1);
-        let (node, recovered, loaded) = self.replay(stars, &slice)?;
+        let (node, recovered, loaded) = self.replay(stars, &slice, &[])?;
         let damaged_stars = recovered.logs.iter().filter(|(_, log)| log.is_damaged()).map(|(star, _)| star.0).collect();
         let entries = self.journal.objects_outside_indexes().flat_map(|(_, objects)| objects).flatten();
         let stored = entries.filter(|entry| matches!(entry.body, Body::Stored(_)));

@@ -42,8 +42,10 @@ impl Slice {
         Self { range, sources: Vec::new(), loaded: Vec::new() }
     }
 
-    fn add(&mut self, number: usize, journal: &OfflineJournal, stars: u16) -> Result<(), JournalError> {
-        let (node, recovered, loaded) = journal.replay(stars, &self.range)?;
+    fn add(&mut self, number: usize, opened: &[OfflineJournal], stars: u16) -> Result<(), JournalError> {
+        let journal = &opened[number];
+        let all: Vec<&Journal> = opened.iter().map(OfflineJournal::journal).collect();
+        let (node, recovered, loaded) = journal.replay(stars, &self.range, &all)?;
         let source = Source::new(journal.name(), node, recovered, journal.has_end());
         self.sources.push(source.with_unreadable_keys(loaded.unreadable.clone()));
         self.loaded.push((number, loaded));
@@ -69,7 +71,7 @@ impl Journals {
         let stars = stars_of(&opened)?;
         let mut later = slices(opened.iter().map(OfflineJournal::journal))?;
         let mut first = Slice::new(later.remove(0));
-        let errors = opened.iter().enumerate().filter_map(|(number, journal)| first.add(number, journal, stars).err());
+        let errors = (0..opened.len()).filter_map(|number| first.add(number, &opened, stars).err());
         let skipped: Vec<String> = errors.map(|error| error.to_string()).collect();
         if first.sources.is_empty() {
             let error = CliError::new(format!("no journal can be replayed: {}", skipped.join("; ")));
@@ -87,10 +89,7 @@ impl Journals {
     pub(crate) fn slices(&self) -> impl Iterator<Item = Result<Rc<Slice>, JournalError>> {
         let later = self.later.iter().map(|range| {
             let mut slice = Slice::new(range.clone());
-            self.first
-                .loaded
-                .iter()
-                .try_for_each(|(number, _)| slice.add(*number, &self.opened[*number], self.stars))?;
+            self.first.loaded.iter().try_for_each(|(number, _)| slice.add(*number, &self.opened, self.stars))?;
             Ok(Rc::new(slice))
         });
         std::iter::once(Ok(Rc::clone(&self.first))).chain(later)
@@ -120,6 +119,9 @@ impl Journals {
         for (number, loaded) in &slice.loaded {
             let journal = self.opened[*number].journal();
             loaded.stored.iter().for_each(|(key, record)| add(journal, record.entry(key.clone())));
+            for (other, key, record) in &loaded.stored_elsewhere {
+                add(self.opened[*other].journal(), record.entry(key.clone()));
+            }
         }
         Objects { merged, entries, journals: &self.opened, logged: OnceCell::new() }
     }
@@ -239,7 +241,10 @@ pub(crate) fn loss_lines(loss: &Loss) -> Vec<String> {
     });
     let flags = [
         (lacks_snapshot(loss), "no journal has a usable snapshot or the start of the log"),
-        (loss.has_unreadable_keys, "a part of the best copy's key index is unreadable, so keys are missing"),
+        (
+            loss.has_unreadable_keys,
+            "a part of the best copy's key index is unreadable. Its keys there come from other copies, and may be missing or outdated",
+        ),
         (loss.is_end_unknown, "no journal proves where the log ended, so later writes may be missing"),
         (
             loss.is_base_uncertain,

@@ -54,19 +54,32 @@ pub(super) fn slices<'j>(journals: impl Iterator<Item = &'j Journal>) -> Result<
     Ok(slices)
 }
 
-/// Visits the readable objects in a range of an index, and returns whether that is all of them.
+/// Visits the readable objects in a range of an index, and returns the ranges that are unreadable.
 fn read_index(
     journal: &Journal,
     index: &IndexTree,
     range: &KeyRange,
     mut visit: impl FnMut(Key, Record),
-) -> Result<bool, JournalError> {
-    let mut is_complete = true;
+) -> Result<Vec<KeyRange>, JournalError> {
+    let mut gaps = Vec::new();
+    let mut gap: Option<KeyRange> = None;
+    let mut last: Option<Key> = None;
     let read = index.salvage(range, |object| match object {
-        Some((key, record)) => visit(key, record),
-        None => is_complete = false,
+        Some((key, record)) => {
+            if let Some(mut gap) = gap.take() {
+                gap.end = key.as_str().into();
+                gaps.push(gap);
+            }
+            last = Some(key.clone());
+            visit(key, record);
+        }
+        None => {
+            let gap = gap.insert(range.clone());
+            gap.start = last.as_ref().map_or_else(|| range.start.clone(), |key| KeyRange::successor(key.as_str()));
+        }
     });
-    read.map(|()| is_complete).map_err(|fault| journal.read_error(fault, "a key index"))
+    gaps.extend(gap);
+    read.map(|()| gaps).map_err(|fault| journal.read_error(fault, "a key index"))
 }
 
 /// What is known of a slice's snapshots besides the objects.
@@ -74,13 +87,20 @@ fn read_index(
 pub(crate) struct Loaded {
     /// The objects from key indexes whose values are in value files.
     pub(super) stored: BTreeMap<Key, Record>,
+    /// The same for objects from other copies, each with the number of its journal.
+    pub(super) stored_elsewhere: Vec<(usize, Key, Record)>,
     /// The stars whose key indexes are unreadable somewhere in the slice.
     pub(super) unreadable: BTreeSet<StarId>,
 }
 
 /// Puts the snapshots' objects in a slice into a store, with all chunks. Values in value files stay there: the store has only their
-/// digests, as for damaged values.
-pub(super) fn load(journal: &Journal, slice: &KeyRange, store: &mut MemoryStore) -> Result<Loaded, JournalError> {
+/// digests, as for damaged values. Where a key index is unreadable, the objects come from the `others`.
+pub(super) fn load(
+    journal: &Journal,
+    slice: &KeyRange,
+    others: &[&Journal],
+    store: &mut MemoryStore,
+) -> Result<Loaded, JournalError> {
     let mut has_space = true;
     for entry in journal.objects_outside_indexes().flat_map(|(_, objects)| objects) {
         let entry = entry?;
@@ -97,12 +117,45 @@ pub(super) fn load(journal: &Journal, slice: &KeyRange, store: &mut MemoryStore)
             }
         };
         // An object with an unreadable chunk is reported by its key.
-        read_index(journal, index, &KeyRange::new(INTERNAL_PREFIX, None), &mut add)?;
-        if !read_index(journal, index, slice, add)? {
+        let chunk_gaps = read_index(journal, index, &KeyRange::new(INTERNAL_PREFIX, None), &mut add)?;
+        let gaps = read_index(journal, index, slice, add)?;
+        if !gaps.is_empty() {
             loaded.unreadable.insert(index.star());
+        }
+        for gap in chunk_gaps.iter().chain(&gaps) {
+            has_space &= fill_gap(index.star(), gap, others, store, &mut loaded)?;
         }
     }
     if has_space { Ok(loaded) } else { Err(journal.no_room(u64::MAX)) }
+}
+
+/// Gives each key in a gap the highest version in any snapshot or index of the star, however old that is. Returns whether all fit.
+fn fill_gap(
+    star: StarId,
+    gap: &KeyRange,
+    journals: &[&Journal],
+    store: &mut MemoryStore,
+    loaded: &mut Loaded,
+) -> Result<bool, JournalError> {
+    let mut has_space = true;
+    let mut add = |entry: Entry<'_>| {
+        if store.look_up(&entry.key).0 < Some(entry.version) {
+            has_space &= insert(store, entry);
+        }
+    };
+    for (number, journal) in journals.iter().enumerate() {
+        let snapshots = journal.objects_outside_indexes().filter(|(of, _)| *of == star);
+        let entries = snapshots.flat_map(|(_, entries)| entries).flatten();
+        entries.filter(|entry| gap.contains(entry.key.as_str().as_bytes())).for_each(&mut add);
+        let indexes = journal.indexes().map(|(index, _)| index).chain(journal.replaced_indexes());
+        for index in indexes.filter(|index| index.star() == star) {
+            read_index(journal, index, gap, |key, record| {
+                add(record.entry(key.clone()));
+                loaded.stored_elsewhere.extend(record.stored().is_some().then_some((number, key, record)));
+            })?;
+        }
+    }
+    Ok(has_space)
 }
 
 fn insert(store: &mut MemoryStore, Entry { key, encoding, version, body, trailer }: Entry<'_>) -> bool {
