@@ -167,7 +167,7 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
 fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let journal = own.journal?;
     let (cause, action) = if journal.damaged_values > 0 || journal.damaged_files > 0 {
-        (format!("the journal of {name} is damaged"), "keep all servers running for the repair, and check its disk")
+        (format!("the journal of {name} is damaged"), repair_action(cluster, name, own))
     } else if journal.is_tight {
         (format!("the disk of {name} is nearly full"), "delete objects, or other files on that disk")
     } else if journal.is_slow {
@@ -178,6 +178,22 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
         return None;
     };
     Some(Problem::new(ProblemKind::Disk, &[name], cause, action))
+}
+
+/// Returns the next step for a damaged journal. A repair may find no intact copy if the server is the only one, or not the only damaged one.
+fn repair_action(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> &'static str {
+    let has_damaged_file = |status: &ServerStatus| status.journal.is_some_and(|journal| journal.damaged_files > 0);
+    let machine = cluster.machine(name);
+    let is_alone = cluster.record(name).is_some() && cluster.records().all(|record| record.machine_name() == machine);
+    let is_another_damaged =
+        cluster.answers.iter().any(|(other, status)| cluster.machine(other) != machine && has_damaged_file(status));
+    if has_damaged_file(own) && is_alone {
+        "check its disk; if this lasts, stop it, and `star restore` its journal and then your backup into a new cluster"
+    } else if has_damaged_file(own) && is_another_damaged {
+        "keep all servers running for the repair; if it makes no progress, stop them, and `star restore` all journals into a new cluster"
+    } else {
+        "keep all servers running for the repair, and check its disk"
+    }
 }
 
 fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {

@@ -322,6 +322,23 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
 }
 
 #[test]
+fn damage_that_may_have_no_intact_copy_names_the_restore() {
+    let damaged = JournalUsage { damaged_files: 1, ..JournalUsage::default() };
+    let only = cluster("a", "a", &["a"]).disk("a", damaged).assess().summary;
+    assert!(only.contains("stop it, and `star restore` its journal") && !only.contains("repair"), "{only}");
+    let several = three().disk("a b", damaged).assess().summary;
+    assert!(several.contains("for the repair; if it makes no progress, stop them, and `star restore`"), "{several}");
+
+    // A damaged value needs no new cluster, and a server that is down may have an intact copy.
+    let value = JournalUsage { damaged_values: 1, ..JournalUsage::default() };
+    for case in [three().disk("*", value), three().disk("a", damaged).down("b c")] {
+        let problems = case.assess().problems;
+        assert!(problems.iter().any(|problem| problem.kind == ProblemKind::Disk), "{problems:?}");
+        assert!(problems.iter().all(|problem| !problem.action.contains("restore")), "{problems:?}");
+    }
+}
+
+#[test]
 fn an_outage_names_its_cause_and_the_next_step() {
     use ProblemKind::{Down, NoAnswer, NoControlPlane, NoLease, NoMajority, Starting, Unserved};
     let no_majority = "the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for good, see \
