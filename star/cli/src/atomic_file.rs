@@ -5,12 +5,11 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::{
-        fd::AsFd,
-        unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
-    },
+    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
+
+use crate::syncing_file::SyncingFile;
 
 /// The kernel's limit on a chain of symbolic links.
 const LINKS_MAX: usize = 40;
@@ -18,7 +17,7 @@ const LINKS_MAX: usize = 40;
 /// An output file that is written as `<name>.<pid>.part` until [`Self::finish`]. Dropping it earlier removes that file.
 #[derive(Debug)]
 pub(crate) struct AtomicFile {
-    file: File,
+    output: SyncingFile,
     path: PathBuf,
     /// The temporary file. `None` for a device or a pipe, and after the rename.
     part: Option<PathBuf>,
@@ -37,26 +36,30 @@ impl AtomicFile {
         };
         let new = Self::create(path)?;
         if new.is_regular() {
-            new.file.set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
+            new.file().set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
         }
         Ok(new)
     }
 
     fn open(path: &Path, mode: u32) -> io::Result<Self> {
         let Some(path) = replaceable(path)? else {
-            let file = if is_stdout(path) { stdout()? } else { File::options().append(true).open(path)? };
-            return Ok(Self { file, path: path.to_owned(), part: None });
+            let output = if is_stdout(path) {
+                SyncingFile::stdout()?
+            } else {
+                SyncingFile::new(File::options().append(true).open(path)?)
+            };
+            return Ok(Self { output, path: path.to_owned(), part: None });
         };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", std::process::id()));
         let part = path.with_file_name(name);
         let file = File::options().write(true).create(true).truncate(true).mode(mode).open(&part)?;
-        Ok(Self { file, path, part: Some(part) })
+        Ok(Self { output: SyncingFile::new(file), path, part: Some(part) })
     }
 
     /// Returns the open file.
     pub(crate) fn file(&self) -> &File {
-        &self.file
+        self.output.file()
     }
 
     /// Returns whether [`Self::finish`] replaces a regular file. A device or a pipe is written directly.
@@ -91,7 +94,7 @@ impl AtomicFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.is_regular() { self.file.sync_all() } else { Ok(()) }
+        if self.is_regular() { self.file().sync_all() } else { Ok(()) }
     }
 
     fn rename(mut self) -> io::Result<()> {
@@ -123,21 +126,17 @@ pub(crate) fn replaceable(path: &Path) -> io::Result<Option<PathBuf>> {
 /// Checks whether a path is another name for this process's stdout, as `/dev/stdout` is.
 pub(crate) fn is_stdout(path: &Path) -> bool {
     let identity = |found: fs::Metadata| (found.dev(), found.ino());
-    let own = stdout().and_then(|file| file.metadata()).map(identity).ok();
+    let own = SyncingFile::stdout().and_then(|stdout| stdout.file().metadata()).map(identity).ok();
     path.is_symlink() && own.is_some() && own == fs::metadata(path).map(identity).ok()
-}
-
-fn stdout() -> io::Result<File> {
-    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
 
 impl Write for AtomicFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
+        self.output.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
+        self.output.flush()
     }
 }
 

@@ -26,6 +26,7 @@ pub mod output;
 pub mod processes;
 pub mod settings;
 pub mod status;
+mod syncing_file;
 mod transfer;
 mod value;
 

@@ -19,6 +19,7 @@ mod journal_recovery;
 mod key_index;
 mod keys;
 mod killed_writers;
+mod large_output;
 mod listen;
 mod manual;
 mod manual_servers;

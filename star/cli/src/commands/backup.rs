@@ -23,6 +23,7 @@ use crate::{
     error::{CliError, CliResult, Exit},
     output,
     signals::Signals,
+    syncing_file::SyncingFile,
     value,
 };
 
@@ -79,7 +80,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
             return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
         }
         // There is no file to remove, so signals keep their default action.
-        let (report, _) = connection::runtime()?.block_on(copy(global, args, io::stdout(), "stdout"))?;
+        let (report, _) = connection::runtime()?.block_on(copy(global, args, SyncingFile::stdout()?, "stdout"))?;
         output::note(describe(report.summary, "stdout"));
         return Ok(report.exit("stdout"));
     }

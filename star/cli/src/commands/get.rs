@@ -1,9 +1,7 @@
 //! `star get`: prints an object.
 
 use std::{
-    fs::File,
-    io::{self, BufWriter, Write},
-    os::fd::AsFd,
+    io::{BufWriter, Write},
     path::PathBuf,
 };
 
@@ -21,6 +19,7 @@ use crate::{
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
     output,
+    syncing_file::SyncingFile,
     transfer::{self, Download, LONG_BYTES},
     value::{self, JsonObject},
 };
@@ -107,16 +106,11 @@ async fn write_value(global: &GlobalArgs, args: &GetArgs, client: &StarClient) -
     } else if global.json {
         print_json(&args.key, download, args.range.is_some()).await?;
     } else if length > LONG_BYTES {
-        download.write_to(stdout()?, "stdout", &stdout_progress(length)).await?;
+        download.write_to(SyncingFile::stdout()?, "stdout", &stdout_progress(length)).await?;
     } else {
         value::write_stdout(&download.read_all().await?)?;
     }
     Ok(Some(version))
-}
-
-/// Returns stdout without its lock and its line buffer.
-fn stdout() -> io::Result<File> {
-    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
 }
 
 fn stdout_progress(length: u64) -> ProgressBar {
@@ -151,7 +145,7 @@ pub(super) async fn print_json(key: &str, mut download: Download, is_range: bool
     }
     let object = json!({"status": "OK", "key": key, "version": version});
     let fields = serde_json::to_string(&JsonLine { object, range })?;
-    let mut out = BufWriter::new(stdout()?);
+    let mut out = BufWriter::new(SyncingFile::stdout()?);
     write!(out, r#"{},"value_b64":""#, &fields[..fields.len() - 1])?;
     match download.write_to(EncoderWriter::new(out, &STANDARD), "stdout", &stdout_progress(length)).await {
         Ok(mut encoder) => encoder.finish()?.flush()?,

@@ -15,7 +15,7 @@ use indicatif::ProgressBar;
 use star::{ByteRange, ClientError, ObjectInfo, ObjectReader, StarClient};
 
 use super::blocking;
-use crate::{atomic_file::AtomicFile, error::CliError, interrupt::Interrupt, output};
+use crate::{atomic_file::AtomicFile, error::CliError, interrupt::Interrupt, output, syncing_file::SyncingFile};
 
 /// The most bytes that a command holds in memory as a whole, unless the servers accept longer values.
 const MEMORY_BYTES: u64 = 64 << 20;
@@ -127,7 +127,7 @@ impl Download {
         let failed = |error: io::Error| CliError::from(error).context(format!("cannot write {name}"));
         let written = interrupt.guard(async {
             let target = blocking(move || AtomicFile::create_with_mode(&path, 0o666)).await.map_err(failed)?;
-            self.write_to(target.file().try_clone().map_err(failed)?, &name, progress).await?;
+            self.write_to(SyncingFile::new(target.file().try_clone().map_err(failed)?), &name, progress).await?;
             Ok(target)
         });
         let target = written.await?;

@@ -16,6 +16,7 @@ use super::{directory::Confined, files::FileState, location::SCHEME};
 use crate::{
     error::CliError,
     interrupt::Interrupt,
+    syncing_file::SyncingFile,
     transfer::{Download, Input, Upload, blocking},
 };
 use star_core::object::Attributes;
@@ -244,7 +245,8 @@ impl Context {
         }
         let Some(mut download) = self.open(key).await? else { return Ok(Outcome::Vanished) };
         let new = blocking(move || created.create(existing.as_ref())).await?;
-        self.interrupt.guard(download.write_to(new.file.try_clone()?, "the file", &self.progress)).await?;
+        let output = SyncingFile::new(new.file.try_clone()?);
+        self.interrupt.guard(download.write_to(output, "the file", &self.progress)).await?;
         let modified = download.info().modified();
         blocking(move || new.finish(modified)).await?;
         Ok(Outcome::Copied(download.length()))
