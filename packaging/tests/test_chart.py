@@ -79,9 +79,11 @@ class Pods:
     def mount(self, name: str, pod: dict[str, Any], mount: dict[str, Any]) -> str:
         """Prepares a volume, and returns the flag that mounts it."""
         volume = {volume["name"]: volume for volume in pod["volumes"]}.get(mount["name"], {})
-        if "emptyDir" in volume:
+        if volume.get("emptyDir", {}).get("medium") == "Memory":
             return f"--tmpfs={mount['mountPath']}:mode=1777,size={volume['emptyDir']['sizeLimit'].rstrip('i')}"
         path = self.podman.directory / name / mount["name"]
+        if "emptyDir" in volume and path.exists():
+            shutil.rmtree(path)
         group = pod["securityContext"]["fsGroup"]
         run("install", "--directory", "--mode=2775", "--group", group, path)
         if "configMap" in volume:
