@@ -75,7 +75,8 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     pid = wait_for_server()
     assert shell("runuser -u reader -- star get greeting --transport shm") == "hello"
 
-    shell("star keys init; chown -R star:star /etc/star/keys")
+    # The gateway is a client without a key until it starts with the key folder.
+    shell("star keys init; chown -R star:star /etc/star/keys; systemctl restart star-s3")
     eventually(lambda: shell("star keys require"))
 
     # In a closed cluster, client keys sign requests. The manual's drop-in allows a port below 1024.
