@@ -10,12 +10,14 @@
 
 `load` fills a directory: Star in bulk, and the others through S3 for the given time. It continues an earlier load.
 `measure` starts the servers of each directory in turn, checks a sample, and prints the CPU time of each request.
+It then times some restarts.
 Star needs 400 bytes of disk for each object and server.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import itertools
 import json
@@ -25,7 +27,7 @@ import re
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import quote
@@ -35,6 +37,7 @@ from s3_systems import BUCKET, Client, System, free_ports, wait_until_done
 LIMIT_BYTES = 512 << 20
 TEMPLATES = 256
 LOAD_THREADS = 16
+RESTARTS = 5
 
 
 def key_of(number: int) -> str:
@@ -128,17 +131,24 @@ def load(directory: Path, state: State, objects: int, seconds: float) -> None:
     print(f"{state.objects:,} objects: load {cost}, {memory}, disk {disk >> 20:,} MiB")
 
 
-def measure(directory: Path) -> None:
-    state = State.read(directory)
-    system = System(directory, state.kind, state.program, state.ports)
-    objects, suffix = state.objects, f"{time.time():.0f}"
-    print(f"{state.kind}, {objects:,} objects")
+@contextlib.contextmanager
+def cold_start(system: System) -> Iterator[float]:
+    """Runs the servers from an empty page cache. Yields the seconds until their first response."""
     os.sync()
     Path("/proc/sys/vm/drop_caches").write_text("3")
     began = time.monotonic()
     with system.running(LIMIT_BYTES):
         wait_until_done(lambda: check_get(Client(system.port), 0))
-        print(f"  start until the first GET: {time.monotonic() - began:.2f} s")
+        yield time.monotonic() - began
+
+
+def measure(directory: Path) -> None:
+    state = State.read(directory)
+    system = System(directory, state.kind, state.program, state.ports)
+    objects, suffix = state.objects, f"{time.time():.0f}"
+    print(f"{state.kind}, {objects:,} objects")
+    with cold_start(system) as seconds:
+        print(f"  start until the first GET: {seconds:.2f} s")
         system.wait_until_idle()
         client = Client(system.port)
         requests: list[tuple[str, int, Callable[[int], object]]] = [
@@ -154,6 +164,9 @@ def measure(directory: Path) -> None:
             cpu, wall = system.cpu_seconds() - before, time.monotonic() - began
             print(f"  {name}: {cpu / count * 1e6:,.0f} µs of CPU time, {wall / count * 1e6:,.0f} µs in all")
         print(f"  afterwards: {describe_memory(system)}", flush=True)
+    for _ in range(RESTARTS):
+        with cold_start(system) as seconds:
+            print(f"  start that replays these PUTs: {seconds:.2f} s", flush=True)
 
 
 def main() -> None:

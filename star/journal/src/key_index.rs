@@ -5,6 +5,7 @@
 mod checkpoint;
 mod compactor;
 mod files;
+mod read_ahead;
 mod reader;
 mod record;
 mod recovery;

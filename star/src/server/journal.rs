@@ -146,7 +146,9 @@ pub(super) fn open_with_journal(
 fn replay(journal: &Journal, config: &NodeConfig, store: &Options) -> Result<(Node, Recovered), StartError> {
     MappedStore::rebuild(store, journal, |mapped| {
         let capacity_bytes = mapped.usage().capacity_bytes;
-        StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log())
+        let recover = || StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log());
+        journal
+            .with_read_ahead(Recovered::replayed_keys(journal.states(), journal.batches()), recover)
             .and_then(|(mut node, recovered)| add_damaged_snapshots(&mut node, journal).map(|()| (node, recovered)))
             .map_err(|error| StartError::from(journal_error(error, &journal.options().directory, capacity_bytes)))
     })

@@ -1,14 +1,27 @@
-//! Reads the cluster's metadata, the list of server starts (incarnations) and the values from a write-ahead log, without a replay.
+//! Reads the cluster's metadata, the list of server starts (incarnations), keys and values from a write-ahead log, without a replay.
 
-use star_core::{ClusterState, ids::Version, key::Key};
+use std::collections::BTreeMap;
 
-use super::{Change, Record, RecoverError, Recovered, recover::next_record};
+use star_core::{
+    ClusterState,
+    ids::{StarId, Version},
+    key::Key,
+};
+
+use super::{
+    Change, Record, RecoverError, Recovered,
+    recover::{key_of, next_record, snapshot_id},
+};
+
+/// Iterates over the records of these batches, each with its value. The rest of a batch is skipped after an invalid record.
+fn records<'b>(batches: impl Iterator<Item = &'b [u8]>) -> impl Iterator<Item = (Record<'b>, &'b [u8])> {
+    batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()))
+}
 
 impl Recovered {
     /// Returns the first cluster state in these batches or snapshot states.
     pub fn first_cluster<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Option<ClusterState> {
-        let mut records = batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()));
-        records.find_map(|(record, _)| match record {
+        records(batches).find_map(|(record, _)| match record {
             Record::Cluster(state) => ClusterState::decode(&state).ok(),
             _ => None,
         })
@@ -18,10 +31,31 @@ impl Recovered {
     pub fn logged_values<'b>(
         batches: impl Iterator<Item = &'b [u8]>,
     ) -> impl Iterator<Item = (Key, Version, &'b [u8])> {
-        let records = batches.flat_map(|mut batch| std::iter::from_fn(move || next_record(&mut batch).ok()));
-        records.filter_map(|(record, value)| match record {
+        records(batches).filter_map(|(record, value)| match record {
             Record::Star(_, Change::Ready(stamp, Some(head))) => Some((head.key.clone(), stamp.effect()?, value)),
             _ => None,
+        })
+    }
+
+    /// Iterates over the keys that these batches write after the snapshot of their star, in the order of a replay.
+    pub fn replayed_keys<'b>(
+        snapshots: impl Iterator<Item = &'b [u8]>,
+        batches: impl Iterator<Item = &'b [u8]>,
+    ) -> impl Iterator<Item = (StarId, Key)> {
+        let mut skipped_until: BTreeMap<_, _> = snapshots.filter_map(|state| snapshot_id(state).ok()).collect();
+        records(batches).flat_map(move |(record, _)| {
+            let Record::Star(star, change) = &record else { return Vec::new() };
+            match (skipped_until.get(star), change) {
+                (Some(snapshot), Change::Snapshot(here)) if snapshot == here => {
+                    skipped_until.remove(star);
+                    Vec::new()
+                }
+                (Some(_), _) => Vec::new(),
+                (None, Change::Copied { changes, .. } | Change::CopiedByReference { changes, .. }) => {
+                    changes.objects.iter().map(|changed| (*star, changed.key.clone())).collect()
+                }
+                (None, _) => key_of(&record).map(|key| (*star, key.clone())).into_iter().collect(),
+            }
         })
     }
 

@@ -214,7 +214,7 @@ impl<S: Store> StarNode<S> {
 }
 
 /// Returns the key that a record writes.
-fn key_of<'r>(record: &'r Record<'_>) -> Option<&'r Key> {
+pub(super) fn key_of<'r>(record: &'r Record<'_>) -> Option<&'r Key> {
     match record {
         Record::Star(_, Change::Ready(_, Some(head)) | Change::ReadyByReference(_, head, _)) => Some(&head.key),
         _ => None,
@@ -231,7 +231,7 @@ fn sort_snapshots<'b>(snapshots: impl Iterator<Item = &'b [u8]>) -> Result<Vec<&
 }
 
 /// Returns the star and the id of a snapshot.
-fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), RecoverError> {
+pub(super) fn snapshot_id(mut snapshot: &[u8]) -> Result<(StarId, SnapshotId), RecoverError> {
     match next_record(&mut snapshot)?.0 {
         Record::Star(star, Change::Snapshot(id)) => Ok((star, id)),
         _ => Err(RecoverError::Damaged("a snapshot does not begin with its log position".to_owned())),

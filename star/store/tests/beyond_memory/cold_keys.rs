@@ -5,7 +5,7 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    sync::atomic::Ordering::Relaxed,
+    sync::{atomic::Ordering::Relaxed, mpsc},
 };
 
 use star_core::{
@@ -258,6 +258,21 @@ fn a_damaged_table_reads_as_damage_and_never_as_absent() {
     }
     assert!((1..200).contains(&damaged), "{damaged} keys are unreadable");
     assert_eq!(server.index().damaged_stars.len(), 1);
+}
+
+#[test]
+fn read_ahead_ends_with_the_replay_and_leaves_damage_to_it() {
+    let stopped = with_checkpoints();
+    for index in index_directories(&stopped) {
+        let tables = files_in(&index.join("tables"));
+        flip_bit(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap(), 100);
+    }
+    let (journal, _) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+    let (sender, taken) = mpsc::channel();
+    let endless = (0..KEYS).cycle().map(|number| Key::new(name(number))).map(|key| (key.star(STARS), key));
+    let keys = endless.inspect(move |_| sender.send(()).unwrap());
+    assert_eq!(journal.with_read_ahead(keys, || taken.iter().nth(2 * KEYS as usize)), Some(()));
+    assert!(journal.indexes().all(|(tree, _)| tree.damaged_since().is_none()));
 }
 
 #[test]

@@ -77,6 +77,24 @@ fn after_three_writes(mut c: Server) -> (Server, usize) {
     (c, second)
 }
 
+#[test]
+fn the_replayed_keys_are_those_after_the_snapshot() {
+    let (mut c, _) = with_three_writes(None);
+    c.node.store_mut().want_snapshot(StarId(0));
+    c.turn(vec![Input::Tick]);
+    let snapshots = c.node.store_mut().take_snapshots();
+    let (head, stamp) = write(4);
+    let stamps = Body::Stamps { first: Seq(4), stamps: vec![stamp] };
+    c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
+    let keys = |snapshots: &[Snapshot], disk: &[Vec<u8>]| -> Vec<Key> {
+        let states = snapshots.iter().map(|snapshot| &*snapshot.state);
+        Recovered::replayed_keys(states, disk.iter().map(Vec::as_slice)).map(|(_, key)| key).collect()
+    };
+    assert_eq!(keys(&[], &c.disk), ["k1", "k2", "k3", "k4"].map(Key::new));
+    assert_eq!(keys(&snapshots, &c.disk), [Key::new("k4")]);
+    assert_eq!(keys(&[], &with_a_partial_copy(None).disk), [Key::new("k")]);
+}
+
 /// Server c in its second incarnation. It has lost the batch of the second write.
 fn with_a_gap(bug: Option<JournalBug>) -> (Server, Replayed) {
     let (Server { disk, .. }, lost) = with_three_writes(bug);
