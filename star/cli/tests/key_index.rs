@@ -291,8 +291,35 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let status = place.run(&["status"]).stdout;
     assert!(status.contains(advice) && !status.to_lowercase().contains("keep all servers running"), "{status}");
     running.stop("a", Signal::TERM);
-    let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1).stderr;
-    assert!(verify.contains(advice), "{verify}");
+    let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1);
+    assert!(verify.stderr.contains(advice), "{}", verify.stderr);
+    let report = verify.stdout.replace('"', "").replace("the first key", "").replace("the last key", "~");
+    let gaps: Vec<_> = report.lines().filter_map(|line| line.split_once("between ")?.1.split_once(" and ")).collect();
+    let is_reported = |key: &String| gaps.iter().any(|(start, end)| (*start..=*end).contains(&key.as_str()));
+    assert!(damaged.iter().all(is_reported), "{report}");
+    let unreported = (0..KEYS).map(name).filter(|key| !is_reported(key)).count();
+    assert!(unreported > KEYS / 2, "{report}");
+}
+
+#[test]
+fn a_restore_reads_an_index_that_its_server_cannot_open() {
+    let place = small_place(1);
+    filled(&place).stop("a", Signal::TERM);
+    let path = journal(&place, "a").display().to_string();
+    let indexes = files_in(path.as_ref()).into_iter().filter(|index| index.join("tables").exists());
+    for table in indexes.flat_map(|index| files_in(&index.join("tables"))) {
+        let file = fs::File::options().write(true).open(table).unwrap();
+        file.set_len(file.metadata().unwrap().len().saturating_sub(10)).unwrap();
+    }
+    let verify = place.run(&["store", "verify", &path]).expect(1);
+    assert!(verify.stdout.contains("a server cannot open the key index: tables/"), "{}", verify.stdout);
+    assert!(verify.stderr.contains("`star restore` its journal"), "{}", verify.stderr);
+    place.run(&["store", "dump", &path]).expect(1);
+
+    let target = Place::new(1);
+    let _running = Cluster::serve(&target);
+    run_in_slices(&target, &["restore", &path]).expect(0);
+    check(&target.addrs[0], |_| Some(0));
 }
 
 /// Runs a command whose slices of keys are small.

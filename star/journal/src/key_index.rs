@@ -7,9 +7,11 @@ mod compactor;
 mod files;
 mod read_ahead;
 mod reader;
+mod rebuild;
 mod record;
 mod recovery;
 mod registry;
+mod salvage;
 mod scan;
 mod totals;
 
@@ -112,6 +114,8 @@ pub struct IndexTree {
     totals: Mutex<Totals>,
     bytes: AtomicU64,
     damaged_since: OnceLock<Time>,
+    /// The keys, with their tags, that tables have lost which a tool has [rebuilt](rebuild). Older entries of them may remain.
+    lost: Vec<KeyRange>,
     /// Shared while tables are written, and exclusive while the directory must not change.
     writing: RwLock<()>,
     /// The first table that a failed write may have left behind.
@@ -178,6 +182,7 @@ impl IndexTree {
             tree,
             totals: Mutex::default(),
             damaged_since: OnceLock::new(),
+            lost: Vec::new(),
             writing: RwLock::default(),
             first_orphan: Mutex::default(),
             is_closed,

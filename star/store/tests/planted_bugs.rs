@@ -19,6 +19,7 @@ fn the_tests_of_the_key_index_find_their_planted_bugs() {
     let bugs = [
         ("index-damage-reads-as-absent", "cold_keys::a_damaged_table_reads_as_damage"),
         ("index-damaged-files-removed", "cold_keys::a_damaged_index_is_kept"),
+        ("index-lost-table-unreported", "cold_keys::salvage_reports_the_range"),
         ("index-manifest-unchecked", "cold_keys::a_damaged_or_lost_manifest"),
         ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
         ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),

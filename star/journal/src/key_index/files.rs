@@ -17,7 +17,7 @@ use crate::{
 };
 
 const CURRENT: &str = "current";
-const TABLES: &str = "tables";
+pub(super) const TABLES: &str = "tables";
 
 /// Returns the number of a directory's manifest, if its checksum is right. The library does not check that.
 pub(super) fn verify_manifest(path: &Path) -> io::Result<u64> {

@@ -4,9 +4,9 @@
 
 use std::{io, path::Path, sync::Arc};
 
-use star_core::{StarId, message::from_postcard, object::Catalog, planted::is_planted};
+use star_core::{Clock, StarId, message::from_postcard, object::Catalog, planted::is_planted};
 
-use super::{FORMAT, Header, IndexTree, files, is_transient, malformed, registry::DAMAGED_ID, tag};
+use super::{FORMAT, Header, IndexTree, files, is_transient, malformed, rebuild::Manifest, registry::DAMAGED_ID, tag};
 use crate::{
     Damage, DamageKind, JournalError,
     directory::{Directory, Name},
@@ -42,6 +42,8 @@ pub(crate) struct OpenIndex {
     pub(crate) needed_from: u64,
     pub(crate) state: Vec<u8>,
     pub(crate) catalog: Catalog,
+    /// Why a server cannot open it. Only a tool gets such an index.
+    pub(crate) damage: Option<String>,
     /// The directory that a tool has opened instead of the index's own.
     _mirror: Option<tempfile::TempDir>,
 }
@@ -73,7 +75,9 @@ pub(crate) fn attach_indexes(
             let path = directory.path_of(Name::Index(star, pointer.id));
             match open(star, pointer, &path, access) {
                 Ok(index) => {
+                    let damage = index.damage.as_deref().map(|why| cannot_be_opened(star, &path, why));
                     snapshot.attach(index);
+                    snapshot.damage = damage.or(snapshot.damage.take());
                     break;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
@@ -83,9 +87,8 @@ pub(crate) fn attach_indexes(
                     return Err(JournalError::io("read", &path)(error));
                 }
                 Err(error) if snapshot.is_pointer() => {
-                    let what = format!("the key index cannot be opened: {error}");
                     snapshot.needed_from = None;
-                    snapshot.damage = Some(Damage::new(DamageKind::Snapshot(star), path, 0, what));
+                    snapshot.damage = Some(cannot_be_opened(star, &path, &error.to_string()));
                 }
                 Err(_) => {}
             }
@@ -94,6 +97,10 @@ pub(crate) fn attach_indexes(
     // An unfinished first checkpoint is no damage.
     snapshots.retain(|snapshot| !snapshot.is_missing() || snapshot.needed_from.is_some());
     Ok(())
+}
+
+fn cannot_be_opened(star: StarId, path: &Path, why: &str) -> Damage {
+    Damage::new(DamageKind::Snapshot(star), path.to_owned(), 0, format!("a server cannot open the key index: {why}"))
 }
 
 /// Opens the damaged indexes that a server has kept while it copies their stars again, to read them. Omits those that cannot be opened.
@@ -111,8 +118,9 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
         return Err(io::Error::other("it is older than its snapshot"));
     }
     let mirror = (access == Access::Read).then(|| files::mirror(path)).transpose()?;
-    let tree = IndexTree::open(star, pointer.id, mirror.as_ref().map_or(path, tempfile::TempDir::path))?;
-    let bytes = tree.read(&[tag::HEADER])?.ok_or_else(|| malformed("the header"))?;
+    let (tree, damage) = open_tree(star, pointer.id, mirror.as_ref().map_or(path, tempfile::TempDir::path), access)?;
+    let no_header = || damage.clone().map_or_else(|| malformed("the header"), io::Error::other);
+    let bytes = tree.read(&[tag::HEADER])?.ok_or_else(no_header)?;
     let Header { needed_from, totals, state } = match bytes.split_first() {
         Some((&FORMAT, header)) => from_postcard(header).map_err(|_| malformed("the header"))?,
         _ => return Err(io::ErrorKind::Unsupported.into()),
@@ -126,5 +134,29 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
         Err(error) if access == Access::Read && !is_transient(&error) => Catalog::default(),
         catalog => catalog?,
     };
-    Ok(OpenIndex { tree: Arc::new(tree), needed_from, state: state.to_vec(), catalog, _mirror: mirror })
+    Ok(OpenIndex { tree: Arc::new(tree), needed_from, state: state.to_vec(), catalog, damage, _mirror: mirror })
+}
+
+/// Opens a tree. For a tool, `path` is a mirror, in which tables that cannot be opened are rebuilt. The text then names those.
+fn open_tree(star: StarId, id: u64, path: &Path, access: Access) -> io::Result<(IndexTree, Option<String>)> {
+    let error = match IndexTree::open(star, id, path) {
+        Ok(tree) => return Ok((tree, None)),
+        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) => error,
+    };
+    let manifest = Manifest::read(path, files::verify_manifest(path)?)?;
+    let damaged = manifest.damaged_tables()?;
+    let what = match damaged[..] {
+        [] => return Err(error),
+        [table] => format!("tables/{table} is missing or not intact"),
+        [table, ..] => format!("tables/{table} and {} more are missing or not intact", damaged.len() - 1),
+    };
+    if access != Access::Read {
+        return Err(io::Error::other(what));
+    }
+    let lost = manifest.rebuild(&damaged)?;
+    let mut tree = IndexTree::open(star, id, path)?;
+    tree.lost = if is_planted("index-lost-table-unreported") { Vec::new() } else { lost };
+    tree.damaged_since = Clock.now().into();
+    Ok((tree, Some(what)))
 }

@@ -1,10 +1,6 @@
 //! Reads ranges of a key index into memory.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    io,
-    sync::Arc,
-};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use compact_str::CompactString;
 use parking_lot::Mutex;
@@ -155,7 +151,11 @@ impl<'a> Recorder<'a> {
 }
 
 impl IndexTree {
-    fn objects(&self, start: &[u8], end: &[u8]) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
+    pub(super) fn objects(
+        &self,
+        start: &[u8],
+        end: &[u8],
+    ) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
         self.entries(tag::OBJECT, start, Some(end)).map(|entry| {
             let (key, value) = entry?;
             Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
@@ -169,58 +169,6 @@ impl IndexTree {
         let last = objects.last().filter(|_| objects.len() == count);
         let end = last.map_or_else(|| range.end.clone(), |(key, _)| KeyRange::successor(key));
         Ok(Interval { range: KeyRange { start: range.start.clone(), end }, objects })
-    }
-
-    /// Calls `visit` for each readable object in a range, and with `None` wherever a part of the index is unreadable.
-    pub fn salvage(&self, range: &KeyRange, mut visit: impl FnMut(Option<(Key, Record)>)) -> Result<(), ValueFault> {
-        let mut position = Some(range.start.clone());
-        while let Some(mut start) = position.take() {
-            for object in self.objects(&start.clone(), &range.end) {
-                match object.map_err(|error| self.fault(&error)) {
-                    Ok((key, record)) => {
-                        start = KeyRange::successor(&key);
-                        visit(Some((Key::new(key), record)));
-                    }
-                    Err(ValueFault::Damaged) => {
-                        visit(None);
-                        position = self.next_readable(&start, &range.end);
-                        break;
-                    }
-                    Err(fault) => return Err(fault),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a position soon after `start` from which the next object is readable.
-    fn next_readable(&self, start: &[u8], end: &[u8]) -> Option<Vec<u8>> {
-        let far = self.any_readable(start, end).unwrap_or_else(|| end.to_vec());
-        // Any number of intact objects may lie before that position.
-        let earliest = self.entries(tag::OBJECT, start, Some(&far)).rev().map_while(Result::ok);
-        // A scan from the very first of them may still begin in the damaged block.
-        let mut first_keys = VecDeque::new();
-        for (key, _) in earliest {
-            first_keys.push_front(key);
-            first_keys.truncate(STEPS_MAX);
-        }
-        let positions = first_keys.iter().map(|key| key[1..].to_vec());
-        let mut positions = positions.filter(|position| **position > *start).chain([far]);
-        positions.find(|position| **position < *end && self.is_readable_from(position, end))
-    }
-
-    fn is_readable_from(&self, position: &[u8], end: &[u8]) -> bool {
-        !matches!(self.objects(position, end).next(), Some(Err(_)))
-    }
-
-    /// Returns some position after `start` from which the next object is readable. It tries ever shorter prefixes of `start`.
-    fn any_readable(&self, start: &[u8], end: &[u8]) -> Option<Vec<u8>> {
-        let later = |length: usize| {
-            let first = start.get(length).map_or(0, |byte| u16::from(*byte) + 1);
-            (first..0xff).map(move |byte| [&start[..length], &[byte as u8]].concat())
-        };
-        let mut positions = (0..=start.len()).rev().flat_map(later).take_while(|position| **position < *end);
-        positions.find(|position| self.is_readable_from(position, end))
     }
 
     /// Returns up to `count` objects that expire by `now_ms`, in order of their times, with the position after the last one.

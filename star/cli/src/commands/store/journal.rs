@@ -15,7 +15,7 @@ use star::{
 };
 use star_admin::status::storage::RESTORE_ADVICE;
 use star_core::{
-    Clock, Incarnation, ServerId,
+    Clock, Incarnation, ServerId, StarId,
     key::Key,
     object::{INTERNAL_PREFIX, is_internal},
     store::{MemoryStore, Object, Store},
@@ -78,13 +78,21 @@ impl OfflineJournal {
         Recovered::inspect(records).map_err(|what| self.damaged(what))
     }
 
+    /// Returns the stars whose key indexes have shown damage so far.
+    fn damaged_indexes(&self) -> Vec<StarId> {
+        let indexes = self.journal.indexes().map(|(index, _)| index);
+        indexes.filter(|index| index.damaged_since().is_some()).map(|index| index.star()).collect()
+    }
+
     /// Iterates over the intact states of the damaged snapshots.
     fn damaged_states(&self) -> impl Iterator<Item = &[u8]> {
         self.journal.damaged_snapshots().filter_map(|snapshot| snapshot.state)
     }
 
     /// Replays the journal as a server does, for its claims. The node has only the objects that the log changes, and chunks.
-    pub(crate) fn replay_log(&self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
+    pub(crate) fn replay_log(mut self, stars: u16) -> Result<(StarNode<MemoryStore>, Recovered), JournalError> {
+        // A server cannot open these.
+        self.damaged_indexes().into_iter().for_each(|star| self.journal.reject_index(star));
         let mut no_keys = KeyRange::new("", None);
         no_keys.end.clear();
         self.replay(stars, &no_keys, &[]).map(|(node, recovered, _)| (node, recovered))
@@ -122,7 +130,9 @@ impl OfflineJournal {
             let contents = self.contents(slice)?;
             findings.objects += contents.keys().count() as u64;
             findings.damaged_values.extend(contents.damaged_values());
-            findings.damaged_indexes.extend(contents.loaded.unreadable.iter().map(|star| star.0));
+            for (star, gaps) in contents.loaded.unreadable {
+                gaps.into_iter().for_each(|gap| findings.add_gap(star, gap));
+            }
             findings.damaged_stars = contents.damaged_stars;
         }
         Ok(findings)
@@ -165,18 +175,37 @@ struct Findings {
     damaged_values: Vec<String>,
     /// The stars that have lost records.
     damaged_stars: Vec<u16>,
-    /// The stars whose key indexes are not completely readable.
-    damaged_indexes: BTreeSet<u16>,
+    /// The unreadable parts of key indexes, by star.
+    gaps: BTreeMap<StarId, Vec<KeyRange>>,
 }
 
 impl Findings {
+    /// Adds a gap, and joins it with an earlier one if a slice has ended between them.
+    fn add_gap(&mut self, star: StarId, gap: KeyRange) {
+        let gaps = self.gaps.entry(star).or_default();
+        match gaps.iter_mut().find(|earlier| earlier.end == gap.start) {
+            Some(earlier) => earlier.end = gap.end,
+            None => gaps.push(gap),
+        }
+    }
+
     /// Describes the unreadable keys and values.
     fn unreadable(&self) -> impl Iterator<Item = String> {
-        let indexes = self
-            .damaged_indexes
-            .iter()
-            .map(|star| format!("a part of the key index of star {star} cannot be read (index-{star}-*)"));
+        let gaps = self.gaps.iter().flat_map(|(star, gaps)| gaps.iter().map(move |gap| (star, gap)));
+        let indexes = gaps.map(|(star, gap)| {
+            let [start, end] = [&gap.start, &gap.end].map(|bound| describe_bound(bound));
+            format!("a part of the key index of star {star} cannot be read (index-{star}-*), between {start} and {end}")
+        });
         indexes.chain(self.damaged_values.iter().map(|key| format!("the value of {key:?} cannot be read")))
+    }
+}
+
+/// Describes the start or the end of a range of keys.
+fn describe_bound(bound: &[u8]) -> String {
+    match bound {
+        [] => "the first key".to_owned(),
+        [u8::MAX] => "the last key".to_owned(),
+        [key @ .., 0] | key => format!("{:?}", String::from_utf8_lossy(key)),
     }
 }
 
@@ -343,7 +372,6 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     let mut stars = Vec::new();
     let mut values = Vec::new();
     let mut is_replayed = true;
-    let mut has_damaged_index = false;
     if !journal.is_incomplete() {
         match opened.check() {
             Ok(findings) => {
@@ -352,7 +380,6 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
                 }
                 damage.extend(findings.unreadable());
                 objects = damage.is_empty().then_some(findings.objects);
-                has_damaged_index = !findings.damaged_indexes.is_empty();
                 values = findings.damaged_values;
                 stars = findings.damaged_stars;
             }
@@ -383,11 +410,17 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
             output::line(format!("  {}", lost_records(&stars)))?;
         }
     }
+    for star in journal.replaced_indexes().map(|index| index.star()) {
+        output::note(format!(
+            "index-{star}-0 is a damaged key index, and this server has not served star {star} since it found that. Keep the journal \
+             until other servers serve all of that star"
+        ));
+    }
     if journal.is_incomplete() {
         output::note(format!("the journal is incomplete: {IGNORED}"));
     } else if !is_replayed {
         output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
-    } else if has_damaged_index {
+    } else if !opened.damaged_indexes().is_empty() {
         output::note(format!(
             "if other servers have these stars, start its server, which copies them again. Otherwise {RESTORE_ADVICE}"
         ));

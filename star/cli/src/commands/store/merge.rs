@@ -47,7 +47,7 @@ impl Slice {
         let all: Vec<&Journal> = opened.iter().map(OfflineJournal::journal).collect();
         let (node, recovered, loaded) = journal.replay(stars, &self.range, &all)?;
         let source = Source::new(journal.name(), node, recovered, journal.has_end());
-        self.sources.push(source.with_unreadable_keys(loaded.unreadable.clone()));
+        self.sources.push(source.with_unreadable_keys(loaded.unreadable.keys().copied().collect()));
         self.loaded.push((number, loaded));
         Ok(())
     }
@@ -243,7 +243,7 @@ pub(crate) fn loss_lines(loss: &Loss) -> Vec<String> {
         (lacks_snapshot(loss), "no journal has a usable snapshot or the start of the log"),
         (
             loss.has_unreadable_keys,
-            "a part of the best copy's key index is unreadable. Its keys there come from other copies, and may be missing or outdated",
+            "a part of the best copy's key index is unreadable. Keys there may be missing or outdated: `star store verify` shows their range",
         ),
         (loss.is_end_unknown, "no journal proves where the log ended, so later writes may be missing"),
         (

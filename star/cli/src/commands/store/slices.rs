@@ -1,6 +1,6 @@
 //! Divides the keys of stopped servers' journals into ranges (*slices*) that fit into memory, and loads one of them from the snapshots.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use star_core::{
     Key, StarId,
@@ -59,27 +59,9 @@ fn read_index(
     journal: &Journal,
     index: &IndexTree,
     range: &KeyRange,
-    mut visit: impl FnMut(Key, Record),
+    visit: impl FnMut(Key, Record),
 ) -> Result<Vec<KeyRange>, JournalError> {
-    let mut gaps = Vec::new();
-    let mut gap: Option<KeyRange> = None;
-    let mut last: Option<Key> = None;
-    let read = index.salvage(range, |object| match object {
-        Some((key, record)) => {
-            if let Some(mut gap) = gap.take() {
-                gap.end = key.as_str().into();
-                gaps.push(gap);
-            }
-            last = Some(key.clone());
-            visit(key, record);
-        }
-        None => {
-            let gap = gap.insert(range.clone());
-            gap.start = last.as_ref().map_or_else(|| range.start.clone(), |key| KeyRange::successor(key.as_str()));
-        }
-    });
-    gaps.extend(gap);
-    read.map(|()| gaps).map_err(|fault| journal.read_error(fault, "a key index"))
+    index.salvage(range, visit).map_err(|fault| journal.read_error(fault, "a key index"))
 }
 
 /// What is known of a slice's snapshots besides the objects.
@@ -89,8 +71,8 @@ pub(crate) struct Loaded {
     pub(super) stored: BTreeMap<Key, Record>,
     /// The same for objects from other copies, each with the number of its journal.
     pub(super) stored_elsewhere: Vec<(usize, Key, Record)>,
-    /// The stars whose key indexes are unreadable somewhere in the slice.
-    pub(super) unreadable: BTreeSet<StarId>,
+    /// The parts of the slice in which key indexes are unreadable, by star.
+    pub(super) unreadable: BTreeMap<StarId, Vec<KeyRange>>,
 }
 
 /// Puts the snapshots' objects in a slice into a store, with all chunks. Values in value files stay there: the store has only their
@@ -120,7 +102,7 @@ pub(super) fn load(
         let chunk_gaps = read_index(journal, index, &KeyRange::new(INTERNAL_PREFIX, None), &mut add)?;
         let gaps = read_index(journal, index, slice, add)?;
         if !gaps.is_empty() {
-            loaded.unreadable.insert(index.star());
+            loaded.unreadable.insert(index.star(), gaps.clone());
         }
         for gap in chunk_gaps.iter().chain(&gaps) {
             has_space &= fill_gap(index.star(), gap, others, store, &mut loaded)?;

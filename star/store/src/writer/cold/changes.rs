@@ -100,6 +100,7 @@ impl MappedStore {
         }
         self.abandon_snapshot_of(star);
         let is_damaged = self.cold.damaged_stars().any(|damaged| damaged == star);
+        self.tiering.faults.repairs += u64::from(is_damaged);
         let cold = self.detach_index(star);
         self.tiering.forget_cold_values(&cold);
         self.catalogs[usize::from(star.0)] = Catalog::default();
