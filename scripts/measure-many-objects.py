@@ -7,10 +7,11 @@
     scripts/measure-many-objects.py load garage garage garage --seconds 1800
     scripts/measure-many-objects.py load minio minio minio --seconds 1800
     scripts/measure-many-objects.py measure one three garage minio
+    scripts/measure-many-objects.py restarts one
 
 `load` fills a directory: Star in bulk, and the others through S3 for the given time. It continues an earlier load.
 `measure` starts the servers of each directory in turn, checks a sample, and prints the CPU time of each request.
-It then times some restarts.
+`restarts` kills them after some writes, and times the starts that follow.
 Star needs 400 bytes of disk for each object and server.
 """
 
@@ -25,6 +26,7 @@ import os
 import random
 import re
 import shutil
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -38,6 +40,7 @@ LIMIT_BYTES = 512 << 20
 TEMPLATES = 256
 LOAD_THREADS = 16
 RESTARTS = 5
+PUTS_BEFORE_KILL = (0, 3_000, 6_000, 50_000)
 
 
 def key_of(number: int) -> str:
@@ -164,9 +167,35 @@ def measure(directory: Path) -> None:
             cpu, wall = system.cpu_seconds() - before, time.monotonic() - began
             print(f"  {name}: {cpu / count * 1e6:,.0f} µs of CPU time, {wall / count * 1e6:,.0f} µs in all")
         print(f"  afterwards: {describe_memory(system)}", flush=True)
-    for _ in range(RESTARTS):
-        with cold_start(system) as seconds:
-            print(f"  start that replays these PUTs: {seconds:.2f} s", flush=True)
+
+
+def put_new_keys(system: System, count: int) -> None:
+    suffix = time.time_ns()
+
+    def write(first: int) -> None:
+        client = Client(system.port)
+        for number in range(first, count, LOAD_THREADS):
+            client.expect(200, "PUT", f"{key_of(number)}-{suffix}", value_of(number))
+
+    with ThreadPoolExecutor(LOAD_THREADS) as pool:
+        list(pool.map(write, range(LOAD_THREADS)))
+
+
+def measure_restarts(directory: Path) -> None:
+    state = State.read(directory)
+    system = System(directory, state.kind, state.program, state.ports)
+    print(f"{state.kind}, {state.objects:,} objects")
+    for count in PUTS_BEFORE_KILL:
+        with cold_start(system):
+            system.wait_until_idle()
+            put_new_keys(system, count)
+            for pid in system.pids:
+                os.kill(pid, signal.SIGKILL)
+        times = []
+        for _ in range(RESTARTS):
+            with cold_start(system) as seconds:
+                times.append(f"{seconds:.2f}")
+        print(f"  starts after {count:,} PUTs and a kill: {', '.join(times)} s", flush=True)
 
 
 def main() -> None:
@@ -179,10 +208,11 @@ def main() -> None:
     loader.add_argument("--objects", type=int, default=3_000_000, help="how many objects Star holds afterwards")
     loader.add_argument("--seconds", type=float, default=1800, help="how long the others are loaded")
     commands.add_parser("measure").add_argument("directories", type=Path, nargs="+")
+    commands.add_parser("restarts").add_argument("directories", type=Path, nargs="+")
     args = parser.parse_args()
-    if args.command == "measure":
+    if args.command != "load":
         for directory in args.directories:
-            measure(directory.resolve())
+            (measure if args.command == "measure" else measure_restarts)(directory.resolve())
         return
     directory = args.directory.resolve()
     directory.mkdir(exist_ok=True)
