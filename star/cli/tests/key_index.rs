@@ -77,12 +77,25 @@ fn index(addr: &str) -> Value {
 
 fn filled(place: &Place) -> Cluster {
     let running = Cluster::serve(place);
+    fill(place);
+    running
+}
+
+fn fill(place: &Place) {
     wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     for addr in &place.addrs {
         assert!(index(addr)["cold_keys"].as_u64().unwrap() > KEYS as u64 * 2 / 3, "{}", index(addr));
     }
-    running
+}
+
+/// Returns the only server, once its indexes have keys that its log has no more.
+fn filled_with_short_log() -> (Place, Cluster) {
+    let place = small_place(1);
+    let running = Cluster::serve_with(&place, |_, command| _ = command.env("TEST_STAR_SEGMENT_BYTES", "262144"));
+    fill(&place);
+    wait_until("the first log file is freed", || !journal(&place, "a").join("log-1").exists());
+    (place, running)
 }
 
 fn journal(place: &Place, server: &str) -> PathBuf {
@@ -269,7 +282,7 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let place = small_place(1);
     let mut running = filled(&place);
     running.stop("a", Signal::TERM);
-    damage_table(&place, "a", 4);
+    let table = damage_table(&place, "a", 4);
     running.start("a", &[]);
     running.wait_until_up();
     let client = connect(&place.addrs[0]);
@@ -293,6 +306,8 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     running.stop("a", Signal::TERM);
     let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1);
     assert!(verify.stderr.contains(advice), "{}", verify.stderr);
+    let named = format!("/tables/{}\n", table.file_name().unwrap().display());
+    assert!(verify.stdout.contains(&named), "{}", verify.stdout);
     let report = verify.stdout.replace('"', "").replace("the first key", "").replace("the last key", "~");
     let gaps: Vec<_> = report.lines().filter_map(|line| line.split_once("between ")?.1.split_once(" and ")).collect();
     let is_reported = |key: &String| gaps.iter().any(|(start, end)| (*start..=*end).contains(&key.as_str()));
@@ -303,8 +318,8 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
 
 #[test]
 fn a_restore_reads_an_index_that_its_server_cannot_open() {
-    let place = small_place(1);
-    filled(&place).stop("a", Signal::TERM);
+    let (place, mut running) = filled_with_short_log();
+    running.stop("a", Signal::TERM);
     let path = journal(&place, "a").display().to_string();
     let indexes = files_in(path.as_ref()).into_iter().filter(|index| index.join("tables").exists());
     for table in indexes.flat_map(|index| files_in(&index.join("tables"))) {
@@ -315,11 +330,37 @@ fn a_restore_reads_an_index_that_its_server_cannot_open() {
     assert!(verify.stdout.contains("a server cannot open the key index: tables/"), "{}", verify.stdout);
     assert!(verify.stderr.contains("`star restore` its journal"), "{}", verify.stderr);
     place.run(&["store", "dump", &path]).expect(1);
+    running.start("a", &[]);
+    wait_until("the status advises a salvage", || {
+        place.run(&["status"]).stdout.contains("before you use --lose-objects")
+    });
+    running.stop("a", Signal::TERM);
 
     let target = Place::new(1);
     let _running = Cluster::serve(&target);
     run_in_slices(&target, &["restore", &path]).expect(0);
     check(&target.addrs[0], |_| Some(0));
+}
+
+#[test]
+fn the_only_server_and_a_salvage_lose_nothing_with_the_manifests() {
+    let (place, mut running) = filled_with_short_log();
+    running.kill_at_once(&place.names);
+    let path = journal(&place, "a").display().to_string();
+    let files = files_in(path.as_ref()).into_iter().flat_map(|index| files_in(&index));
+    for manifest in files.filter(|file| file.file_name().unwrap().to_str().unwrap().starts_with('v')) {
+        fs::write(manifest, "damaged").unwrap();
+    }
+    let verify = place.run(&["store", "verify", &path]).expect(1);
+    assert!(verify.stdout.contains("nothing is lost"), "{}", verify.stdout);
+    assert_eq!(place.run(&["--json", "store", "salvage", &path, "all.bak"]).expect(0).json()["objects"], KEYS);
+
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], |_| Some(0));
+    wait_until("the status counts the repairs", || place.run(&["status"]).stdout.contains("repairs since it started"));
+    running.stop("a", Signal::TERM);
+    place.run(&["store", "verify", &path]).expect(0);
 }
 
 /// Runs a command whose slices of keys are small.

@@ -59,7 +59,8 @@ pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> R
 }
 
 impl Journal {
-    /// Opens and locks a journal. It creates a missing directory and lock file, and removes only the unused tables of key indexes.
+    /// Opens and locks a journal. It creates a missing directory and lock file. In key indexes, it removes unused tables, and
+    /// replaces a damaged manifest or its copy.
     ///
     /// Corrupt data is not an error here: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
     /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].

@@ -5,6 +5,7 @@
 mod checkpoint;
 mod compactor;
 mod files;
+mod manifest;
 mod read_ahead;
 mod reader;
 mod rebuild;
@@ -118,6 +119,8 @@ pub struct IndexTree {
     lost: Vec<KeyRange>,
     /// Shared while tables are written, and exclusive while the directory must not change.
     writing: RwLock<()>,
+    /// `None` while its manifest has no copy.
+    copied: Mutex<Option<manifest::Copied>>,
     /// The first table that a failed write may have left behind.
     first_orphan: Mutex<Option<u64>>,
     /// Set once its files are to be removed, or the journal closes. That interrupts a compaction.
@@ -184,6 +187,7 @@ impl IndexTree {
             damaged_since: OnceLock::new(),
             lost: Vec::new(),
             writing: RwLock::default(),
+            copied: Mutex::default(),
             first_orphan: Mutex::default(),
             is_closed,
         })

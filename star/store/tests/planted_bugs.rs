@@ -17,10 +17,12 @@ fn the_tests_of_memory_find_their_planted_bugs() {
 #[test]
 fn the_tests_of_the_key_index_find_their_planted_bugs() {
     let bugs = [
-        ("index-damage-reads-as-absent", "cold_keys::a_damaged_table_reads_as_damage"),
-        ("index-damaged-files-removed", "cold_keys::a_damaged_index_is_kept"),
-        ("index-lost-table-unreported", "cold_keys::salvage_reports_the_range"),
-        ("index-manifest-unchecked", "cold_keys::a_damaged_or_lost_manifest"),
+        ("index-damage-reads-as-absent", "cold_keys::damage::a_damaged_table_reads_as_damage"),
+        ("index-damaged-files-removed", "cold_keys::damage::a_damaged_index_is_kept"),
+        ("index-lost-table-unreported", "cold_keys::damage::salvage_reports_the_range"),
+        ("index-manifest-unchecked", "cold_keys::damage::without_a_recent_copy"),
+        ("index-old-manifest-used", "cold_keys::damage::without_a_recent_copy"),
+        ("index-header-copy-ignored", "cold_keys::damage::salvage_reads_the_rest"),
         ("index-repair-overwrites-snapshot", "cold_keys::a_repair_that_never_ends"),
         ("index-cold-damage-ignored", "cold_keys::the_scrubber_finds"),
         ("index-miss-proves-absence", "cold_keys::a_reader_does_not_take"),

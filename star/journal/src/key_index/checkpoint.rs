@@ -8,6 +8,7 @@ use parking_lot::RwLockReadGuard;
 use star_core::{
     message::to_postcard,
     object::{RunId, Trailer},
+    planted::is_planted,
     store::ValueFault,
 };
 
@@ -165,6 +166,9 @@ impl<'t> Checkpoint<'t> {
         self.may_be_durable = true;
         self.ingestion.take().map_or(Ok(()), AnyIngestion::finish).map_err(into_io)?;
         *self.tree.totals.lock() = std::mem::take(&mut self.totals);
+        if !is_planted("index-checkpoint-not-copied") {
+            self.tree.copy_manifest();
+        }
         self.tree.measure();
         Ok(())
     }

@@ -142,7 +142,7 @@ fn compact_each_once(shared: &Shared) -> bool {
 
 impl IndexTree {
     /// Merges some tables, if that is due and fits into `free_bytes`. It merges all if most entries are outdated.
-    fn compact(&self, free_bytes: u64) -> io::Result<()> {
+    pub(super) fn compact(&self, free_bytes: u64) -> io::Result<()> {
         let _writing = self.writing.read();
         let first_table = self.tree.next_table_id();
         let Totals { objects, deadlines, internal_keys, .. } = *self.totals.lock();
@@ -157,6 +157,7 @@ impl IndexTree {
         } else {
             Ok(())
         };
+        self.copy_manifest();
         compacted.map_err(into_io).inspect_err(|_| self.record_orphans(first_table))
     }
 }

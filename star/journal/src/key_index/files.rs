@@ -1,4 +1,4 @@
-//! The files of an index's directory: `current` names the manifest `v<n>`, which names the files in `tables`.
+//! The files of an index's directory: its [manifest](super::manifest) names those in `tables`.
 
 use std::{
     fs,
@@ -7,41 +7,26 @@ use std::{
     sync::atomic::Ordering::Relaxed,
 };
 
-use lsm_tree::AbstractTree;
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use lsm_tree::{AbstractTree, Table};
+use star_core::store::ValueFault;
+use xxhash_rust::xxh3::Xxh3;
 
-use super::{IndexTree, malformed};
+use super::{IndexTree, manifest::Manifest};
 use crate::{
     contents::Uncached,
     fs::{Os, if_found},
 };
 
-const CURRENT: &str = "current";
 pub(super) const TABLES: &str = "tables";
 
-/// Returns the number of a directory's manifest, if its checksum is right. The library does not check that.
-pub(super) fn verify_manifest(path: &Path) -> io::Result<u64> {
-    let current = fs::read(path.join(CURRENT))?;
-    let (number, rest) = current.split_first_chunk().ok_or_else(|| malformed("the file `current`"))?;
-    let number = u64::from_le_bytes(*number);
-    let checksum = xxh3_128(&fs::read(path.join(format!("v{number}")))?);
-    if rest.starts_with(&checksum.to_le_bytes()) { Ok(number) } else { Err(malformed("the manifest")) }
-}
-
-/// Creates `to` with copies of the manifests in `from`, and calls `link` for each table.
-fn copy_with(from: &Path, to: &Path, link: impl Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+/// Creates `to`, and calls `link` for each table in `from`.
+fn link_tables(from: &Path, to: &Path, link: impl Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
     fs::create_dir_all(to.join(TABLES))?;
     for entry in if_found(fs::read_dir(from.join(TABLES)))?.into_iter().flatten() {
         let entry = entry?;
         link(&entry.path(), &to.join(TABLES).join(entry.file_name()))?;
     }
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() {
-            copy_file(&entry.path(), &to.join(entry.file_name()))?;
-        }
-    }
-    [to.join(TABLES), to.to_owned()].iter().try_for_each(|directory| fs::File::open(directory)?.sync_all())
+    Ok(())
 }
 
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
@@ -52,21 +37,25 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Copies an index that nothing writes to. Tables never change, so they are hard links where that is possible.
 pub(crate) fn link_copy(from: &Path, to: &Path) -> io::Result<()> {
-    copy_with(from, to, |table, link| fs::hard_link(table, link).or_else(|_| copy_file(table, link)))
+    link_tables(from, to, |table, link| fs::hard_link(table, link).or_else(|_| copy_file(table, link)))?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            copy_file(&entry.path(), &to.join(entry.file_name()))?;
+        }
+    }
+    [to.join(TABLES), to.to_owned()].iter().try_for_each(|directory| fs::File::open(directory)?.sync_all())
 }
 
 /// Creates a temporary directory with symbolic links to an index's tables. Opening an index removes unused files, which a tool must not.
-pub(super) fn mirror(from: &Path) -> io::Result<tempfile::TempDir> {
+pub(super) fn mirror(from: &Path, manifest: &Manifest) -> io::Result<tempfile::TempDir> {
     let mirror = tempfile::tempdir()?;
-    copy_with(&std::path::absolute(from)?, mirror.path(), |table, link| std::os::unix::fs::symlink(table, link))?;
+    link_tables(&std::path::absolute(from)?, mirror.path(), |table, link| std::os::unix::fs::symlink(table, link))?;
+    manifest.write(mirror.path())?;
     Ok(mirror)
 }
 
 impl IndexTree {
-    pub(crate) fn manifest(&self) -> u64 {
-        self.tree.current_version().id()
-    }
-
     pub(super) fn measure(&self) {
         self.bytes.store(self.tree.disk_space(), Relaxed);
     }
@@ -85,7 +74,7 @@ impl IndexTree {
             return;
         };
         let version = self.tree.current_version();
-        if verify_manifest(&self.path).ok() != Some(version.id()) {
+        if !Manifest::read(&self.path).is_ok_and(|manifest| manifest.number == version.id()) {
             return;
         }
         for number in self.first_orphan.lock().take().map_or(0..0, |first| first..self.tree.next_table_id()) {
@@ -96,10 +85,17 @@ impl IndexTree {
         }
     }
 
-    /// Returns false if the manifest on disk is missing or damaged. The next checkpoint replaces it.
-    pub(crate) fn has_intact_manifest(&self) -> bool {
-        let Some(_exclusive) = self.writing.try_write() else { return true };
-        verify_manifest(&self.path).err().is_none_or(|error| super::is_transient(&error))
+    /// Reads all tables, and returns the numbers of those that differ from their checksums. That finds damage outside the objects too.
+    pub fn verify_tables(&self) -> Result<Vec<u64>, ValueFault> {
+        let mut damaged = Vec::new();
+        for table in self.tree.current_version().iter_tables() {
+            match verify_table(table, |_| Ok(())).map_err(|error| self.fault(&error)) {
+                Ok(()) => {}
+                Err(ValueFault::Damaged) => damaged.push(table.id()),
+                Err(fault) => return Err(fault),
+            }
+        }
+        Ok(damaged)
     }
 
     /// Compares each table with its checksum, bypassing the page cache. Returns false if one was inaccessible, or `pace` has failed.
@@ -113,17 +109,21 @@ impl IndexTree {
             drop(version);
             last = Some(table.id());
             let mut is_interrupted = false;
-            let checksum = checksum_of(&table.path, |bytes| pace(bytes).inspect_err(|_| is_interrupted = true));
-            let error = match checksum {
-                Ok(checksum) if checksum == table.checksum().into_u128() => continue,
-                Ok(_) => io::Error::other(format!("table {} has a wrong checksum", table.id())),
+            match verify_table(&table, |bytes| pace(bytes).inspect_err(|_| is_interrupted = true)) {
+                Ok(()) => {}
                 Err(error) if is_interrupted || super::is_transient(&error) => return false,
-                Err(error) => error,
-            };
-            self.fault(&error);
+                Err(error) => drop(self.fault(&error)),
+            }
         }
         true
     }
+}
+
+fn verify_table(table: &Table, pace: impl FnMut(usize) -> io::Result<()>) -> io::Result<()> {
+    if checksum_of(&table.path, pace)? != table.checksum().into_u128() {
+        return Err(io::Error::other(format!("table {} has a wrong checksum", table.id())));
+    }
+    Ok(())
 }
 
 fn checksum_of(path: &Path, pace: impl FnMut(usize) -> io::Result<()>) -> io::Result<u128> {

@@ -26,13 +26,13 @@ type Run = Vec<TableEntry>;
 const TABLES_SECTION: &[u8] = b"tables";
 
 /// The tables of an index, by level.
-pub(super) struct Manifest {
+pub(super) struct TableList {
     directory: PathBuf,
     path: PathBuf,
     levels: Vec<Vec<Run>>,
 }
 
-impl Manifest {
+impl TableList {
     /// Reads a manifest whose checksum was verified.
     pub(super) fn read(directory: &Path, number: u64) -> io::Result<Self> {
         let path = directory.join(format!("v{number}"));

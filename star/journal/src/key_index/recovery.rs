@@ -6,7 +6,13 @@ use std::{io, path::Path, sync::Arc};
 
 use star_core::{Clock, StarId, message::from_postcard, object::Catalog, planted::is_planted};
 
-use super::{FORMAT, Header, IndexTree, files, is_transient, malformed, rebuild::Manifest, registry::DAMAGED_ID, tag};
+use super::{
+    FORMAT, Header, IndexTree, files, is_transient, malformed,
+    manifest::{DamagedFile, RecoveredManifest},
+    rebuild::TableList,
+    registry::DAMAGED_ID,
+    tag,
+};
 use crate::{
     Damage, DamageKind, JournalError,
     directory::{Directory, Name},
@@ -42,8 +48,8 @@ pub(crate) struct OpenIndex {
     pub(crate) needed_from: u64,
     pub(crate) state: Vec<u8>,
     pub(crate) catalog: Catalog,
-    /// Why a server cannot open it. Only a tool gets such an index.
-    pub(crate) damage: Option<String>,
+    /// Only a tool gets an index with damage that is not corrected.
+    damage: Option<Damage>,
     /// The directory that a tool has opened instead of the index's own.
     _mirror: Option<tempfile::TempDir>,
 }
@@ -75,7 +81,7 @@ pub(crate) fn attach_indexes(
             let path = directory.path_of(Name::Index(star, pointer.id));
             match open(star, pointer, &path, access) {
                 Ok(index) => {
-                    let damage = index.damage.as_deref().map(|why| cannot_be_opened(star, &path, why));
+                    let damage = index.damage.clone();
                     snapshot.attach(index);
                     snapshot.damage = damage.or(snapshot.damage.take());
                     break;
@@ -113,14 +119,17 @@ pub(crate) fn open_replaced_indexes(directory: &Directory, names: &[Name]) -> Ve
 }
 
 fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
-    // The library would create an empty index without `current`, and would remove the tables that an older manifest lacks.
-    if !is_planted("index-manifest-unchecked") && files::verify_manifest(path)? < pointer.manifest {
-        return Err(io::Error::other("it is older than its snapshot"));
+    let RecoveredManifest { manifest, header: copied_header, damaged } =
+        RecoveredManifest::read(path, pointer.manifest)?;
+    let mirror = (access == Access::Read).then(|| files::mirror(path, &manifest)).transpose()?;
+    if access == Access::Write && damaged == Some(DamagedFile::Original) {
+        manifest.write(path)?;
     }
-    let mirror = (access == Access::Read).then(|| files::mirror(path)).transpose()?;
-    let (tree, damage) = open_tree(star, pointer.id, mirror.as_ref().map_or(path, tempfile::TempDir::path), access)?;
-    let no_header = || damage.clone().map_or_else(|| malformed("the header"), io::Error::other);
-    let bytes = tree.read(&[tag::HEADER])?.ok_or_else(no_header)?;
+    let opened_path = mirror.as_ref().map_or(path, tempfile::TempDir::path);
+    let (tree, rebuilt) = open_tree(star, pointer.id, opened_path, manifest.number, access)?;
+    let is_copied = copied_header.is_some();
+    let no_header = || rebuilt.clone().map_or_else(|| malformed("the header"), io::Error::other);
+    let bytes = read_header(&tree, copied_header)?.ok_or_else(no_header)?;
     let Header { needed_from, totals, state } = match bytes.split_first() {
         Some((&FORMAT, header)) => from_postcard(header).map_err(|_| malformed("the header"))?,
         _ => return Err(io::ErrorKind::Unsupported.into()),
@@ -134,18 +143,44 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
         Err(error) if access == Access::Read && !is_transient(&error) => Catalog::default(),
         catalog => catalog?,
     };
+    match access {
+        Access::Write if is_copied => tree.keep_manifest_copy(),
+        Access::Write => tree.copy_manifest(),
+        Access::Read => {}
+    }
+    let corrected = damaged.map(|file| Damage::new(DamageKind::Corrected, path.to_owned(), 0, file.description()));
+    let damage = rebuilt.map(|why| cannot_be_opened(star, path, &why)).or(corrected);
     Ok(OpenIndex { tree: Arc::new(tree), needed_from, state: state.to_vec(), catalog, damage, _mirror: mirror })
 }
 
+/// Prefers the header in the manifest's copy: a tree that has lost a table may show an older one.
+fn read_header(tree: &IndexTree, copied: Option<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
+    let stored = tree.read(&[tag::HEADER]);
+    let Some(copied) = copied.filter(|_| !is_planted("index-header-copy-ignored")) else {
+        return Ok(stored?.map(|header| header.to_vec()));
+    };
+    if let Err(error) = stored {
+        // That stops compactions, which could not write the header to the next copy.
+        tree.fault(&error);
+    }
+    Ok(Some(copied))
+}
+
 /// Opens a tree. For a tool, `path` is a mirror, in which tables that cannot be opened are rebuilt. The text then names those.
-fn open_tree(star: StarId, id: u64, path: &Path, access: Access) -> io::Result<(IndexTree, Option<String>)> {
+fn open_tree(
+    star: StarId,
+    id: u64,
+    path: &Path,
+    manifest: u64,
+    access: Access,
+) -> io::Result<(IndexTree, Option<String>)> {
     let error = match IndexTree::open(star, id, path) {
         Ok(tree) => return Ok((tree, None)),
         Err(error) if is_transient(&error) => return Err(error),
         Err(error) => error,
     };
-    let manifest = Manifest::read(path, files::verify_manifest(path)?)?;
-    let damaged = manifest.damaged_tables()?;
+    let tables = TableList::read(path, manifest)?;
+    let damaged = tables.damaged_tables()?;
     let what = match damaged[..] {
         [] => return Err(error),
         [table] => format!("tables/{table} is missing or not intact"),
@@ -154,7 +189,7 @@ fn open_tree(star: StarId, id: u64, path: &Path, access: Access) -> io::Result<(
     if access != Access::Read {
         return Err(io::Error::other(what));
     }
-    let lost = manifest.rebuild(&damaged)?;
+    let lost = tables.rebuild(&damaged)?;
     let mut tree = IndexTree::open(star, id, path)?;
     tree.lost = if is_planted("index-lost-table-unreported") { Vec::new() } else { lost };
     tree.damaged_since = Clock.now().into();

@@ -84,6 +84,20 @@ impl OfflineJournal {
         indexes.filter(|index| index.damaged_since().is_some()).map(|index| index.star()).collect()
     }
 
+    /// Describes each table of a key index that has a wrong checksum.
+    fn damaged_tables(&self) -> Result<Vec<String>, JournalError> {
+        let mut lines = Vec::new();
+        for (index, _) in self.journal.indexes() {
+            let star = index.star();
+            for table in index.verify_tables().map_err(|fault| self.journal.read_error(fault, "a key index"))? {
+                lines.push(format!(
+                    "the key index of star {star} has a wrong checksum in index-{star}-*/tables/{table}"
+                ));
+            }
+        }
+        Ok(lines)
+    }
+
     /// Iterates over the intact states of the damaged snapshots.
     fn damaged_states(&self) -> impl Iterator<Item = &[u8]> {
         self.journal.damaged_snapshots().filter_map(|snapshot| snapshot.state)
@@ -373,11 +387,12 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     let mut values = Vec::new();
     let mut is_replayed = true;
     if !journal.is_incomplete() {
-        match opened.check() {
-            Ok(findings) => {
+        match opened.check().and_then(|findings| Ok((findings, opened.damaged_tables()?))) {
+            Ok((findings, damaged_tables)) => {
                 if damage.is_empty() && !findings.damaged_stars.is_empty() {
                     damage.push("a snapshot or a part of the log is missing".to_owned());
                 }
+                damage.extend(damaged_tables);
                 damage.extend(findings.unreadable());
                 objects = damage.is_empty().then_some(findings.objects);
                 values = findings.damaged_values;

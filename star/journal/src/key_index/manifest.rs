@@ -1,0 +1,206 @@
+//! The manifest of an index, and its second copy. Only the manifest has the order of the tables, so they cannot be read without it.
+//!
+//! The library writes `v<n>`, and then `current` with that number and a checksum. The copy follows before a change has any other effect,
+//! and its tables stay until then. So an index that is opened from the copy is as after a crash just before that change.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs,
+    io::{self, Write},
+    path::Path,
+};
+
+use lsm_tree::{AbstractTree, Table};
+use serde::{Deserialize, Serialize};
+use star_core::{
+    message::{from_postcard, to_postcard},
+    planted::is_planted,
+};
+use tracing::warn;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{IndexTree, is_transient, malformed, tag};
+
+const CURRENT: &str = "current";
+const COPY: &str = "manifest-copy";
+
+/// A file has this name until it is complete.
+const UNFINISHED: &str = "manifest.new";
+
+/// The last byte of `current`.
+const CHECKSUM_IS_XXH3: u8 = 0;
+
+/// A manifest whose checksum is right. The library does not check that.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) number: u64,
+    bytes: Vec<u8>,
+}
+
+impl Manifest {
+    pub(super) fn read(directory: &Path) -> io::Result<Self> {
+        let current = fs::read(directory.join(CURRENT))?;
+        let (number, rest) = current.split_first_chunk().ok_or_else(|| malformed("the file `current`"))?;
+        let number = u64::from_le_bytes(*number);
+        let bytes = fs::read(directory.join(format!("v{number}")))?;
+        let is_intact = rest.starts_with(&xxh3_128(&bytes).to_le_bytes()) || is_planted("index-manifest-unchecked");
+        if is_intact { Ok(Self { number, bytes }) } else { Err(malformed("the manifest")) }
+    }
+
+    /// Makes it the one that the library opens.
+    pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
+        replace_file(directory, &format!("v{}", self.number), &self.bytes)?;
+        let checksum = xxh3_128(&self.bytes).to_le_bytes();
+        replace_file(directory, CURRENT, &[&self.number.to_le_bytes()[..], &checksum, &[CHECKSUM_IS_XXH3]].concat())
+    }
+}
+
+fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::create(directory.join(UNFINISHED))?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(directory.join(UNFINISHED), directory.join(name))?;
+    fs::File::open(directory)?.sync_all()
+}
+
+/// What the file `manifest-copy` has after its checksum.
+#[derive(Debug, Serialize, Deserialize)]
+struct ManifestCopy {
+    manifest: Manifest,
+    /// The tree's [header](super::Header), which is needed to open it too.
+    header: Vec<u8>,
+}
+
+impl ManifestCopy {
+    fn read(directory: &Path) -> io::Result<Self> {
+        let file = fs::read(directory.join(COPY))?;
+        let intact = file.split_first_chunk().filter(|(checksum, body)| **checksum == xxh3_128(body).to_le_bytes());
+        intact.and_then(|(_, body)| from_postcard(body).ok()).ok_or_else(|| malformed("the copy of the manifest"))
+    }
+
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        let mut body = Vec::new();
+        to_postcard(self, &mut body);
+        replace_file(directory, COPY, &[&xxh3_128(&body).to_le_bytes()[..], &body].concat())
+    }
+}
+
+/// What the two copies of a manifest yield.
+pub(super) struct RecoveredManifest {
+    pub(super) manifest: Manifest,
+    /// The tree's header, if the copy has this manifest.
+    pub(super) header: Option<Vec<u8>>,
+    pub(super) damaged: Option<DamagedFile>,
+}
+
+/// The one of the two that is not intact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DamagedFile {
+    Original,
+    Copy,
+}
+
+impl DamagedFile {
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Self::Original => "its manifest is not intact, but `manifest-copy` is, so nothing is lost",
+            Self::Copy => "`manifest-copy` is not intact, but the manifest is, so nothing is lost",
+        }
+    }
+}
+
+impl RecoveredManifest {
+    /// Reads the manifest, or else its copy. Refuses numbers below `oldest`, because the library removes the tables that they lack.
+    pub(super) fn read(directory: &Path, oldest: u64) -> io::Result<Self> {
+        let is_recent = |manifest: &Manifest| manifest.number >= oldest || is_planted("index-old-manifest-used");
+        let original = Manifest::read(directory).and_then(|manifest| {
+            if is_recent(&manifest) { Ok(manifest) } else { Err(io::Error::other("it is older than its snapshot")) }
+        });
+        match (original, ManifestCopy::read(directory)) {
+            (Err(error), _) | (_, Err(error)) if is_transient(&error) => Err(error),
+            (Ok(manifest), Ok(copy)) => {
+                Ok(Self { header: (copy.manifest == manifest).then_some(copy.header), manifest, damaged: None })
+            }
+            (Ok(manifest), Err(error)) => {
+                // A crash or a full disk can leave an index without a copy.
+                let damaged = (error.kind() != io::ErrorKind::NotFound).then_some(DamagedFile::Copy);
+                Ok(Self { manifest, header: None, damaged })
+            }
+            (Err(_), Ok(ManifestCopy { manifest, header })) if is_recent(&manifest) => {
+                Ok(Self { manifest, header: Some(header), damaged: Some(DamagedFile::Original) })
+            }
+            (Err(error), _) => {
+                Err(io::Error::other(format!("neither its manifest nor `manifest-copy` is usable: {error}")))
+            }
+        }
+    }
+}
+
+/// The manifest that the copy has.
+pub(super) struct Copied {
+    number: u64,
+    /// These keep a compaction from removing the files.
+    _tables: Vec<Table>,
+}
+
+impl IndexTree {
+    pub(crate) fn manifest(&self) -> u64 {
+        self.tree.current_version().id()
+    }
+
+    fn current_tables(&self) -> Copied {
+        let version = self.tree.current_version();
+        let tables = version.iter_tables().filter(|_| !is_planted("index-copied-tables-removed"));
+        Copied { number: version.id(), _tables: tables.cloned().collect() }
+    }
+
+    /// Records that the copy has the manifest with which the tree was just opened.
+    pub(super) fn keep_manifest_copy(&self) {
+        *self.copied.lock() = Some(self.current_tables());
+    }
+
+    /// Brings the copy up to date. If that fails, the index has none until a later call.
+    pub(super) fn copy_manifest(&self) {
+        let mut copied = self.copied.lock();
+        if copied.as_ref().is_some_and(|copied| copied.number == self.manifest()) {
+            return;
+        }
+        *copied = self.write_manifest_copy().unwrap_or_else(|error| {
+            warn!(directory = %self.path.display(), %error, "the manifest of a key index cannot be copied now");
+            if !is_planted("index-outdated-copy-kept") {
+                // If this fails too, the snapshot file still makes a start refuse the copy of an earlier checkpoint.
+                let _ = fs::remove_file(self.path.join(COPY));
+            }
+            None
+        });
+    }
+
+    /// Returns `None` before the first checkpoint.
+    fn write_manifest_copy(&self) -> io::Result<Option<Copied>> {
+        loop {
+            let copied = self.current_tables();
+            let manifest = Manifest::read(&self.path);
+            let header = self.read(&[tag::HEADER]);
+            // A checkpoint or a compaction may have ended between these reads.
+            if self.manifest() != copied.number {
+                continue;
+            }
+            let Some(header) = header? else { return Ok(None) };
+            let manifest = manifest?;
+            if manifest.number != copied.number {
+                return Err(io::Error::other("the last change of the manifest has failed"));
+            }
+            ManifestCopy { manifest, header: header.to_vec() }.write(&self.path)?;
+            return Ok(Some(copied));
+        }
+    }
+
+    /// Returns false if the manifest on disk or its copy is missing or damaged. The next checkpoint replaces both.
+    pub(crate) fn has_intact_manifest(&self) -> bool {
+        let Some(_exclusive) = self.writing.try_write() else { return true };
+        let copy_error = self.copied.lock().as_ref().and_then(|_| ManifestCopy::read(&self.path).err());
+        Manifest::read(&self.path).err().iter().chain(&copy_error).all(is_transient)
+    }
+}

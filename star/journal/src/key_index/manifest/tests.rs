@@ -1,0 +1,117 @@
+//! Tests of the states between a change of the manifest and its copy.
+
+use lsm_tree::SeqNo;
+use star_core::{StarId, Version, store::StoredEncoding};
+use tempfile::TempDir;
+
+use super::*;
+use crate::{
+    Body,
+    key_index::{Checkpoint, IndexChange, Record, files::TABLES, link_copy},
+};
+
+const KEYS: [&str; 3] = ["a", "b", "c"];
+
+fn write_checkpoint(index: &IndexTree, version: u64) {
+    let mut checkpoint = Checkpoint::begin(index).unwrap();
+    for key in KEYS {
+        let record = Record::new(StoredEncoding::Raw, Version(version), &Body::Here(b"value"), &[]);
+        checkpoint.add(IndexChange::new(key, Some(record))).unwrap();
+    }
+    checkpoint.end_objects().unwrap();
+    checkpoint.finish(version, b"state").unwrap();
+}
+
+fn with_checkpoints(count: u64) -> (TempDir, IndexTree) {
+    let directory = tempfile::tempdir().unwrap();
+    let index = IndexTree::open(StarId(0), 1, directory.path()).unwrap();
+    (1..=count).for_each(|version| write_checkpoint(&index, version));
+    (directory, index)
+}
+
+/// Returns the version of the objects after a crash that loses the manifest.
+fn version_without_manifest(index: &IndexTree) -> io::Result<u64> {
+    let directory = tempfile::tempdir().unwrap();
+    link_copy(index.path(), directory.path()).unwrap();
+    fs::remove_file(directory.path().join(CURRENT)).unwrap();
+    RecoveredManifest::read(directory.path(), 0)?.manifest.write(directory.path()).unwrap();
+    let index = IndexTree::open(StarId(0), 1, directory.path())?;
+    let [a, b, c] = KEYS.map(|key| index.get(key).unwrap().unwrap().version().0);
+    assert_eq!([a, a], [b, c]);
+    Ok(a)
+}
+
+fn count_tables(index: &IndexTree) -> usize {
+    fs::read_dir(index.path().join(TABLES)).unwrap().count()
+}
+
+#[test]
+fn each_checkpoint_is_in_the_copy() {
+    let (_directory, index) = with_checkpoints(0);
+    for version in 1..4 {
+        write_checkpoint(&index, version);
+        assert_eq!(version_without_manifest(&index).unwrap(), version);
+    }
+}
+
+#[test]
+fn merged_tables_stay_until_the_copy_is_replaced() {
+    let (_directory, index) = with_checkpoints(3);
+    index.tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
+    assert_eq!(version_without_manifest(&index).unwrap(), 3);
+    index.copy_manifest();
+    assert_eq!(count_tables(&index), 1);
+    assert_eq!(version_without_manifest(&index).unwrap(), 3);
+}
+
+#[test]
+fn a_compaction_replaces_the_copy_and_frees_the_merged_tables() {
+    let (_directory, index) = with_checkpoints(5);
+    index.compact(u64::MAX).unwrap();
+    assert_eq!(count_tables(&index), 1);
+    assert_eq!(version_without_manifest(&index).unwrap(), 5);
+}
+
+#[test]
+fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
+    let (directory, index) = with_checkpoints(1);
+    fs::create_dir(directory.path().join(UNFINISHED)).unwrap();
+    write_checkpoint(&index, 2);
+    assert!(version_without_manifest(&index).is_err());
+    assert!(index.has_intact_manifest());
+    fs::remove_dir(directory.path().join(UNFINISHED)).unwrap();
+    index.compact(0).unwrap();
+    assert_eq!(version_without_manifest(&index).unwrap(), 2);
+}
+
+#[test]
+fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
+    let (_directory, index) = with_checkpoints(1);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (2..=60).for_each(|version| write_checkpoint(&index, version)));
+        while !writer.is_finished() {
+            index.compact(u64::MAX).unwrap();
+            assert!(index.copied.lock().is_some());
+        }
+    });
+    let recovered = RecoveredManifest::read(index.path(), index.manifest()).unwrap();
+    assert_eq!(recovered.header.as_deref(), index.read(&[tag::HEADER]).unwrap().as_deref());
+    assert_eq!(version_without_manifest(&index).unwrap(), 60);
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn planted_bugs_are_found() {
+    for (bug, test) in [
+        ("index-checkpoint-not-copied", "each_checkpoint_is_in_the_copy"),
+        ("index-copied-tables-removed", "merged_tables_stay"),
+        ("index-outdated-copy-kept", "a_copy_that_cannot_be_replaced"),
+    ] {
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .arg(test)
+            .env("STAR_PLANTED_BUG", bug)
+            .output();
+        let report = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert!(report.contains("0 passed; 1 failed"), "{bug}: {report}");
+    }
+}
