@@ -56,6 +56,8 @@ pub(super) struct ColdKeys {
     is_out_of_memory: bool,
     /// When a write has last lacked memory or an entry that it will soon get, if that was recently.
     last_shortage: Option<Time>,
+    /// Since when awaited keys have found no memory, without a checkpoint in between.
+    loads_fail_since: Option<Time>,
     /// Whether the index is on, and keys take half of the store. Another replica may then be short of memory before this one.
     has_many_keys: bool,
     /// Loads all cold keys, once they fit into memory.

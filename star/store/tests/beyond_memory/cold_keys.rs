@@ -13,7 +13,7 @@ use std::{
 use star_core::{
     Key, StarId,
     storage::KeyIndexStatus,
-    store::{Availability, KeyIndex, KeyScan, Store},
+    store::{Availability, KeyIndex, KeyScan, Store, ValueFault},
 };
 use star_objstore::journal::Journal;
 
@@ -218,6 +218,21 @@ fn the_scrubber_finds_the_damaged_value_of_a_cold_key() {
     let mut server = start(stopped);
     server.idle_until("a pass", |server| server.store.journal_usage().unwrap().scrub_passes > 1);
     assert_eq!(server.store.damaged_keys(None, 9), [Key::new("key-large")]);
+}
+
+#[test]
+fn a_read_that_needs_memory_fails_while_no_checkpoint_frees_any() {
+    let mut server = start(few_entries());
+    server.write("large", 1, VALUE_BYTES);
+    server.write_all(1, 100);
+    server.checkpoint_all();
+    // No turn ends, so no checkpoint begins or ends.
+    let changed = (0..KEYS).take_while(|number| server.try_set(&name(KEYS + number), 1, 100)).count();
+    assert!(changed < KEYS as usize);
+    let result = server.try_read("large");
+    assert!(matches!(result, Err(ValueFault::Inaccessible(_))), "{result:?}");
+    server.checkpoint_all();
+    server.check_key("large", true);
 }
 
 fn index_directories(stopped: &Stopped) -> Vec<PathBuf> {

@@ -178,6 +178,7 @@ impl MappedStore {
                 index.generation = self.cold.generation;
                 index.tree = Some(tree);
                 index.removed.lock().retain(|key| index.changed.contains_key(key));
+                self.cold.loads_fail_since = None;
                 self.cold.hand.idle_pages = 0;
                 self.cold.hand.paused_until = Time::ZERO;
                 if is_first {

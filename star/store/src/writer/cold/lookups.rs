@@ -1,6 +1,9 @@
 //! Finds cold keys: in the cache, through the reading threads, or as a last resort on the server's own thread.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use star_core::{
     Clock, Key, StarId, Time,
@@ -19,6 +22,10 @@ use crate::{
 
 /// The most scans in flight. Each may return some megabytes.
 const SCANS_MAX: usize = 4;
+
+/// Reads wait this long for a checkpoint that frees memory. They are then refused, because checkpoints may be failing.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_MEMORY: &str = "its memory is full of changed keys, and no checkpoint of its key index has ended";
 
 impl MappedStore {
     /// Returns what is known of a key that is not resident. `None` if its index must be read.
@@ -84,7 +91,8 @@ impl MappedStore {
         else {
             return 0;
         };
-        if self.cold.cache.to_load.borrow_mut().insert(key.clone(), true) != Some(true) {
+        let is_refused = self.tiering.faults.of(key).is_some();
+        if !is_refused && self.cold.cache.to_load.borrow_mut().insert(key.clone(), true) != Some(true) {
             self.request_turn();
         }
         (stored.value_bytes as usize).max(1)
@@ -101,7 +109,7 @@ impl MappedStore {
     #[inline(never)]
     fn take_results(&mut self, fetched: &mut Vec<Key>) {
         let now = Clock.now();
-        self.load_requested(fetched);
+        self.load_requested(now, fetched);
         self.cold.cache.end_turn(now);
         let results = self.cold.reader.as_ref().map(|reader| reader.take_results()).unwrap_or_default();
         for (tag, result) in results {
@@ -141,19 +149,25 @@ impl MappedStore {
     }
 
     /// Moves the cached keys that were asked for into the mapped file.
-    fn load_requested(&mut self, fetched: &mut Vec<Key>) {
+    fn load_requested(&mut self, now: Time, fetched: &mut Vec<Key>) {
         for (key, is_awaited) in self.cold.cache.to_load.take() {
             let cached = || self.cached_lookup(self.index_of(&key)?, &key)?.ok()?;
             let record =
                 if is_awaited && !self.is_resident(&key) { self.look_up_now(&key).ok().flatten() } else { cached() }
                     .cloned();
             let is_done = record.is_none_or(|record| self.load_key(&key, &record) || self.is_resident(&key));
-            if is_awaited && is_done {
-                fetched.push(key);
-            } else if is_awaited {
-                // A checkpoint will free memory.
-                self.cold.cache.to_load.get_mut().insert(key, true);
+            if !is_awaited {
+                continue;
             }
+            if is_done {
+                self.cold.loads_fail_since = None;
+            } else if now.since(*self.cold.loads_fail_since.get_or_insert(now)) < LOAD_TIMEOUT {
+                self.cold.cache.to_load.get_mut().insert(key, true);
+                continue;
+            } else {
+                self.tiering.faults.mark_inaccessible(&key, NO_MEMORY);
+            }
+            fetched.push(key);
         }
     }
 }

@@ -88,7 +88,7 @@ impl Faults {
         self.damaged.range::<str, _>((begin, Bound::Unbounded)).take(count).map(|key| Key::new(key.as_str())).collect()
     }
 
-    pub(super) fn mark_inaccessible(&mut self, key: &Key, cause: &str) {
+    pub(in crate::writer) fn mark_inaccessible(&mut self, key: &Key, cause: &str) {
         self.inaccessible.insert(key.as_str().into(), (cause.to_owned(), Clock.now() + INACCESSIBLE_FOR));
     }
 
