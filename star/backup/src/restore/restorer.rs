@@ -89,13 +89,22 @@ impl<'a> Restorer<'a> {
             for pass in Pass::ALL {
                 self.pass = pass;
                 source.supply(self).await?;
-                self.scheduler.finish().await?;
-                self.report_finished_writes();
+                self.finish_writes().await?;
                 self.merge_versions().await?;
             }
             Ok(())
         };
         LocalSet::new().run_until(Box::pin(passes)).await
+    }
+
+    /// Completes the writes in flight, and lets the runtime deliver signals.
+    ///
+    /// A source must call this before it blocks for long. The writes run on its thread, so they would time out.
+    pub async fn finish_writes(&mut self) -> Result<(), Error> {
+        self.scheduler.finish().await?;
+        self.report_finished_writes();
+        tokio::task::yield_now().await;
+        Ok(())
     }
 
     /// Returns whether the current call of [`Source::supply`] should add this key's object.

@@ -29,6 +29,9 @@ use crate::{
     output,
 };
 
+/// Checking a larger object may take as long as the timeout of a write.
+const QUICKLY_READ_BYTES: u64 = 64 << 20;
+
 /// Returns the named journals and those of their servers' other write threads, each once.
 pub(super) fn directories<'p>(named: impl Iterator<Item = &'p PathBuf>) -> Result<Vec<PathBuf>, CliError> {
     let mut directories = Vec::new();
@@ -72,6 +75,7 @@ impl Source for JournalSource<'_> {
                 Error::UnreadableValue
             })?;
             self.supply_slice(&journals.merge(&slice), restorer).await?;
+            restorer.finish_writes().await?;
         }
         Ok(())
     }
@@ -86,6 +90,9 @@ impl JournalSource<'_> {
         for (key, object) in objects.iter().take_while(|(key, _)| *key <= last) {
             if !restorer.wants(key.as_str()) {
                 continue;
+            }
+            if object.as_ref().is_some_and(|object| object.info.size > QUICKLY_READ_BYTES) {
+                restorer.finish_writes().await?;
             }
             match object.filter(StoredObject::is_complete) {
                 Some(object) => {
