@@ -332,12 +332,14 @@ fn a_restore_reads_an_index_that_its_server_cannot_open() {
     place.run(&["store", "dump", &path]).expect(1);
     running.start("a", &[]);
     wait_until("the status advises a salvage", || {
-        place.run(&["status"]).stdout.contains("before you use --lose-objects")
+        place.run(&["status"]).stdout.lines().next().is_some_and(|line| line.contains("`star store salvage`"))
     });
     running.stop("a", Signal::TERM);
 
     let target = Place::new(1);
     let _running = Cluster::serve(&target);
+    run_in_slices(&target, &["restore", &path, "--prefix", "dir-0/"]).expect(0);
+    check(&target.addrs[0], |number| (number < 1_000).then_some(0));
     run_in_slices(&target, &["restore", &path]).expect(0);
     check(&target.addrs[0], |_| Some(0));
 }
@@ -361,6 +363,11 @@ fn the_only_server_and_a_salvage_lose_nothing_with_the_manifests() {
     wait_until("the status counts the repairs", || place.run(&["status"]).stdout.contains("repairs since it started"));
     running.stop("a", Signal::TERM);
     place.run(&["store", "verify", &path]).expect(0);
+
+    let index = files_in(path.as_ref()).into_iter().find(|index| index.join("current").exists()).unwrap();
+    ["current", "manifest-copy"].iter().for_each(|name| fs::remove_file(index.join(name)).unwrap());
+    let verify = place.run(&["store", "verify", &path]).expect(1);
+    assert!(verify.stderr.contains("`star restore` its journal and then your backup"), "{}", verify.stderr);
 }
 
 /// Runs a command whose slices of keys are small.

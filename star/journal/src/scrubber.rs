@@ -204,6 +204,7 @@ pub(crate) fn check_files(shared: &Shared) {
         report_snapshot(shared, star, known, CHANGED);
     }
     for index in shared.indexes.trees().iter().filter(|index| shared.indexes.is_published(index)) {
+        index.check_tables_exist();
         let known = shared.retention.lock().trusted_snapshot(index.star());
         if let Some(known) = known.filter(|_| !index.has_intact_manifest()) {
             report_snapshot(shared, index.star(), known, "the manifest of its key index is not intact");

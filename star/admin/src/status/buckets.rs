@@ -57,6 +57,9 @@ impl Buckets {
         }
         let addrs: Vec<_> =
             cluster.servers.iter().filter(|line| line.state == UP).map(|line| line.addr.clone()).collect();
+        if addrs.is_empty() {
+            return Err(Unknown::Failed("no server is ready yet".to_owned()));
+        }
         let read = async {
             let client = StarClient::connect(&addrs, options).await.map_err(|error| error.to_string())?;
             summaries(&client).await.map_err(|error| error.message().to_owned())

@@ -11,8 +11,6 @@ use crate::format;
 
 const NEVER_SERVED: &str = "no server has been assigned yet. Start the cluster's other servers";
 const WAITING: &str = "the servers that last held the data are down or still recovering. Start those that are down";
-const SALVAGE_FIRST: &str = "before you use --lose-objects, stop the servers and run `star store salvage` on their journals. It reads damaged \
-     key indexes, which --lose-objects drops";
 
 /// The fields that `star status --json` has beside those of [`ClusterStatus`].
 #[derive(Debug, Serialize)]
@@ -85,9 +83,6 @@ impl Health {
                     if *damaged_values > 0 { ". Rewrite objects whose reads still fail with DAMAGED" } else { "" };
                 lines.push(format!("{server}: its journal has {found}{repair}{rewrite}"));
             }
-        }
-        if self.unserved.iter().any(|group| group.reason.contains("--lose-objects")) {
-            lines.push(SALVAGE_FIRST.to_owned());
         }
         lines.extend(self.unserved.iter().map(ToString::to_string));
         lines

@@ -27,6 +27,9 @@ const LISTED_STARS_MAX: usize = 8;
 /// What to do about a damaged key index that no other replica can repair.
 pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
 
+const SALVAGE_FIRST: &str = "Before that, stop the servers and run `star store salvage` on their journals: it also reads damaged key \
+     indexes, which that flag drops";
+
 /// The field `storage` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
@@ -113,7 +116,7 @@ impl Storage {
         }
     }
 
-    /// Replaces the advice for problems whose cause is a data disk, the only server's key index, or announced maintenance.
+    /// Replaces the advice for problems whose cause is a data disk, a key index, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
         let has_damaged_index =
@@ -122,6 +125,9 @@ impl Storage {
             let action = match problem.kind {
                 ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
                     Some("that is planned maintenance".to_owned())
+                }
+                ProblemKind::Unserved if problem.action.contains("start a server with --lose-objects") => {
+                    Some(format!("{}. {SALVAGE_FIRST}", problem.action))
                 }
                 ProblemKind::Disk if self.disks.len() == 1 && problem.servers.iter().any(has_damaged_index) => {
                     Some(format!("stop the server, and {RESTORE_ADVICE}"))

@@ -181,10 +181,11 @@ fn open_tree(
     };
     let tables = TableList::read(path, manifest)?;
     let damaged = tables.damaged_tables()?;
-    let what = match damaged[..] {
+    let names: Vec<String> = damaged.iter().map(|table| format!("{}/{table}", files::TABLES)).collect();
+    let what = match &names[..] {
         [] => return Err(error),
-        [table] => format!("tables/{table} is missing or not intact"),
-        [table, ..] => format!("tables/{table} and {} more are missing or not intact", damaged.len() - 1),
+        [name] => format!("{name} is missing or not intact"),
+        names => format!("{} are missing or not intact", names.join(", ")),
     };
     if access != Access::Read {
         return Err(io::Error::other(what));

@@ -20,7 +20,7 @@ use star_core::{
     object::{INTERNAL_PREFIX, is_internal},
     store::{MemoryStore, Object, Store},
 };
-use star_objstore::journal::{Body, Entry, Journal, JournalError, KeyRange};
+use star_objstore::journal::{Body, DamageKind, Entry, Journal, JournalError, KeyRange};
 
 use super::{
     dump::print_object,
@@ -82,6 +82,14 @@ impl OfflineJournal {
     fn damaged_indexes(&self) -> Vec<StarId> {
         let indexes = self.journal.indexes().map(|(index, _)| index);
         indexes.filter(|index| index.damaged_since().is_some()).map(|index| index.star()).collect()
+    }
+
+    /// Returns whether a server cannot open one of the key indexes. Only those snapshots are directories.
+    fn has_lost_index(&self) -> bool {
+        self.journal
+            .damage()
+            .iter()
+            .any(|damage| matches!(damage.kind, DamageKind::Snapshot(_)) && damage.path.is_dir())
     }
 
     /// Describes each table of a key index that has a wrong checksum.
@@ -435,7 +443,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
         output::note(format!("the journal is incomplete: {IGNORED}"));
     } else if !is_replayed {
         output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
-    } else if !opened.damaged_indexes().is_empty() {
+    } else if !opened.damaged_indexes().is_empty() || opened.has_lost_index() {
         output::note(format!(
             "if other servers have these stars, start its server, which copies them again. Otherwise {RESTORE_ADVICE}"
         ));

@@ -276,6 +276,16 @@ fn a_running_server_replaces_a_damaged_manifest_or_copy() {
 }
 
 #[test]
+fn a_running_server_notices_a_removed_table_without_a_read() {
+    let stopped = with_checkpoints();
+    assert_eq!(stopped.settings.scrub_rate, 0);
+    let directory = index_directories(&stopped).into_iter().min().unwrap();
+    let mut server = start(stopped);
+    files_in(&directory.join("tables")).iter().for_each(|table| fs::remove_file(table).unwrap());
+    server.idle_until("the index counts as damaged", |server| server.index().damaged_stars == [StarId(0)]);
+}
+
+#[test]
 fn no_single_byte_of_a_table_keeps_a_tool_from_opening_its_index() {
     let (stopped, tables) = with_overlapping_tables();
     let intact = Salvaged::read(&stopped).unwrap();
