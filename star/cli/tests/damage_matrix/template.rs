@@ -53,13 +53,15 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) {
 
 impl Template {
     /// Builds the files again if a snapshot has replaced an older log file between the end of the load and the stop.
+    ///
+    /// That is common with cold keys, because so small a store needs a checkpoint every few writes.
     pub(crate) fn prepare(cell: Cell) -> Self {
         let has_older_logs = |template: &Self| {
             let stopped = template.place.path().join("stopped");
             let logs = |server| numbered_files(&directory(&stopped, "journal", server), "log-");
             (0..template.place.names.len()).all(|server| logs(server).len() > 1)
         };
-        (0..5).map(|_| Self::build(cell)).find(has_older_logs).expect("every server has several log files")
+        (0..30).map(|_| Self::build(cell)).find(has_older_logs).expect("every server has several log files")
     }
 
     fn build(cell: Cell) -> Self {
