@@ -302,6 +302,7 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     let read = place.run(&["get", &damaged[0]]).stderr;
     assert!(read.contains(advice) && !read.contains("--damaged"), "{read}");
     let status = place.run(&["status"]).stdout;
+    assert!(status.lines().next().unwrap().contains("try `star backup` while it runs"), "{status}");
     assert!(status.contains(advice) && !status.to_lowercase().contains("keep all servers running"), "{status}");
     running.stop("a", Signal::TERM);
     let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1);

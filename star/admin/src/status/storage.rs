@@ -130,7 +130,7 @@ impl Storage {
                     Some(format!("{}. {SALVAGE_FIRST}", problem.action))
                 }
                 ProblemKind::Disk if self.disks.len() == 1 && problem.servers.iter().any(has_damaged_index) => {
-                    Some(format!("stop the server, and {RESTORE_ADVICE}"))
+                    Some(format!("try `star backup` while it runs. Then stop the server, and {RESTORE_ADVICE}"))
                 }
                 ProblemKind::Disk => problem
                     .servers
@@ -167,7 +167,7 @@ impl Storage {
             lines.push(format!("{name}: {cold} of {all} keys are only on disk, in an index of {bytes}"));
             if !index.damaged_stars.is_empty() {
                 let advice = if self.disks.len() == 1 {
-                    format!("Stop the server, and {RESTORE_ADVICE}")
+                    format!("Try `star backup` while it runs. Then stop the server, and {RESTORE_ADVICE}")
                 } else {
                     "Other replicas repair it. If that makes no progress, stop all servers, and `star restore` all journals \
                      together and then your backup into a new cluster"
