@@ -158,7 +158,9 @@ def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) ->
         store, observer = cluster.connect(), cluster.connect()
         assert observer["small"] == b"v"
         before = observer.capacity()["used_bytes"]
-        assert before < size // 2, "the object must be on disk"
+        if before >= size // 2:
+            # The server's warm-up has already loaded the object, so this attempt shows nothing.
+            return False
         with ThreadPoolExecutor(1) as thread:
             read = thread.submit(store.__getitem__, "large")
             while observer.capacity()["used_bytes"] < before + (4 << 20) and not read.done():
@@ -182,7 +184,7 @@ def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) ->
             cluster = Cluster(1, settings, tmp_path, *flags)
             if is_loaded_in_place(cluster):
                 return
-        pytest.fail("every read took a private copy")
+        pytest.fail("no read from disk ended in place")
     finally:
         cluster.stop()
 
