@@ -175,8 +175,8 @@ impl SnapshotWriter {
         if !request.is_snapshot {
             return Ok(false);
         }
-        let is_installed =
-            self.install(begin.ticket, self.create_file(begin.ticket, &Pointer::to(&index))?, files, Some(&index))?;
+        let file = self.create_file(begin.ticket, &Pointer::to(&index)?)?;
+        let is_installed = self.install(begin.ticket, file, files, Some(&index))?;
         if is_installed {
             *result = Some(index);
         }

@@ -167,7 +167,8 @@ impl<'t> Checkpoint<'t> {
         self.ingestion.take().map_or(Ok(()), AnyIngestion::finish).map_err(into_io)?;
         *self.tree.totals.lock() = std::mem::take(&mut self.totals);
         if !is_planted("index-checkpoint-not-copied") {
-            self.tree.copy_manifest();
+            // The tree has the checkpoint in any case. `Pointer::to` tries again, and keeps it from becoming the snapshot.
+            let _ = self.tree.copy_manifest();
         }
         self.tree.measure();
         Ok(())

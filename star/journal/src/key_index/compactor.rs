@@ -157,7 +157,8 @@ impl IndexTree {
         } else {
             Ok(())
         };
-        self.copy_manifest();
+        // After a failure the merged tables stay, and the next round tries again.
+        let _ = self.copy_manifest();
         compacted.map_err(into_io).inspect_err(|_| self.record_orphans(first_table))
     }
 }

@@ -161,39 +161,56 @@ impl IndexTree {
         *self.copied.lock() = Some(self.current_tables());
     }
 
-    /// Brings the copy up to date. If that fails, the index has none until a later call.
-    pub(super) fn copy_manifest(&self) {
+    /// Brings the copy up to date, and returns the manifest's number. If the copy cannot be written, the index has none until a later call.
+    ///
+    /// Fails if the manifest or the header cannot be read. The earlier copy and its tables then stay, because a start needs them.
+    pub(super) fn copy_manifest(&self) -> io::Result<u64> {
         let mut copied = self.copied.lock();
-        if copied.as_ref().is_some_and(|copied| copied.number == self.manifest()) {
-            return;
+        if let Some(copied) = copied.as_ref().filter(|copied| copied.number == self.manifest()) {
+            return Ok(copied.number);
         }
-        *copied = self.write_manifest_copy().unwrap_or_else(|error| {
-            warn!(directory = %self.path.display(), %error, "the manifest of a key index cannot be copied now");
-            if !is_planted("index-outdated-copy-kept") {
-                // If this fails too, the snapshot file still makes a start refuse the copy of an earlier checkpoint.
-                let _ = fs::remove_file(self.path.join(COPY));
+        let (current, copy) = self.read_for_copy().inspect_err(|error| {
+            warn!(directory = %self.path.display(), %error, "the new manifest of a key index cannot be read back");
+            if is_planted("index-last-manifest-removed") {
+                self.remove_copy();
             }
-            None
-        });
+        })?;
+        let number = current.number;
+        match copy.map(|copy| copy.write(&self.path)) {
+            None => {}
+            Some(Ok(())) => *copied = Some(current),
+            Some(Err(error)) => {
+                warn!(directory = %self.path.display(), %error, "the manifest of a key index cannot be copied now");
+                if !is_planted("index-outdated-copy-kept") {
+                    self.remove_copy();
+                }
+                *copied = None;
+            }
+        }
+        Ok(number)
     }
 
-    /// Returns `None` before the first checkpoint.
-    fn write_manifest_copy(&self) -> io::Result<Option<Copied>> {
+    /// If this fails or a crash undoes it, the snapshot file still makes a start refuse the copy of an earlier checkpoint.
+    fn remove_copy(&self) {
+        let _ = fs::remove_file(self.path.join(COPY));
+    }
+
+    /// Reads the current manifest and its header from disk. There is nothing to copy before the first checkpoint.
+    fn read_for_copy(&self) -> io::Result<(Copied, Option<ManifestCopy>)> {
         loop {
-            let copied = self.current_tables();
+            let current = self.current_tables();
             let manifest = Manifest::read(&self.path);
             let header = self.read(&[tag::HEADER]);
             // A checkpoint or a compaction may have ended between these reads.
-            if self.manifest() != copied.number {
+            if self.manifest() != current.number {
                 continue;
             }
-            let Some(header) = header? else { return Ok(None) };
+            let Some(header) = header? else { return Ok((current, None)) };
             let manifest = manifest?;
-            if manifest.number != copied.number {
+            if manifest.number != current.number {
                 return Err(io::Error::other("the last change of the manifest has failed"));
             }
-            ManifestCopy { manifest, header: header.to_vec() }.write(&self.path)?;
-            return Ok(Some(copied));
+            return Ok((current, Some(ManifestCopy { manifest, header: header.to_vec() })));
         }
     }
 

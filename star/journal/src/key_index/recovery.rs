@@ -31,8 +31,13 @@ pub(crate) struct Pointer {
 }
 
 impl Pointer {
-    pub(crate) fn to(index: &IndexTree) -> Vec<u8> {
-        [MAGIC, index.id.to_le_bytes(), index.manifest().to_le_bytes()].concat()
+    /// Fails if the manifest cannot be read back. The pointer would make a start refuse the earlier copy, and leave it with none.
+    pub(crate) fn to(index: &IndexTree) -> io::Result<Vec<u8>> {
+        let manifest = match index.copy_manifest() {
+            Err(_) if is_planted("index-unreadable-manifest-published") => index.manifest(),
+            number => number?,
+        };
+        Ok([MAGIC, index.id.to_le_bytes(), manifest.to_le_bytes()].concat())
     }
 
     pub(crate) fn decode(state: &[u8]) -> Option<Self> {
@@ -145,7 +150,7 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
     };
     match access {
         Access::Write if is_copied => tree.keep_manifest_copy(),
-        Access::Write => tree.copy_manifest(),
+        Access::Write => drop(tree.copy_manifest()),
         Access::Read => {}
     }
     let corrected = damaged.map(|file| Damage::new(DamageKind::Corrected, path.to_owned(), 0, file.description()));

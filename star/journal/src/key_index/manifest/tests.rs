@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     Body,
-    key_index::{Checkpoint, IndexChange, Record, files::TABLES, link_copy},
+    key_index::{Checkpoint, IndexChange, Record, files::TABLES, link_copy, recovery::Pointer},
 };
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -59,7 +59,7 @@ fn merged_tables_stay_until_the_copy_is_replaced() {
     let (_directory, index) = with_checkpoints(3);
     index.tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
-    index.copy_manifest();
+    index.copy_manifest().unwrap();
     assert_eq!(count_tables(&index), 1);
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
 }
@@ -85,13 +85,28 @@ fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
 }
 
 #[test]
+fn an_unreadable_manifest_keeps_the_earlier_copy_and_becomes_no_snapshot() {
+    let (directory, index) = with_checkpoints(3);
+    index.tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
+    fs::write(directory.path().join(format!("v{}", index.manifest())), "damaged").unwrap();
+    assert!(Pointer::to(&index).is_err());
+    assert_eq!(version_without_manifest(&index).unwrap(), 3);
+    assert!(!index.has_intact_manifest());
+
+    write_checkpoint(&index, 4);
+    assert!(Pointer::to(&index).is_ok() && index.has_intact_manifest());
+    assert_eq!(version_without_manifest(&index).unwrap(), 4);
+    assert_eq!(count_tables(&index), 2);
+}
+
+#[test]
 fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
     let (_directory, index) = with_checkpoints(1);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (2..=60).for_each(|version| write_checkpoint(&index, version)));
         while !writer.is_finished() {
             index.compact(u64::MAX).unwrap();
-            assert!(index.copied.lock().is_some());
+            assert!(index.copied.lock().is_some() && Pointer::to(&index).is_ok());
         }
     });
     let recovered = RecoveredManifest::read(index.path(), index.manifest()).unwrap();
@@ -106,6 +121,8 @@ fn planted_bugs_are_found() {
         ("index-checkpoint-not-copied", "each_checkpoint_is_in_the_copy"),
         ("index-copied-tables-removed", "merged_tables_stay"),
         ("index-outdated-copy-kept", "a_copy_that_cannot_be_replaced"),
+        ("index-last-manifest-removed", "an_unreadable_manifest"),
+        ("index-unreadable-manifest-published", "an_unreadable_manifest"),
     ] {
         let output = std::process::Command::new(std::env::current_exe().unwrap())
             .arg(test)
