@@ -106,20 +106,29 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
 }
 
-/// Overwrites some bytes in the largest table of a stopped server, at a fraction of its length. Returns that table.
+/// Overwrites some bytes in the largest table that a stopped server uses, at a fraction of its length. Returns that table.
 fn damage_table(place: &Place, server: &str, sixteenths: u64) -> PathBuf {
     damage_table_of(place, server, "index-", sixteenths)
 }
 
 /// Like [`damage_table`], among the indexes whose names begin with `prefix`.
 fn damage_table_of(place: &Place, server: &str, prefix: &str, sixteenths: u64) -> PathBuf {
-    let mut indexes = files_in(&journal(place, server));
+    let journal = journal(place, server);
+    let mut indexes = files_in(&journal);
     indexes.retain(|index| index.file_name().unwrap().to_str().unwrap().starts_with(prefix));
-    let tables = indexes.iter().flat_map(|index| files_in(&index.join("tables")));
-    let table = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap();
-    let offset = table.metadata().unwrap().len() * sixteenths / 16;
-    fs::File::options().write(true).open(&table).unwrap().write_all_at(b"damaged", offset).unwrap();
-    table
+    let mut tables: Vec<_> = indexes.iter().flat_map(|index| files_in(&index.join("tables"))).collect();
+    tables.sort_by_key(|table| table.metadata().unwrap().len());
+    for table in tables.into_iter().rev() {
+        let offset = table.metadata().unwrap().len() * sixteenths / 16;
+        fs::File::options().write(true).open(&table).unwrap().write_all_at(b"damaged", offset).unwrap();
+        let report = place.run(&["store", "verify", journal.to_str().unwrap()]).stdout;
+        if report.contains(&format!("/tables/{}\n", table.file_name().unwrap().display())) {
+            return table;
+        }
+        // A stop during a compaction or a checkpoint leaves tables that the manifest does not have.
+        eprintln!("{} is not in use", table.display());
+    }
+    panic!("`star store verify` has reported no damaged table of {server}")
 }
 
 #[test]

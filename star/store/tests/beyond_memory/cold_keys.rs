@@ -15,7 +15,7 @@ use star_core::{
     storage::KeyIndexStatus,
     store::{Availability, KeyIndex, KeyScan, Store, ValueFault},
 };
-use star_objstore::journal::Journal;
+use star_objstore::journal::{Journal, JournalOptions};
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES},
@@ -256,7 +256,14 @@ fn with_checkpoints() -> Stopped {
     let mut server = start(few_entries());
     server.write_all(1, 100);
     server.checkpoint_all();
-    server.stop()
+    stop_without_unused_tables(server)
+}
+
+/// Stops a server. A stop may interrupt a compaction, whose tables only a start removes.
+fn stop_without_unused_tables(server: Server) -> Stopped {
+    let stopped = server.stop();
+    drop(Journal::open(JournalOptions::new(stopped.journal_path())).unwrap());
+    stopped
 }
 
 #[test]

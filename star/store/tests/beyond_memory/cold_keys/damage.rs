@@ -6,7 +6,7 @@ use std::{
 };
 
 use star_core::Version;
-use star_objstore::journal::{DamageKind, JournalOptions, KeyRange};
+use star_objstore::journal::{DamageKind, KeyRange};
 
 use super::*;
 
@@ -87,9 +87,7 @@ fn with_overlapping_tables() -> (Stopped, Vec<PathBuf>) {
         server.fetch(&name(round * 7), false);
         server.delete(&name(round * 7));
         server.checkpoint_all();
-        let stopped = server.stop();
-        // A start removes the tables of an interrupted compaction.
-        drop(Journal::open(JournalOptions::new(stopped.journal_path())).unwrap());
+        let stopped = stop_without_unused_tables(server);
         let tables = files_in(&index_directories(&stopped).into_iter().min().unwrap().join("tables"));
         if tables.len() > 1 {
             return (stopped, tables);
@@ -281,8 +279,11 @@ fn a_running_server_notices_a_removed_table_without_a_read() {
     assert_eq!(stopped.settings.scrub_rate, 0);
     let directory = index_directories(&stopped).into_iter().min().unwrap();
     let mut server = start(stopped);
-    files_in(&directory.join("tables")).iter().for_each(|table| fs::remove_file(table).unwrap());
-    server.idle_until("the index counts as damaged", |server| server.index().damaged_stars == [StarId(0)]);
+    // A compaction may replace the tables before the scrubber has missed them.
+    server.idle_until("the index counts as damaged", |server| {
+        files_in(&directory.join("tables")).iter().for_each(|table| _ = fs::remove_file(table));
+        server.index().damaged_stars == [StarId(0)]
+    });
 }
 
 #[test]
