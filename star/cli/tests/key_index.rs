@@ -378,6 +378,8 @@ fn the_only_server_and_a_salvage_lose_nothing_with_the_manifests() {
     ["current", "manifest-copy"].iter().for_each(|name| fs::remove_file(index.join(name)).unwrap());
     let verify = place.run(&["store", "verify", &path]).expect(1);
     assert!(verify.stderr.contains("`star restore` its journal and then your backup"), "{}", verify.stderr);
+    let salvage = place.run(&["store", "salvage", &path, "rest.bak"]).expect(1);
+    assert!(salvage.stderr.contains(&format!("{} is damaged", index.display())), "{}", salvage.stderr);
 }
 
 /// Runs a command whose slices of keys are small.

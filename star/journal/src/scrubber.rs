@@ -207,7 +207,8 @@ pub(crate) fn check_files(shared: &Shared) {
         index.check_tables_exist();
         let known = shared.retention.lock().trusted_snapshot(index.star());
         if let Some(known) = known.filter(|_| !index.has_intact_manifest()) {
-            report_snapshot(shared, index.star(), known, "the manifest of its key index is not intact");
+            let cause = format!("the manifest in {}, or its copy, is not intact", index.path().display());
+            report_snapshot(shared, index.star(), known, &cause);
         }
     }
     shared.indexes.measure(shared);

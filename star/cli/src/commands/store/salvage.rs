@@ -59,6 +59,9 @@ pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     let other_file = write(&args.file, &journals, &mut report).map_err(|error| {
         CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")
     })?;
+    if !report.is_complete() {
+        journals.damage().for_each(output::note);
+    }
     if other_file.is_some() {
         output::note(format!("{} is unchanged, because an incomplete backup replaces no file", args.file.display()));
     }
