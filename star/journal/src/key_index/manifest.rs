@@ -49,6 +49,18 @@ impl Manifest {
         if is_intact { Ok(Self { number, bytes }) } else { Err(malformed("the manifest")) }
     }
 
+    /// Fails with `Interrupted` unless this is still the manifest on disk. The library reads it a second time.
+    pub(super) fn check_unchanged(&self, directory: &Path) -> io::Result<()> {
+        match Self::read(directory) {
+            Ok(found) if found == *self => Ok(()),
+            Err(error) if is_transient(&error) => Err(error),
+            _ => Err(io::Error::new(
+                io::ErrorKind::Interrupted,
+                "its manifest was damaged during this start, just after it was checked or restored. Check the disk, and start again",
+            )),
+        }
+    }
+
     /// Makes it the one that the library opens.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         replace_file(directory, &format!("v{}", self.number), &self.bytes)?;
@@ -114,11 +126,14 @@ impl DamagedFile {
 impl RecoveredManifest {
     /// Reads the manifest, or else its copy. Refuses numbers below `oldest`, because the library removes the tables that they lack.
     pub(super) fn read(directory: &Path, oldest: u64) -> io::Result<Self> {
+        let copy = ManifestCopy::read(directory);
+        // The copy is written last. An original that is older has come back, or is the empty one that the library creates.
+        let oldest = copy.as_ref().map_or(oldest, |copy| oldest.max(copy.manifest.number));
         let is_recent = |manifest: &Manifest| manifest.number >= oldest || is_planted("index-old-manifest-used");
         let original = Manifest::read(directory).and_then(|manifest| {
             if is_recent(&manifest) { Ok(manifest) } else { Err(io::Error::other("it is older than its snapshot")) }
         });
-        match (original, ManifestCopy::read(directory)) {
+        match (original, copy) {
             (Err(error), _) | (_, Err(error)) if is_transient(&error) => Err(error),
             (Ok(manifest), Ok(copy)) => {
                 Ok(Self { header: (copy.manifest == manifest).then_some(copy.header), manifest, damaged: None })

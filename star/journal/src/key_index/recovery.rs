@@ -8,7 +8,7 @@ use star_core::{Clock, StarId, message::from_postcard, object::Catalog, planted:
 
 use super::{
     FORMAT, Header, IndexTree, files, is_transient, malformed,
-    manifest::{DamagedFile, RecoveredManifest},
+    manifest::{DamagedFile, Manifest, RecoveredManifest},
     rebuild::TableList,
     registry::DAMAGED_ID,
     tag,
@@ -94,7 +94,7 @@ pub(crate) fn attach_indexes(
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     return Err(JournalError::NewerFormat { path });
                 }
-                Err(error) if is_transient(&error) || crate::fs::is_full(&error) => {
+                Err(error) if may_open_later(&error) => {
                     return Err(JournalError::io("read", &path)(error));
                 }
                 Err(error) if snapshot.is_pointer() => {
@@ -108,6 +108,11 @@ pub(crate) fn attach_indexes(
     // An unfinished first checkpoint is no damage.
     snapshots.retain(|snapshot| !snapshot.is_missing() || snapshot.needed_from.is_some());
     Ok(())
+}
+
+/// Returns whether a start must fail, instead of treating the index as lost.
+pub(super) fn may_open_later(error: &io::Error) -> bool {
+    is_transient(error) || crate::fs::is_full(error) || error.kind() == io::ErrorKind::Interrupted
 }
 
 fn cannot_be_opened(star: StarId, path: &Path, why: &str) -> Damage {
@@ -131,7 +136,7 @@ fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Resu
         manifest.write(path)?;
     }
     let opened_path = mirror.as_ref().map_or(path, tempfile::TempDir::path);
-    let (tree, rebuilt) = open_tree(star, pointer.id, opened_path, manifest.number, access)?;
+    let (tree, rebuilt) = open_tree(star, pointer.id, opened_path, &manifest, access)?;
     let is_copied = copied_header.is_some();
     let no_header = || rebuilt.clone().map_or_else(|| malformed("the header"), io::Error::other);
     let bytes = read_header(&tree, copied_header)?.ok_or_else(no_header)?;
@@ -172,19 +177,23 @@ fn read_header(tree: &IndexTree, copied: Option<Vec<u8>>) -> io::Result<Option<V
 }
 
 /// Opens a tree. For a tool, `path` is a mirror, in which tables that cannot be opened are rebuilt. The text then names those.
-fn open_tree(
+pub(super) fn open_tree(
     star: StarId,
     id: u64,
     path: &Path,
-    manifest: u64,
+    manifest: &Manifest,
     access: Access,
 ) -> io::Result<(IndexTree, Option<String>)> {
-    let error = match IndexTree::open(star, id, path) {
+    let opened = IndexTree::open(star, id, path);
+    if !is_planted("index-lost-with-a-restored-manifest") {
+        manifest.check_unchanged(path)?;
+    }
+    let error = match opened {
         Ok(tree) => return Ok((tree, None)),
         Err(error) if is_transient(&error) => return Err(error),
         Err(error) => error,
     };
-    let tables = TableList::read(path, manifest)?;
+    let tables = TableList::read(path, manifest.number)?;
     let damaged = tables.damaged_tables()?;
     let names: Vec<String> = damaged.iter().map(|table| format!("{}/{table}", files::TABLES)).collect();
     let what = match &names[..] {

@@ -7,7 +7,13 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     Body,
-    key_index::{Checkpoint, IndexChange, Record, files::TABLES, link_copy, recovery::Pointer},
+    journal::Access,
+    key_index::{
+        Checkpoint, IndexChange, Record,
+        files::TABLES,
+        link_copy,
+        recovery::{Pointer, may_open_later, open_tree},
+    },
 };
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -100,6 +106,24 @@ fn an_unreadable_manifest_keeps_the_earlier_copy_and_becomes_no_snapshot() {
 }
 
 #[test]
+fn damage_between_the_check_and_the_opening_fails_only_that_start() {
+    let (directory, index) = with_checkpoints(2);
+    drop(index);
+    let path = directory.path();
+    let open = |manifest: &Manifest| open_tree(StarId(0), 1, path, manifest, Access::Write);
+    let checked = RecoveredManifest::read(path, 0).unwrap().manifest;
+    // Without `current`, the library writes an empty manifest.
+    for name in [&format!("v{}", checked.number), CURRENT] {
+        fs::remove_file(path.join(name)).unwrap();
+        assert!(open(&checked).is_err_and(|error| may_open_later(&error)), "{name}");
+
+        let restored = RecoveredManifest::read(path, 0).unwrap().manifest;
+        restored.write(path).unwrap();
+        assert_eq!(open(&restored).unwrap().0.get("a").unwrap().unwrap().version(), Version(2));
+    }
+}
+
+#[test]
 fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
     let (_directory, index) = with_checkpoints(1);
     std::thread::scope(|scope| {
@@ -121,6 +145,8 @@ fn planted_bugs_are_found() {
         ("index-checkpoint-not-copied", "each_checkpoint_is_in_the_copy"),
         ("index-copied-tables-removed", "merged_tables_stay"),
         ("index-outdated-copy-kept", "a_copy_that_cannot_be_replaced"),
+        ("index-lost-with-a-restored-manifest", "damage_between_the_check"),
+        ("index-old-manifest-used", "damage_between_the_check"),
         ("index-last-manifest-removed", "an_unreadable_manifest"),
         ("index-unreadable-manifest-published", "an_unreadable_manifest"),
     ] {
