@@ -8,6 +8,7 @@ use std::{
     process::{Command, Stdio},
     sync::atomic::{AtomicBool, Ordering},
     thread,
+    time::Duration,
 };
 
 use serde_json::json;
@@ -179,6 +180,27 @@ fn ten_replacements_fail_no_request_on_triton() {
     seen.dedup();
     assert!(seen.len() > 5, "{seen:?}");
     assert_eq!(triton.answer("m"), Some(10.0));
+}
+
+#[test]
+fn requests_outlast_a_delay_of_over_ten_seconds_on_triton() {
+    let place = Place::new(1);
+    let _servers = Cluster::serve(&place);
+    let triton = Triton::start();
+    write_model(&place.path().join("m"), 7);
+    place.run(&["model", "push", "m", "m"]).expect(0);
+    place.run(&["model", "load", "m", "--triton", &triton.addr]).expect(0);
+    // Whether Triton queues a request behind a load depends on timing. A stopped Triton delays every request.
+    let process = triton.process.as_ref().expect("Triton runs");
+    process.signal(Signal::STOP);
+    thread::scope(|scope| {
+        let answer = scope.spawn(|| triton.answer("m"));
+        let unloaded = scope.spawn(|| run(place.path(), &["model", "unload", "other", "--triton", &triton.addr]));
+        block_on(async { tokio::time::sleep(Duration::from_secs(13)).await });
+        process.signal(Signal::CONT);
+        assert_eq!(answer.join().expect("the command runs"), Some(7.0));
+        unloaded.join().expect("the command runs").expect(0);
+    });
 }
 
 #[test]

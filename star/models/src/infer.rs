@@ -62,7 +62,7 @@ impl Triton {
 
     async fn inputs_of(&self, model: &str) -> Result<Vec<Wanted>, ModelError> {
         crate::record::check_name(model)?;
-        let about = self.get(&format!("/v2/models/{model}")).await?;
+        let about = self.get(&format!("/v2/models/{model}"), INFER_WITHIN).await?;
         if matches!(about.status, 400 | 404) {
             let cure = format!("load it with `star model load {model}`");
             return Err(ModelError::wrong(format!("model {model:?} is not loaded at {}", self.addr()), cure));
@@ -76,7 +76,7 @@ impl Triton {
         let wanted = self.inputs_of(model).await?;
         let tensors = inputs.iter().map(|(name, input)| tensor(model, name, input, &wanted));
         let tensors: Vec<Tensor> = tensors.collect::<Result<_, _>>()?;
-        let server: Value = serde_json::from_slice(&self.get("/v2").await?.body).unwrap_or_default();
+        let server: Value = serde_json::from_slice(&self.get("/v2", INFER_WITHIN).await?.body).unwrap_or_default();
         let extensions = server["extensions"].as_array().into_iter().flatten();
         let takes_binary = extensions.into_iter().any(|name| name == "binary_tensor_data");
         if let Some(tensor) = tensors.iter().find(|tensor| !takes_binary && !tensor.fits_json()) {

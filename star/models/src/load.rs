@@ -84,13 +84,13 @@ impl Triton {
     pub async fn unload(&self, name: &str) -> Result<(), ModelError> {
         crate::record::check_name(name)?;
         let path = format!("/v2/repository/models/{name}/unload");
-        let answer = self.post(&path, Bytes::from_static(b"{}"), None, ANSWER_WITHIN).await?;
+        let answer = self.post(&path, Bytes::from_static(b"{}"), None, LOAD_WITHIN).await?;
         self.done(&answer, || format!("unload model {name:?}"))
     }
 
     /// The push that a loaded model is from: `None` if the model is not loaded, an empty one if it is from elsewhere.
     pub async fn loaded(&self, name: &str) -> Result<Option<String>, ModelError> {
-        let answer = self.get(&format!("/v2/models/{name}/config")).await?;
+        let answer = self.get(&format!("/v2/models/{name}/config"), ANSWER_WITHIN).await?;
         match answer.status {
             400 | 404 => Ok(None),
             _ => {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::ModelError;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// For questions that need no work.
+/// For a poll, which is repeated. Other requests need more time, because Triton may queue any of them behind a load.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// For an inference.
 pub(crate) const INFER_WITHIN: Duration = Duration::from_mins(10);
@@ -72,8 +72,8 @@ impl Triton {
     }
 
     /// Asks with GET.
-    pub(crate) async fn get(&self, path: &str) -> Result<Answer, ModelError> {
-        self.ask(path, None, None, ANSWER_WITHIN).await
+    pub(crate) async fn get(&self, path: &str, within: Duration) -> Result<Answer, ModelError> {
+        self.ask(path, None, None, within).await
     }
 
     /// Asks with POST. `json_bytes` is the length of the JSON part of the body if tensors follow.
