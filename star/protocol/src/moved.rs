@@ -26,11 +26,11 @@ use crate::{
     cold_keys::has_cold_keys,
     config::NodeConfig,
     context::Context,
+    extension::{Extension, LEVEL},
     journal::Attachment,
     message::Message,
     node::StarNode,
     replica::Replica,
-    tunnel::{LEVEL, Tunneled},
 };
 
 /// The members are asked this many times in a grace period. A confirmation counts for three of those intervals.
@@ -139,7 +139,7 @@ impl Replica {
 
     pub(crate) fn on_ask_copy<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, from: ServerId) {
         let state = self.copy_state(cx);
-        self.send_tunneled(cx, from, &Tunneled::Copy(state));
+        self.send_extension(cx, from, &Extension::Copy(state));
     }
 
     fn copy_state<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) -> CopyState {
@@ -225,7 +225,7 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         policy: DropPolicy,
     ) -> bool {
-        self.view.members.iter().for_each(|member| self.send_tunneled(cx, *member, &Tunneled::AskCopy));
+        self.view.members.iter().for_each(|member| self.send_extension(cx, *member, &Extension::AskCopy));
         if self.unconfirmed(cx.now, cx.config, policy).is_some() {
             self.moved.confirmed_since = None;
             return false;

@@ -19,9 +19,9 @@ use star_core::{
 use super::damaged_snapshot::DamagedSnapshot;
 use crate::{
     context::Context,
+    extension::{Extension, LEVEL},
     message::Message,
     replica::Replica,
-    tunnel::{LEVEL, Tunneled},
 };
 
 /// The least size of a piece, unless it is the last one.
@@ -108,7 +108,7 @@ impl Replica {
         sending.repeats += u32::from(sending.sent_at.replace(cx.now).is_some());
         let is_last = bytes.len() == rest.len();
         let piece = SnapshotMessage::Piece { owner: cx.config.incarnation, offset: offset as u64, is_last, bytes };
-        self.send_tunneled(cx, to, &Tunneled::Snapshot(piece));
+        self.send_extension(cx, to, &Extension::Snapshot(piece));
     }
 
     pub(crate) fn on_snapshot_message<S: Store, E: Effects<Message>>(
@@ -132,7 +132,7 @@ impl Replica {
                     snapshots.unreached.take_if(|_| is_last);
                 }
                 let reply = SnapshotMessage::Received { owner, bytes: received.bytes.len() as u64 };
-                self.send_tunneled(cx, from, &Tunneled::Snapshot(reply));
+                self.send_extension(cx, from, &Extension::Snapshot(reply));
             }
             SnapshotMessage::Received { owner, bytes } if owner == cx.config.incarnation => {
                 let is_news = |sending: &&mut Sending| sending.acknowledged as u64 != bytes;

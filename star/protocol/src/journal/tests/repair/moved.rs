@@ -2,18 +2,19 @@
 
 use std::{ops::Range, time::Duration};
 
-use star_core::message::{from_postcard, to_postcard};
+use star_core::message::from_postcard;
 
 use super::*;
-use crate::{DropBug, DropPolicy, moved::CopyState, tunnel::Tunneled};
+use crate::{
+    DropBug, DropPolicy,
+    extension::{CARRIER, Extension},
+    moved::CopyState,
+};
 
-const CARRIER: Body = Body::AskFragments { after: (Seq(0), Epoch(0)) };
 const BOTH_VERIFIED: &[(ServerId, CopyState)] = &[(A, CopyState::Verified), (B, CopyState::Verified)];
 
-fn tunneled(server: ServerId, epoch: u64, message: &Tunneled<'_>) -> Input<Message, Control> {
-    let mut tail = Vec::new();
-    to_postcard(message, &mut tail);
-    from(server, epoch, CARRIER, &tail)
+fn extension(server: ServerId, epoch: u64, message: &Extension<'_>) -> Input<Message, Control> {
+    from(server, epoch, CARRIER, &message.encode())
 }
 
 /// Returns server c as a member with three objects. It removes one object at each tick.
@@ -48,7 +49,7 @@ impl Server {
     /// Runs a tick in each of these seconds, after these replies of the members.
     fn tick_with_replies(&mut self, seconds: Range<u64>, epoch: u64, replies: &[(ServerId, CopyState)]) {
         for now in seconds.map(second) {
-            let replies = replies.iter().map(|(server, state)| tunneled(*server, epoch, &Tunneled::Copy(*state)));
+            let replies = replies.iter().map(|(server, state)| extension(*server, epoch, &Extension::Copy(*state)));
             self.turn_at(now, replies.chain([Input::Tick]).collect());
         }
     }
@@ -59,9 +60,9 @@ impl Server {
 
     /// Returns the reply of this member to a former one.
     fn copy_state(&mut self) -> Option<CopyState> {
-        self.turn(vec![tunneled(A, 1, &Tunneled::AskCopy)]);
+        self.turn(vec![extension(A, 1, &Extension::AskCopy)]);
         self.sent().into_iter().find_map(|(_, body, tail)| match from_postcard(&tail) {
-            Ok(Tunneled::Copy(state)) if body == CARRIER => Some(state),
+            Ok(Extension::Copy(state)) if body == CARRIER => Some(state),
             _ => None,
         })
     }
@@ -159,4 +160,12 @@ fn a_server_that_joins_again_first_ends_its_drop() {
     };
     assert!(objects_at_first_request(Some(DropBug::CatchUpDuringDrop)) > 0, "the test detects the planted bug");
     assert_eq!(objects_at_first_request(None), 0);
+}
+
+#[test]
+fn an_extension_of_a_later_release_is_ignored() {
+    let mut c = member(2, None);
+    c.turn(vec![from(A, 1, CARRIER, &[100, 1, 2, 3])]);
+    assert!(!c.sent().iter().any(|(_, body, _)| matches!(body, Body::AskFragments { .. } | Body::Fragments(_))));
+    assert!(c.copy_state().is_some());
 }
