@@ -1,6 +1,6 @@
-"""Compares the rustdoc JSON of two trees, for scripts/check-api.sh. DESIGN/api-check.md describes the check.
+"""Compares a tree's rustdoc JSON with the released API, for scripts/check-api.sh. See DESIGN/api-check.md.
 
-python3 compare-api.py BASELINE_DIRECTORY CURRENT_DIRECTORY CRATE...
+python3 compare-api.py [--record] RELEASED_FILE JSON_DIRECTORY CRATE...
 """
 
 from __future__ import annotations
@@ -8,9 +8,11 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import re
 import sys
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Dict, Iterator, NoReturn
+from typing import Any, Dict, Iterator, NoReturn, Tuple
 
 # The structs that may gain public fields. Those that are #[non_exhaustive] need no entry.
 SETTINGS = [
@@ -59,6 +61,8 @@ FORMAT_VERSION = 57
 AUTO_TRAITS = {"Send", "Sync", "Unpin", "UnwindSafe", "RefUnwindSafe"}
 
 Json = Dict[str, Any]
+# An importable path. The flag marks functions, which may share a module's name.
+PathKey = Tuple[str, bool]
 
 
 def fail(cause: str, hint: str) -> NoReturn:
@@ -71,6 +75,10 @@ def kind_of(item: Json) -> str:
 
 def body_of(item: Json) -> Any:  # noqa: ANN401
     return item["inner"][kind_of(item)]
+
+
+def is_hidden(item: Json) -> bool:
+    return {"other": "#[doc(hidden)]"} in item["attrs"]
 
 
 def read_crate(file: Path) -> Json:
@@ -95,6 +103,8 @@ class Api:
         self.paths: dict[int, Json] = {}
         self.ids: dict[tuple[Any, ...], int] = {}
         self.linked = {*roots, *others}
+        # Whether items marked #[doc(hidden)] are left out of paths and signatures.
+        self.skips_hidden = False
         modules = {}
         for name in sorted(self.linked):
             file = directory / f"{name}.json"
@@ -153,12 +163,15 @@ class Api:
             self.index[item["id"]] = item
         return new_id(crate["root"])
 
+    def skips(self, number: int) -> bool:
+        return self.skips_hidden and number in self.index and is_hidden(self.index[number])
+
     def exports(self, module: int, globbed: tuple[int, ...] = ()) -> Iterator[tuple[str, int]]:
         """Yields the public names of a module, or the variants of an enum, each with its item."""
         body = body_of(self.index[module])
         for number in body.get("items", body.get("variants")):
             item = self.index.get(number)
-            if item is None or kind_of(item) == "impl":
+            if item is None or kind_of(item) == "impl" or self.skips(number):
                 continue
             if kind_of(item) != "use":
                 yield item["name"], number
@@ -166,13 +179,15 @@ class Api:
             use = body_of(item)
             if use["id"] not in self.index and self.paths.get(use["id"], {"path": [""]})["path"][0] in self.linked:
                 fail(f"the API check cannot resolve `pub use {use['source']}`", "correct Api.add_crate in this script")
+            if self.skips(use["id"]):
+                continue
             if not use["is_glob"]:
                 yield use["name"], use["id"]
             elif use["id"] in self.index and use["id"] not in globbed:
                 yield from self.exports(use["id"], (*globbed, module))
 
-    def public(self) -> dict[tuple[str, bool], int]:
-        """Maps each importable path to its item. The flag marks functions, which may share a module's name."""
+    def public(self) -> dict[PathKey, int]:
+        """Maps each importable path to its item."""
         found = {}
 
         def visit(prefix: str, modules: tuple[int, ...]) -> None:
@@ -210,27 +225,63 @@ class Api:
 
     def impls(self, item: Json) -> list[Json]:
         numbers = body_of(item)["implementations" if kind_of(item) == "trait" else "impls"]
-        return [body_of(self.index[number]) for number in numbers]
+        return [body_of(self.index[number]) for number in numbers if not self.skips(number)]
 
 
-def hide_allowed_additions(baseline: Api, current: Api) -> None:
+@dataclass
+class Promise:
+    """A released item: its paths, of which the first names it, and the properties that it must keep."""
+
+    paths: list[PathKey]
+    properties: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        return self.paths[0][0]
+
+
+def read_promises(file: Path) -> list[Promise]:
+    """Reads what `write_promises` has written."""
+    promises: list[Promise] = []
+    for line in file.read_text().splitlines():
+        if line.startswith("\t"):
+            _, name, text = (line + "\t").replace("@", promises[-1].name).split("\t")[:3]
+            promises[-1].properties[name] = text
+        elif not line.startswith("#"):
+            promises.append(Promise([(path.rstrip("()"), path.endswith("()")) for path in line.split()]))
+    return promises
+
+
+def write_promises(file: Path, promises: list[Promise]) -> None:
+    lines = ["# The released Rust API, from `scripts/check-api.sh --record`. @ stands for an item's first path."]
+    for promise in sorted(promises, key=lambda promise: promise.paths[0]):
+        lines.append(" ".join(path + "()" * is_function for path, is_function in promise.paths))
+        for name, text in sorted(promise.properties.items()):
+            lines.append(whole_path(promise.name).sub("@", f"\t{name}\t{text}".rstrip("\t")))
+    file.write_text("\n".join(lines) + "\n")
+
+
+def whole_path(path: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<![\w:]){path}(?!\w)")
+
+
+def hide_allowed_additions(promises: list[Promise], current: Api) -> None:
     """Takes the new fields of settings and the new error codes out of `current`. Other changes to these types stay."""
-    old_paths = baseline.public()
+    released = {key: promise for promise in promises for key in promise.paths}
     new_paths = current.public()
     for path in SETTINGS + ERROR_CODES:
-        if (path, False) not in old_paths:
+        if (path, False) not in released:
             fail(f"the exception {path} names no released type", "correct the list in scripts/compare-api.py")
-        old = baseline.index[old_paths[path, False]]
+        old = released[path, False]
+        names = {name[len(old.name) + 2 :] for name in old.properties if name.startswith(f"{old.name}::")}
         new = current.index.get(new_paths.get((path, False), -1))
-        if new is None or kind_of(new) != kind_of(old):
+        if new is None or not old.properties[old.name].startswith(kind_of(new)):
             continue
         if path in SETTINGS:
-            names = baseline.names(baseline.fields(old))
             fields = current.fields(new)
             # The list has only public fields. A private one would break `Settings { a, ..Default::default() }`.
             fields[:] = [number for number in fields if current.index[number]["name"] in names]
         else:
-            names = baseline.names(body_of(old)["variants"])
             variants = body_of(new)["variants"]
             # A variant with data would break `code as u8`.
             while variants and current.index[variants[-1]]["name"] not in names:
@@ -378,7 +429,7 @@ class Signatures:
                 yield f"dyn {path}", ""
 
         for number in members:
-            if number is not None:
+            if number is not None and not self.api.skips(number):
                 member = self.api.index[number]
                 yield from self.of_item(f"{path}::{member['name']}", member)
         if kind in ("struct", "enum", "union", "trait"):
@@ -387,7 +438,8 @@ class Signatures:
 
     def of_impl(self, path: str, impl: Json) -> Iterator[tuple[str, str]]:
         self.self_type = self.text(impl["for"])
-        members = [self.api.index[number] for number in impl["items"] if number in self.api.index]
+        numbers = [number for number in impl["items"] if number in self.api.index and not self.api.skips(number)]
+        members = [self.api.index[number] for number in numbers]
         if impl["trait"] is None:
             bounds = self.bounds(impl["generics"])
             for member in members:
@@ -408,31 +460,55 @@ def is_required(item: Json) -> bool:
     return not body_of(item)[default]
 
 
-def breaking_changes(baseline: Api, current: Api) -> list[str]:
-    """Describes each path and each property of `baseline` that `current` lacks or has changed."""
-    old_paths = baseline.public()
-    new_paths = current.public()
-    old_names: dict[int, str] = {}
-    new_names: dict[int, str] = {}
-    # An item has the same properties under each of its paths, so it is compared once, under the shortest.
-    pairs: dict[tuple[int, int], str] = {}
-    changes = set()
-    for key in sorted(old_paths, key=lambda key: (key[0].count("::"), key)):
-        if key not in new_paths:
-            changes.add(f"{key[0]} is gone")
-            continue
-        old = old_paths[key]
-        new = new_paths[key]
-        if old not in baseline.index or kind_of(baseline.index[old]) != "type_alias":
-            new = current.behind_alias(new)
-            old_names.setdefault(old, new_names.setdefault(new, key[0]))
-        pairs.setdefault((old, new), key[0])
+def promises_of(api: Api, earlier: list[Promise]) -> list[Promise]:
+    """Returns what a release of `api` promises: all that is not #[doc(hidden)], and all earlier promises."""
+    first_paths = {promise.paths[0]: promise for promise in earlier}
+    released_paths = {key for promise in earlier for key in promise.paths}
+    paths = api.public()
+    api.skips_hidden = True
+    promised_paths = released_paths | api.public().keys()
 
-    old_signatures = Signatures(baseline, old_names)
-    new_signatures = Signatures(current, new_names)
-    for (old, new), path in pairs.items():
-        now = dict(new_signatures.of_export(path, new))
-        for name, was in dict(old_signatures.of_export(path, old)).items():
+    # All paths of an item have the same properties, which are listed under its earlier name or its shortest path.
+    promises: dict[int, Promise] = {}
+    for key in sorted(promised_paths, key=lambda key: (key not in first_paths, key[0].count("::"), key)):
+        promises.setdefault(paths[key], Promise([])).paths.append(key)
+    names = {number: promise.name for number, promise in promises.items() if api.behind_alias(number) == number}
+    signatures = Signatures(api, names)
+    for number, promise in promises.items():
+        api.skips_hidden = True
+        promise.properties = dict(signatures.of_export(promise.name, number))
+        api.skips_hidden = False
+        kept = first_paths.get(promise.paths[0], promise).properties
+        promise.properties.update(pair for pair in signatures.of_export(promise.name, number) if pair[0] in kept)
+    return list(promises.values())
+
+
+def breaking_changes(promises: list[Promise], current: Api) -> list[str]:
+    """Describes each promised path and property that `current` lacks or has changed."""
+    paths = current.public()
+    names: dict[int, str] = {}
+    # Two released types may have become one.
+    merged: dict[str, str] = {}
+    compared: list[tuple[Promise, int]] = []
+    changes: set[str] = set()
+    for promise in promises:
+        changes.update(f"{key[0]} is gone" for key in promise.paths if key not in paths)
+        numbers = [paths[key] for key in promise.paths if key in paths]
+        if numbers and not promise.properties[promise.name].startswith("type_alias"):
+            numbers = [current.behind_alias(number) for number in numbers]
+            if names.setdefault(numbers[0], promise.name) != promise.name:
+                merged[promise.name] = names[numbers[0]]
+        compared += [(promise, number) for number in set(numbers)]
+
+    def renamed(text: str) -> str:
+        for old, new in merged.items():
+            text = whole_path(old).sub(new, text)
+        return text
+
+    signatures = Signatures(current, names)
+    for promise, number in compared:
+        now = dict(signatures.of_export(renamed(promise.name), number))
+        for name, was in ((renamed(name), renamed(text)) for name, text in promise.properties.items()):
             if name not in now:
                 changes.add(f"{name} is gone")
             elif now[name] != was and (name, now[name]) not in COMPATIBLE_SIGNATURES:
@@ -441,14 +517,23 @@ def breaking_changes(baseline: Api, current: Api) -> list[str]:
 
 
 def find_planted_changes(directory: Path) -> None:
-    """Fails unless the comparison finds the changes that are planted in a copy of `star` and `star_client`."""
+    """Fails unless the comparison finds the breaks that are planted in a copy of `star` and `star_client`."""
     before = Api(directory, ["star"], ["star_client"])
     after = Api(directory, ["star"], ["star_client"])
     paths = {path: number for (path, _), number in after.public().items()}
 
+    # A later release hides `delete`, which stays promised. It adds `get_many` as a hidden method, which may go again.
+    first_release = promises_of(before, [])
+    next(one for one in first_release if one.name == "star::StarClient").properties.pop("star::StarClient::get_many")
+    for impl in before.impls(before.index[paths["star::StarClient"]]):
+        for method in (before.index[number] for number in impl["items"] if number in before.index):
+            if method["name"] in ("delete", "get_many"):
+                method["attrs"].append({"other": "#[doc(hidden)]"})
+
     for impl in after.impls(after.index[paths["star::StarClient"]]):
         if impl["trait"] is None:
-            impl["items"] = [number for number in impl["items"] if after.index[number]["name"] != "get"]
+            removed = ("get", "delete", "get_many")
+            impl["items"] = [number for number in impl["items"] if after.index[number]["name"] not in removed]
         elif impl["trait"]["path"] == "Send":
             impl["is_negative"] = True
     exports = body_of(after.index[paths["star"]])["items"]
@@ -461,13 +546,16 @@ def find_planted_changes(directory: Path) -> None:
 
     expected = [
         "star::StarClient::get is gone",
+        "star::StarClient::delete is gone",
         "impl core::Send for star::StarClient is gone",
         "star::Page is gone",
         "star::Object::value changed",
         "the variants of star::CasOutcome changed",
         "the fields of star::Object changed",
     ]
-    findings = "\n".join(breaking_changes(before, after))
+    findings = "\n".join(breaking_changes(promises_of(before, first_release), after))
+    if "get_many" in findings:
+        fail("the API check has taken a new hidden method for a promise", "repair scripts/compare-api.py")
     for finding in expected:
         if finding not in findings:
             print(findings, file=sys.stderr)
@@ -476,25 +564,32 @@ def find_planted_changes(directory: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("baseline", type=Path)
+    parser.add_argument("--record", action="store_true", help="after the check, record the tree's API as released")
+    parser.add_argument("released", type=Path)
     parser.add_argument("current", type=Path)
     parser.add_argument("crates", nargs="+")
     arguments = parser.parse_args()
 
     # The JSON has millions of objects and no cycles, so collections would only take time.
     gc.disable()
-    find_planted_changes(arguments.baseline)
-    baseline = Api(arguments.baseline, arguments.crates, [])
-    # A released item may have moved into a new crate.
-    current = Api(arguments.current, arguments.crates, [file.stem for file in arguments.current.glob("*.json")])
-    hide_allowed_additions(baseline, current)
-    findings = "\n".join(breaking_changes(baseline, current))
+    find_planted_changes(arguments.current)
+    promises = read_promises(arguments.released)
+
+    def load() -> Api:
+        # A released item may have moved into a new crate.
+        return Api(arguments.current, arguments.crates, [file.stem for file in arguments.current.glob("*.json")])
+
+    current = load()
+    hide_allowed_additions(promises, current)
+    findings = "\n".join(breaking_changes(promises, current))
     if findings:
         print(findings, file=sys.stderr)
         fail(
             "these changes break programs that were written against the last release (see above)",
             "keep the released item, and add the new one beside it; DESIGN/api-check.md lists the exceptions",
         )
+    if arguments.record:
+        write_promises(arguments.released, promises_of(load(), promises))
 
 
 if __name__ == "__main__":

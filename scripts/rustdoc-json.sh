@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Cargo runs this in place of rustdoc for scripts/check-api.sh. It writes a crate's API as JSON to $API_JSON_DIR/CRATE.json.
-# If API_CRATES is set, it skips the crates that are not among its words.
+# It skips programs, such as examples.
 set -euo pipefail
 
 arguments=()
@@ -8,14 +8,13 @@ crate=
 while [ $# -gt 0 ]; do
     case "$1" in
         --crate-name) crate="$2" ;;
-        # In Cargo's own directory, a crate of the baseline would overwrite the current one.
+        --crate-type) [ "$2" != bin ] || exit 0 ;;
         -o | --out-dir) shift 2; continue ;;
     esac
     arguments+=("$1")
     shift
 done
 [ -n "$crate" ] || exec rustdoc "${arguments[@]}"
-[[ " ${API_CRATES:-$crate} " = *" $crate "* ]] || exit 0
 
 # JSON output is unstable. Only rustdoc gets RUSTC_BOOTSTRAP: in Cargo's environment it would rerun build scripts.
 RUSTC_BOOTSTRAP=1 exec rustdoc "${arguments[@]}" -Z unstable-options --output-format json --out-dir "$API_JSON_DIR" --document-hidden-items
