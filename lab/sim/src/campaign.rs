@@ -52,6 +52,8 @@ pub struct Campaign {
     pub objects: bool,
     /// Whether servers with journals have their keys on disk, and must wait for them.
     pub cold_keys: bool,
+    /// Whether each seed draws further flags, and whether its servers have journals. See [`Campaign::for_seed`].
+    pub mixed: bool,
     /// A mistake put in on purpose.
     pub bug: Option<Bug>,
 }
@@ -154,8 +156,40 @@ impl Bug {
 }
 
 impl Campaign {
+    /// Returns the campaign with the flags that a seed draws, if it is mixed. Flags that are on stay on.
+    #[must_use]
+    pub fn for_seed(self, seed: u64) -> Self {
+        if !self.mixed {
+            return self;
+        }
+        let mut random = Random::new(seed ^ 0x4d49_5845);
+        let mut draw = |percent: u64| random.chance(percent * 10_000);
+        let needs_journals = self.soon || self.holes || self.backups || self.cold_keys;
+        let journals = self.journals && (draw(80) || needs_journals);
+        Self {
+            mixed: false,
+            journals,
+            damage: self.damage && draw(70),
+            soon: draw(20) && journals || self.soon,
+            holes: draw(10) && journals && self.damage || self.holes,
+            backups: draw(10) && journals || self.backups,
+            cold_keys: draw(45) && journals || self.cold_keys,
+            busy: draw(30) || self.busy,
+            ring: draw(35) || self.ring,
+            late: draw(30) || self.late,
+            restart_joins: draw(20) || self.restart_joins,
+            moves: draw(25) || self.moves,
+            disaster: draw(10) || self.disaster,
+            objects: draw(55) || self.objects,
+            ..self
+        }
+    }
+
     /// The world of a seed, before its first event.
     pub fn world(&self, seed: u64, trace: Trace) -> World<Star> {
+        if self.mixed {
+            return self.for_seed(seed).world(seed, trace);
+        }
         let mut random = Random::new(seed ^ 0x5354_4152);
         let mut settings = Settings::random(&mut random);
         let mut subject = StarSettings::random(&mut random);
@@ -231,7 +265,12 @@ impl Campaign {
 
     /// Runs a seed.
     pub fn run(&self, seed: u64) -> Result<Summary, Failure> {
-        self.world(seed, Trace::silent()).run()
+        self.run_traced(seed, Trace::silent())
+    }
+
+    /// Runs a seed with a trace. A caller of [`World::run`] would compile the whole protocol once more.
+    pub fn run_traced(&self, seed: u64, trace: Trace) -> Result<Summary, Failure> {
+        self.world(seed, trace).run()
     }
 
     /// The first of `seeds` that fails.
@@ -262,6 +301,7 @@ impl Campaign {
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
             (self.cold_keys, " --cold-keys"),
+            (self.mixed, " --mixed"),
         ];
         let flags = flags.into_iter().filter(|(is_on, _)| *is_on).map(|(_, flag)| flag.to_owned());
         options.into_iter().flatten().chain(flags).collect()
@@ -269,6 +309,6 @@ impl Campaign {
 
     /// The command that runs a seed again and shows every event.
     pub fn replay(&self, seed: u64) -> String {
-        format!("cargo run -p star-sim -- --seed {seed} --trace{}", self.options())
+        format!("cargo run -p star-sim -- --seed {seed} --trace{}", self.for_seed(seed).options())
     }
 }

@@ -203,7 +203,12 @@ impl Campaign {
 
     /// Runs a seed.
     pub fn run(&self, seed: u64) -> Result<Summary, Failure> {
-        self.world(seed, Trace::silent()).run()
+        self.run_traced(seed, Trace::silent())
+    }
+
+    /// Runs a seed with a trace. A caller of [`World::run`] would compile the whole protocol once more.
+    pub fn run_traced(&self, seed: u64, trace: Trace) -> Result<Summary, Failure> {
+        self.world(seed, trace).run()
     }
 
     /// The command that runs a seed again and shows every event.

@@ -44,6 +44,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
                   values are damaged, and stores are small
   --cold-keys     keys are only on disk until a server asks for them
+  --mixed         each seed draws further flags from those above, and may run without journals or damage
   --bug NAME      plant a bug, to check that it is detected
 
 Exit code 0: no seed failed; 1: a seed failed (the output has the command that replays it); 2: invalid usage.";
@@ -71,7 +72,7 @@ fn main() -> ExitCode {
 fn show(options: &Options) -> ExitCode {
     let seed = options.seeds.start;
     let out = Box::new(std::io::BufWriter::new(std::io::stdout()));
-    let run = options.campaign.world(seed, Trace::to(out)).run();
+    let run = options.campaign.run_traced(seed, Trace::to(out));
     match run {
         Ok(summary) => {
             eprintln!("seed {seed}: no failure, trace hash {:016x}", summary.digest);
@@ -148,6 +149,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
             "--cold-keys" => options.campaign.cold_keys = true,
+            "--mixed" => options.campaign.mixed = true,
             "--moves" => options.campaign.moves = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,

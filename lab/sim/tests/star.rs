@@ -11,7 +11,7 @@ use star_sim::{
 };
 
 /// Runs the seeds; says how to run the first that fails again.
-fn run_seeds(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
+pub(crate) fn run_seeds(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
     let mut total = Summary::default();
     for seed in seeds {
         match campaign.run(seed) {
@@ -226,7 +226,7 @@ impl Write for Shared {
 fn a_shown_run_is_the_same_run_and_shows_it() {
     let campaign = Campaign { steps: Some(500), ..Campaign::default() };
     let out = Shared::default();
-    let shown = campaign.world(7, Trace::to(Box::new(out.clone()))).run().expect("a good seed");
+    let shown = campaign.run_traced(7, Trace::to(Box::new(out.clone()))).expect("a good seed");
     assert_eq!(shown.digest, campaign.run(7).expect("a good seed").digest);
     let text = String::from_utf8(out.0.lock().expect("no panic holds it").clone()).expect("text");
     for wanted in ["client 0", "Stamps", "Ack", "EVERYTHING IS HEALED"] {

@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     let (count, mut total) = (seeds.end - seeds.start, Summary::default());
     for seed in seeds {
         let trace = if is_shown { Trace::to(Box::new(std::io::stdout())) } else { Trace::silent() };
-        match campaign.world(seed, trace).run() {
+        match campaign.run_traced(seed, trace) {
             Ok(summary) => total.add(&summary),
             Err(failure) => {
                 eprintln!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed));

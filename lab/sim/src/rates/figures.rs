@@ -92,7 +92,7 @@ pub fn all(mut show: impl FnMut(&Figure)) {
 }
 
 /// Writes a second where links limit. A write crosses N - 1 links whatever the protocol; fanned out, any of N(N - 1).
-fn writes_by_servers(slow: Option<(ServerId, ServerId)>) -> Figure {
+pub fn writes_by_servers(slow: Option<(ServerId, ServerId)>) -> Figure {
     let load = Load { clients: 64, writers: None, write_share: 100, value_bytes: 16 << 10, keys: 1_000 };
     let title = match slow {
         None => "Writes a second of 16 KiB, links of 1 Gbit/s each",
@@ -117,7 +117,7 @@ fn writes_by_servers(slow: Option<(ServerId, ServerId)>) -> Figure {
 }
 
 /// Reads a second where the servers' processors limit (the paper's figure of read throughput by chain length).
-fn reads_by_servers() -> Figure {
+pub fn reads_by_servers() -> Figure {
     let load = Load { clients: 32, writers: None, write_share: 0, value_bytes: 100, keys: 1_000 };
     let columns = ["servers", "Star", "CRAQ", "chain replication"];
     let mut figure = Figure::new("Reads a second, a server busy with each input for 10 us", &columns);
@@ -134,7 +134,7 @@ fn reads_by_servers() -> Figure {
 }
 
 /// Reads a second beside writers of the same key (the paper's figure of reads against write load): all reads may be dirty.
-fn reads_by_writes() -> Figure {
+pub fn reads_by_writes() -> Figure {
     let columns = ["writers", "Star", "CRAQ", "chain replication", "Star, writes", "CRAQ, writes"];
     let title = "Reads a second of one key by 96 clients, beside writers of it; three servers, 10 us for each input";
     let mut figure = Figure::new(title, &columns);
@@ -154,7 +154,7 @@ fn reads_by_writes() -> Figure {
 }
 
 /// How long a write takes alone, in message delays: clients' own two are in it.
-fn latency_by_servers() -> Figure {
+pub fn latency_by_servers() -> Figure {
     let load = Load { clients: 1, writers: Some(1), write_share: 100, value_bytes: 100, keys: 1_000 };
     let mut figure = Figure::new("A write of one client alone, in message delays", &["servers", "Star", "CRAQ"]);
     for servers in [3, 5, 7] {
@@ -178,56 +178,4 @@ fn work_by_servers() -> Figure {
         figure.rows.push((servers.to_string(), vec![star.messages, star.bytes, craq.messages, craq.bytes]));
     }
     figure
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Star's writes grow with the links, by both routes; CRAQ's do not.
-    #[test]
-    fn writes_grow_with_the_links() {
-        let figure = writes_by_servers(None);
-        let get = |servers: &str, column| figure.get(servers, column).expect("a number");
-        assert!(get("5", "Star, fanout") > 3.0 * get("5", "CRAQ, 8 chains"), "{figure}");
-        assert!(get("7", "Star, fanout") > 2.0 * get("3", "Star, fanout"), "{figure}");
-        // Each write's chain goes along a ring of its own, and so over all links too.
-        assert!(get("5", "Star, chain") > 2.0 * get("5", "CRAQ, 8 chains"), "{figure}");
-        assert!(get("7", "Star, chain") > 1.5 * get("3", "Star, chain"), "{figure}");
-        // Looking for slow links costs nothing that shows.
-        assert!(get("5", "Star, auto") > 0.99 * get("5", "Star, fanout"), "{figure}");
-        assert!(get("7", "CRAQ, 8 chains") < 1.5 * get("3", "CRAQ, 8 chains"), "{figure}");
-    }
-
-    /// Values go around a slow link once it is known. By the other routes, which do not, every write waits for it.
-    #[test]
-    fn the_route_auto_goes_around_a_slow_link() {
-        let figure = writes_by_servers(Some((ServerId(0), ServerId(1))));
-        let get = |servers: &str, column| figure.get(servers, column).expect("a number");
-        for (servers, times) in [("3", 3.0), ("5", 4.0), ("7", 4.0)] {
-            assert!(get(servers, "Star, auto") > times * get(servers, "Star, fanout"), "{figure}");
-            assert!(get(servers, "Star, auto") > times * get(servers, "Star, chain"), "{figure}");
-        }
-    }
-
-    /// Three hops whatever the number of servers, where a chain takes two for each.
-    #[test]
-    fn a_write_takes_three_hops() {
-        let figure = latency_by_servers();
-        for servers in ["3", "5", "7"] {
-            assert!(figure.get(servers, "Star").is_some_and(|delays| delays <= 5.01), "{figure}");
-        }
-        assert!(figure.get("7", "CRAQ").is_some_and(|delays| delays > 10.0), "{figure}");
-    }
-
-    #[test]
-    fn reads_grow_with_the_servers_and_do_not_stop_at_dirty_keys() {
-        let figure = reads_by_servers();
-        let get = |servers: &str, column| figure.get(servers, column).expect("a number");
-        assert!(get("7", "Star") > 2.2 * get("3", "Star"), "{figure}");
-        assert!(get("7", "chain replication") < 1.1 * get("3", "chain replication"), "{figure}");
-        let figure = reads_by_writes();
-        let get = |writers: &str, column| figure.get(writers, column).expect("a number");
-        assert!(get("4", "Star") > 1.5 * get("4", "CRAQ"), "{figure}");
-    }
 }

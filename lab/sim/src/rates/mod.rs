@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-pub use figures::{Figure, all as figures};
+pub use figures::{Figure, all as figures, latency_by_servers, reads_by_servers, reads_by_writes, writes_by_servers};
 use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ids::{ClientId, Epoch, Incarnation, RequestId, ServerId, StarId},
