@@ -36,10 +36,14 @@ PARTS ?=
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help build dist programs test-dist run quick test soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
+.PHONY: help install build dist programs test-dist run quick test stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+install: ## Build only the program `star`, and install it into ~/.cargo/bin, or into PREFIX/bin
+	scripts/need.sh cc
+	$(CARGO) install --locked --force --path star/cli --target-dir $(BUILD) $(if $(PREFIX),--root "$(patsubst ~/%,$(HOME)/%,$(PREFIX))")
 
 build: ## Build everything, optimized
 	scripts/need.sh cc
@@ -69,24 +73,20 @@ quick: ## Run the Rust tests that take little time
 
 test: ## Run the tests; installs what they need (cargo-nextest, Redis, Python packages, valgrind, Chromium, Prometheus, Triton)
 	scripts/need.sh cc
-	scripts/test.sh
+	scripts/test.sh $(if $(WITH_LINTS),--lint)
 
-soak: ## Run the long tests, or PARTS="sim chaos damage disks fuzz sanitize s3 network python dist"; resumes an interrupted run
+stress: ## Run the tests that your change adds or alters ROUNDS=20 times, beside busy processes; BASE=COMMIT or TESTS=NAME selects others
+	scripts/need.sh cc
+	scripts/stress.sh
+
+soak: ## Run the long tests, or PARTS="rust docs sim chaos damage disks fuzz sanitize s3 network python dist"; resumes an interrupted run
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 
 check: lint test ## Run `make lint` and `make test`; .ci/run does that too, and allows no skips
 
 lint: ## Check the format, lints, types, API docs and API compatibility
-	$(CARGO) fmt --all --check
-	scripts/check-python.sh
-	scripts/check-console.sh
-	scripts/need.sh cc
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(CARGO) fmt --manifest-path lab/index_engines/Cargo.toml --check
-	$(CARGO) clippy --manifest-path lab/index_engines/Cargo.toml --locked --target-dir "$${CARGO_TARGET_DIR:-target}" -- -D warnings
-	CARGO="$(CARGO)" scripts/check-api.sh
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --bins
+	CARGO="$(CARGO)" scripts/lint.sh
 
 python: ## Build the Python package, a wheel, into PYTHON_DIR=dist
 	scripts/need.sh cc
@@ -124,9 +124,9 @@ profile: ## Record the profile for `make dist` again
 	scripts/need.sh cc
 	scripts/dist.sh profile
 
-sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn on all cores; resumes an interrupted run
+sim: ## Run the simulator over SEEDS=0..10000 with MODE=churn and mixed flags on all cores; resumes an interrupted run
 	$(CARGO) build --release --package star-sim --bin sim
-	$(TARGET)/sim --seeds $(SEEDS) --mode $(MODE) --resume $(TARGET)/sim-$(MODE).json
+	$(TARGET)/sim --seeds $(SEEDS) --mode $(MODE) --mixed --resume $(TARGET)/sim-$(MODE).json
 
 chaos: ## Inject faults under load for MINUTES=5 on each control plane; check that no write is lost and no read is stale
 	scripts/need.sh redis-server
@@ -141,7 +141,7 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 	scripts/cargo-tool.sh cargo-nextest
 	$(CARGO) build --release
 	DAMAGE_CELLS=$(CELLS) DAMAGE_ONE_IN=$(ONE_IN) DAMAGE_SEED=$(SEED) DAMAGE_JOBS=$(JOBS) DAMAGE_COLD_KEYS=$(COLD_KEYS) \
-		TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
+		TEST_STAR_SECONDS=21500 TEST_STAR_PROGRAM=$(abspath $(TARGET))/star \
 		PATH="$(abspath $(BUILD))/tools/bin:$$PATH" \
 		cargo-nextest nextest run --workspace --test integration --run-ignored only --no-capture every_cell_of_the_matrix
 

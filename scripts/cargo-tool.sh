@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 name="${1:?the name of a tool}"
 # `oldest` is the first version that will do, and `version` the one to install.
 case "$name" in
-    cargo-nextest) oldest=0.9.130 version=0.9.143 ;;
+    cargo-nextest) oldest=0.9.133 version=0.9.143 ;;
     cargo-fuzz) oldest=0.12.0 version=0.13.2 ;;
     *)
         echo "error: $0 does not know the tool $name" >&2

@@ -1,9 +1,11 @@
 # shellcheck shell=bash
-# Runs named phases, and reports their times, their tests and what they skipped. test.sh and soak.sh source this file.
+# Runs named phases, and reports their times, their tests and what they skipped. test.sh, stress.sh and soak.sh source this file.
 # The caller sets `logs`, a directory. A phase leaves NAME.log there, and NAME.result with its exit code and times.
 
 phases=()
 declare -A background=()
+# The CPU seconds that phases should take at most. The report shows them, and no run fails for them.
+declare -A budgets=()
 
 # measure NAME COMMAND...: runs a command, whose output goes to stdout, and records its result.
 measure() {
@@ -19,25 +21,28 @@ measure() {
 run_phase() {
     phases+=("$1")
     echo "== $1"
-    measure "$@" | tee "$logs/$1.log"
+    measure "$@" | tee "$logs/$1.log" || { echo "== $1 FAILED after $SECONDS s; see above, or $logs/$1.log"; return 1; }
 }
 
-# start_phase NAME COMMAND...: starts a phase in the background, in a process group of its own.
+# start_phase NAME COMMAND...: starts a phase in the background, in a process group of its own. A failure is shown at once.
 start_phase() {
     phases+=("$1")
     echo "== $1: in the background, with its output in $logs/$1.log"
     set -m
-    measure "$@" > "$logs/$1.log" < /dev/null &
+    {
+        measure "$@" > "$logs/$1.log" && exit
+        printf '== %s FAILED after %s s; the end of %s:\n%s\n' "$1" "$SECONDS" "$logs/$1.log" "$(tail -n 200 "$logs/$1.log")"
+        exit 1
+    } < /dev/null &
     set +m
     background[$1]=$!
 }
 
-# await_phase NAME: waits for a phase in the background, and shows the end of its output if it failed.
+# await_phase NAME: waits for a phase in the background.
 await_phase() {
     local code=0
     wait "${background[$1]}" || code=$?
     unset "background[$1]"
-    [ "$code" -eq 0 ] || { echo "== $1 failed; the end of $logs/$1.log:"; tail -n 200 "$logs/$1.log"; }
     return "$code"
 }
 
@@ -51,14 +56,18 @@ trap stop_background EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# Prints the table of phases, the totals, and what was skipped. Fails if a phase failed, or if anything was skipped with CI=true.
+# Prints the table of phases, the totals, and what was skipped or run again. Fails if a phase failed, or if anything was skipped with CI=true.
 # It reads the summaries of nextest, cargo test and pytest. A skip is a line `SKIPPED [COUNT] WHAT: REASON`, as pytest prints it.
+# A line `RERUN TEST` precedes the second run of a test.
 report() {
-    local name files=()
+    local name files=() limits=
     for name in "${phases[@]}"; do
         files+=("$logs/$name.log" "$logs/$name.result")
+        limits+="${budgets[$name]:-0} "
     done
-    awk -v strict="${CI:-}" -v elapsed="$SECONDS" '
+    awk -v strict="${CI:-}" -v elapsed="$SECONDS" -v limits="$limits" '
+        BEGIN { split(limits, budgets) }
+        function budget(seconds) { return seconds ? seconds " s" : "" }
         function count(word,    field) {
             for (field = 1; field < NF; field++) if ($(field + 1) ~ "^" word) return $field
             return 0
@@ -66,7 +75,11 @@ report() {
         FILENAME ~ /\.result$/ {
             name = FILENAME
             gsub(/^.*\/|\.result$/, "", name)
-            table = table sprintf("%-28s %6d s %6d s %7s  %s\n", name, $2, $3 + $4, tests ? tests : "", $1 ? "FAILED" : "ok")
+            limit = budgets[++rows]
+            state = ($1 ? "FAILED" : "ok") (limit && $3 + $4 > limit ? ", over its budget" : "")
+            table = table sprintf("%-28s %6d s %6d s %8s %7s  %s\n", name, $2, $3 + $4, budget(limit), tests ? tests : "", state)
+            all_cpu += $3 + $4
+            all_budgets += limit
             if ($1) failed_phases = failed_phases " " name
             else passed_phases++
             tests = 0
@@ -78,6 +91,10 @@ report() {
             passed += count("passed")
             failed += failures
         }
+        /^RERUN / {
+            reruns = reruns (reruns ? ", " : "") substr($0, 7)
+            failed--
+        }
         /^SKIPPED \[[0-9]+\] / {
             number = substr($2, 2) + 0
             reason = $0
@@ -88,13 +105,16 @@ report() {
             skipped += number
         }
         END {
-            printf "\n%-28s %8s %8s %7s\n%s%-28s %6d s\n\n", "phase", "elapsed", "CPU", "tests", table, "total", elapsed
+            printf "\n%-28s %8s %8s %8s %7s\n%s", "phase", "elapsed", "CPU", all_budgets ? "budget" : "", "tests", table
+            printf "%-28s %6d s %6d s %8s\n\n", "total", elapsed, all_cpu, budget(all_budgets)
             if (passed + failed + skipped) printf "total: %d passed, %d failed, %d skipped\n", passed, failed, skipped
             else printf "total: %d of %d phases passed\n", passed_phases, (ARGC - 1) / 2
             if (failed_phases) print "error: these phases failed:" failed_phases
             for (kind = 1; kind <= kinds; kind++) list = list (kind > 1 ? "; " : "") skips[reasons[kind]] " x " reasons[kind]
             is_refused = skipped && strict == "true"
-            if (skipped) printf "%s%d skipped: %s\n", is_refused ? "error: nothing may be skipped with CI=true, but " : "", skipped, list
+            if (skipped) last = (is_refused ? "error: nothing may be skipped with CI=true, but " : "") skipped " skipped: " list
+            if (reruns) last = last (last ? ". " : "") "ran out of time, and ran once more alone: " reruns
+            if (last) print last
             exit failed_phases || failed || is_refused
         }' "${files[@]}"
 }

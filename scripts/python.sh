@@ -3,6 +3,7 @@
 #   python.sh wheel DIRECTORY [STAR]   builds an optimized wheel into DIRECTORY, which includes the program STAR or a new build of it
 #   python.sh test STAR [ARGUMENT...]  tests a debug wheel with the program STAR, the S3 gateway and the admin port; arguments go to pytest
 #   python.sh install|prepare|run      the three steps of `test`; the last two take its arguments
+#   python.sh pytest STAR ARGUMENT...  instead of `run`: one run of pytest, whose arguments name the tests
 #   python.sh soak STAR                runs the tests that need PyTorch, transformers, zarr or dask, which take 6 GB
 #   python.sh into ENVIRONMENT         builds an optimized wheel without the program, and installs it into this virtual environment
 # Exit code 3: Python is missing or too old. 4: pip could not install a package, for example without a network.
@@ -16,7 +17,7 @@ tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
 libraries=(pytest pytest-timeout numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright)
 environment="$target/python-test/environment"
-suites=(star/python/tests star/s3/tests star/cli/tests/admin)
+suites=(star/python/tests star/s3/tests star/cli/tests/admin lab/test_support/tests)
 selection="not soak"
 
 find_python() {
@@ -82,7 +83,7 @@ has_triton() { [ -e "$triton/server" ] && is_supported "$triton"; }
 # Builds the debug wheel with the program $1, and installs it.
 prepare() {
     install_libraries
-    build dev "$target/python-test/wheel"
+    REAL_CARGO="${CARGO:-cargo}" CARGO="$PWD/scripts/cargo-for-test-wheel.sh" build dev "$target/python-test/wheel"
     # The tests on Triton need the package there, too. `make test` installs Triton.
     ! has_triton || install_wheel "$triton"
     # Compressing a debug program would take many seconds.
@@ -90,20 +91,27 @@ prepare() {
     install_wheel "$environment"
 }
 
-# Tests the installed wheel and the program $1. Further arguments go to pytest.
-run_suites() {
-    local root="$PWD" suite code failed=0 has_run=
+# Runs pytest on the installed wheel and the program $1. Further arguments go to pytest.
+run_pytest() (
+    local root="$PWD"
     STAR_PROGRAM="$(realpath "${1:?the program star}")"
     export STAR_PROGRAM STAR_EXAMPLES="$root/docs/use/python.md" PYTHONPYCACHEPREFIX="$target/python-test/cache"
-    unset STAR_TEST_TRITON
+    # Container images often set this. Every Python process of every test would then compile all that it imports.
+    unset PYTHONDONTWRITEBYTECODE STAR_TEST_TRITON
     ! has_triton || export STAR_TEST_TRITON="$triton"
     PATH="$PATH:$target/prometheus/usr/bin"
     # Elsewhere, so that nothing but the installed package can be found.
     cd "$target/python-test"
+    exec "$environment/bin/python" -m pytest --config-file "$root/pyproject.toml" "${@:2}"
+)
+
+# Runs all suites with the program $1. Further arguments go to pytest.
+run_suites() {
+    local suite code failed=0 has_run=
     # One run for each suite, because they have modules of the same names.
     for suite in "${suites[@]}"; do
         code=0
-        "$environment/bin/python" -m pytest --config-file "$root/pyproject.toml" -m "$selection" "$root/$suite" "${@:2}" || code=$?
+        run_pytest "${1:-}" -m "$selection" "$PWD/$suite" "${@:2}" || code=$?
         # Code 5 means that the suite has no such test, which is a failure unless the arguments select tests.
         [ "$code" -eq 5 ] && [ $# -gt 1 ] && continue
         has_run=yes
@@ -124,6 +132,7 @@ case "${1:-}" in
     install) install_libraries ;;
     prepare) prepare "${2:-$target/debug/star}" ;;
     run) run_suites "${@:2}" ;;
+    pytest) run_pytest "${@:2}" ;;
     test)
         prepare "${2:-}"
         run_suites "${@:2}"
@@ -143,7 +152,7 @@ case "${1:-}" in
         install_wheel "$environment"
         ;;
     *)
-        sed -n '2,8s/^# *//p' "$0" >&2
+        sed -n '2,9s/^# *//p' "$0" >&2
         exit 2
         ;;
 esac

@@ -8,6 +8,6 @@ case " $* " in
 esac
 case "$CARGO_PKG_NAME/$CARGO_CRATE_NAME" in
     star-model/* | star-journal/* | star-objstore/*) exec "$@" ;;
-    star-sim/integration | star-control/star_control | star-replication/counts) exec "$@" ;;
+    star-control/star_control | star-replication/counts) exec "$@" ;;
     *) exec "$@" -C opt-level=0 ;;
 esac

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; all by default. `sim/kills` names some steps of one part.
+# The parts are rust, docs, sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; all by default.
+# `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
 #   AGAIN=1    repeats steps that have passed
@@ -25,9 +26,24 @@ fingerprint() {
 }
 logs="$target/soak/$(fingerprint)-x$scale"
 source scripts/phases.sh
+source scripts/runners.sh
 
 # Runs a command of make, whatever variables and options this script's own `make` was given.
 submake() { MAKEFLAGS='' make --no-print-directory CARGO="$cargo" "$@"; }
+
+# long_tests FILTER [OPTION...]: the Rust tests that the gate leaves out.
+long_tests() {
+    scripts/cargo-tool.sh cargo-nextest && scripts/need.sh redis-server ip mkfs.ext4 && scripts/triton.sh "$target/triton" || return
+    build_tests && nextest "$step" "($long) and ($1)" "${@:2}"
+}
+
+computing_tests() { long_tests "$computing" --profile idle; }
+
+mutation_tests() { scripts/cargo-tool.sh cargo-nextest && build_tests && FUZZ_PERCENT=$((100 * scale)) nextest "$step" 'package(star-fuzz)' --profile idle; }
+
+server_tests() { long_tests "not ($computing)" --test-threads 2; }
+
+program_docs() { RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --bins; }
 
 # simulate SEEDS OPTION...: the build of the tests has debug assertions and overflow checks. The gate's seeds are below 10,000.
 simulate() {
@@ -82,7 +98,12 @@ simulate_control_plane() {
 # One line for each step: its name, and its command.
 steps() {
     local mode servers sync when
+    echo "rust/computing computing_tests"
+    echo "rust/servers server_tests"
+    echo "rust/mutations mutation_tests"
+    echo "docs program_docs"
     for mode in links turnover churn loss kills slow; do
+        echo "sim/$mode/mixed simulate 2000 --mode $mode --mixed"
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
         echo "sim/$mode/ring simulate 400 --mode $mode --ring --busy --late --objects"
@@ -158,7 +179,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 

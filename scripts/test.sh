@@ -1,15 +1,18 @@
 #!/usr/bin/env bash
-# Installs what the tests need, builds and runs them, and prints the time of each phase: test.sh [--quick]
-# --quick leaves out the slow tests, the doc tests, the Python suites and the packages.
+# Installs what the tests need, builds and runs them, and prints the time of each phase: test.sh [--quick|--lint]
+# --quick leaves out the slow tests, the doc tests, the Python suites and the packages. --lint adds the checks of `make lint`.
 # With CI=true, anything that cannot run is a failure. Otherwise the last line names and counts what was skipped.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+is_quick=
+has_lints=
 case "$*" in
-    "") is_quick= ;;
+    "") ;;
+    --lint) has_lints=yes ;;
     --quick) is_quick=yes ;;
     *)
-        echo "usage: $0 [--quick]" >&2
+        echo "usage: $0 [--quick|--lint]" >&2
         exit 2
         ;;
 esac
@@ -26,7 +29,13 @@ logs="$target/test-logs"
 rm -rf "$logs"
 mkdir -p "$logs"
 source scripts/phases.sh
-PATH="$target/tools/bin:$PATH:/usr/sbin:/sbin"
+source scripts/runners.sh
+
+# For a run from an empty `target` on two Intel Xeon cores at 2.0 GHz, with the settings of .ci/run.
+[ -n "$is_quick" ] || budgets=(
+    [build]=1600 [text-lints]=80 [install]=150 [rust-lints]=700 [requirements]=10 [simulations]=550 [wheel]=40 [doc-tests]=40
+    [python]=100 [s3]=250 [admin]=130 [harness]=40 [packages]=20 [rust]=1000 [timed-rust]=250 [timed-python]=40
+)
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
 # instead: marker, requirement, and a command that succeeds if it is met.
@@ -48,11 +57,6 @@ with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedsta
 END
 }
 
-# The tests that only compute, as a filter of nextest. No clock affects them.
-computing='package(star-sim) or package(star-model) or package(star-fuzz) or package(star-protocol) or package(star-history)'
-computing+=' or binary(counts) or (package(star-control) and test(/^plan::/))'
-computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_points)|fill|pieces|lengths)::/))'
-
 # The tests that --quick leaves out.
 slow='bad_input|bench|beyond_memory|chaos|compare|craq|damage_matrix|disks|exhaustive|faults|fill|full_stop|journal_recovery|keys'
 slow+='|last_copy|leaving|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|snapshot_holes|star|triton|up|write_threads'
@@ -63,6 +67,7 @@ optional() { "$@" || [ "${CI:-}" != true ]; }
 
 install() {
     scripts/cargo-tool.sh cargo-nextest || return
+    "$cargo" fetch --locked --quiet --target "$(rustc --print host-tuple)" || return
     [ -z "$is_quick" ] || return 0
     local program
     for program in redis-server python3 valgrind strace ip mkfs.ext4 curl openssl chromium-headless-shell; do
@@ -75,13 +80,10 @@ install() {
     optional scripts/triton.sh "$target/triton"
 }
 
-# Every command names the same packages and targets, so that Cargo compiles each crate once.
-targets=(--workspace --tests)
-
 # Prints the skips, and writes the filter of the tests that can run.
 probe() {
-    local marker requirement command tests filter='all()'
-    [ -z "$is_quick" ] || filter="not ($slow)"
+    local marker requirement command tests filter="not ($long)"
+    [ -z "$is_quick" ] || filter+=" and not ($slow)"
     while IFS='|' read -r marker requirement command; do
         eval "$command" < /dev/null > /dev/null 2>&1 && continue
         tests="$(cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline \
@@ -92,10 +94,29 @@ probe() {
     echo "$filter" > "$logs/filter"
 }
 
-# nextest FILTER [OPTION...]
-nextest() {
-    cargo-nextest nextest run "${targets[@]}" --cargo-quiet --color never \
-        --filterset "$(cat "$logs/filter") and ($1)" "${@:2}"
+# rust_tests NAME FILTER [OPTION...]
+rust_tests() { allowing_reruns nextest "$1" "$(cat "$logs/filter") and ($2)" "${@:3}"; }
+
+# The Python suites, by the names of their phases.
+declare -A suites=([python]=star/python/tests [s3]=star/s3/tests [admin]=star/cli/tests/admin [harness]=lab/test_support/tests)
+
+python_tests() { allowing_reruns pytest "$1" -m "not soak and not timed" "$PWD/${suites[$1]}"; }
+
+timed_python_tests() {
+    local name failed=0
+    for name in python s3 admin; do
+        allowing_reruns pytest "timed-$name" -m "timed and not soak" "$PWD/${suites[$name]}" || failed=1
+    done
+    return "$failed"
+}
+
+await_phases() {
+    local name
+    for name in "$@"; do
+        [ -n "${background[$name]:-}" ] || continue
+        echo "== waiting for $name"
+        await_phase "$name" || true
+    done
 }
 
 # Runs a command in the CPU time that others leave.
@@ -120,30 +141,47 @@ fail() {
     exit 1
 }
 
-start_phase build env RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "$cargo" test "${targets[@]}" --no-run
+start_phase build build_tests
+if [ -n "$has_lints" ]; then
+    run_phase text-lints scripts/lint.sh text || fail "the format or a lint has failed (see above)"
+fi
 run_phase install install || fail "cannot install what the tests need (see above)"
+if [ -n "$has_lints" ]; then
+    # The lints get the CPU time that the tests leave. Their own directory keeps them from holding Cargo's lock.
+    start_phase rust-lints at_idle_priority env CARGO_TARGET_DIR="$target/lint" CARGO_PROFILE_DEV_OPT_LEVEL=0 scripts/lint.sh rust
+fi
 # In the background, because bash delays its signal handlers until a foreground command has ended.
 tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' &
 wait $! || true
-await_phase build > /dev/null || fail "the tests do not compile (see above)"
+await_phase build || fail "the tests do not compile (see above)"
 run_phase requirements probe || fail "cannot list the tests (see above)"
 if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then
     report || exit
 fi
 
 # Tests of real servers wait much of the time. Those that only compute get the CPU time that they leave.
-start_phase simulations at_idle_priority nextest "$computing" --profile idle
+start_phase simulations at_idle_priority rust_tests simulations "$computing" --profile idle
+has_python=
 if [ -z "$is_quick" ]; then
     run_phase wheel python_step prepare "$target/debug/star" || true
     if ! grep -q ^SKIPPED "$logs/wheel.log" && grep -q '^0 ' "$logs/wheel.result"; then
-        start_phase python scripts/python.sh run "$target/debug/star"
+        has_python=yes
+        for name in python s3 admin harness; do
+            start_phase "$name" python_tests "$name"
+        done
     fi
     run_phase doc-tests "$cargo" test --workspace --doc --no-fail-fast --quiet || true
     start_phase packages packaging/tests/quick.sh "$target/debug/star"
 fi
-run_phase rust nextest "not ($computing)" || true
-for name in "${!background[@]}"; do
-    echo "== waiting for $name"
-    await_phase "$name" || true
-done
+run_phase rust rust_tests rust "not ($computing) and not group(timed)" || true
+await_phases "${!suites[@]}" packages
+
+# These depend on time, so only work at idle priority runs beside them.
+run_phase timed-rust rust_tests timed-rust "group(timed)" || true
+[ -z "$has_python" ] || run_phase timed-python timed_python_tests || true
+await_phases simulations rust-lints
+
+[ ! -s "$logs/reruns" ] || run_phase reruns rerun || true
+[ ! -e "$TEST_STAR_TIMES" ] || sort --reverse --numeric-sort --output "$TEST_STAR_TIMES" "$TEST_STAR_TIMES"
+echo "== the CPU time and the elapsed time of each test are in $TEST_STAR_TIMES"
 report

@@ -22,12 +22,12 @@ use star_core::{
     protocol::{Effects, Input, Protocol},
     server::{Handle, Hello, Limits, Peer, Server, bind},
 };
+use star_test_support::time_limit;
 use tokio::{runtime, task::LocalSet};
 
 const LOW: ServerId = ServerId(0);
 const HIGH: ServerId = ServerId(1);
 const MIB: usize = 1 << 20;
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 struct Numbered(u64, Bytes);
@@ -124,7 +124,7 @@ impl Running {
     #[track_caller]
     fn expect_events(&self, all: impl IntoIterator<Item = Event>) {
         for one in all {
-            assert_eq!(self.events.recv_timeout(TIMEOUT), Ok(one));
+            assert_eq!(self.events.recv_timeout(time_limit()), Ok(one));
         }
     }
 
@@ -145,7 +145,7 @@ struct FakePeer(TcpStream);
 
 impl FakePeer {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(time_limit())).unwrap();
         Self(stream)
     }
 
@@ -167,7 +167,7 @@ impl FakePeer {
     fn next(&mut self, kind: FrameKind) -> Option<(u64, Vec<u8>)> {
         let began = Clock.now();
         while self.0.peek(&mut [0]).unwrap() > 0 {
-            assert!(Clock.now().since(began) < TIMEOUT, "only frames of other kinds arrive");
+            assert!(Clock.now().since(began) < time_limit(), "only frames of other kinds arrive");
             let mut fixed = [0; frame::FIXED_BYTES];
             self.0.read_exact(&mut fixed).unwrap();
             let length = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().unwrap()) as usize;
@@ -187,7 +187,7 @@ impl FakePeer {
     fn is_silent(&self) -> bool {
         self.0.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let peeked = self.0.peek(&mut [0]);
-        self.0.set_read_timeout(Some(TIMEOUT)).unwrap();
+        self.0.set_read_timeout(Some(time_limit())).unwrap();
         peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 }
@@ -235,7 +235,7 @@ fn two_servers_come_to_share_a_connection_without_loss_and_again_after_a_break()
         let began = Clock.now();
         let mut is_shared = false;
         while !is_shared {
-            assert!(Clock.now().since(began) < TIMEOUT, "each keeps its own connection");
+            assert!(Clock.now().since(began) < time_limit(), "each keeps its own connection");
             is_shared = (connections_to(&low), connections_to(&high)) == (0, 1);
             low.send(0..500, 10_000);
             high.send(0..500, 10_000);

@@ -14,12 +14,9 @@ use star_core::{
     message::Condition,
     server::{Limits, bind},
 };
-use star_test_support::{block_on, free_addr};
+use star_test_support::{block_on, free_addr, time_limit};
 
 const CHAINS: u16 = 2;
-
-/// Far longer than anything here takes, even on a machine that has much else to do.
-const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Leases that a busy machine does not lose.
 const LEASE: LeaseConfig = LeaseConfig { ttl: Duration::from_secs(3), drift_margin: Duration::from_millis(300) };
@@ -51,7 +48,7 @@ fn config() -> NodeConfig {
 }
 
 async fn client(addr: &str) -> StarClient {
-    let options = Options { give_up_after: PATIENCE, ..Options::one_server() };
+    let options = Options { give_up_after: time_limit(), ..Options::one_server() };
     StarClient::connect(&[addr.to_owned()], options).await.expect("it answers")
 }
 
@@ -72,7 +69,7 @@ async fn wait_for(coordinator: &StarClient, what: &str, wanted: impl Fn(&Cluster
             }
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("never came: {what}"))
+    tokio::time::timeout(time_limit(), waiting).await.unwrap_or_else(|_| panic!("never came: {what}"))
 }
 
 fn is_whole(state: &ClusterState, nodes: usize) -> bool {
@@ -136,7 +133,7 @@ fn the_chain_goes_on_without_its_head_middle_or_tail_and_takes_them_back_at_its_
             let node = nodes.swap_remove(at);
             let addr = node.addr().to_owned();
             let rest: Vec<String> = nodes.iter().map(|node| node.addr().to_owned()).collect();
-            let options = Options { give_up_after: PATIENCE, only_given: true, ..Options::one_server() };
+            let options = Options { give_up_after: time_limit(), only_given: true, ..Options::one_server() };
             let client_of_rest = StarClient::connect(&rest, options).await.expect("they answer");
             // Under way while the node goes away: answered in any case, and kept.
             let going_away = tokio::task::spawn_blocking(move || node.stop());

@@ -10,7 +10,7 @@ use star_test_support::{Place, Process, Run, Signal, pause, star, wait_until};
 
 /// Runs `star chaos`, which injects each kind of fault once before it repeats one. Nothing may be wrong or left behind.
 fn chaos(args: &[&str]) -> Value {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let report = place.run(&[&["chaos", "--json", "--history", "h.jsonl"], args].concat()).expect(0).json();
     for never in ["lost_writes", "lost_to_power", "stale_reads", "duplicated_effects", "wrong"] {
         assert_eq!(report[never], 0, "{report:#}");
@@ -49,7 +49,7 @@ fn nothing_is_lost_across_distant_sites_in_network_namespaces() {
 
 #[test]
 fn round_trips_need_a_value_for_each_pair_of_servers() {
-    let run = Place::new(1).run(&["chaos", "--round-trips", "20,110,250"]).expect(2);
+    let run = Place::new(1).with_default_lease().run(&["chaos", "--round-trips", "20,110,250"]).expect(2);
     assert!(run.stderr.contains("5 servers need 10"), "{run:?}");
 }
 
@@ -128,7 +128,7 @@ fn nothing_is_lost_with_tls_and_client_keys() {
 
 #[test]
 fn faults_that_change_members_name_their_requirements() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     for (servers, faults, why) in [("2", "wipe", "at least 3 servers"), ("3", "disk,replace", "use separate runs")] {
         let refused = place.run(&["chaos", "--servers", servers, "--faults", faults]).expect(2);
         assert!(refused.stderr.contains(why), "{refused:#?}");
@@ -137,7 +137,7 @@ fn faults_that_change_members_name_their_requirements() {
 
 #[test]
 fn the_power_fault_names_its_requirements() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     // Without `unshare` on the path, no user can mount the disk.
     let run = star(place.path(), &["chaos", "--servers", "3", "--faults", "power"]).env("PATH", place.path()).output();
     let refused = Run::of(&run.expect("the program runs")).expect(1);
@@ -159,7 +159,7 @@ fn nothing_is_lost_on_redis_when_power_fails() {
 /// Shows that the tests above find a server that acknowledges before its disk has the write.
 #[test]
 fn writes_are_lost_on_redis_without_syncs_when_power_fails() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let library = place.path().join("no_sync.so");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/no_sync.c");
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
@@ -193,7 +193,7 @@ fn ctrl_c_leaves_nothing_behind() {
 
 /// Ends a run with three servers early. Returns the directory in which it was.
 fn leaves_nothing_after_ctrl_c(args: &[&str]) -> PathBuf {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let temporary = place.path().join("tmp");
     std::fs::create_dir(&temporary).expect("a directory");
     let mut command = star(place.path(), args);

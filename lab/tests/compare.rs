@@ -16,7 +16,7 @@ fn report(place: &Place, name: &str) -> String {
 
 #[test]
 fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let run = compare(&place, &["--rows", "SET, 1", "--systems", "star,redis"]);
     let cells = run.json();
     let cells = cells.as_array().expect("cells");
@@ -43,7 +43,7 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
 
 #[test]
 fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let run = compare(&place, &["--rows", "GET at one server", "--systems", "star,craq,raft,redis"]);
     let cells = run.json();
     let cells = cells.as_array().expect("cells");
@@ -61,7 +61,7 @@ fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
 
 #[test]
 fn systems_with_tls_stand_beside_those_without_on_redis_too() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let rows = ["--rows", "SET, 256", "--rows", "GET of 64 KiB"];
     let cells = compare(&place, &[&rows[..], &["--systems", "star-tls,star,redis-tls"]].concat()).json();
     let cells = cells.as_array().expect("cells");
@@ -77,7 +77,7 @@ fn systems_with_tls_stand_beside_those_without_on_redis_too() {
 
 #[test]
 fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let cells = compare(&place, &["--rows", "SET to disk", "--systems", "star,craq,redis"]).json();
     let cells = cells.as_array().expect("cells");
     assert_eq!(cells.len(), 2, "CRAQ has no disk: {cells:?}");
@@ -90,7 +90,7 @@ fn writes_to_disk_have_a_row_where_a_system_has_a_disk_on_redis_too() {
 
 /// Measures 16 KiB writes on Star and on CRAQ in network namespaces, and returns each run's writes per second.
 fn rate_limited_writes(limit: &str) -> Vec<f64> {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let systems = ["--systems", "star,craq", "--craq-layouts", "single,mesh", "--set", "journal.sync=off"];
     let load = [
         "compare",
@@ -136,7 +136,7 @@ fn interface_rates_bound_the_throughput_in_network_namespaces() {
 
 #[test]
 fn each_cluster_size_removes_its_network_in_network_namespaces() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let load = ["compare", "--seconds", "0.1", "--rows", "SET, 64", "--systems", "star", "--servers", "2,3"];
     let reports = place.run(&[&load[..], &["--apart", "--json"]].concat()).expect(0).json()[1]["reports"].take();
     assert_eq!(reports.as_array().map(Vec::len), Some(5), "a system alone has the least number of rounds");
@@ -147,7 +147,7 @@ fn each_cluster_size_removes_its_network_in_network_namespaces() {
 // A slow machine only adds to a latency.
 #[test]
 fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let has_taps = "unshare --net ip tuntap add dev tap0 mode tap";
     if !Command::new("bash").args(["-c", has_taps]).output().expect("bash runs").status.success() {
         let run = place.run(&["compare", "--apart", "--link-delay", "2ms"]).expect(1);
@@ -163,7 +163,7 @@ fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
 
 #[test]
 fn quotas_bound_the_cpu_time_of_each_server_or_say_what_they_need() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let load = ["--rows", "SET, 256", "--systems", "star,craq", "--cpu-quota", "5%", "--seconds", "1"];
     let mut run = star(place.path(), &[&["compare", "--rounds", "1", "--json"], &load[..]].concat());
     let run = Run::of(&run.output().expect("the program runs"));
@@ -185,7 +185,7 @@ fn quotas_bound_the_cpu_time_of_each_server_or_say_what_they_need() {
 
 #[test]
 fn apart_names_what_it_needs() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let run = star(place.path(), &["compare", "--systems", "star", "--apart"]).env("PATH", place.path()).output();
     let run = Run::of(&run.expect("the program runs")).expect(1);
     assert!(run.stderr.contains("--apart needs root and the package iproute2"), "{run:#?}");
@@ -194,7 +194,7 @@ fn apart_names_what_it_needs() {
 
 #[test]
 fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let cells = compare(&place, &["--systems", "star", "--servers", "3,1"]).json();
     let servers: Vec<_> = cells.as_array().expect("cells").iter().map(|cell| cell["servers"].clone()).collect();
     assert_eq!((&servers[0], servers.last()), (&1.into(), Some(&3.into())), "in order: {servers:?}");
@@ -216,7 +216,7 @@ fn numbers_of_servers_shares_of_writes_and_fixed_rates_are_drawn() {
 
 #[test]
 fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let report = place.path().join("report/table.md");
     let args = ["--seconds", "0.2", "--rounds", "99", "--servers", "1", "--systems", "star", "--rows", "SET, 1"];
     let compare = star(place.path(), &[&["compare", "--out", "report"], &args[..]].concat())
@@ -236,7 +236,7 @@ fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
 
 #[test]
 fn what_is_not_there_is_left_out_and_what_makes_no_sense_is_refused() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     let unknown = place.run(&["compare", "--rows", "FLY"]).expect(2);
     assert!(unknown.stderr.contains("SET, 1 client"), "{unknown:#?}");
     std::fs::write(place.path().join("file"), "").expect("a file");

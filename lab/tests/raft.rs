@@ -19,10 +19,8 @@ use star_history::{
     History, Op, Record,
     linearizable::{self, Verdict, wgl},
 };
-use star_test_support::{Cluster, Place, block_on};
+use star_test_support::{Cluster, Place, block_on, time_limit};
 
-/// Far longer than anything here takes, even on a machine that has much else to do.
-const PATIENCE: Duration = Duration::from_secs(120);
 const SERVERS: usize = 3;
 
 /// The shell of a server, on its stdin and stdout.
@@ -84,9 +82,9 @@ impl KvServers {
 
     /// The place of the server that leads.
     async fn leader(&self) -> usize {
-        let ends = Clock.now() + PATIENCE;
+        let ends = Clock.now() + time_limit();
         loop {
-            let said = self.client(999, PATIENCE).status().await;
+            let said = self.client(999, time_limit()).status().await;
             let leads = |text: &str| serde_json::from_str::<Value>(text).is_ok_and(|said| said["role"] == "leader");
             if let Some(place) = said.iter().position(|(_, text)| leads(text)) {
                 return place;
@@ -128,13 +126,13 @@ async fn load(mut client: KvClient, id: u32, stop: Arc<AtomicBool>, history: Arc
 async fn histories_stay_linearizable_when_the_leader_and_followers_are_killed_and_all_start_again_from_disk() {
     let mut group = KvServers::start();
     let (stop, history) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(History::new())));
-    group.client(1, PATIENCE).put(&Value::from("first"), &Value::from(1)).await.expect("a put");
+    group.client(1, time_limit()).put(&Value::from("first"), &Value::from(1)).await.expect("a put");
     let clients: Vec<_> = (1..=4)
-        .map(|id| tokio::spawn(load(group.client(id, PATIENCE), id, Arc::clone(&stop), Arc::clone(&history))))
+        .map(|id| tokio::spawn(load(group.client(id, time_limit()), id, Arc::clone(&stop), Arc::clone(&history))))
         .collect();
     let operations = || history.lock().expect("a lock").operations().len();
     let grown = async |more: usize| {
-        let (wanted, ends) = (operations() + more, Clock.now() + PATIENCE);
+        let (wanted, ends) = (operations() + more, Clock.now() + time_limit());
         while operations() < wanted {
             assert!(Clock.now() < ends, "the load stands still");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -158,7 +156,7 @@ async fn histories_stay_linearizable_when_the_leader_and_followers_are_killed_an
     for client in clients {
         client.await.expect("it ends");
     }
-    let first = group.client(9, PATIENCE).get(&Value::from("first")).await.expect("a get");
+    let first = group.client(9, time_limit()).get(&Value::from("first")).await.expect("a get");
     assert_eq!(first.map(|(value, _)| value), Some("1".to_owned()));
     let history = history.lock().expect("a lock");
     let report = linearizable::check(&history, wgl::STATES_MAX);
@@ -170,7 +168,7 @@ fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_a
     block_on(async {
         let mut group = KvServers::start();
         let (key, value) = (Value::from("k"), serde_json::json!({"a": [1, null]}));
-        group.client(1, PATIENCE).put(&key, &value).await.expect("a put");
+        group.client(1, time_limit()).put(&key, &value).await.expect("a put");
         let leader = group.leader().await;
         // The leader alone, by number and by port; then the others cannot reach each other either.
         let others = [(leader + 1) % SERVERS, (leader + 2) % SERVERS];
@@ -181,7 +179,7 @@ fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_a
         assert!(group.server(others[0]).says(&format!("failLink {}", others[1] + 1)).ends_with("is broken"));
         // Each server says so; the one that leads yet, after it has waited for a majority.
         let mut impatient = group.client(2, Duration::from_secs(5));
-        let (mut is_said, ends) = ([false, false], Clock.now() + PATIENCE);
+        let (mut is_said, ends) = ([false, false], Clock.now() + time_limit());
         while is_said != [true, true] {
             let read = impatient.get(&key).await.expect_err("no majority").to_string();
             let written = impatient.put(&key, &Value::from(2)).await.expect_err("no majority").to_string();
@@ -190,7 +188,7 @@ fn without_a_majority_everything_is_refused_and_says_so_and_goes_on_when_links_a
             assert!(Clock.now() < ends, "{read}; {written}");
         }
         assert!(group.server(leader).says(&format!("fixLink {}", others[0] + 1)).ends_with("is restored"));
-        let (text, _) = group.client(1, PATIENCE).get(&key).await.expect("a majority").expect("a value");
+        let (text, _) = group.client(1, time_limit()).get(&key).await.expect("a majority").expect("a value");
         // The refused put may have been done: it said that it does not know.
         assert!(*text == *value.to_string() || text == "2", "{text}");
     });

@@ -108,9 +108,9 @@ pub(crate) struct StartArgs {
     /// Control plane for the Star servers
     #[arg(long, value_name = "PLANE", default_value = "auto")]
     pub(crate) control: ControlChoice,
-    /// How long to wait until a service is ready
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = star_core::config::units::parse_duration)]
-    pub(crate) timeout: Duration,
+    /// How long to wait until a service is ready [default: until it has made no progress for 30 s]
+    #[arg(long, value_name = "TIME", value_parser = star_core::config::units::parse_duration)]
+    pub(crate) timeout: Option<Duration>,
     /// Accept data loss: start the servers even if no store is known to hold all objects
     #[arg(long)]
     pub(crate) lose_objects: bool,

@@ -116,11 +116,11 @@ impl ServiceError {
             }
             Self::Died { tail, .. } => format!("the full log is {}", tail.path.display()),
             Self::NotReady { service: Service::Objstore, .. } => {
-                "start any servers on other machines, or raise --timeout. If the missing data is permanently lost: \
+                "start any servers on other machines, or wait longer with --timeout. If the missing data is permanently lost: \
                  service_manager restart objstore --lose-objects"
                     .into()
             }
-            Self::NotReady { .. } => "check the log above, or raise --timeout".into(),
+            Self::NotReady { .. } => "check the log above, or wait longer with --timeout".into(),
             Self::NoRedis { .. } => "start it: service_manager start redis".into(),
             Self::OtherControl { asked, .. } => {
                 format!("service_manager restart objstore --control {asked} --lose-objects (this loses all objects)")

@@ -16,7 +16,7 @@ mod report;
 mod settings;
 mod triton;
 
-use std::{process::ExitCode, time::Duration};
+use std::process::ExitCode;
 
 use args::{Cli, Command, StartArgs, StopArgs};
 use clap::Parser;
@@ -94,7 +94,7 @@ fn manager(settings: Settings, start: Option<&StartArgs>, stop: Option<&StopArgs
     Manager {
         settings,
         control: start.map_or(ControlChoice::Auto, |start| start.control),
-        timeout: start.map_or(Duration::from_secs(30), |start| start.timeout),
+        timeout: start.and_then(|start| start.timeout),
         grace: stop.and_then(|stop| stop.grace),
         loses_objects: false,
         begins_anew: start.is_some_and(|start| start.lose_objects),

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use star_core::network::ClientOptions;
-use star_core::{Clock, Time, machine, signals::Signals};
+use star_core::{Clock, Time, machine, signals::Signals, status::ServerStatus};
+use star_host::StartTimeout;
 use tokio::task::JoinSet;
 
 use crate::{
@@ -24,6 +25,8 @@ const ANSWER: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(5);
 /// The same for Triton, which lets answers under way and all models come to an end.
 const TRITON_GRACE: Duration = Duration::from_secs(30);
+/// How long a start may make no progress, unless the caller sets a timeout.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often it is looked whether a service is ready.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How often it is said what is waited for, if that has not changed.
@@ -34,8 +37,8 @@ const SAY_EVERY: Duration = Duration::from_secs(5);
 pub(crate) struct Manager {
     pub(crate) settings: Settings,
     pub(crate) control: ControlChoice,
-    /// How long a service may take until it is ready.
-    pub(crate) timeout: Duration,
+    /// How long a service may take until it is ready; `None`: as long as it makes progress.
+    pub(crate) timeout: Option<Duration>,
     /// How long a process may take to end by itself; `None`: as long as suits its service.
     pub(crate) grace: Option<Duration>,
     /// Whether what the servers' stores hold is given up when they are stopped.
@@ -77,9 +80,10 @@ impl Manager {
     async fn lock(&self) -> Result<Lock, ServiceError> {
         let directory = &self.settings.directory;
         directory.create()?;
-        // Another manager takes no longer than a start with everything that it must stop again.
-        let limit =
-            self.timeout + 2 * self.grace(Service::Triton).max(self.grace(Service::Objstore)) + Duration::from_secs(10);
+        // Another manager usually takes no longer than a start with everything that it must stop again.
+        let limit = self.timeout.unwrap_or(STALL_TIMEOUT)
+            + 2 * self.grace(Service::Triton).max(self.grace(Service::Objstore))
+            + Duration::from_secs(10);
         let at = directory.path().display();
         directory.lock(limit, || say(format!("waiting for another service_manager, which has locked {at}"))).await
     }
@@ -226,7 +230,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Waits until every process of the record is healthy, at most the timeout from `began` on. One that this call started
+    /// Waits until every process of the record is healthy, unless the start stalls or exceeds its timeout. One that this call started
     /// and that ends meanwhile is an error at once. Another one that ends meanwhile is missing from then on: false. It may
     /// have been killed before, for a process is there until the last of its threads has ended.
     async fn wait_until_ready(
@@ -237,8 +241,16 @@ impl Manager {
     ) -> Result<bool, ServiceError> {
         let mut last_said = Clock.now();
         let mut ready_before = 0;
+        let mut stall = StartTimeout::new(Clock.now(), STALL_TIMEOUT.max(self.settings.config.control.stop_within()));
         loop {
-            let healths = self.healths(record, started).await;
+            let mut statuses = Vec::new();
+            let healths = self.healths(record, started, &mut statuses).await;
+            statuses.iter().for_each(|status| stall.record_status(Clock.now(), status));
+            for (process, health) in record.processes.iter().zip(&healths) {
+                if health.is_err() && statuses.iter().all(|status| status.name != process.name) {
+                    stall.record_process(Clock.now(), process.identity.pid);
+                }
+            }
             // Only now: what answered may have been another process, at a port that ours did not get.
             check_alive(started)?;
             if record.processes.iter().any(|process| !record.is_alive(process) && !is_one_of(started, process)) {
@@ -259,7 +271,7 @@ impl Manager {
                 (ready_before, last_said) = (ready, Clock.now());
             }
             let waited = Clock.now().since(began);
-            if waited >= self.timeout {
+            if self.timeout.map_or_else(|| stall.has_expired(Clock.now()), |timeout| waited >= timeout) {
                 let not_ready = record.processes.iter().zip(&healths).filter(|(_, health)| health.is_err());
                 let tails_of = not_ready.map(|(process, _)| tail(process)).collect();
                 return Err(ServiceError::NotReady { service: record.service, waited, waiting, tails_of });
@@ -357,7 +369,7 @@ impl Manager {
 
     async fn status_of(&self, service: Service) -> Result<ServiceStatus, ServiceError> {
         let record = self.settings.directory.load(service)?;
-        let healths = self.healths(&record, &[]).await;
+        let healths = self.healths(&record, &[], &mut Vec::new()).await;
         let mut processes: Vec<_> = record
             .processes
             .iter()
@@ -383,7 +395,13 @@ impl Manager {
 
     /// Asks all processes of a record at once how they are; the answers come in the order of the record.
     /// Of those that were `started` just now it is known how many threads write.
-    async fn healths(&self, record: &Record, started: &[Started]) -> Vec<Result<String, String>> {
+    /// The statuses of the servers that answer are added to `statuses`.
+    async fn healths(
+        &self,
+        record: &Record,
+        started: &[Started],
+        statuses: &mut Vec<ServerStatus>,
+    ) -> Vec<Result<String, String>> {
         if record.service != Service::Objstore {
             let mut healths = Vec::new();
             for process in &record.processes {
@@ -415,12 +433,16 @@ impl Manager {
             let options = ClientOptions { credentials, ..options };
             asked.spawn(async move {
                 let dead = Err("has exited".to_owned());
-                (place, if alive { objstore::health(&name, &addr, writers, options).await } else { dead })
+                let mut seen = Vec::new();
+                let health =
+                    if alive { objstore::health(&name, &addr, writers, options, &mut seen).await } else { dead };
+                (place, health, seen)
             });
         }
         let mut answers = asked.join_all().await;
-        answers.sort_by_key(|(place, _)| *place);
-        answers.into_iter().map(|(_, health)| health).collect()
+        answers.sort_by_key(|(place, ..)| *place);
+        statuses.extend(answers.iter_mut().flat_map(|(_, _, seen)| seen.drain(..)));
+        answers.into_iter().map(|(_, health, _)| health).collect()
     }
 }
 

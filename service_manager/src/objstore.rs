@@ -92,15 +92,24 @@ pub(crate) fn has_journals(settings: &Settings) -> bool {
 }
 
 /// Whether a server is ready with all its threads that write, which are at least so many; the error says what it lacks.
-pub(crate) async fn health(name: &str, addr: &str, writers: usize, options: ClientOptions) -> Result<String, String> {
+/// Each status that it receives is added to `seen`.
+pub(crate) async fn health(
+    name: &str,
+    addr: &str,
+    writers: usize,
+    options: ClientOptions,
+    seen: &mut Vec<ServerStatus>,
+) -> Result<String, String> {
     let first = status(name, addr, &options).await?;
+    seen.push(first.clone());
     let (mut serving, mut leading) = ready(&first)?;
     let servers = first.cluster.as_ref().map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
     let others: Vec<_> = servers.iter().filter(|one| one.machine == name && one.standing.is_active()).collect();
     for other in &others {
         let lacks = |why| format!("{}: {why}", other.name);
-        let parts =
-            status(&other.name, &other.addr, &options).await.and_then(|status| ready(&status)).map_err(lacks)?;
+        let status = status(&other.name, &other.addr, &options).await.map_err(lacks)?;
+        seen.push(status.clone());
+        let parts = ready(&status).map_err(lacks)?;
         (serving, leading) = (serving + parts.0, leading + parts.1);
     }
     if others.len() + 1 < writers {

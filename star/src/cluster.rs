@@ -6,17 +6,17 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
-use star_control::{ClusterState, LeaseConfig, PlanConfig};
+use star_control::{LeaseConfig, PlanConfig};
 use star_core::{
     Clock, Incarnation, ServerId,
     cluster::{ClusterError, ClusterManager, Running, ServerInfo, Topology, TopologyError},
     config::{GroupAccess, ReaderIo},
-    message::{RequestBody, Response, ResponseBody},
-    network::{ClientOptions, NetworkError, TcpClient},
+    message::{RequestBody, ResponseBody},
+    network::{ClientOptions, TcpClient},
     server::{BindError, Limits, bind},
+    status::ServerStatus,
 };
-use star_host::ControlOptions;
+use star_host::{ControlOptions, StartTimeout};
 
 use crate::{
     client::{ClientError, Options, StarClient},
@@ -24,8 +24,8 @@ use crate::{
     server::{ServerOptions, StarServer},
 };
 
-/// How long a local cluster may take until it serves.
-const READY_WITHIN: Duration = Duration::from_secs(20);
+/// How long a start may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const STARS: u16 = 8;
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
@@ -41,8 +41,8 @@ pub enum LocalError {
     /// A server cannot listen on a port.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The named server started, but was not ready within 20 s.
-    #[error("server {0} started, but is not ready after {READY_WITHIN:?}; see its log for the cause")]
+    /// The named server started, but is not ready, and has made no progress for 20 s.
+    #[error("server {0} started, but is not ready after {STALL_TIMEOUT:?} without progress; see its log for the cause")]
     NotServing(String),
     /// An I/O error occurred, usually while creating the temporary directory.
     #[error("cannot create a directory for the servers' stores: {0}")]
@@ -59,6 +59,7 @@ pub struct StarCluster {
     directory: PathBuf,
     /// Members of each star; `None`: all servers.
     replicas: Option<usize>,
+    lease: LeaseConfig,
 }
 
 impl Running for StarServer {
@@ -71,15 +72,18 @@ impl Running for StarServer {
 impl StarCluster {
     /// Starts `count` servers (at least one) named a, b, c … on free ports, and waits until they are ready. Each holds all objects.
     pub async fn start_local(count: usize) -> Result<Self, LocalError> {
-        Self::start(count, None).await
+        Self::start_with_lease(count, None, LeaseConfig::default().ttl).await
     }
 
     /// Starts `count` servers with `replicas` replicas of each star (shard), at most `count`, and waits until they are ready.
     pub async fn start_local_spread(count: usize, replicas: usize) -> Result<Self, LocalError> {
-        Self::start(count, Some(replicas)).await
+        Self::start_with_lease(count, Some(replicas), LeaseConfig::default().ttl).await
     }
 
-    async fn start(count: usize, replicas: Option<usize>) -> Result<Self, LocalError> {
+    /// Starts servers whose leases last `ttl`. Without `replicas`, each holds all objects.
+    #[doc(hidden)]
+    pub async fn start_with_lease(count: usize, replicas: Option<usize>, ttl: Duration) -> Result<Self, LocalError> {
+        let lease = LeaseConfig { ttl, ..LeaseConfig::default() };
         let id = Clock.now().0 ^ u64::from(std::process::id()) << 32;
         let directory = std::env::temp_dir().join(format!("star-local-{id:x}"));
         std::fs::create_dir_all(&directory)?;
@@ -92,13 +96,13 @@ impl StarCluster {
         }
         let leader = servers[0].name.clone();
         let manager = ClusterManager::new(Topology::full_mesh(&servers)?, &leader, &ClientOptions::default())?;
-        let mut cluster = Self { manager, directory, replicas };
+        let mut cluster = Self { manager, directory, replicas, lease };
         let directory = cluster.directory.clone();
         cluster
             .manager
             .start(async |server, _| {
                 let listener = listeners.remove(&server.name).expect("bound above");
-                StarServer::start_on(listener, options(server, &servers, replicas, &directory))
+                StarServer::start_on(listener, options(server, &servers, replicas, lease, &directory))
             })
             .await?;
         cluster.ready().await?;
@@ -109,17 +113,23 @@ impl StarCluster {
     async fn ready(&self) -> Result<(), LocalError> {
         let count = self.servers().count();
         let wanted = self.replicas.unwrap_or(count).min(count);
-        for server in self.servers() {
-            let deadline = Clock.now() + READY_WITHIN;
-            let client = TcpClient::new(server.addr().to_owned(), ClientOptions::default());
-            while !is_ready(&client.call(&RequestBody::Status.into()).await, wanted) {
-                if Clock.now() >= deadline {
-                    return Err(LocalError::NotServing(server.name().to_owned()));
+        let connect = |server: &StarServer| TcpClient::new(server.addr().to_owned(), ClientOptions::default());
+        let clients: Vec<_> = self.servers().map(connect).collect();
+        let mut timeout = StartTimeout::new(Clock.now(), STALL_TIMEOUT);
+        loop {
+            let mut late = None;
+            for (server, client) in self.servers().zip(&clients) {
+                let status = status_of(client).await.inspect(|status| timeout.record_status(Clock.now(), status));
+                if !status.is_some_and(|status| is_ready(&status, wanted)) {
+                    late.get_or_insert(server);
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
             }
+            let Some(late) = late else { return Ok(()) };
+            if timeout.has_expired(Clock.now()) {
+                return Err(LocalError::NotServing(late.name().to_owned()));
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
         }
-        Ok(())
     }
 
     /// Connects a client with default options to the running servers.
@@ -139,9 +149,10 @@ impl StarCluster {
     pub async fn start_again(&mut self, name: &str) -> Result<(), LocalError> {
         let servers = self.manager.topology().servers().cloned().collect::<Vec<_>>();
         let (directory, replicas) = (self.directory.clone(), self.replicas);
+        let lease = self.lease;
         self.manager
             .start_one(name, async |server, _| {
-                StarServer::start_on(bind(&server.addr)?, options(server, &servers, replicas, &directory))
+                StarServer::start_on(bind(&server.addr)?, options(server, &servers, replicas, lease, &directory))
             })
             .await?;
         self.ready().await
@@ -163,21 +174,25 @@ impl Drop for StarCluster {
     }
 }
 
-/// Whether a server holds its lease and knows as many serving members of each star as are wanted.
-fn is_ready(answer: &Result<Response, NetworkError>, wanted: usize) -> bool {
-    #[derive(Deserialize)]
-    struct Status {
-        lease_ms: u64,
-        cluster: Option<ClusterState>,
-    }
+async fn status_of(client: &TcpClient) -> Option<ServerStatus> {
+    let ResponseBody::Status(text) = client.call(&RequestBody::Status.into()).await.ok()?.body else { return None };
+    serde_json::from_str(&text).ok()
+}
 
-    let Ok(Response { body: ResponseBody::Status(text), .. }) = answer else { return false };
-    let Ok(Status { lease_ms: 1.., cluster: Some(cluster) }) = serde_json::from_str(text) else { return false };
-    !cluster.stars.is_empty() && cluster.stars.iter().all(|view| view.serving().count() >= wanted)
+/// Whether a server holds its lease and knows as many serving members of each star as are wanted.
+fn is_ready(status: &ServerStatus, wanted: usize) -> bool {
+    let stars = status.cluster.as_ref().map(|cluster| cluster.stars.as_slice()).unwrap_or_default();
+    status.lease_ms > 0 && !stars.is_empty() && stars.iter().all(|view| view.serving().count() >= wanted)
 }
 
 /// The settings of a server of a local cluster of these servers.
-fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>, directory: &Path) -> ServerOptions {
+fn options(
+    server: &ServerInfo,
+    servers: &[ServerInfo],
+    replicas: Option<usize>,
+    lease: LeaseConfig,
+    directory: &Path,
+) -> ServerOptions {
     ServerOptions {
         name: server.name.clone(),
         addr: server.addr.clone(),
@@ -214,7 +229,7 @@ fn options(server: &ServerInfo, servers: &[ServerInfo], replicas: Option<usize>,
         redis_files: star_control::RedisFiles::default(),
         bootstrap_wait: std::time::Duration::from_millis(star_core::config::ControlConfig::default().bootstrap_wait_ms),
         plan: PlanConfig { stars: STARS, initial_servers: servers.len(), replicas, follow_alive: true },
-        lease: LeaseConfig::default(),
+        lease,
         allows_faults: false,
         records_metrics: true,
         memory_bytes_max: 0,

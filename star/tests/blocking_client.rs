@@ -6,18 +6,18 @@ use std::{sync::mpsc, time::Duration};
 
 use rustix::process::{Pid, WaitOptions, waitpid};
 use star::{BlockingClient, ObjectRef, Options, StarCluster, StarServer, Transport};
-use star_core::{Clock, Version, cluster::ServerInfo, config::Config, message::Condition};
-use star_test_support::{block_on, free_port};
+use star_core::{Clock, Version, cluster::ServerInfo, message::Condition};
+use star_test_support::{block_on, free_port, time_limit};
 
-/// A timeout that a loaded machine does not reach.
-const TIMEOUT: Duration = Duration::from_mins(2);
+#[allow(dead_code, reason = "the other test program needs the rest")]
+mod long_lease;
 
 fn addrs(cluster: &StarCluster) -> Vec<String> {
     cluster.servers().map(|server| server.addr().to_owned()).collect()
 }
 
 fn connect(addrs: &[String]) -> BlockingClient {
-    BlockingClient::connect(addrs, Options { give_up_after: TIMEOUT, ..Options::default() })
+    BlockingClient::connect(addrs, Options { give_up_after: time_limit(), ..Options::default() })
         .expect("the cluster answers")
 }
 
@@ -37,7 +37,7 @@ fn forked(work: impl FnOnce() -> bool) -> bool {
 /// All checks that fork are in this one test, so that forks never overlap.
 #[test]
 fn a_large_object_is_read_in_place_at_once_also_in_a_forked_process() {
-    let cluster = block_on(StarCluster::start_local(3)).expect("the cluster starts");
+    let cluster = block_on(long_lease::cluster(3));
     let writer = connect(&addrs(&cluster));
     let reader = connect(&addrs(&cluster));
     let mut in_place = 0;
@@ -64,13 +64,17 @@ fn a_large_object_is_read_in_place_at_once_also_in_a_forked_process() {
 
 #[test]
 fn objects_below_the_threshold_are_copied() {
-    let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
-    let options =
-        Options { in_place_from_bytes: 4096, transport: Transport::Shm, give_up_after: TIMEOUT, ..Options::default() };
+    let cluster = block_on(long_lease::cluster(1));
+    let options = Options {
+        in_place_from_bytes: 4096,
+        transport: Transport::Shm,
+        give_up_after: time_limit(),
+        ..Options::default()
+    };
     let client = BlockingClient::connect(&addrs(&cluster), options).expect("the cluster answers");
     for (bytes, is_in_place) in [(0, false), (100, false), (4095, false), (4096, true)] {
         client.set("k", vec![7; bytes]).expect("a write");
-        let deadline = Clock.now() + TIMEOUT;
+        let deadline = Clock.now() + time_limit();
         // Retry until the server has its lease.
         let object = loop {
             match client.try_get_ref("k") {
@@ -89,7 +93,7 @@ fn objects_below_the_threshold_are_copied() {
 fn the_server_limit_decides_the_maximum_value_size() {
     let directory = tempfile::tempdir().expect("a directory");
     let addr = format!("127.0.0.1:{}", free_port());
-    let mut config = Config::default();
+    let mut config = long_lease::config();
     config.cluster.servers = vec![ServerInfo::new("a", addr.clone())];
     config.store.directory = directory.path().join("store");
     config.store.keep = false;
@@ -121,14 +125,14 @@ fn the_server_limit_decides_the_maximum_value_size() {
 
 #[test]
 fn the_blocking_client_receives_events() {
-    let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
+    let cluster = block_on(long_lease::cluster(1));
     let client = connect(&addrs(&cluster));
     let mut subscription = client.subscribe("dir/").expect("a subscription");
     assert_eq!(client.next(&mut subscription, Duration::from_millis(1)), Ok(None));
     let (sender, versions) = mpsc::channel();
     let other = connect(&addrs(&cluster));
     std::thread::spawn(move || sender.send(other.set("dir/k", "one").expect("a write")));
-    let event = client.next(&mut subscription, TIMEOUT).expect("an answer").expect("an event");
+    let event = client.next(&mut subscription, time_limit()).expect("an answer").expect("an event");
     let star::Event::Changed(notice) = event else { panic!("{event:?}") };
     assert_eq!((&*notice.key, notice.version), ("dir/k", versions.recv().expect("it was written")));
 }

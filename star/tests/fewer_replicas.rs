@@ -13,17 +13,16 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use star::{Options, StarClient, StarCluster, Transport};
 use star_core::{Clock, ErrorCode, Version, network::ClientOptions};
-use star_test_support::block_on;
+use star_test_support::{block_on, time_limit};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+use crate::long_lease;
 
 async fn start() -> StarCluster {
-    StarCluster::start_local_spread(5, 3).await.expect("the cluster starts")
+    long_lease::spread_cluster(5, 3).await
 }
 
 fn addrs(cluster: &StarCluster) -> Vec<String> {
@@ -32,8 +31,8 @@ fn addrs(cluster: &StarCluster) -> Vec<String> {
 
 /// A client that goes on trying for as long as it may take here.
 async fn connect(addrs: &[String], transport: Transport) -> StarClient {
-    let network = ClientOptions { request_timeout: LATE, ..ClientOptions::default() };
-    let options = Options { network, give_up_after: LATE, transport, ..Options::default() };
+    let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
+    let options = Options { network, give_up_after: time_limit(), transport, ..Options::default() };
     StarClient::connect(addrs, options).await.expect("the cluster answers")
 }
 
@@ -138,7 +137,7 @@ fn a_plain_client_is_told_what_to_ask_whom() {
         fill(&client, &names).await;
         let mut found = BTreeSet::new();
         for addr in addrs(&cluster) {
-            let ends = Clock.now() + LATE;
+            let ends = Clock.now() + time_limit();
             // On a machine that is busy a server may lose its lease, and views may change between two questions.
             let (own, all, page, many) = loop {
                 let (before, own) = (epochs(&addr).await, served(&addr).await);

@@ -9,9 +9,10 @@ use star_core::{
     cluster::ServerInfo,
     config::{Config, SyncMode},
 };
-use star_test_support::free_port;
+use star_test_support::{free_port, time_limit};
 
-const LATE: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 const CAPACITY: usize = 32 << 20;
 const LARGE: usize = (12 << 20) + 1000;
 
@@ -20,7 +21,7 @@ fn pattern(bytes: usize, seed: u32) -> Bytes {
 }
 
 fn config(directory: &std::path::Path) -> Config {
-    let mut config = Config::default();
+    let mut config = long_lease::config();
     config.cluster.servers = vec![ServerInfo::new("a", format!("127.0.0.1:{}", free_port()))];
     config.store.directory = directory.join("store");
     config.store.capacity_bytes = CAPACITY as u64;
@@ -29,13 +30,11 @@ fn config(directory: &std::path::Path) -> Config {
     config.server.writers = 1;
     // Not a whole number of pages.
     config.limits.value_bytes_max = 1_500_000;
-    // On a busy machine a short lease may lapse, and then every read is a copy.
-    config.control.lease_ttl_ms = 5_000;
     config
 }
 
 fn connect(server: &StarServer) -> BlockingClient {
-    let options = Options { transport: Transport::Auto, give_up_after: LATE, ..Options::default() };
+    let options = Options { transport: Transport::Auto, give_up_after: time_limit(), ..Options::default() };
     let addrs = [server.addr().to_owned()];
     // A server names its store only once it is in a view.
     BlockingClient::connect(&addrs, options.clone()).expect("a client").set("ready", "").expect("a write");
@@ -78,7 +77,7 @@ fn a_large_object_is_in_place_after_eviction_and_restart() {
 
     client.set("large", new.clone()).expect("a write");
     evict_all(&client);
-    let deadline = Clock.now() + LATE;
+    let deadline = Clock.now() + time_limit();
     while client.capacity().expect("the usage").pinned_bytes < 12 << 20 {
         assert!(Clock.now() < deadline, "the old chunks are not collected");
         client.wait(async { tokio::time::sleep(Duration::from_millis(50)).await }).expect("a runtime");

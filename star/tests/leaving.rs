@@ -12,14 +12,11 @@ use star_core::{
     message::{RequestBody, ResponseBody},
     network::{ClientOptions, TcpClient},
 };
-use star_test_support::block_on;
-
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+use star_test_support::{block_on, time_limit};
 
 async fn connect(cluster: &StarCluster) -> StarClient {
     let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
-    StarClient::connect(&addrs, Options { give_up_after: LATE, ..Options::default() })
+    StarClient::connect(&addrs, Options { give_up_after: time_limit(), ..Options::default() })
         .await
         .expect("the cluster answers")
 }
@@ -33,7 +30,7 @@ async fn state_at(addr: &str) -> Option<ClusterState> {
 }
 
 async fn wait_for(addr: &str, what: &str, wanted: impl Fn(&ClusterState) -> bool) -> ClusterState {
-    let ends = Clock.now() + LATE;
+    let ends = Clock.now() + time_limit();
     loop {
         let state = state_at(addr).await;
         if let Some(state) = state.as_ref().filter(|state| wanted(state)) {
@@ -108,7 +105,7 @@ fn writes_go_on_without_one_of_two_servers_that_do_not_reach_each_other_and_it_c
         })
         .await;
         assert!(named(&parted, "b").unreachable.contains(&c), "b said so: {parted:?}");
-        let options = Options { give_up_after: LATE, ..Options::default() };
+        let options = Options { give_up_after: time_limit(), ..Options::default() };
         let client = StarClient::connect(std::slice::from_ref(&addr), options).await.expect("an answer");
         for number in 0..50 {
             client.set(&format!("k{number}"), "while they are parted").await.expect("a write");
@@ -116,7 +113,7 @@ fn writes_go_on_without_one_of_two_servers_that_do_not_reach_each_other_and_it_c
         servers[1].fix_link(c);
         wait_for(&addr, "it is back", is_whole).await;
         for server in &servers {
-            let options = Options { give_up_after: LATE, ..Options::one_server() };
+            let options = Options { give_up_after: time_limit(), ..Options::one_server() };
             let one = StarClient::connect(&[server.addr().to_owned()], options).await.expect("an answer");
             let object = one.get("k49").await.expect("a read").expect("an object");
             assert_eq!(object.value, "while they are parted");

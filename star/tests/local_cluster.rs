@@ -5,13 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use star::{BlockingClient, CasOutcome, ObjectRef, StarCluster};
 use star_core::{Clock, Version, message::Condition, network::ClientOptions};
-use star_test_support::block_on;
-
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+use star_test_support::{block_on, time_limit};
 
 fn long_timeout() -> star::Options {
-    star::Options { give_up_after: LATE, ..star::Options::default() }
+    star::Options { give_up_after: time_limit(), ..star::Options::default() }
 }
 
 async fn connect(cluster: &StarCluster) -> star::StarClient {
@@ -29,10 +26,12 @@ fn what_one_client_writes_every_client_reads() {
         assert_eq!(client.set("k", "two").await.expect("a write"), Version(2));
         for server in cluster.servers() {
             let addr = vec![server.addr().to_owned()];
-            let other =
-                star::StarClient::connect(&addr, star::Options { give_up_after: LATE, ..star::Options::one_server() })
-                    .await
-                    .expect("the server answers");
+            let other = star::StarClient::connect(
+                &addr,
+                star::Options { give_up_after: time_limit(), ..star::Options::one_server() },
+            )
+            .await
+            .expect("the server answers");
             let object = other.get("k").await.expect("a read").expect("an object");
             assert_eq!((&*object.value, object.version), (&b"two"[..], Version(2)));
         }
@@ -153,14 +152,15 @@ fn an_object_of_the_greatest_size_and_one_above_it() {
         let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
         let addrs: Vec<String> = cluster.servers().map(|server| server.addr().to_owned()).collect();
         let patient = ClientOptions { request_timeout: Duration::from_mins(1), ..ClientOptions::default() };
-        let options = star::Options { network: patient, give_up_after: LATE, ..star::Options::default() };
+        let options = star::Options { network: patient, give_up_after: time_limit(), ..star::Options::default() };
         let client = star::StarClient::connect(&addrs, options).await.expect("the cluster answers");
         let value: Vec<u8> = (0..64 << 20).map(|index: u32| (index / 3) as u8).collect();
         client.set("large", value.clone()).await.expect("64 MiB are taken");
         for server in cluster.servers() {
             let addr = vec![server.addr().to_owned()];
             let patient = ClientOptions { request_timeout: Duration::from_mins(1), ..ClientOptions::default() };
-            let options = star::Options { network: patient, give_up_after: LATE, ..star::Options::one_server() };
+            let options =
+                star::Options { network: patient, give_up_after: time_limit(), ..star::Options::one_server() };
             let other = star::StarClient::connect(&addr, options).await.expect("an answer");
             let object = other.get("large").await.expect("a read").expect("an object");
             assert!(object.value == value, "the bytes differ at {}", server.name());
@@ -207,10 +207,12 @@ fn a_server_that_comes_back_without_its_memory_gets_everything_again() {
         client.delete("k299", Condition::Always).await.expect("a delete");
         cluster.start_again("c").await.expect("the server starts again and serves");
         let addr = cluster.servers().last().expect("a server").addr().to_owned();
-        let other =
-            star::StarClient::connect(&[addr], star::Options { give_up_after: LATE, ..star::Options::one_server() })
-                .await
-                .expect("the server answers");
+        let other = star::StarClient::connect(
+            &[addr],
+            star::Options { give_up_after: time_limit(), ..star::Options::one_server() },
+        )
+        .await
+        .expect("the server answers");
         for number in 0..299 {
             let word = if number < 100 { "after" } else { "before" };
             let object = other.get(&format!("k{number}")).await.expect("a read").expect("an object");

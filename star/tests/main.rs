@@ -7,6 +7,7 @@ mod histories;
 mod in_place;
 mod leaving;
 mod local_cluster;
+mod long_lease;
 mod memory;
 mod objects;
 mod plane;

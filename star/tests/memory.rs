@@ -15,19 +15,19 @@ use star_core::{
     config::{Config, SyncMode},
     status::ServerStatus,
 };
-use star_test_support::{block_on, free_port, run_on_tmpfs};
+use star_test_support::{block_on, free_port, run_on_tmpfs, time_limit};
 
-const TIMEOUT: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 const MIB: usize = 1 << 20;
 
 fn config(directory: &Path, servers: usize, sync: SyncMode) -> Config {
-    let mut config = Config::default();
+    let mut config = long_lease::config();
     let server = |name| ServerInfo::new(name, format!("127.0.0.1:{}", free_port()));
     config.cluster.servers = ["a", "b", "c"].into_iter().take(servers).map(server).collect();
     config.store.directory = directory.join("store");
     directory.clone_into(&mut config.service.directory);
     config.journal.sync = sync;
-    config.control.lease_ttl_ms = 2000;
     config
 }
 
@@ -44,8 +44,8 @@ fn start(config: &Config) -> Vec<StarServer> {
 /// Returns a client once every server serves every star.
 async fn connect(config: &Config) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    let options = Options { give_up_after: TIMEOUT, ..Options::default() };
-    let deadline = Clock.now() + TIMEOUT;
+    let options = Options { give_up_after: time_limit(), ..Options::default() };
+    let deadline = Clock.now() + time_limit();
     let serves = |text: &String| {
         let status: ServerStatus = serde_json::from_str(text).expect("a status");
         status.lease_ms > 0 && !status.stars.is_empty() && status.stars.iter().all(|star| star.serving)
@@ -160,7 +160,7 @@ fn full_file_system() {
             }
             assert!(count >= 8 && (count == 48) == (sync == SyncMode::Always), "{sync:?}: {count}");
             fs::remove_file(&filler).unwrap();
-            let deadline = Clock.now() + TIMEOUT;
+            let deadline = Clock.now() + time_limit();
             while let Err(error) = write_and_read(&client, count, MIB / 2).await {
                 assert!(Clock.now() < deadline, "{error}");
                 tokio::time::sleep(Duration::from_millis(50)).await;

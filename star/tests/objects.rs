@@ -13,10 +13,11 @@ use star::{
     Transport, WriteOptions,
 };
 use star_core::{Clock, object::CHUNK_BYTES};
-use star_test_support::block_on;
+use star_test_support::{block_on, time_limit};
 use tokio::io::AsyncReadExt;
 
-const LATE: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 /// Two chunks and a part of a third.
 const LARGE: usize = 2 * CHUNK_BYTES + 1000;
 
@@ -29,11 +30,11 @@ fn addrs(cluster: &StarCluster) -> Vec<String> {
 }
 
 fn options(transport: Transport) -> Options {
-    Options { transport, give_up_after: LATE, ..Options::default() }
+    Options { transport, give_up_after: time_limit(), ..Options::default() }
 }
 
 async fn start(servers: usize, transport: Transport) -> (StarCluster, StarClient) {
-    let cluster = StarCluster::start_local(servers).await.expect("a cluster");
+    let cluster = long_lease::cluster(servers).await;
     let client = StarClient::connect(&addrs(&cluster), options(transport)).await.expect("a client");
     (cluster, client)
 }
@@ -48,7 +49,7 @@ async fn read(client: &StarClient, key: &str, range: impl Into<ByteRange>) -> By
 }
 
 async fn wait_until_used(client: &StarClient, wanted: impl Fn(usize) -> bool) {
-    let deadline = Clock.now() + LATE;
+    let deadline = Clock.now() + time_limit();
     while !wanted(client.capacity().await.expect("the usage").used_bytes as usize) {
         assert!(Clock.now() < deadline, "{:?}", client.capacity().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -134,7 +135,7 @@ fn a_slow_reader_keeps_its_version_and_all_other_chunks_are_collected() {
 
 #[test]
 fn plain_calls_take_values_above_the_limit_of_one_request() {
-    let cluster = block_on(StarCluster::start_local(1)).expect("a cluster");
+    let cluster = block_on(long_lease::cluster(1));
     let client = BlockingClient::connect(&addrs(&cluster), options(Transport::Auto)).expect("a client");
     let value = pattern(client.client().expect("a client").value_bytes_max().expect("a limit") + 1, 3);
     // The store has space for only a few of them, so the replaced ones must go at once.
@@ -172,7 +173,7 @@ fn an_object_expires_with_a_delete_unless_it_is_written_again() {
 #[test]
 fn a_scan_combines_folders_across_servers_and_pages() {
     block_on(async {
-        let cluster = StarCluster::start_local_spread(3, 1).await.expect("a cluster");
+        let cluster = long_lease::spread_cluster(3, 1).await;
         let client = cluster.connect().await.expect("a client");
         for key in (0..40).map(|file| format!("d/{}/{file}", file % 4)).chain(["d/1".into(), "e".into()]) {
             client.write(&key, "[1]".into(), Encoding::Json, Condition::Always).await.expect("a write");
@@ -196,7 +197,7 @@ fn a_scan_combines_folders_across_servers_and_pages() {
 
 #[test]
 fn json_clients_upload_describe_read_list_and_delete() {
-    let cluster = block_on(StarCluster::start_local(3)).expect("a cluster");
+    let cluster = block_on(long_lease::cluster(3));
     let ask = |request: Value| ask(&cluster, &request);
     let upload = "0e9c7f7e-51d3-4d4b-9f0e-1f6f3a7c2b11";
     let head = json!({"type": "PUT", "key": "d/k", "upload": upload, "size": 7, "chunk_size": 4, "content_type": "text/plain"});

@@ -11,11 +11,8 @@ use star_core::{
     message::{RequestBody, ResponseBody},
     network::{ClientOptions, TcpClient},
 };
-use star_test_support::{block_on, free_port};
+use star_test_support::{block_on, free_port, time_limit};
 use tempfile::TempDir;
-
-/// How long anything may take on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The configuration of so many servers, and a directory for all their files.
 fn place(count: usize) -> (TempDir, Config) {
@@ -39,7 +36,7 @@ fn start_all(config: &Config) -> Vec<StarServer> {
 
 /// Waits until something is so.
 async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Clock.now() + PATIENCE;
+    let deadline = Clock.now() + time_limit();
     loop {
         if let Some(found) = look().await {
             return found;
@@ -52,7 +49,7 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
 /// What a server says of itself, if it answers.
 async fn status(addr: &str) -> Option<Value> {
     let client =
-        TcpClient::new(addr.to_owned(), ClientOptions { request_timeout: PATIENCE, ..ClientOptions::default() });
+        TcpClient::new(addr.to_owned(), ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() });
     match client.call(&RequestBody::Status.into()).await.ok()?.body {
         ResponseBody::Status(text) => serde_json::from_str(&text).ok(),
         other => panic!("{other:?}"),
@@ -61,7 +58,7 @@ async fn status(addr: &str) -> Option<Value> {
 
 async fn client(config: &Config) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    StarClient::connect(&addrs, Options { give_up_after: PATIENCE, ..Options::default() }).await.expect("a client")
+    StarClient::connect(&addrs, Options { give_up_after: time_limit(), ..Options::default() }).await.expect("a client")
 }
 
 fn epochs(status: &Value) -> Vec<u64> {

@@ -56,7 +56,7 @@ fn a_server_in_a_process_of_its_own() {
 
 /// Starts the servers `a`, `b` and `c`, each in a child process.
 fn start_servers() -> Cluster {
-    let place = Place::new(3);
+    let place = Place::new(3).with_default_lease();
     let control = format!("[control]\ndirectory = \"{}/control\"", place.path().display());
     let place = place.with(&control);
     let mut servers = Cluster::new(&place);

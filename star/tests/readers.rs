@@ -12,7 +12,7 @@ use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 use star::{StarServer, StartError};
 use star_core::{
     Clock, Key, RequestId, Version,
-    config::{Config, ReaderIo},
+    config::ReaderIo,
     message::{
         Condition, Request, RequestBody, Response, ResponseBody, Wire,
         frame::{Decoder, Frame, FrameKind, encode},
@@ -20,10 +20,9 @@ use star_core::{
     status::ServerStatus,
     store::Encoding,
 };
-use star_test_support::free_port;
+use star_test_support::{free_port, time_limit};
 
-/// A timeout that a loaded machine does not reach.
-const TIMEOUT: Duration = Duration::from_mins(2);
+use crate::long_lease;
 
 /// A cluster of one server with reader threads.
 struct TestServer {
@@ -34,7 +33,7 @@ struct TestServer {
 
 impl TestServer {
     fn new(io: ReaderIo) -> Self {
-        Self::start(io, TIMEOUT).expect("a server")
+        Self::start(io, time_limit()).expect("a server")
     }
 
     /// Starts a server that closes a connection whose request is still incomplete after `partial_timeout`.
@@ -46,7 +45,7 @@ impl TestServer {
     fn with_readers(readers: usize, io: ReaderIo, partial_timeout: Duration) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().expect("a directory");
         let addr = format!("127.0.0.1:{}", free_port());
-        let mut config = Config::default();
+        let mut config = long_lease::config();
         config.cluster.servers = vec![star_core::cluster::ServerInfo::new("a", addr)];
         config.store.directory = directory.path().join("store");
         config.store.keep = false;
@@ -54,8 +53,6 @@ impl TestServer {
         config.limits.value_bytes_max = 8 << 20;
         config.limits.partial_age_ms_max = partial_timeout.as_millis() as u64;
         config.service.directory = directory.path().join("service");
-        // On a busy machine a short lease may lapse, and then every read is refused.
-        config.control.lease_ttl_ms = 3_000;
         config.server.readers = readers;
         config.server.reader_io = io;
         Ok(Self { server: StarServer::start(&config, "a")?, threads: readers.max(1), _directory: directory })
@@ -64,7 +61,7 @@ impl TestServer {
     fn connect(&self) -> Client {
         let stream = TcpStream::connect(self.server.addr()).expect("a connection");
         stream.set_nodelay(true).expect("a socket");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+        stream.set_read_timeout(Some(time_limit())).expect("a socket");
         Client { stream, buffer: BytesMut::new(), decoder: Decoder::new(64 << 20), last: 0 }
     }
 
@@ -124,7 +121,7 @@ impl Client {
     }
 
     fn set(&mut self, key: &str, value: &[u8]) -> Version {
-        let deadline = Clock.now() + TIMEOUT;
+        let deadline = Clock.now() + time_limit();
         loop {
             let request_id = RequestId::Text(format!("{key}-{}", self.last).into());
             let encoding = Encoding::Raw;
@@ -295,7 +292,7 @@ fn an_incomplete_request_times_out_and_closes_its_connection() {
 
 #[test]
 fn auto_selects_io_uring_if_the_kernel_allows_it() {
-    let wanted = match TestServer::start(ReaderIo::IoUring, TIMEOUT) {
+    let wanted = match TestServer::start(ReaderIo::IoUring, time_limit()) {
         Ok(server) => server.readers().1,
         Err(StartError::Readers(_)) => ReaderIo::Epoll,
         Err(error) => panic!("{error}"),
@@ -314,7 +311,7 @@ fn a_cpu_starved_server_takes_reads_back_with_schedstat() {
     one.set(sched_getcpu());
     sched_setaffinity(None, &one).expect("the processor that it runs on");
     for io in [ReaderIo::Auto, ReaderIo::Epoll] {
-        let server = TestServer::with_readers(0, io, TIMEOUT).expect("a server");
+        let server = TestServer::with_readers(0, io, time_limit()).expect("a server");
         let mut writer = server.connect();
         let mut reader = server.connect();
         let mut by_reader_thread = |number: usize| {
@@ -323,7 +320,7 @@ fn a_cpu_starved_server_takes_reads_back_with_schedstat() {
             server.readers().0 > before
         };
         let mut number = 0;
-        let deadline = Clock.now() + TIMEOUT;
+        let deadline = Clock.now() + time_limit();
         writer.set("k", &value(number, 9));
         assert!(by_reader_thread(number));
 

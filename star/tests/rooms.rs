@@ -15,15 +15,15 @@ use star_core::{
     store::Encoding,
 };
 use star_objstore::Claim;
-use star_test_support::{block_on, child_process};
+use star_test_support::{block_on, child_process, time_limit};
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 const LARGE: usize = 16 << 20;
 
 fn patient() -> Options {
-    let network = ClientOptions { request_timeout: LATE, ..ClientOptions::default() };
-    Options { network, give_up_after: LATE, ..Options::default() }
+    let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
+    Options { network, give_up_after: time_limit(), ..Options::default() }
 }
 
 async fn client(addrs: &[String], options: Options) -> StarClient {
@@ -46,7 +46,7 @@ async fn create(client: &StarClient, key: &str, bytes: usize) -> Room {
 
 /// Waits until a server's store is as it was: what producers let go of comes back a moment later.
 async fn settles(client: &StarClient, wanted: Capacity) {
-    let end = Clock.now() + LATE;
+    let end = Clock.now() + time_limit();
     loop {
         let found = client.capacity().await.expect("an answer");
         // The automatic capacity follows the machine's free memory.
@@ -70,7 +70,7 @@ fn other_process() {
     block_on(async {
         let client = client(&addrs, patient()).await;
         if task == "read" {
-            let end = Clock.now() + LATE;
+            let end = Clock.now() + time_limit();
             loop {
                 let object = client.get_ref("large").await.expect("a read").expect("an object");
                 assert!(*object == pattern(LARGE), "the bytes are what was written");
@@ -113,7 +113,7 @@ fn wait_for(child: &mut Child, word: &str) {
 #[test]
 fn a_large_object_written_in_place_is_read_everywhere() {
     block_on(async {
-        let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster), patient()).await;
         let mut room = create(&client, "large", LARGE).await;
         room.copy_from_slice(&pattern(LARGE));
@@ -121,7 +121,7 @@ fn a_large_object_written_in_place_is_read_everywhere() {
         assert_eq!(room.seal().await.expect("it is sealed"), Version(1));
         assert!(client.contains("large").await.expect("an answer"));
         for server in cluster.servers() {
-            let one = Options { give_up_after: LATE, ..Options::one_server() };
+            let one = Options { give_up_after: time_limit(), ..Options::one_server() };
             let one = StarClient::connect(&[server.addr().to_owned()], one).await.expect("the server answers");
             let object = one.get("large").await.expect("a read").expect("an object");
             assert!(object.version == Version(1) && object.value == pattern(LARGE), "at {}", server.name());
@@ -135,7 +135,7 @@ fn a_large_object_written_in_place_is_read_everywhere() {
 #[test]
 fn sealing_is_a_write_like_others() {
     block_on(async {
-        let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster), patient()).await;
         for (number, in_place) in [(1_u64, true), (3, false)] {
             let bytes = if in_place { 100_000 } else { 100 };
@@ -163,7 +163,7 @@ fn sealing_is_a_write_like_others() {
 #[test]
 fn what_is_not_sealed_comes_back() {
     block_on(async {
-        let cluster = StarCluster::start_local(1).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(1).await;
         let client = client(&addrs(&cluster), patient()).await;
         let empty = client.capacity().await.expect("an answer");
         assert_eq!((empty.objects, empty.used_bytes, empty.room_bytes), (0, 0, 0));
@@ -190,7 +190,7 @@ fn what_is_not_sealed_comes_back() {
 #[test]
 fn a_seal_goes_on_where_the_servers_are() {
     block_on(async {
-        let mut cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let mut cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster), patient()).await;
         let mut room = create(&client, "k", 1 << 20).await;
         room.fill(7);
@@ -212,7 +212,7 @@ fn a_seal_goes_on_where_the_servers_are() {
 async fn ask(client: &TcpClient, question: &Local) -> ResponseBody {
     let mut header = Vec::new();
     question.encode_header(&mut header);
-    let answer = client.exchange_within(FrameKind::Local, &header, Bytes::new(), LATE).await;
+    let answer = client.exchange_within(FrameKind::Local, &header, Bytes::new(), time_limit()).await;
     let (kind, header, tail) = answer.expect("an answer");
     assert_eq!(kind, FrameKind::Response);
     Response::decode(&header, tail).expect("a response").body
@@ -226,7 +226,7 @@ fn code(body: &ResponseBody) -> ErrorCode {
 #[test]
 fn what_cannot_be_is_refused_with_the_reason() {
     block_on(async {
-        let cluster = StarCluster::start_local(1).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(1).await;
         let client = client(&addrs(&cluster), patient()).await;
         let refused = |result: Result<Room, ClientError>| match result {
             Err(ClientError::Refused(failure)) => failure.code,
@@ -256,8 +256,10 @@ fn what_cannot_be_is_refused_with_the_reason() {
             assert!(code(&answer) == ErrorCode::BadRequest && format!("{answer:?}").contains("sealed before"));
         }
         drop(room);
-        let (kind, header, _) =
-            server.exchange_within(FrameKind::Local, &[0xff; 40], Bytes::from_static(b"garbage"), LATE).await.unwrap();
+        let (kind, header, _) = server
+            .exchange_within(FrameKind::Local, &[0xff; 40], Bytes::from_static(b"garbage"), time_limit())
+            .await
+            .unwrap();
         assert_eq!(kind, FrameKind::Response);
         assert_eq!(code(&Response::decode(&header, Bytes::new()).unwrap().body), ErrorCode::BadRequest);
         assert!(client.get("k").await.expect("the server lives").is_some());
@@ -277,7 +279,7 @@ const JSON_PAGE: &str = include_str!("../../docs/use/json.md");
 #[test]
 fn writing_in_place_works_in_python() {
     block_on(async {
-        let cluster = StarCluster::start_local(1).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(1).await;
         let client = client(&addrs(&cluster), patient()).await;
         let addr = addrs(&cluster).remove(0);
         let port = addr.rsplit(':').next().expect("a port");
@@ -288,7 +290,7 @@ fn writing_in_place_works_in_python() {
         assert_eq!(String::from_utf8_lossy(&output.stdout), "{'status': 'OK', 'version': 1}\n");
         let object = client.get("tensor").await.expect("a read").expect("an object");
         assert!(object.value == vec![b'x'; 1 << 20]);
-        let end = Clock.now() + LATE;
+        let end = Clock.now() + time_limit();
         while client.capacity().await.expect("an answer").room_bytes > 0 {
             assert!(Clock.now() < end, "the room is not given back");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -299,7 +301,7 @@ fn writing_in_place_works_in_python() {
 /// The same calls for programs without an async runtime.
 #[test]
 fn a_blocking_client_writes_in_place() {
-    let cluster = block_on(StarCluster::start_local(1)).expect("the cluster starts");
+    let cluster = block_on(long_lease::cluster(1));
     let client = BlockingClient::connect(&addrs(&cluster), patient()).expect("the cluster answers");
     let fill = |key| {
         let mut room = client.create(key, LARGE).expect("there is room");

@@ -16,16 +16,16 @@ use star_core::{
     message::{Condition, Notice},
     network::ClientOptions,
 };
-use star_test_support::block_on;
+use star_test_support::{block_on, time_limit};
 
-/// Long after anything here should have happened, on whatever machine.
-const LATE: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 /// More changes than a server remembers.
 const MANY: usize = 17;
 
 async fn client(addrs: &[String]) -> StarClient {
-    let network = ClientOptions { request_timeout: LATE, ..ClientOptions::default() };
-    let options = Options { network, give_up_after: LATE, ..Options::default() };
+    let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
+    let options = Options { network, give_up_after: time_limit(), ..Options::default() };
     StarClient::connect(addrs, options).await.expect("the cluster answers")
 }
 
@@ -39,7 +39,7 @@ fn pause(time: Duration) {
 }
 
 async fn next(subscription: &mut Subscription) -> Event {
-    tokio::time::timeout(LATE, subscription.next()).await.expect("something happens").expect("an answer")
+    tokio::time::timeout(time_limit(), subscription.next()).await.expect("something happens").expect("an answer")
 }
 
 fn changed(key: &str, version: u64, value_bytes: Option<u64>) -> Event {
@@ -49,11 +49,11 @@ fn changed(key: &str, version: u64, value_bytes: Option<u64>) -> Event {
 #[test]
 fn each_change_is_told_once_and_in_order() {
     block_on(async {
-        let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster)).await;
         client.set("a/before", "seen by nobody").await.expect("a write");
         // Of that server, too: it may apply a write a moment after its origin has.
-        let end = Clock.now() + LATE;
+        let end = Clock.now() + time_limit();
         let capacity = || async { client.capacity().await.expect("an answer").objects };
         while capacity().await == 0 {
             assert!(Clock.now() < end, "the server does not apply the write");
@@ -84,7 +84,7 @@ fn each_change_is_told_once_and_in_order() {
 #[test]
 fn who_is_slow_misses_some_and_goes_on() {
     block_on(async {
-        let cluster = StarCluster::start_local(1).await.expect("the cluster starts");
+        let cluster = long_lease::cluster(1).await;
         let client = client(&addrs(&cluster)).await;
         let mut slow = client.subscribe("").await.expect("an answer");
         let keys: Vec<String> = (0..1024).map(|number| format!("key-{number}")).collect();
@@ -107,7 +107,7 @@ fn who_is_slow_misses_some_and_goes_on() {
 #[test]
 fn a_subscription_goes_on_at_another_server() {
     block_on(async {
-        let mut cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let mut cluster = long_lease::cluster(3).await;
         let client = client(&addrs(&cluster)).await;
         let mut subscription = client.subscribe("k").await.expect("an answer");
         client.set("k", "one").await.expect("a write");
@@ -192,7 +192,7 @@ async fn hear(mut subscription: Subscription, written: &OnceLock<Vec<(String, Ti
 
 #[test]
 fn no_change_is_missed_in_silence_while_servers_come_and_go() {
-    let mut cluster = block_on(StarCluster::start_local_spread(5, 3)).expect("the cluster starts");
+    let mut cluster = block_on(long_lease::spread_cluster(5, 3));
     let addrs = addrs(&cluster);
     let is_over = Arc::new(AtomicBool::new(false));
     let written = Arc::new(OnceLock::new());

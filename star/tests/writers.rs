@@ -11,15 +11,15 @@ use star_core::{
     server::bind,
     status::{Readiness, ServerStatus},
 };
-use star_test_support::{block_on, free_port};
+use star_test_support::{block_on, free_port, time_limit};
 
-/// A timeout that a loaded machine does not reach.
-const TIMEOUT: Duration = Duration::from_mins(2);
+use crate::long_lease;
+
 const KEYS: usize = 200;
 
 /// Returns a configuration of `servers` servers on free ports, with all their files in `directory`.
 fn config(directory: &Path, servers: usize, writers: usize) -> Config {
-    let mut config = Config::default();
+    let mut config = long_lease::config();
     let server = |name| ServerInfo::new(name, format!("127.0.0.1:{}", free_port()));
     config.cluster.servers = ["a", "b", "c"].into_iter().take(servers).map(server).collect();
     config.store.directory = directory.join("store");
@@ -39,13 +39,13 @@ fn start(config: &Config) -> Vec<StarServer> {
 
 async fn connect(config: &Config, transport: Transport) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    let options = Options { give_up_after: TIMEOUT, transport, ..Options::default() };
+    let options = Options { give_up_after: time_limit(), transport, ..Options::default() };
     StarClient::connect(&addrs, options).await.expect("the cluster answers")
 }
 
 /// Polls the status of all servers until `condition` holds, and returns it.
 async fn wait_until(config: &Config, what: &str, condition: impl Fn(&[ServerStatus]) -> bool) -> Vec<ServerStatus> {
-    let deadline = Clock.now() + TIMEOUT;
+    let deadline = Clock.now() + time_limit();
     loop {
         // A new client discovers the current set of servers.
         let answers = connect(config, Transport::Tcp).await.status().await;
@@ -83,7 +83,7 @@ async fn check(client: &StarClient, value: &str) {
 
 /// Waits until the mapped stores serve every key. The first reads may happen before all stores are open.
 async fn reads_all_in_place(client: &StarClient, value: &str) {
-    let deadline = Clock.now() + TIMEOUT;
+    let deadline = Clock.now() + time_limit();
     let reads = |number: usize| {
         client.try_get_ref(&format!("k{number}")).flatten().is_some_and(|found| *found == *value.as_bytes())
     };

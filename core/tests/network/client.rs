@@ -8,13 +8,10 @@ use star_core::{
     message::{Request, Response, Wire, frame::FrameKind},
     network::{ClientOptions, NetworkError, TcpClient},
 };
-use star_test_support::block_on;
+use star_test_support::{block_on, time_limit};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::network::support::{Reaction, TestServer, answer, echo, long_timeouts, serve, set};
-
-/// The deadline of a wait. It is shorter than the timeouts of [`long_timeouts`].
-const DEADLINE: Duration = Duration::from_secs(60);
 
 fn one_connection() -> ClientOptions {
     ClientOptions { pool_size: 1, ..long_timeouts() }
@@ -35,7 +32,7 @@ async fn call_until_reached(client: &TcpClient, request: &Request) -> Response {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, reached).await.expect("the server is reached again")
+    timeout(time_limit(), reached).await.expect("the server is reached again")
 }
 
 #[tokio::test]
@@ -86,7 +83,8 @@ async fn a_broken_connection_fails_what_is_under_way_and_says_so() {
     let server = TestServer::start(script).await;
     let client = client(&server, one_connection());
     client.call(&set("first")).await.unwrap();
-    let error = timeout(DEADLINE, client.call(&set("break"))).await.expect("before the request times out").unwrap_err();
+    let error =
+        timeout(time_limit(), client.call(&set("break"))).await.expect("before the request times out").unwrap_err();
     assert!(matches!(&error, NetworkError::Broken { reason, .. } if reason.contains("closed")), "{error}");
     assert!(error.may_have_been_done() && error.retry());
     assert_eq!(client.call(&set("again")).await.unwrap().value, "again", "the next call connects again");
@@ -113,7 +111,7 @@ async fn a_server_that_comes_back_is_found_again() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let next_attempt = timeout(DEADLINE, waited).await.unwrap();
+    let next_attempt = timeout(time_limit(), waited).await.unwrap();
 
     let _server = TestServer::start_at(addr, echo()).await;
     match client.call(&set("early")).await {
@@ -201,7 +199,7 @@ async fn a_connection_that_fell_silent_is_replaced() {
     client.connect().await.unwrap();
     assert!(matches!(client.call(&set("lost")).await, Err(NetworkError::TimedOut { .. })));
     let (header, tail) = (encoded(&set("found")), Bytes::from("found"));
-    let (_, _, tail) = client.exchange_within(FrameKind::Request, &header, tail, DEADLINE).await.unwrap();
+    let (_, _, tail) = client.exchange_within(FrameKind::Request, &header, tail, time_limit()).await.unwrap();
     assert_eq!(tail, "found");
     server.abort();
 }
@@ -219,7 +217,7 @@ async fn a_server_that_reads_nothing_does_not_fill_the_clients_memory() {
         let (client, request) = (client.clone(), set(value.clone()));
         calls.spawn(async move { client.call(&request).await.unwrap_err() });
     }
-    let errors = timeout(DEADLINE, calls.join_all()).await.expect("every call ends");
+    let errors = timeout(time_limit(), calls.join_all()).await.expect("every call ends");
     for error in errors {
         assert!(matches!(error, NetworkError::TimedOut { .. } | NetworkError::Broken { .. }), "{error}");
     }

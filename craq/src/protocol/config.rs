@@ -109,7 +109,7 @@ impl NodeConfig {
     /// Returns whether this bug is planted. Always false without the feature `planted-bugs`.
     #[inline]
     pub(crate) fn has_bug(&self, bug: Bug) -> bool {
-        cfg!(any(test, feature = "planted-bugs")) && self.bug == Some(bug)
+        star_core::planted::IS_ENABLED && self.bug == Some(bug)
     }
 }
 

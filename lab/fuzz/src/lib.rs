@@ -32,7 +32,7 @@ pub struct Target {
     pub run: fn(&[u8]) -> bool,
     /// Returns valid inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// How many mutations the seeded test runs.
+    /// How many mutations the seeded test runs in `make soak`. The gate runs a quarter of them.
     pub mutations: u32,
 }
 

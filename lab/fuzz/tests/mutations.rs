@@ -48,6 +48,8 @@ fn run(target: &Target, input: &[u8]) -> bool {
 #[test]
 fn mutated_inputs_are_decoded_or_rejected() {
     let seed = std::env::var("FUZZ_SEED").map_or(1, |seed| seed.parse().expect("FUZZ_SEED is a number"));
+    let percent =
+        std::env::var("FUZZ_PERCENT").map_or(25, |percent| percent.parse().expect("FUZZ_PERCENT is a number"));
     for target in TARGETS {
         eprintln!("target {}", target.name); // An abort leaves no other trace of it.
         let seeds = (target.seeds)();
@@ -56,7 +58,7 @@ fn mutated_inputs_are_decoded_or_rejected() {
         for (number, seed) in seeds.iter().enumerate() {
             assert!(run(target, seed), "target {} rejects its seed {number}", target.name);
         }
-        for _ in 0..target.mutations {
+        for _ in 0..(target.mutations * percent).div_ceil(100) {
             let mut input = random.pick(&seeds).clone();
             for _ in 0..=random.below(3) {
                 let other = random.pick(&seeds);

@@ -4,22 +4,27 @@
 
 mod child;
 mod cluster;
+mod crashes;
+mod pause_point;
 mod place;
 mod ports;
 mod process;
 mod program;
 mod redis;
+mod times;
 mod wait;
 mod wire;
 
 pub use child::{child_args, child_process, run_on_tmpfs};
 pub use cluster::Cluster;
+pub use pause_point::PausePoint;
 pub use place::Place;
 pub use ports::{free_port, free_port_range, free_ports};
 pub use process::{Process, is_running, signal};
 pub use program::{Run, is_match, run, run_with_input, shell_command, star, star_program};
 pub use redis::{RedisServer, ask_redis};
 pub use rustix::process::Signal;
+pub use times::{LONG_LEASE, assert_timed, time_limit};
 pub use wait::{pause, wait_until};
 pub use wire::{Wire, framed};
 

@@ -3,16 +3,22 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError, Weak},
+    time::Duration,
 };
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{Process, Run, free_port_range, run, shell_command, star, wait_until};
+use crate::{
+    LONG_LEASE, Process, Run, assert_timed, free_port_range, run, shell_command, star, times::test_duration, wait_until,
+};
 
 /// The number of lines of each log that a failed test prints.
 const TAIL_LINES: usize = 20;
+
+/// The directories of all places of this process.
+static DIRECTORIES: Mutex<Vec<Weak<TempDir>>> = Mutex::new(Vec::new());
 
 /// A temporary directory in which a test runs `star`. Clones share it, and the last one removes it.
 ///
@@ -29,10 +35,13 @@ pub struct Place {
 impl Place {
     /// Creates a directory without a configuration.
     pub fn empty() -> Self {
-        Self { directory: Arc::new(tempfile::tempdir().expect("a directory")), names: Vec::new(), addrs: Vec::new() }
+        test_duration();
+        let directory = Arc::new(tempfile::tempdir().expect("a directory"));
+        DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(&directory));
+        Self { directory, names: Vec::new(), addrs: Vec::new() }
     }
 
-    /// Creates a directory with the configuration of the cluster `test`, whose servers have consecutive free ports.
+    /// Creates a directory with the configuration of the cluster `test`, whose servers have consecutive free ports and a long lease.
     pub fn new(servers: u16) -> Self {
         let mut place = Self::empty();
         let first_port = free_port_range(servers);
@@ -41,17 +50,23 @@ impl Place {
         let entry = |(name, addr)| format!("{{ name = \"{name}\", addr = \"{addr}\" }}");
         let entries: Vec<String> = place.names.iter().zip(&place.addrs).map(entry).collect();
         let config = format!(
-            "[cluster]\nname = \"test\"\nservers = [{}]\n\n[store]\ndirectory = \"{}\"\ncapacity_bytes = \"64 MiB\"\n",
+            "[cluster]\nname = \"test\"\nservers = [{}]\n\n[control]\n{}\n[store]\ndirectory = \"{}\"\ncapacity_bytes = \"64 MiB\"\n",
             entries.join(", "),
+            lease_setting(LONG_LEASE),
             place.stores().display()
         );
         fs::write(place.config(), config).expect("a file");
         place
     }
 
-    /// Appends sections to the configuration.
+    /// Appends sections to the configuration. If the first is `[control]`, its settings join the lease in that section.
     #[must_use]
-    pub fn with(self, sections: &str) -> Self {
+    pub fn with(self, mut sections: &str) -> Self {
+        if sections.starts_with("[control]\n") {
+            let (control, others) = sections.split_at(sections.find("\n[").unwrap_or(sections.len()));
+            self.edit_config("[control]\n", &format!("{control}\n"));
+            sections = others;
+        }
         let config = fs::read_to_string(self.config()).expect("the configuration");
         fs::write(self.config(), format!("{config}\n{sections}\n")).expect("a file");
         self
@@ -61,6 +76,24 @@ impl Place {
     #[must_use]
     pub fn with_cluster(self, settings: &str) -> Self {
         self.edit_config("[cluster]\n", &format!("[cluster]\n{settings}\n"));
+        self
+    }
+
+    /// Gives the servers the product's default lease. Only for a test in the group `timed`.
+    #[must_use]
+    #[track_caller]
+    pub fn with_default_lease(self) -> Self {
+        assert_timed();
+        self.edit_config(&lease_setting(LONG_LEASE), "");
+        self
+    }
+
+    /// Gives the servers another lease. Only for a test in the group `timed`.
+    #[must_use]
+    #[track_caller]
+    pub fn with_lease(self, lease: Duration) -> Self {
+        assert_timed();
+        self.edit_config(&lease_setting(LONG_LEASE), &lease_setting(lease));
         self
     }
 
@@ -172,17 +205,7 @@ impl Place {
 
     /// Returns the last lines of each log.
     pub fn log_tails(&self) -> String {
-        let paths = fs::read_dir(self.path()).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut logs: Vec<PathBuf> = paths.filter(|path| path.extension().is_some_and(|end| end == "log")).collect();
-        logs.sort();
-        let mut tails = Vec::new();
-        for path in logs {
-            let log = fs::read_to_string(&path).unwrap_or_default();
-            let skipped = log.lines().count().saturating_sub(TAIL_LINES);
-            tails.push(format!("the end of {}:\n", path.display()));
-            tails.extend(log.lines().skip(skipped).map(|line| format!("    {line:.300}\n")));
-        }
-        tails.concat()
+        log_tails(self.path())
     }
 
     fn log_path(&self, name: &str) -> PathBuf {
@@ -196,4 +219,33 @@ impl Drop for Place {
             eprint!("{}", self.log_tails());
         }
     }
+}
+
+fn lease_setting(lease: Duration) -> String {
+    format!("lease_ttl_ms = {}\n", lease.as_millis())
+}
+
+/// Returns the directories of all places that exist.
+pub(crate) fn all_directories() -> Vec<PathBuf> {
+    let directories = DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+    directories.iter().filter_map(Weak::upgrade).map(|directory| directory.path().to_owned()).collect()
+}
+
+/// Returns the last lines of each log of all places.
+pub(crate) fn all_log_tails() -> String {
+    all_directories().iter().map(|directory| log_tails(directory)).collect()
+}
+
+fn log_tails(directory: &Path) -> String {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut logs: Vec<PathBuf> = paths.filter(|path| path.extension().is_some_and(|end| end == "log")).collect();
+    logs.sort();
+    let mut tails = Vec::new();
+    for path in logs {
+        let log = fs::read_to_string(&path).unwrap_or_default();
+        let skipped = log.lines().count().saturating_sub(TAIL_LINES);
+        tails.push(format!("the end of {}:\n", path.display()));
+        tails.extend(log.lines().skip(skipped).map(|line| format!("    {line:.300}\n")));
+    }
+    tails.concat()
 }

@@ -3,10 +3,16 @@
 use std::{
     borrow::BorrowMut,
     ops::{Deref, DerefMut},
+    os::unix::process::ExitStatusExt,
     process::{Child, Command},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::times::test_duration;
+
+/// The signals of a process that has crashed.
+const CRASHES: [Signal; 4] = [Signal::ABORT, Signal::BUS, Signal::ILL, Signal::SEGV];
 
 /// A child process that is killed when this is dropped.
 #[derive(Debug)]
@@ -16,6 +22,7 @@ impl Process {
     /// Starts a command.
     #[track_caller]
     pub fn spawn(mut command: impl BorrowMut<Command>) -> Self {
+        test_duration();
         let command = command.borrow_mut();
         match command.spawn() {
             Ok(child) => Self(child),
@@ -39,7 +46,10 @@ impl Process {
     /// Kills the process unless it has exited, and waits for its exit.
     pub fn kill(&mut self) {
         let _ = self.0.kill();
-        let _ = self.0.wait();
+        let signal = self.0.wait().ok().and_then(|status| status.signal());
+        if let Some(signal) = signal.filter(|signal| CRASHES.iter().any(|crash| crash.as_raw() == *signal)) {
+            eprintln!("crashed: process {} ended with signal {signal}", self.0.id());
+        }
     }
 
     /// Returns whether the process has exited.

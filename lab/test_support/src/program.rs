@@ -9,6 +9,15 @@ use std::{
 
 use serde_json::Value;
 
+use crate::time_limit;
+
+/// The commands that retry their requests until `--timeout`.
+const CLIENT_COMMANDS: [&str; 13] =
+    ["backup", "cp", "del", "delete", "get", "ls", "put", "restore", "rm", "scan", "set", "stat", "sync"];
+
+/// The flags that may precede a command, and have a value.
+const GLOBAL_FLAGS: [&str; 4] = ["--config", "--connect", "--key-file", "--set"];
+
 /// Returns the path of `star`: `TEST_STAR_PROGRAM` if it is set, or else the one that was built with the test program.
 pub fn star_program() -> PathBuf {
     // The test program is in `target/PROFILE/deps`.
@@ -17,14 +26,34 @@ pub fn star_program() -> PathBuf {
 }
 
 /// Returns a command that runs `star` in `directory`, with piped output and no configuration from outside.
+///
+/// A client waits as long as the test, unless `args` has a timeout.
 pub fn star(directory: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(star_program());
-    command.args(args).current_dir(directory).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(with_timeout(args))
+        .current_dir(directory)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("STAR_")) {
         command.env_remove(name);
     }
     command.env("TEST_STAR_SYSTEM_CONFIG", "");
     command
+}
+
+fn with_timeout(args: &[&str]) -> Vec<String> {
+    let mut words: Vec<String> = args.iter().map(|word| (*word).to_owned()).collect();
+    let mut at = 0;
+    while let Some(flag) = args.get(at).filter(|word| word.starts_with('-')) {
+        at += if GLOBAL_FLAGS.contains(flag) { 2 } else { 1 };
+    }
+    let is_client = args.get(at).is_some_and(|command| CLIENT_COMMANDS.contains(command));
+    if is_client && !args.iter().any(|word| word.starts_with("--timeout")) {
+        words.insert(at + 1, format!("--timeout={}s", time_limit().as_secs()));
+    }
+    words
 }
 
 /// Returns a command that runs a shell script in `directory`, with `star` first in `PATH` and no other variable from outside.

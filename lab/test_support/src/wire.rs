@@ -8,15 +8,17 @@ use std::{
 
 use serde_json::Value;
 
+use crate::time_limit;
+
 /// A JSON connection to one server.
 #[derive(Debug)]
 pub struct Wire(pub TcpStream);
 
 impl Wire {
-    /// Connects to a server that must listen. Reads and writes time out after a minute.
+    /// Connects to a server that must listen. Reads and writes wait as long as the test.
     #[track_caller]
     pub fn connect(addr: &str) -> Self {
-        Self::try_connect(addr, Duration::from_mins(1)).expect("the server listens")
+        Self::try_connect(addr, time_limit()).expect("the server listens")
     }
 
     /// Connects to a server, with a timeout for reads and writes.
@@ -29,7 +31,7 @@ impl Wire {
 
     /// Sends a message over a new connection, and returns the answer. Returns `None` if the server is down or does not answer.
     pub fn ask_once(addr: &str, message: &Value) -> Option<Value> {
-        Self::try_connect(addr, Duration::from_mins(1)).ok()?.try_ask(message)
+        Self::try_connect(addr, time_limit()).ok()?.try_ask(message)
     }
 
     /// Sends a message, and returns the answer.

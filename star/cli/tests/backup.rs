@@ -7,10 +7,12 @@ use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
 use star_test_support::{Cluster, Place, Signal, block_on, run_with_input, signal, star, wait_until};
 
+use crate::client::client_options;
+
 const OBJECTS: usize = 3000;
 
 fn client(place: &Place) -> BlockingClient {
-    let options = Options { transport: Transport::Tcp, ..Options::default() };
+    let options = Options { transport: Transport::Tcp, ..client_options() };
     BlockingClient::connect(&place.addrs, options).expect("a server answers")
 }
 
@@ -226,7 +228,7 @@ fn reads_of_many_large_objects_are_bounded_by_bytes() {
     }
     for transport in [Transport::Tcp, Transport::Shm] {
         let found = block_on(async {
-            let client = star::StarClient::connect(&place.addrs, Options { transport, ..Options::default() }).await?;
+            let client = star::StarClient::connect(&place.addrs, Options { transport, ..client_options() }).await?;
             client.set("chunked", vec![7; 3 << 20]).await?;
             let refused = client.get_leading(&["chunked"]).await.map(|found| found.len());
             assert!(refused.is_err_and(|error| error.has_code(star::ErrorCode::TooLarge)), "{transport:?}");

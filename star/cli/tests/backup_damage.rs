@@ -7,7 +7,7 @@ use star::BlockingClient;
 use star_core::Key;
 use star_test_support::{Cluster, Place, Process, Run, Signal, run_with_input, star, wait_until};
 
-use crate::client::connect;
+use crate::{client::connect, locate::damage_value};
 
 type Objects = BTreeMap<String, String>;
 
@@ -37,16 +37,10 @@ fn find(bytes: &[u8], text: &str) -> Option<usize> {
     memchr::memmem::find(bytes, text.as_bytes())
 }
 
-/// Flips a bit of a key's value in all files of a stopped server.
+/// Damages a key's value in all files of a stopped server.
 fn damage(place: &Place, key: &str) {
     let _ = fs::remove_dir_all(place.path().join("stores"));
-    for entry in fs::read_dir(place.path().join(JOURNAL)).expect("a journal").flatten() {
-        let mut bytes = fs::read(entry.path()).expect("a file");
-        if let Some(at) = find(&bytes, &format!("<#{key}#>")) {
-            bytes[at] ^= 1;
-            fs::write(entry.path(), bytes).expect("written");
-        }
-    }
+    damage_value(place.path().join(JOURNAL), "", key);
 }
 
 fn json_lines(run: &Run) -> Vec<Value> {

@@ -7,7 +7,10 @@ use star::{BlockingClient, Condition, Encoding, Expiry, ObjectInfo, Version, Wri
 use star_core::Clock;
 use star_test_support::{Cluster, Place, Process, Signal, run_with_input, star, wait_until};
 
-use crate::client::connect;
+use crate::{
+    client::connect,
+    locate::{Location, all_values},
+};
 
 const JOURNAL: &str = ".star/journal/test/a";
 
@@ -220,8 +223,9 @@ fn journals_give_whole_objects_and_name_one_with_a_damaged_chunk() {
     restore("saved.bak", 0);
     assert_eq!(objects(&new), wanted);
 
-    let files = fs::read_dir(place.path().join(JOURNAL)).expect("a journal").flatten().map(|entry| entry.path());
-    assert!(damage(files, "<large 000005000>"));
+    let values = all_values(&place.path().join(JOURNAL));
+    let chunk = values.iter().find(|value| value.read_start(7) == b"<large ").expect("a chunk");
+    values.iter().filter(|value| value.key == chunk.key).for_each(Location::damage);
     let mut rest = wanted.clone();
     rest.remove("large");
     assert_eq!(place.run(&["store", "verify", JOURNAL, "--json"]).expect(1).json()["damaged_values"], json!(["large"]));

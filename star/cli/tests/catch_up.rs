@@ -9,6 +9,8 @@ use bytes::Bytes;
 use star::{BlockingClient, Options};
 use star_test_support::{Cluster, Place, free_addr, wait_until};
 
+use crate::client::client_options;
+
 const OBJECTS: usize = 20_000;
 const BATCH: usize = 200;
 /// The first objects have values that fill a part of a catch-up.
@@ -45,7 +47,7 @@ fn a_new_server_joins_under_load_and_its_progress_never_falls() {
     let mut servers = Cluster::serve_with(&place, |_, command| {
         command.args(SETTINGS);
     });
-    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
+    let client = BlockingClient::connect(&place.addrs, client_options()).expect("a server answers");
     let mut written = BTreeMap::new();
     (0..OBJECTS).step_by(BATCH).for_each(|first| write(&client, first..first + BATCH, 0, &mut written));
 
@@ -88,7 +90,7 @@ fn a_new_server_joins_under_load_and_its_progress_never_falls() {
 fn a_server_whose_store_is_too_small_says_so_starts_again_and_joins_once_the_objects_fit() {
     let place = Place::new(1).without_journals().with_capacity("64 MiB").with("[limits]\nvalue_bytes_max = \"1 MiB\"");
     let mut servers = Cluster::serve(&place);
-    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
+    let client = BlockingClient::connect(&place.addrs, client_options()).expect("a server answers");
     let keys: Vec<String> = (0..100).map(|number| format!("key {number}")).collect();
     for key in &keys {
         wait_until("the object is written", || client.set(key, Bytes::from(vec![1; 256 << 10])).is_ok());

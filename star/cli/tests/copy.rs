@@ -5,8 +5,10 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
 };
 
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_test_support::{Cluster, Place, Run, star};
+
+use crate::client::client_options;
 
 fn cluster() -> (Place, Cluster) {
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
@@ -117,7 +119,7 @@ fn no_key_writes_or_deletes_outside_the_target() {
     let long = "n".repeat(256);
     let invalid = ["../x", &absolute, "a//b", "a/./b", "a/..", "nul\0", &long, "slash/", "../\x1b[2J"];
     let others = ["folder-link/precious", "folder-link/new/x", "file-link", "both", "both.txt", "both/x", "good"];
-    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a client");
+    let client = BlockingClient::connect(&place.addrs, client_options()).expect("a client");
     for path in invalid.into_iter().chain(others) {
         client.set(&format!("p/{path}"), "from a key").expect("a write");
     }

@@ -6,8 +6,10 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_test_support::{Cluster, Place, Signal, Wire, pause, wait_until};
+
+use crate::client::client_options;
 
 /// More than the store of [`small_place`] holds.
 const OBJECTS: usize = 150;
@@ -18,13 +20,13 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 pub(crate) fn fill(place: &Place, count: usize) {
-    let client = BlockingClient::connect(&place.addrs[..1], Options::default()).unwrap();
+    let client = BlockingClient::connect(&place.addrs[..1], client_options()).unwrap();
     (0..count).for_each(|number| _ = client.set(&format!("key-{number}"), value(number)).unwrap());
 }
 
 /// Reads all objects through one server.
 pub(crate) fn check(addr: &str, count: usize) {
-    let client = BlockingClient::connect(&[addr.to_owned()], Options::default()).unwrap();
+    let client = BlockingClient::connect(&[addr.to_owned()], client_options()).unwrap();
     for number in 0..count {
         let found = client.get(&format!("key-{number}")).unwrap().expect("the object");
         assert!(found.value == value(number), "key-{number}");

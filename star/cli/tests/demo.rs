@@ -19,7 +19,7 @@ fn remove_tree(place: &Place) {
 
 #[test]
 fn every_object_is_proved_at_every_server() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     fill(&place);
     let demo =
         |seconds| place.run(&["demo", "tree", "--servers", "3", "--seconds", seconds, "--json"]).expect(0).json();
@@ -46,7 +46,7 @@ fn every_object_is_proved_at_every_server() {
 
 #[test]
 fn people_get_a_table() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     fill(&place);
     let run = place
         .run(&["demo", "tree", "--servers", "2", "--seconds", "0.2", "--limit", "30KiB", "--memory-only"])
@@ -59,7 +59,7 @@ fn people_get_a_table() {
 
 #[test]
 fn ctrl_c_ends_it_and_leaves_nothing() {
-    let place = Place::new(1);
+    let place = Place::new(1).with_default_lease();
     fill(&place);
     let log = place.path().join("demo.err");
     let err = fs::File::create(&log).expect("a file");

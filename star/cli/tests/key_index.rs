@@ -10,15 +10,17 @@ use std::{
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use star::{BlockingClient, CasOutcome, Condition, ErrorCode, Options, WriteOptions};
+use star::{BlockingClient, CasOutcome, Condition, ErrorCode, WriteOptions};
 use star_test_support::{Cluster, Place, Run, Signal, Wire, pause, star, wait_until};
+
+use crate::client::client_options;
 
 const KEYS: usize = 12_000;
 
 fn small_place(servers: u16) -> Place {
     let place = Place::new(servers).with_cluster("stars = 4");
     place.edit_config("[store]\n", "[store]\nentries_max = 3900\n");
-    place.with("[control]\nlease_ttl_ms = 4000")
+    place
 }
 
 fn name(number: usize) -> String {
@@ -30,9 +32,7 @@ fn value(number: usize, round: usize) -> Bytes {
 }
 
 fn connect(addr: &str) -> BlockingClient {
-    // So small a store makes writes wait for a checkpoint every few hundred keys.
-    let options = Options { give_up_after: Duration::from_mins(2), ..Options::default() };
-    BlockingClient::connect(&[addr.to_owned()], options).unwrap()
+    BlockingClient::connect(&[addr.to_owned()], client_options()).unwrap()
 }
 
 fn write(client: &BlockingClient, numbers: impl Iterator<Item = usize>, round: usize) {

@@ -9,15 +9,13 @@ use star_core::{
     message::{ObjectRequest, Request, RequestBody, ResponseBody},
     network::TcpClient,
 };
-use star_test_support::{Cluster, Place, Wire, block_on, framed, free_addr, pause, wait_until};
+use star_test_support::{Cluster, Place, Wire, block_on, framed, free_addr, pause, time_limit, wait_until};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 4;
 /// The objects and uploads have more than twice as much, so most chunks are evicted.
 const SMALL_STORE: [&str; 2] = ["--set", "store.capacity_bytes=16777216"];
 const HOUR_MS: u64 = 3_600_000;
-/// The servers need 55 s to delete an abandoned upload.
-const CHUNKS_GONE_WITHIN: Duration = Duration::from_mins(2);
 
 /// Where a writer stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -243,7 +241,7 @@ fn objects_are_old_or_new_and_all_other_chunks_disappear() {
     wait_until_serving(&addrs);
     check_all(&mut cases, &addrs);
 
-    let deadline = Clock.now() + CHUNKS_GONE_WITHIN;
+    let deadline = Clock.now() + time_limit();
     for upload in cases.iter().map(|case| case.uploads().1).chain([&expiring]) {
         while !addrs.iter().all(|addr| upload.is_gone(addr)) {
             assert!(Clock.now() < deadline, "chunks of {upload:?} are left");

@@ -16,6 +16,8 @@ use star_core::{Key, message::RequestBody};
 use star_models::{Input, Models};
 use star_test_support::{Cluster, Place, Process, Signal, block_on, free_addr, run, star, wait_until};
 
+use crate::client::client_options;
+
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/models");
 
 /// A Triton without models.
@@ -265,7 +267,7 @@ fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
     }
     place.run(&["model", "push", "m", "m"]).expect(0);
     block_on(async {
-        let client = star::StarClient::connect(&place.addrs, star::Options::default()).await.expect("a client");
+        let client = star::StarClient::connect(&place.addrs, client_options()).await.expect("a client");
         let models = Models::new(client.clone());
         let pushed = models.find("m").await.expect("a model");
         for (number, (file, (_, wanted))) in pushed.model.files.iter().zip(files).enumerate() {
@@ -323,7 +325,7 @@ fn a_large_model_survives_kills_during_its_push() {
     assert_eq!(parts(), 1 + 2048, "nothing of the killed push is left");
 
     block_on(async {
-        let client = star::StarClient::connect(&place.addrs, star::Options::default()).await.expect("a client");
+        let client = star::StarClient::connect(&place.addrs, client_options()).await.expect("a client");
         let models = Models::new(client);
         let pushed = models.find("m").await.expect("a model");
         assert_eq!(pushed.model.files[1].path, "1/weights");

@@ -58,7 +58,7 @@ fn wait_until_whole(cluster: &Cluster) {
 
 #[test]
 fn killing_the_first_server_or_the_planes_leader_stops_nobody_for_long() {
-    let place = Place::new(5);
+    let place = Place::new(5).with_default_lease();
     let mut cluster = Cluster::serve(&place);
     set(&cluster, 0, "kept", "0");
     for round in 1..=3 {
@@ -83,7 +83,7 @@ fn killing_the_first_server_or_the_planes_leader_stops_nobody_for_long() {
 
 #[test]
 fn without_a_majority_everything_is_refused_and_with_one_it_goes_on() {
-    let place = Place::new(5);
+    let place = Place::new(5).with_default_lease();
     let mut cluster = Cluster::serve(&place);
     set(&cluster, 0, "kept", "value");
     (0..3).for_each(|server| cluster.kill(&place.names[server]));
@@ -107,7 +107,7 @@ fn without_a_majority_everything_is_refused_and_with_one_it_goes_on() {
 
 #[test]
 fn status_shows_no_leader_when_only_the_former_leader_is_left() {
-    let place = Place::new(3);
+    let place = Place::new(3).with_default_lease();
     let mut cluster = Cluster::serve(&place);
     set(&cluster, 0, "kept", "value");
     let leader = find_leader(&cluster);

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_core::{
     Clock, Key, Time,
     message::{
@@ -26,6 +26,8 @@ use star_history::{
     linearizable::{Verdict, versions, wgl},
 };
 use star_test_support::{Cluster, Place, Signal, pause, wait_until};
+
+use crate::client::client_options;
 
 /// Enough keys for every star to have some.
 const KEYS: usize = 32;
@@ -141,9 +143,9 @@ fn wait_for_reader_threads(addrs: &[String]) {
 }
 
 fn survives_faults(io: &str) -> ReaderIo {
-    let place = Place::new(3).with(&format!("[server]\nreaders = 2\nreader_io = \"{io}\""));
+    let place = Place::new(3).with_default_lease().with(&format!("[server]\nreaders = 2\nreader_io = \"{io}\""));
     let mut servers = Cluster::serve(&place);
-    let writer = BlockingClient::connect(&place.addrs, Options::default()).expect("the servers run");
+    let writer = BlockingClient::connect(&place.addrs, client_options()).expect("the servers run");
     let clients = Arc::new(Clients { history: Mutex::default(), writer, writes: AtomicU64::new(0) });
     clients.write_all_keys();
     // One writer, and a reader at each server. They end when `running` is dropped, also if the test fails.

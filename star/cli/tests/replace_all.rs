@@ -14,7 +14,7 @@ use star_history::{
     Done, History, Op,
     linearizable::{Verdict, versions, wgl},
 };
-use star_test_support::{Cluster, Place, Signal, block_on, free_addr, pause, wait_until};
+use star_test_support::{Cluster, Place, Signal, assert_timed, block_on, free_addr, pause, wait_until};
 
 /// The keys that are overwritten all the time. They are enough for every star to have some.
 const HOT_KEYS: usize = 32;
@@ -29,6 +29,7 @@ struct Machine {
 impl Machine {
     /// Prepares a machine. Every configuration lists only the first server, `m0`, whose address is `first`.
     fn new(number: usize, addr: String, first: &str) -> Self {
+        assert_timed();
         let disk = Place::empty();
         let path = disk.path().display();
         let config = format!(

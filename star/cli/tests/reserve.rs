@@ -15,17 +15,16 @@ use star_core::{
     message::{Request, RequestBody, ResponseBody},
     network::TcpClient,
 };
-use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs};
+use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs, time_limit};
 
 const MIB: usize = 1 << 20;
-const TIMEOUT: Duration = Duration::from_mins(2);
 
 fn place(servers: u16) -> Place {
-    Place::new(servers).with("[limits]\nvalue_bytes_max = \"8 MiB\"\n\n[control]\nlease_ttl_ms = 4000")
+    Place::new(servers).with("[limits]\nvalue_bytes_max = \"8 MiB\"")
 }
 
 async fn connect(addrs: &[String]) -> StarClient {
-    let options = Options { give_up_after: TIMEOUT, only_given: true, ..Options::default() };
+    let options = Options { give_up_after: time_limit(), only_given: true, ..Options::default() };
     StarClient::connect(addrs, options).await.expect("a client")
 }
 
@@ -62,7 +61,7 @@ async fn fill(client: &StarClient, sizes: &[usize]) {
 /// Like [`fill`], and then waits until all stars refuse writes. Each leader learns of a full disk by itself, and views change meanwhile.
 async fn fill_disk(client: &StarClient, sizes: &[usize]) {
     fill(client, sizes).await;
-    let deadline = Clock.now() + TIMEOUT;
+    let deadline = Clock.now() + time_limit();
     let mut refused_in_a_row = 0;
     while refused_in_a_row < 200 {
         assert!(Clock.now() < deadline, "writes are still accepted");
@@ -83,7 +82,7 @@ async fn fill_memory(client: &StarClient, sizes: &[usize]) {
 }
 
 async fn wait_until_writes_are_accepted(client: &StarClient) {
-    let deadline = Clock.now() + TIMEOUT;
+    let deadline = Clock.now() + time_limit();
     while !is_accepted(client.set("new", vec![2; 10_000]).await) {
         assert!(Clock.now() < deadline, "the space does not come back");
         tokio::time::sleep(Duration::from_millis(100)).await;

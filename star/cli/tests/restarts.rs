@@ -59,8 +59,7 @@ fn configured_ports_of_write_threads_are_binding() {
 
 #[test]
 fn peers_log_an_expired_lease_and_the_return() {
-    // The lease is long enough for a loaded machine, so that only the kill ends one.
-    let place = Place::new(3).with("[control]\nlease_ttl_ms = \"3s\"");
+    let place = Place::new(3);
     let mut running = Cluster::serve(&place);
     let about_c = |name: &str, level: &str, text: &str| {
         place.log(name).lines().filter(|line| [level, text, "peer=c"].iter().all(|part| line.contains(part))).count()

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use star_core::Key;
 use star_test_support::{Cluster, Place, Run, Signal, free_addr, wait_until};
 
-use crate::client::connect;
+use crate::{client::connect, locate::damage_value};
 
 type Objects = BTreeMap<String, String>;
 
@@ -36,17 +36,6 @@ fn journal(place: &Place, server: &str) -> String {
 fn files(journal: &str) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = fs::read_dir(journal).expect("a journal").map(|entry| entry.expect("an entry").path());
     paths.map(|path| (path.clone(), fs::read(path).expect("a file"))).collect()
-}
-
-/// Overwrites the start of a key's value in all files of a journal.
-fn damage(journal: &str, key: &str) {
-    let marker = format!("<#{key}#>");
-    for (path, mut bytes) in files(journal) {
-        if let Some(at) = memchr::memmem::find(&bytes, marker.as_bytes()) {
-            bytes[at..at + marker.len()].fill(b'!');
-            fs::write(path, bytes).expect("written");
-        }
-    }
 }
 
 /// Restores journals into a new cluster. Returns the command's output and the cluster's objects.
@@ -194,7 +183,7 @@ fn evicted_values_are_restored_and_damage_costs_only_the_damaged_objects() {
     servers.stop("a", Signal::TERM);
     assert!(restore(&[&saved], 0).1 == objects, "all objects are restored");
 
-    damage(&saved, "large-3");
+    damage_value(&saved, "", "large-3");
     objects.remove("large-3");
     let (run, restored) = restore(&[&saved], 1);
     assert_eq!((&run.json()["unreadable_keys"], &run.json()["stars"]), (&json!(["large-3"]), &json!([])));
@@ -208,7 +197,7 @@ fn a_gap_in_the_log_is_reported_and_later_writes_are_restored() {
     let mut servers = Cluster::serve(&old);
     let mut objects = write(&old, "key", 60, 20);
     servers.stop("a", Signal::TERM);
-    damage(&journal(&old, "a"), "key-25");
+    damage_value(journal(&old, "a"), "", "key-25");
     objects.remove("key-25");
 
     let (run, restored) = restore(&[&journal(&old, "a")], 1);

@@ -9,14 +9,18 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use star_test_support::{Cluster, Place, Process, Run, Signal, is_match, pause, star, wait_until};
+use star_test_support::{Cluster, LONG_LEASE, Place, Process, Run, Signal, is_match, pause, star, wait_until};
 use tempfile::NamedTempFile;
+
+use crate::locate::all_values;
 
 type Variables<'a> = &'a [(&'a str, &'a str)];
 /// An id and a secret.
 type Key = [String; 2];
 
 const AWS: Variables<'_> = &[("AWS_ACCESS_KEY_ID", "aws"), ("AWS_SECRET_ACCESS_KEY", "hunter2")];
+/// `--single` reads no configuration file.
+const LEASE_VARIABLE: &str = "STAR_CONTROL__LEASE_TTL_MS";
 const DURABLE: &[&str] = &["--single", "--data", "data"];
 
 /// Returns `star s3` on a free port, with all its temporary files in `place`.
@@ -24,7 +28,7 @@ fn command(place: &Place, args: &[&str], variables: Variables<'_>) -> Command {
     let mut command = star(place.path(), &[&["s3"], args].concat());
     command.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY").env("STAR_S3_LISTEN", "0");
     command.env("TMPDIR", place.path().join("tmp")).env("STAR_STORE__DIRECTORY", place.path().join("stores"));
-    command.envs(variables.iter().copied());
+    command.env(LEASE_VARIABLE, LONG_LEASE.as_millis().to_string()).envs(variables.iter().copied());
     command
 }
 
@@ -196,8 +200,9 @@ fn the_inner_server_requires_keys_and_they_sign_requests() {
 
 #[test]
 fn a_pause_beyond_the_lease_causes_no_error() {
-    let place = Place::new(1);
-    let gateway = Gateway::start(&place, DURABLE, AWS);
+    let place = Place::new(1).with_default_lease();
+    let lease_ms = star_core::config::ControlConfig::default().lease_ttl_ms.to_string();
+    let gateway = Gateway::start(&place, DURABLE, &[AWS, &[(LEASE_VARIABLE, lease_ms.as_str())]].concat());
     assert_eq!(gateway.put(&key("aws"), "/star/k"), 200);
     gateway.process.signal(Signal::STOP);
     (0..80).for_each(|_| pause());
@@ -275,11 +280,11 @@ fn mistakes_are_explained() {
     assert_eq!(place.left_behind(), [] as [PathBuf; 0]);
 }
 
-/// Changes one bit in the middle of `text`, or of the file if `text` is empty.
-fn flip(path: &Path, text: &str) {
+/// Changes one bit in the middle of a file.
+fn flip(path: &Path) {
     let mut bytes = fs::read(path).unwrap();
-    let at = if text.is_empty() { bytes.len() / 2 } else { memchr::memmem::find(&bytes, text.as_bytes()).unwrap() };
-    bytes[at + text.len() / 2] ^= 1;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
     fs::write(path, bytes).unwrap();
 }
 
@@ -290,7 +295,8 @@ fn a_damaged_journal_names_a_flag_that_keeps_the_readable_objects() {
     let paths = ["/star/first", "/star/damaged", "/star/last"];
     assert_eq!(paths.map(|path| gateway.put(&key("aws"), path)), [200; 3]);
     assert_eq!(gateway.process.stop(Signal::TERM), Some(0));
-    flip(&place.path().join("data/journal/s3/a/log-1"), "/star/damaged");
+    let values = all_values(&place.path().join("data/journal/s3/a"));
+    values.iter().find(|value| value.key == "star/damaged").expect("the object").damage();
 
     let mut blocked = Gateway::spawn(&place, DURABLE, AWS);
     wait_until("it names the step", || blocked.log().contains("start once with --lose-objects"));
@@ -332,7 +338,7 @@ fn damaged_keys_and_control_files_are_repaired_without_losing_objects() {
     assert_eq!(blocked.process.stop(Signal::TERM), Some(0));
     repair("control/s3/a", &app);
 
-    flip(&data.join("keys/cluster.secret"), "");
+    flip(&data.join("keys/cluster.secret"));
     assert_fails(&place, DURABLE, AWS, "start once with --repair");
     repair("keys.damaged-2/cluster.secret", &key("aws"));
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use star::BlockingClient;
 use star_test_support::{Cluster, Place, Signal, wait_until};
 
-use crate::client::connect;
+use crate::{client::connect, locate::damage_value};
 
 type Objects = BTreeMap<String, String>;
 
@@ -46,18 +46,10 @@ fn files(place: &Place, journal: &str, prefix: &str) -> BTreeMap<PathBuf, Vec<u8
     entries.filter_map(|entry| Some((entry.path(), fs::read(entry.path()).ok()?))).collect()
 }
 
-/// Overwrites the start of a key's value in these files.
+/// Damages a key's value in these files.
+#[track_caller]
 fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
-    let marker = value(key, 0);
-    let mut is_found = false;
-    for (path, mut bytes) in files(place, journal, prefix) {
-        if let Some(at) = memchr::memmem::find(&bytes, marker.as_bytes()) {
-            bytes[at..at + marker.len()].fill(b'!');
-            fs::write(path, bytes).expect("written");
-            is_found = true;
-        }
-    }
-    assert!(is_found, "{journal} has no {key} in {prefix}*");
+    damage_value(place.path().join(journal), prefix, key);
 }
 
 /// Salvages all journals, checks that the backup restores exactly these objects, and returns the report.

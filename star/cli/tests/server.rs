@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_core::Clock;
 use star_test_support::{Cluster, Place, RedisServer, Run, Signal, free_addr, wait_until};
+
+use crate::client::client_options;
 
 fn list(place: &Place) -> Value {
     place.run(&["server", "list", "--json"]).expect(0).json()
@@ -67,7 +69,7 @@ fn status_says_how_far_a_new_server_is() {
     let keys: Vec<String> = (0..3000).map(|number| format!("key {number}")).collect();
     let value = Bytes::from(vec![b'v'; 4096]);
     let objects: Vec<(&str, Bytes)> = keys.iter().map(|key| (key.as_str(), value.clone())).collect();
-    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("a server answers");
+    let client = BlockingClient::connect(&place.addrs, client_options()).expect("a server answers");
     objects.chunks(500).for_each(|some| drop(client.set_many(some).expect("they are written")));
 
     let addr = free_addr();

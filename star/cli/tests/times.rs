@@ -8,13 +8,15 @@ use star::{BlockingClient, Condition, Options, Transport, WriteOptions};
 use star_core::{Clock, KeyRef};
 use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
 
+use crate::client::client_options;
+
 /// The time of each key.
 type Times = BTreeMap<String, Option<u64>>;
 
 const TOLERANCE_MS: u64 = 600_000;
 
 fn connect(addrs: &[String]) -> BlockingClient {
-    BlockingClient::connect(addrs, Options::default()).expect("a server answers")
+    BlockingClient::connect(addrs, client_options()).expect("a server answers")
 }
 
 /// Returns the times of the keys below `t/` at one server, once it serves them. Its listing and both transports must agree.

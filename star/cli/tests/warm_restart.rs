@@ -6,6 +6,8 @@ use star::{BlockingClient, Options, Transport};
 use star_core::message::Condition;
 use star_test_support::{Cluster, Place, Signal, wait_until};
 
+use crate::client::client_options;
+
 const OBJECTS: usize = 300;
 const CHANGED: usize = 10;
 const DELETED: usize = 5;
@@ -15,7 +17,7 @@ fn key(number: usize) -> String {
 }
 
 fn client(addrs: &[String], only_given: bool) -> BlockingClient {
-    let options = Options { transport: Transport::Tcp, only_given, ..Options::default() };
+    let options = Options { transport: Transport::Tcp, only_given, ..client_options() };
     BlockingClient::connect(addrs, options).expect("a server answers")
 }
 

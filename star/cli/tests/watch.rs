@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 use star::{BlockingClient, Options, Transport};
 use star_test_support::{Cluster, Place, Process, pause, run_with_input, star};
 
+use crate::client::client_options;
+
 #[test]
 fn changes_are_printed_and_large_files_stored_in_place() {
     let place = Place::new(3);
@@ -58,7 +60,7 @@ fn changes_of_all_servers_are_printed_also_while_one_is_drained() {
     let mut watcher = Process::spawn(star(place.path(), &["watch", "k/", "--json"]));
     let mut notes = BufReader::new(watcher.stderr.take().expect("its notes"));
     notes.read_line(&mut String::new()).expect("it watches");
-    let options = Options { transport: Transport::Tcp, ..Options::default() };
+    let options = Options { transport: Transport::Tcp, ..client_options() };
     let client = BlockingClient::connect(&place.addrs, options).expect("the cluster answers");
     let write = |numbers: std::ops::Range<usize>| {
         for number in numbers {

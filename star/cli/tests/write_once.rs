@@ -3,8 +3,10 @@
 use std::{fs, ops::Range, path::PathBuf};
 
 use bytes::Bytes;
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_test_support::{Cluster, Place, Signal, wait_until};
+
+use crate::{client::client_options, locate::damage_value};
 
 const VALUE_BYTES: usize = 1 << 20;
 
@@ -15,7 +17,7 @@ fn value(number: usize, round: usize) -> Bytes {
 }
 
 fn connect(addrs: &[String]) -> BlockingClient {
-    BlockingClient::connect(addrs, Options::default()).expect("a server answers")
+    BlockingClient::connect(addrs, client_options()).expect("a server answers")
 }
 
 fn write(place: &Place, numbers: Range<usize>, round: usize) {
@@ -51,16 +53,9 @@ fn bytes(place: &Place, server: &str, prefix: &str) -> usize {
     files(place, server, prefix).iter().flat_map(fs::metadata).map(|file| file.len() as usize).sum()
 }
 
-/// Overwrites the start of a value in a server's value files.
+/// Damages a value in a server's value files.
 fn damage(place: &Place, server: &str, number: usize) {
-    let marker = format!("<#{number} 0#>");
-    let damaged = files(place, server, "values-").into_iter().filter_map(|path| {
-        let mut bytes = fs::read(&path).ok()?;
-        let at = memchr::memmem::find(&bytes, marker.as_bytes())?;
-        bytes[at] ^= 1;
-        fs::write(path, bytes).ok()
-    });
-    assert_eq!(damaged.count(), 1, "one file has the value");
+    assert_eq!(damage_value(journal(place, server), "values-", &format!("key-{number}")), 1, "one file has the value");
 }
 
 #[test]

@@ -6,12 +6,15 @@ use std::{
         Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use serde_json::Value;
-use star::{BlockingClient, Options};
+use star::BlockingClient;
 use star_core::{Clock, Key};
 use star_test_support::{Cluster, Place, free_addr, pause, wait_until};
+
+use crate::client::client_options;
 
 /// Returns the position of a server, or of the server of a write thread, in the configuration.
 fn number(name: &str) -> usize {
@@ -96,11 +99,21 @@ impl Drop for SetOnDrop<'_> {
 }
 
 #[test]
+fn six_servers_lose_one_of_three_zones_and_no_write() {
+    lose_one_of_three_zones(6);
+}
+
+#[test]
 fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
+    lose_one_of_three_zones(24);
+}
+
+fn lose_one_of_three_zones(servers: u16) {
     const STARS: u16 = 16;
-    let place = Place::new(24)
+    let place = Place::new(servers)
         .with_cluster(&format!("replicas = 3\nstars = {STARS}"))
-        .with("[control]\nlease_ttl_ms = 3000\n[replication]\nreplace_after_ms = 0");
+        .with_lease(Duration::from_secs(3))
+        .with("[replication]\nreplace_after_ms = 0");
     // The first five servers, which found the control plane, span the zones.
     let zone = |server: usize| server % 3;
     let mut running = Cluster::serve_with(&place, |name, command| {
@@ -109,7 +122,7 @@ fn twenty_four_servers_lose_one_of_three_zones_and_no_write() {
     wait_for_members(&place, "each star is in all zones", |members| {
         members.iter().map(|server| zone(*server)).collect::<BTreeSet<_>>().len() == 3
     });
-    let client = BlockingClient::connect(&place.addrs, Options::default()).expect("the cluster serves");
+    let client = BlockingClient::connect(&place.addrs, client_options()).expect("the cluster serves");
     let acknowledged = Mutex::new(Vec::<String>::new());
     let is_over = AtomicBool::new(false);
     let count = || acknowledged.lock().expect("no panic").len();

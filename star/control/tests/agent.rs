@@ -7,7 +7,7 @@ use star_control::{
     ReportChannels, Revision, ServerRecord, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, Time};
-use star_test_support::free_addr;
+use star_test_support::{free_addr, time_limit};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
@@ -15,9 +15,6 @@ use tokio::{
 };
 
 use crate::support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, local_plane, settle, tcp_plane};
-
-/// Long after anything here should have happened.
-const LATE: Duration = Duration::from_mins(1);
 
 fn record(name: &str, incarnation: u64) -> ServerRecord {
     ServerRecord {
@@ -59,7 +56,7 @@ impl Running {
     }
 
     async fn event(&mut self) -> ControlEvent {
-        let event = timeout(LATE, self.events.recv()).await.expect("an event in time").expect("a living agent");
+        let event = timeout(time_limit(), self.events.recv()).await.expect("an event in time").expect("a living agent");
         match &event {
             ControlEvent::Cluster(state) => self.cluster = Some(Arc::clone(state)),
             ControlEvent::Lease { .. } => assert!(self.cluster.is_some(), "a lease that counts before any view"),
@@ -104,7 +101,7 @@ impl Running {
 
     async fn stop(mut self) {
         let _ = self.stop.take().expect("once").send(());
-        timeout(LATE, self.task).await.expect("in time").expect("a task").expect("a clean end");
+        timeout(time_limit(), self.task).await.expect("in time").expect("a task").expect("a clean end");
     }
 
     /// Ends like a process that is killed: nothing is given back.
@@ -300,7 +297,7 @@ async fn a_server_that_was_replaced_while_cut_off_stops_and_never_counts_on_a_le
     old.lease_lost().await;
     new.stop().await;
     let _server = TcpHost::start(host, &addr).await;
-    let outcome = timeout(LATE, old.task).await.expect("in time").expect("a task");
+    let outcome = timeout(time_limit(), old.task).await.expect("in time").expect("a task");
     assert!(matches!(&outcome, Err(AgentError::Superseded { name, .. }) if name == "s1"), "{outcome:?}");
     while let Ok(event) = old.events.try_recv() {
         assert!(!matches!(event, ControlEvent::Lease { .. }), "{event:?}");
@@ -381,7 +378,8 @@ async fn a_server_that_does_not_fit_the_cluster_is_told_why() {
     for (wrong, expected) in [(other_stars, "6 stars"), (other_name, "\"another\""), (no_lease, "0ns")] {
         let (events, _kept) = mpsc::unbounded_channel();
         let agent = AgentTask::new(plane.clone(), record("s2", 2), wrong, events, ReportChannels::silent());
-        let error = timeout(LATE, agent.run(std::future::pending())).await.expect("in time").expect_err(expected);
+        let error =
+            timeout(time_limit(), agent.run(std::future::pending())).await.expect("in time").expect_err(expected);
         assert!(matches!(error, AgentError::Mismatch(_)) && error.to_string().contains(expected), "{error}");
     }
     first.stop().await;

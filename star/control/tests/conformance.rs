@@ -5,16 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use star_control::{CasOutcome, ControlPlane, PlaneError, Revision};
 use star_core::{Clock, Incarnation};
-use star_test_support::{RedisServer, block_on, free_addr};
+use star_test_support::{RedisServer, block_on, free_addr, time_limit};
 use tokio::time::timeout;
 
 use crate::{
     suite,
     support::{Backend, Host, Local, Redis, TTL_MAX, Tcp, TcpHost, redis_plane, tcp_plane},
 };
-
-/// Long after anything here should have happened.
-const LATE: Duration = Duration::from_mins(1);
 
 async fn set<P: ControlPlane>(plane: &P, key: &str, expected: u64, value: &'static str) {
     let outcome = plane.compare_and_set(key, Revision(expected), Bytes::from(value), &[]).await;
@@ -46,7 +43,7 @@ async fn get_at_last<P: ControlPlane>(plane: &P, key: &str) -> Option<Revision> 
     loop {
         match plane.get(key).await {
             Ok(found) => return found.map(|found| found.revision),
-            Err(error) => assert!(error.retry() && Clock.now().since(began) < LATE, "{error}"),
+            Err(error) => assert!(error.retry() && Clock.now().since(began) < time_limit(), "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -88,7 +85,7 @@ async fn one_that_comes_back_empty_is_noticed_by_those_who_watch_on_redis() {
     assert!(matches!(error, PlaneError::Unreachable { .. }), "{error}");
     let _redis = RedisServer::start_at(port, "");
     assert_eq!(get_at_last(&plane, "k").await, None);
-    let error = timeout(LATE, watch).await.expect("in time").expect("a watcher").expect_err("it went back");
+    let error = timeout(time_limit(), watch).await.expect("in time").expect("a watcher").expect_err("it went back");
     assert!(matches!(error, PlaneError::WentBack { known: Revision(1), found: Revision::ABSENT, .. }), "{error}");
 }
 
@@ -124,7 +121,8 @@ fn a_plane_can_be_made_before_there_is_a_runtime_on_redis() {
     let plane = redis_plane(&redis.url());
     block_on(async {
         set(&plane, "k", 0, "v").await;
-        let found = timeout(LATE, plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
+        let found =
+            timeout(time_limit(), plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
         assert_eq!(found.revision, Revision(1));
     });
 }

@@ -9,15 +9,13 @@ use star_control::{
     embedded::{Carried, Carrier, CarryError, ClusterTimes},
 };
 use star_core::{Clock, Incarnation, ServerId};
+use star_test_support::time_limit;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
 };
 
 use crate::support::{Host, TTL_MAX, local_plane};
-
-/// Long after anything here should have happened.
-const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A plane that does what it is asked at once, and says so late.
 #[derive(Clone)]
@@ -92,9 +90,9 @@ async fn a_server_keeps_its_lease_while_the_plane_answers_late() {
             }
         }
     };
-    let mut until = timeout(PATIENCE, until).await.expect("a lease");
+    let mut until = timeout(time_limit(), until).await.expect("a lease");
     let ends = Clock.now() + Duration::from_secs(5);
-    while let Some(event) = timeout(PATIENCE, events.recv()).await.expect("an event") {
+    while let Some(event) = timeout(time_limit(), events.recv()).await.expect("an event") {
         match event {
             ControlEvent::LeaseLost => panic!("the lease was lost"),
             ControlEvent::Unreachable(why) => panic!("the plane does answer: {why}"),
@@ -112,7 +110,7 @@ async fn a_server_keeps_its_lease_while_the_plane_answers_late() {
         }
     }
     let _ = stop.send(());
-    timeout(PATIENCE, task).await.expect("in time").expect("a task").expect("a clean end");
+    timeout(time_limit(), task).await.expect("in time").expect("a task").expect("a clean end");
 }
 
 /// Two members, of which the first leads and answers after 300 ms; counts what it was asked.

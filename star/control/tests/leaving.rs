@@ -7,6 +7,7 @@ use star_control::{
     ReportChannels, ServerRecord, Standing, View, document::CLUSTER_KEY,
 };
 use star_core::{Clock, Epoch, Incarnation, ServerId, StarId, Time};
+use star_test_support::time_limit;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinHandle,
@@ -14,9 +15,6 @@ use tokio::{
 };
 
 use crate::support::{Host, local_plane};
-
-/// Long after anything here should have happened.
-const LATE: Duration = Duration::from_secs(60);
 
 /// Far longer than a test waits for: nothing here may happen because a lease has run out.
 const TTL: Duration = Duration::from_secs(6);
@@ -58,14 +56,14 @@ impl Running {
                 }
             }
         };
-        let id = timeout(LATE, registered).await.expect("in time");
+        let id = timeout(time_limit(), registered).await.expect("in time");
         let server = tokio::spawn(serve(id, news, ready, tell_left));
         Self { id, cut, leave, left: Some(left), stop: Some(stop), agent, server }
     }
 
     async fn stop(mut self) {
         let _ = self.stop.take().expect("once").send(());
-        timeout(LATE, self.agent).await.expect("in time").expect("a task");
+        timeout(time_limit(), self.agent).await.expect("in time").expect("a task");
         self.server.abort();
     }
 }
@@ -107,7 +105,7 @@ async fn state_that(plane: &EmbeddedClient, wanted: impl Fn(&ClusterState) -> bo
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(LATE, wait).await.expect("in time")
+    timeout(time_limit(), wait).await.expect("in time")
 }
 
 async fn holds_lease(plane: &EmbeddedClient, name: &str) -> bool {
@@ -132,7 +130,10 @@ async fn a_server_that_ends_is_out_of_all_views_before_it_gives_its_lease_back()
     }
     let mut leaver = running.pop().expect("three");
     leaver.leave.send_replace(true);
-    timeout(LATE, leaver.left.take().expect("once")).await.expect("in time").expect("it is told that it has left");
+    timeout(time_limit(), leaver.left.take().expect("once"))
+        .await
+        .expect("in time")
+        .expect("it is told that it has left");
     let after = state(&plane).await;
     assert!(after.stars.iter().all(|view| !view.is_member(leaver.id) && view.serving().count() == 2), "{after:?}");
     assert_eq!(after.server(leaver.id).expect("known").standing, Standing::Stopping);
@@ -144,7 +145,10 @@ async fn a_server_that_ends_is_out_of_all_views_before_it_gives_its_lease_back()
     // The last of all has nobody to hand over to, and does not wait for anybody.
     for mut one in running.into_iter().rev() {
         one.leave.send_replace(true);
-        timeout(LATE, one.left.take().expect("once")).await.expect("in time").expect("it is told that it has left");
+        timeout(time_limit(), one.left.take().expect("once"))
+            .await
+            .expect("in time")
+            .expect("it is told that it has left");
         one.stop().await;
     }
     let end = state(&plane).await;

@@ -5,17 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use star_control::{Acquired, CasOutcome, ControlPlane, PlaneError, RedisOptions, RedisPlane, Revision, Versioned};
 use star_core::{Clock, Incarnation};
-use star_test_support::RedisServer;
+use star_test_support::{RedisServer, time_limit};
 
 use crate::support::{TTL_MAX, redis_plane, settle};
-
-/// Long after a failover should be over, also where sentinels are starved: they wait half a minute after a stall.
-const LATE: Duration = Duration::from_mins(3);
 
 const HOLDER: Incarnation = Incarnation(7);
 
 async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let until = Clock.now() + LATE;
+    let until = Clock.now() + time_limit();
     while !holds().await {
         assert!(Clock.now() < until, "it never came true that {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -79,7 +76,7 @@ async fn connection(server: &RedisServer) -> redis::aio::MultiplexedConnection {
 
 /// What comes of a write, once the primary has a replica.
 async fn write(plane: &RedisPlane, after: u64, value: &'static str, unleased: &[String]) -> CasOutcome {
-    let until = Clock.now() + LATE;
+    let until = Clock.now() + time_limit();
     loop {
         match plane.compare_and_set("k", Revision(after), Bytes::from(value), unleased).await {
             Ok(outcome) => return outcome,

@@ -9,6 +9,7 @@ mod follow;
 mod placement;
 mod plane;
 mod run;
+mod start_timeout;
 #[cfg(test)]
 mod tests;
 
@@ -35,6 +36,8 @@ use star_core::{
     server::{Handle, Limits, Server},
 };
 use star_objstore::MappedStore;
+#[doc(hidden)]
+pub use start_timeout::StartTimeout;
 use tokio::{
     sync::watch,
     task::{LocalSet, spawn_local},

@@ -38,6 +38,10 @@ mod inspect;
 mod io_pool;
 mod journal;
 mod key_index;
+#[cfg(feature = "planted-bugs")]
+mod locate;
+#[doc(hidden)]
+pub mod pause;
 mod retention;
 mod scrub_position;
 mod scrubber;

@@ -47,7 +47,7 @@ pub(crate) struct SnapshotFile {
     pub(crate) damage: Option<Damage>,
     /// The key index that has its objects and its state.
     pub(crate) index: Option<OpenIndex>,
-    contents: Contents,
+    pub(crate) contents: Contents,
     state: Option<Range<usize>>,
     objects: Vec<Range<usize>>,
     /// The parts of `contents` that match a checksum. Only for a file with damage.

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeSet,
     io,
     sync::{Arc, atomic::Ordering, mpsc::Receiver},
+    thread,
     time::Duration,
 };
 
@@ -15,6 +16,7 @@ use crate::{
     Event,
     directory::Name,
     key_index::{Checkpoint, CheckpointRequest, Compactor, IndexChange, IndexTree, Pointer},
+    pause::{PausePoints, Point},
     retention::Ticket,
     shared::Shared,
     snapshot::NewSnapshot,
@@ -217,6 +219,13 @@ impl SnapshotWriter {
 
     fn wait_for_dependencies(&self, turn: u64, last: Option<Spot>) -> io::Result<()> {
         let shared = &*self.shared;
+        let points = PausePoints::of(&shared.directory.path);
+        while points.is_paused(Point::Checkpoint) {
+            if shared.is_over() {
+                return Err(io::Error::other("the server has stopped during a pause"));
+            }
+            thread::park_timeout(Duration::from_millis(10));
+        }
         let deadline = Clock.now() + TIMEOUT;
         if !shared.wait_for(turn, TIMEOUT) {
             return Err(io::Error::new(

@@ -3,7 +3,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 pub use star_core::config::{DirtyReads, Route};
-use star_core::ids::{Incarnation, ServerId};
+use star_core::{
+    ids::{Incarnation, ServerId},
+    planted,
+};
 
 use super::{
     cold_keys::IndexBug,
@@ -143,18 +146,15 @@ impl NodeConfig {
     /// Returns the planted protocol bug. Use this instead of the field, which ignores the feature.
     #[inline]
     pub(crate) fn planted_bug(&self) -> Option<Bug> {
-        if BUGS_ENABLED { self.bug } else { None }
+        if planted::IS_ENABLED { self.bug } else { None }
     }
 
     /// Returns the planted journal bug. Use this instead of the field, which ignores the feature.
     #[inline]
     pub(crate) fn planted_journal_bug(&self) -> Option<JournalBug> {
-        if BUGS_ENABLED { self.journal_bug } else { None }
+        if planted::IS_ENABLED { self.journal_bug } else { None }
     }
 }
-
-/// Whether this build can plant bugs.
-const BUGS_ENABLED: bool = cfg!(any(test, feature = "planted-bugs"));
 
 /// A kind of bug that [`NodeConfig::has_bug`] can check for.
 pub(crate) trait PlantedBug: Copy {
@@ -170,34 +170,34 @@ impl PlantedBug for Bug {
 
 impl PlantedBug for MergeBug {
     fn is_planted(self, config: &NodeConfig) -> bool {
-        BUGS_ENABLED && config.merge_bug == Some(self)
+        planted::IS_ENABLED && config.merge_bug == Some(self)
     }
 }
 
 impl PlantedBug for DropBug {
     fn is_planted(self, config: &NodeConfig) -> bool {
-        BUGS_ENABLED && config.drop_bug == Some(self)
+        planted::IS_ENABLED && config.drop_bug == Some(self)
     }
 }
 
 impl PlantedBug for IndexBug {
     #[inline]
     fn is_planted(self, config: &NodeConfig) -> bool {
-        BUGS_ENABLED && config.index_bug == Some(self)
+        planted::IS_ENABLED && config.index_bug == Some(self)
     }
 }
 
 impl PlantedBug for RingBug {
     #[inline]
     fn is_planted(self, config: &NodeConfig) -> bool {
-        BUGS_ENABLED && config.ring_bug == Some(self)
+        planted::IS_ENABLED && config.ring_bug == Some(self)
     }
 }
 
 impl PlantedBug for ObjectBug {
     #[inline]
     fn is_planted(self, config: &NodeConfig) -> bool {
-        BUGS_ENABLED && config.object_bug == Some(self)
+        planted::IS_ENABLED && config.object_bug == Some(self)
     }
 }
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from ports import free_ports
+from times import TIMEOUT
 
 import starstore
 
@@ -42,8 +43,8 @@ class Cluster:
             raise RuntimeError(f"the servers failed to start: {ready} " + (directory / "log").read_text())
         self.pids: list[int] = [server["pid"] for server in ready["servers"]]
 
-    def connect(self, timeout: float = 60.0) -> starstore.Client:
-        """Connects a client whose timeout is long enough for a loaded machine."""
+    def connect(self, timeout: float = TIMEOUT) -> starstore.Client:
+        """Connects a client that waits as long as the test."""
         return starstore.connect(*self.addresses, timeout=timeout)
 
     def stop(self) -> None:

@@ -11,6 +11,7 @@ import signal
 import numpy as np
 import pytest
 from conftest import Cluster, running
+from times import TIMEOUT
 
 import starstore.aio
 from starstore.aio_watch import Mailbox
@@ -18,7 +19,7 @@ from starstore.aio_watch import Mailbox
 
 def test_operations_run_concurrently(cluster: Cluster) -> None:
     async def work() -> None:
-        async with await starstore.aio.connect(*cluster.addresses, timeout=60) as store:
+        async with await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT) as store:
             assert await store.get("aio/none") is None
             await asyncio.gather(*(store.set(f"aio/{number:03}", str(number).encode()) for number in range(200)))
             found = await asyncio.gather(*(store.get(f"aio/{number:03}") for number in range(200)))
@@ -42,7 +43,7 @@ def test_operations_run_concurrently(cluster: Cluster) -> None:
 
 def test_watch_yields_changes(cluster: Cluster) -> None:
     async def work() -> None:
-        async with await starstore.aio.connect(*cluster.addresses, timeout=60) as store:
+        async with await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT) as store:
             changes = store.watch("aiow/")
             first = asyncio.ensure_future(anext(changes))
             # The watch may begin after any of these writes, and then reports the next one.
@@ -57,7 +58,7 @@ def test_watch_yields_changes(cluster: Cluster) -> None:
 
 def test_attributes_ranges_and_listings(cluster: Cluster) -> None:
     async def work() -> None:
-        store = await starstore.aio.connect(*cluster.addresses, timeout=60, transport="tcp")
+        store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT, transport="tcp")
         await store.set_many({f"aioa/many/{number:04}": b"" for number in range(1001)})
         await store.put("aioa/text", b"hello", content_type="text/plain", ttl=3600)
         info = await store.stat("aioa/text")
@@ -78,7 +79,7 @@ def test_attributes_ranges_and_listings(cluster: Cluster) -> None:
 
 def test_a_watch_loses_no_event_to_timeouts(cluster: Cluster) -> None:
     async def work() -> None:
-        store = await starstore.aio.connect(*cluster.addresses, timeout=60)
+        store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         async with store.watch("aiot/") as changes:
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(anext(changes), 0.05)
@@ -100,7 +101,7 @@ def test_a_watch_loses_no_event_to_timeouts(cluster: Cluster) -> None:
 
 def test_more_watches_than_a_server_allows_get_their_own_events_and_end_when_dropped(cluster: Cluster) -> None:
     async def work() -> None:
-        store = await starstore.aio.connect(*cluster.addresses, timeout=60)
+        store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         await store.set("aioi/first", b"")
         threads = len(os.listdir("/proc/self/task"))
         watches = [await store.watch(f"aioi/{number}/").__aenter__() for number in range(2000)]
@@ -123,7 +124,7 @@ def test_more_watches_than_a_server_allows_get_their_own_events_and_end_when_dro
 
 def test_a_slow_watcher_learns_that_it_missed_events(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
-        store = await starstore.aio.connect(*cluster.addresses, timeout=60)
+        store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         async with store.watch("aios/") as slow:
             await store.set_many({f"aios/{number}": b"" for number in range(4)})
             async with asyncio.timeout(60):
@@ -137,7 +138,7 @@ def test_a_slow_watcher_learns_that_it_missed_events(cluster: Cluster, monkeypat
 
 def test_a_cancelled_large_write_does_not_replace_a_later_one() -> None:
     async def work(cluster: Cluster) -> None:
-        store = await starstore.aio.connect(*cluster.addresses, timeout=60)
+        store = await starstore.aio.connect(*cluster.addresses, timeout=TIMEOUT)
         os.kill(cluster.pids[0], signal.SIGSTOP)
         try:
             with pytest.raises(TimeoutError):

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import Cluster, running
+from times import TIMEOUT
 
 import starstore
 from starstore import arrays, objects
@@ -150,7 +151,7 @@ def test_contiguous_data_is_not_copied_for_a_write(tmp_path: Path) -> None:
 
 
 def test_arrays_are_aligned_over_tcp(cluster: Cluster) -> None:
-    store = starstore.connect(*cluster.addresses, timeout=60, transport="tcp")
+    store = starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport="tcp")
     for key in ("tcp/a", "tcp/ab", "tcp/abc"):
         store.set_array(key, np.arange(1000))
         assert store.get_array(key).flags.aligned and not store.get_array(key).flags.writeable

@@ -8,10 +8,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from conftest import Cluster
+from times import TIMEOUT
 
 import starstore.aio
-
-TIMEOUT = 60
 
 
 def test_close_ends_the_waits_of_other_threads(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from conftest import Cluster
+from times import TIMEOUT
 
 PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" / "use" / "python.md"))
 LARGE_LIBRARIES = {"dask", "torch", "transformers", "zarr"}
@@ -51,7 +52,7 @@ def test_example(cluster: Cluster, tmp_path: Path, program: str) -> None:
     command = [sys.executable, *(["-m", "pytest"] if is_test else []), file.name]
     # PyTorch's ranks would listen on the machine's public address.
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment, timeout=300)
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment, timeout=TIMEOUT)
     assert done.returncode == 0, done.stdout + done.stderr
     wanted = re.findall(r"  # prints (.+)$", program, re.MULTILINE)
     assert is_test or done.stdout.splitlines() == wanted, done.stderr

@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from conftest import Cluster, running
+from times import TIMEOUT
 
 import starstore
 from starstore.client import Transport
@@ -25,7 +26,7 @@ SIZE = 4 << 20
 
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 def test_an_array_over_a_sealed_room_cannot_change_the_object(cluster: Cluster, transport: Transport) -> None:
-    store = starstore.connect(*cluster.addresses, timeout=60, transport=transport)
+    store = starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport=transport)
     room = store.create("stale/k", SIZE)
     array = np.ndarray(SIZE, np.uint8, buffer=room)
     array[:] = 1
@@ -37,7 +38,7 @@ def test_an_array_over_a_sealed_room_cannot_change_the_object(cluster: Cluster, 
 
 def test_a_pickled_client_knows_all_servers() -> None:
     with running(3) as cluster:
-        store = starstore.connect(cluster.addresses[0], timeout=60)
+        store = starstore.connect(cluster.addresses[0], timeout=TIMEOUT)
         store["k"] = b"v"
         os.kill(cluster.pids[0], signal.SIGKILL)
         assert pickle.loads(pickle.dumps(store))["k"] == b"v"
@@ -83,7 +84,7 @@ def test_a_signal_interrupts_connect() -> None:
         threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGUSR1)).start()
         try:
             with pytest.raises(InterruptedError):
-                starstore.connect(f"127.0.0.1:{unresponsive.getsockname()[1]}", timeout=60)
+                starstore.connect(f"127.0.0.1:{unresponsive.getsockname()[1]}", timeout=TIMEOUT)
         finally:
             signal.signal(signal.SIGUSR1, before)
 
@@ -103,19 +104,19 @@ def write():
 threading.Thread(target=lambda: {call}, daemon=True).start()
 time.sleep(0.05)
 """
-    done = subprocess.run([sys.executable, "-c", program, cluster.addresses[0]], capture_output=True, timeout=120)
+    done = subprocess.run([sys.executable, "-c", program, cluster.addresses[0]], capture_output=True, timeout=TIMEOUT)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_the_first_large_read_after_a_restart_is_in_place(tmp_path: Path) -> None:
     """`star up` gives its store another path at each start."""
     flags = ("--data", str(tmp_path / "data"))
-    cluster = Cluster(1, ("control.lease_ttl_ms=5000",), tmp_path, *flags)
+    cluster = Cluster(1, (), tmp_path, *flags)
     try:
         store = cluster.connect()
         store["large"] = bytes(70 << 20)
         cluster.stop()
-        cluster = Cluster(1, ("control.lease_ttl_ms=5000",), tmp_path, *flags, port=cluster.port)
+        cluster = Cluster(1, (), tmp_path, *flags, port=cluster.port)
         assert store["large"].in_place
     finally:
         cluster.stop()
@@ -150,7 +151,9 @@ def test_an_interrupted_write_releases_its_buffer() -> None:
             signal.signal(signal.SIGUSR1, before)
 
 
+@pytest.mark.timed
 def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) -> None:
+    (tmp_path / "pause-warm-up").touch()
     size = 256 << 20
     settings, flags = ("control.lease_ttl_ms=1000",), ("--data", str(tmp_path / "data"))
 
@@ -158,9 +161,7 @@ def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) ->
         store, observer = cluster.connect(), cluster.connect()
         assert observer["small"] == b"v"
         before = observer.capacity()["used_bytes"]
-        if before >= size // 2:
-            # The server's warm-up has already loaded the object, so this attempt shows nothing.
-            return False
+        assert before < size // 2, "the object must be on disk"
         with ThreadPoolExecutor(1) as thread:
             read = thread.submit(store.__getitem__, "large")
             while observer.capacity()["used_bytes"] < before + (4 << 20) and not read.done():
@@ -201,5 +202,5 @@ try:
 except MemoryError:
     print("refused")
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=120)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=TIMEOUT)
     assert (done.returncode, done.stdout, done.stderr) == (0, b"refused\n", b"")

@@ -20,6 +20,7 @@ import fsspec
 import numpy as np
 import pytest
 from conftest import Cluster
+from times import TIMEOUT
 
 import starstore
 
@@ -28,12 +29,12 @@ Files: TypeAlias = fsspec.AbstractFileSystem
 
 @pytest.fixture
 def files(cluster: Cluster) -> Files:
-    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=60)
+    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=TIMEOUT)
 
 
 @pytest.fixture
 def remote(cluster: Cluster) -> Files:
-    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=60, transport="tcp")
+    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=TIMEOUT, transport="tcp")
 
 
 class Counting:

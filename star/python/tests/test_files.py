@@ -13,13 +13,14 @@ import fsspec
 import numpy as np
 import pytest
 from conftest import Cluster, running
+from times import TIMEOUT
 
 import starstore
 
 
 @pytest.fixture
 def files(cluster: Cluster) -> fsspec.AbstractFileSystem:
-    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=60)
+    return fsspec.filesystem("star", address=cluster.addresses[0], timeout=TIMEOUT)
 
 
 def test_files_and_folders(files: fsspec.AbstractFileSystem) -> None:
@@ -189,7 +190,7 @@ def test_forks_and_pickles(files: fsspec.AbstractFileSystem) -> None:
 
 def test_a_full_and_a_stopped_store() -> None:
     with running(1, "store.capacity_bytes=64 MiB") as cluster:
-        files = fsspec.get_filesystem_class("star")(cluster.addresses[0], timeout=60, transport="tcp")
+        files = fsspec.get_filesystem_class("star")(cluster.addresses[0], timeout=TIMEOUT, transport="tcp")
         files.pipe("k", b"old")
         assert files.unstrip_protocol("k") == f"star://{cluster.addresses[0]}/k"
         with pytest.raises(starstore.StoreFullError) as full:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 from conftest import STAR, Cluster, running
+from times import TIMEOUT
 
 import starstore
 import starstore.aio
@@ -133,7 +134,7 @@ def test_a_new_revision_replaces_the_old_one(store: starstore.Client, name: str,
 def test_readers_get_whole_revisions_during_pushes(
     cluster: Cluster, name: str, tmp_path: Path, transport: Transport
 ) -> None:
-    store, reader = cluster.connect(), starstore.connect(*cluster.addresses, timeout=60, transport=transport)
+    store, reader = cluster.connect(), starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport=transport)
     huggingface.push(store, name, save(tmp_path, 0))
     with ThreadPoolExecutor(1) as thread:
         pushes = thread.submit(lambda: [huggingface.push(store, name, save(tmp_path, one)) for one in range(1, 21)])
@@ -229,9 +230,9 @@ import os, starstore
 from starstore import huggingface
 huggingface.lock.TTL_SECONDS = 1
 huggingface.sources.Folder.check_unchanged = lambda _: os.kill(os.getpid(), 9)
-huggingface.push(starstore.connect({cluster.addresses[0]!r}, timeout=60), {name!r}, {str(save(tmp_path, 2))!r})
+huggingface.push(starstore.connect({cluster.addresses[0]!r}, timeout={TIMEOUT}), {name!r}, {str(save(tmp_path, 2))!r})
 """
-    assert subprocess.run([sys.executable, "-c", program], timeout=120).returncode == -signal.SIGKILL
+    assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT).returncode == -signal.SIGKILL
     assert number_of(huggingface.get(store, name)) == 1 and len(uploads(store, name)) == 2
     huggingface.push(store, name, save(tmp_path, 3))
     assert number_of(huggingface.get(store, name)) == 3 and len(uploads(store, name)) == 1
@@ -336,7 +337,7 @@ def test_a_damaged_model_is_refused_and_a_push_repairs_it(store: starstore.Clien
 def test_files_of_star_cp_are_a_model(cluster: Cluster, store: starstore.Client, name: str, tmp_path: Path) -> None:
     def copy(number: int) -> None:
         command = [STAR, "--connect", cluster.addresses[0], "cp", "-r", str(save(tmp_path, number)), f"star://{name}"]
-        subprocess.run(command, check=True, capture_output=True, timeout=120)
+        subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
 
     copy(1)
     store[f"{name}/../escape.json"] = b"{}"
@@ -380,7 +381,7 @@ import sys
 sys.modules.update(dict.fromkeys(["numpy", "torch", "transformers", "huggingface_hub", "tqdm"]))
 import starstore
 from starstore import huggingface
-store = starstore.connect({cluster.addresses[0]!r}, timeout=60)
+store = starstore.connect({cluster.addresses[0]!r}, timeout={TIMEOUT})
 huggingface.push(store, {name!r}, {str(save(tmp_path, 1))!r})
 for call in (lambda: huggingface.load(store, {name!r}), lambda: huggingface.push(store, "some/model")):
     try:
@@ -388,7 +389,7 @@ for call in (lambda: huggingface.load(store, {name!r}), lambda: huggingface.push
     except ImportError as error:
         print(str(error).partition("pip install ")[2])
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=TIMEOUT)
     assert done.stdout.splitlines() == ["torch transformers", "huggingface_hub"], done.stderr
 
 

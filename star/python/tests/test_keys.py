@@ -17,6 +17,7 @@ import fsspec
 import numpy as np
 import pytest
 from conftest import STAR, running
+from times import TIMEOUT
 
 import starstore
 import starstore.aio
@@ -47,9 +48,9 @@ def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
 
 
 def test_a_key_file_gives_addresses_and_rights(closed: Closed) -> None:
-    admin = starstore.connect(key_file=closed.add("admin", "--admin"), timeout=60)
+    admin = starstore.connect(key_file=closed.add("admin", "--admin"), timeout=TIMEOUT)
     admin["img/logo"], admin["private"] = b"logo", b"private"
-    shop = starstore.connect(key_file=closed.add("shop", "--write", "shop/", "--read", "img/"), timeout=60)
+    shop = starstore.connect(key_file=closed.add("shop", "--write", "shop/", "--read", "img/"), timeout=TIMEOUT)
     array = np.arange(20 << 20, dtype=np.uint32)
     shop.set_array("shop/array", array)
     assert np.array_equal(shop.get_array("shop/array"), array)
@@ -73,7 +74,7 @@ def test_forks_and_pickles_keep_the_key_without_its_secret(
 ) -> None:
     path = closed.add("worker", "--write", "worker/")
     monkeypatch.chdir(closed.directory)
-    store = starstore.connect(key_file=path.name, timeout=60)
+    store = starstore.connect(key_file=path.name, timeout=TIMEOUT)
     monkeypatch.chdir(tmp_path)
     store["worker/parent"] = b"before"
     child = multiprocessing.get_context("fork").Process(target=store.set, args=("worker/child", b"forked"))
@@ -89,14 +90,14 @@ def test_the_variable_applies_to_asyncio_and_fsspec_but_not_to_a_private_store(
     closed: Closed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("STAR_KEY_FILE", str(closed.add("files", "--write", "files/")))
-    files = fsspec.filesystem("star", timeout=60, skip_instance_cache=True)
+    files = fsspec.filesystem("star", timeout=TIMEOUT, skip_instance_cache=True)
     files.pipe("files/a/b.txt", b"text")
     assert files.ls("files/a", detail=False) == ["files/a/b.txt"]
     with pytest.raises(PermissionError):
         files.cat("elsewhere")
 
     async def read() -> bytes:
-        async with await starstore.aio.connect(timeout=60) as store:
+        async with await starstore.aio.connect(timeout=TIMEOUT) as store:
             return await store.read("files/a/b.txt")
 
     assert asyncio.run(read()) == b"text"
@@ -106,7 +107,7 @@ def test_the_variable_applies_to_asyncio_and_fsspec_but_not_to_a_private_store(
 
 
 def test_a_revocation_ends_requests_and_watches(closed: Closed) -> None:
-    store = starstore.connect(key_file=closed.add("brief", "--write", "brief/"), timeout=60)
+    store = starstore.connect(key_file=closed.add("brief", "--write", "brief/"), timeout=TIMEOUT)
     store["brief/k"] = b"v"
     changes = store.watch("brief/")
     closed.keys("revoke", "brief")

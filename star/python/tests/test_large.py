@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from conftest import running
+from times import TIMEOUT
 
 import starstore
 
@@ -18,7 +19,7 @@ def test_plain_calls_take_any_size() -> None:
         store.set_array("array", array)
         with pytest.raises(starstore.ConflictError):
             store.set("bytes", value[1:], if_absent=True)
-        for client in (store, starstore.connect(*cluster.addresses, timeout=60, transport="tcp")):
+        for client in (store, starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport="tcp")):
             assert client["bytes"] == value and client["bytes"].version == version
             assert client.get_many(["bytes"])[0] == value
             assert np.array_equal(client.get_array("array", writable=True), array)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from conftest import Cluster, wait_until_local
+from times import TIMEOUT
 
 import starstore
 
@@ -133,13 +134,13 @@ def test_rooms_and_watches_stay_with_their_process(store: starstore.Client) -> N
 
     assert forked(child)
     assert room.seal() == store["o/k"].version and bytes(memoryview(store["o/k"])[:3]) == b"abc"
-    event = watch.next(timeout=60)
+    event = watch.next(timeout=TIMEOUT)
     assert event is not None and event.key == "o/k"
 
 
 def sample(addresses: list[str], worker: int, results: multiprocessing.Queue[tuple[int, int, int]]) -> None:
     """Reads every fourth of a million samples."""
-    store = starstore.connect(*addresses, timeout=60)
+    store = starstore.connect(*addresses, timeout=TIMEOUT)
     before = private_bytes()
     samples = store.get_array("samples")
     total = 0
@@ -160,7 +161,7 @@ def test_four_workers_share_a_million_samples_that_were_just_written(
     store.set_array("samples", samples)
     for worker in workers:
         worker.start()
-    found = sorted(results.get(timeout=120) for _ in workers)
+    found = sorted(results.get(timeout=TIMEOUT) for _ in workers)
     for worker in workers:
         worker.join()
     for worker, total, own_bytes in found:

@@ -11,25 +11,22 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from times import wait_until
 
 import starstore
 from starstore import server
 from starstore.server import serve
 
+# `serve()` reads no variable, so its servers have the default lease.
+pytestmark = pytest.mark.timed
+
 IS_INSTALLED = any(Path(starstore.__file__).parents[1].glob("starstore-*.dist-info"))
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def status(pid: int) -> list[str]:
@@ -121,7 +118,7 @@ def test_a_killed_caller_leaves_nothing_while_its_fork_lives() -> None:
     with caller(program) as (process, temporary):
         processes = processes_of(temporary)
         process.kill()
-        eventually(lambda: not temporary.exists() and all(map(has_ended, processes)))
+        wait_until(lambda: not temporary.exists() and all(map(has_ended, processes)))
         assert process.communicate("\n")[0] == "alive\n"
 
 
@@ -153,7 +150,7 @@ def test_the_next_call_cleans_up_after_a_killed_supervisor() -> None:
     with caller("ready(); input()") as (_, temporary):
         star, supervisor = processes_of(temporary)
         os.kill(supervisor, signal.SIGKILL)
-        eventually(lambda: has_ended(star))
+        wait_until(lambda: has_ended(star))
     serve().close()
     assert not temporary.exists()
 

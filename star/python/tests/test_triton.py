@@ -15,6 +15,7 @@ import onnx
 import pytest
 from conftest import STAR, Cluster
 from ports import free_ports
+from times import TIMEOUT
 
 import starstore
 from starstore import models
@@ -37,7 +38,7 @@ class Triton:
         """Calls `star model`."""
         options = ["--connect", ",".join(self.cluster.addresses), "--timeout", "60s"]
         options += ["--triton", self.address] if triton else []
-        return subprocess.run([STAR, "model", *arguments, *options], capture_output=True, text=True, timeout=300)
+        return subprocess.run([STAR, "model", *arguments, *options], capture_output=True, text=True, timeout=TIMEOUT)
 
     def load(self, name: str, path: Path) -> None:
         """Pushes and loads a model."""

@@ -4,9 +4,10 @@ use std::{fs, time::Duration};
 
 use bytes::Bytes;
 use star_raft::{MemberState, RaftHost, RaftTimes, StartError};
+use star_test_support::time_limit;
 use tokio::time::timeout;
 
-use crate::support::{self, Cluster, LATE, Transport, patient_times, revision, set_for_sure};
+use crate::support::{self, Cluster, Transport, patient_times, revision, set_for_sure};
 
 /// What the system says: no space left, an I/O error, a file system that is read-only.
 const ERRORS: [i32; 3] = [28, 5, 30];
@@ -17,7 +18,7 @@ async fn count_up(cluster: &Cluster, expected: u64) {
 
 async fn failed(cluster: &Cluster, index: usize) -> String {
     let mut state = cluster.host(index).state();
-    let failed = timeout(LATE, state.wait_for(|state| matches!(state, MemberState::Failed { .. }))).await;
+    let failed = timeout(time_limit(), state.wait_for(|state| matches!(state, MemberState::Failed { .. }))).await;
     match &*failed.expect("in time").expect("a state") {
         MemberState::Failed { why } => why.clone(),
         state => panic!("{state:?}"),
@@ -26,7 +27,7 @@ async fn failed(cluster: &Cluster, index: usize) -> String {
 
 async fn takes_part(cluster: &Cluster, index: usize) {
     let mut state = cluster.host(index).state();
-    let member = timeout(LATE, state.wait_for(|state| *state == MemberState::Member)).await;
+    let member = timeout(time_limit(), state.wait_for(|state| *state == MemberState::Member)).await;
     member.expect("in time").expect("a state");
 }
 
@@ -45,7 +46,7 @@ async fn the_only_member_goes_on_when_its_disk_works_again() {
         assert!(why.contains(&format!("os error {error}")), "{why}");
         tokio::time::sleep(Duration::from_millis(500)).await;
         cluster.slow_disks[0].fail(None);
-        timeout(LATE, late).await.expect("in time").expect("an outcome");
+        timeout(time_limit(), late).await.expect("in time").expect("an outcome");
         writes += 1;
         assert_eq!(revision(&cluster.client(), "k").await, writes);
         takes_part(&cluster, 0).await;

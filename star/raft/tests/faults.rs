@@ -16,11 +16,10 @@ use star_control::{
 };
 use star_core::{Clock, Incarnation};
 use star_raft::{MemberState, RaftHost, RaftOptions, RaftTimes, StartError};
+use star_test_support::time_limit;
 use tokio::{task::JoinSet, time::timeout};
 
-use crate::support::{
-    Cluster, LATE, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure,
-};
+use crate::support::{Cluster, TTL_MAX, Transport, answered, client_times, patient_times, revision, set_for_sure};
 
 async fn set(plane: &EmbeddedClient, key: &str, expected: u64) -> Result<CasOutcome, PlaneError> {
     plane.compare_and_set(key, Revision(expected), Bytes::from(expected.to_string()), &[]).await
@@ -118,7 +117,7 @@ async fn who_is_cut_off_gets_no_answer_and_the_others_go_on() {
         inside.leases().await.map(drop),
         inside.acquire("s", Incarnation(1), TTL_MAX).await.map(drop),
         set(&inside, "k", 1).await.map(drop),
-        timeout(LATE, watch).await.expect("in time").expect("a watcher").map(drop),
+        timeout(time_limit(), watch).await.expect("in time").expect("a watcher").map(drop),
     ] {
         let error = outcome.expect_err("it is cut off");
         assert!(matches!(error, PlaneError::Unreachable { .. }) && error.retry(), "{error}");
@@ -174,7 +173,10 @@ async fn a_member_that_lost_its_store_has_no_vote_until_a_majority_replaces_it()
     cluster.lose_store(0);
     cluster.restart(0).await;
     let mut state = cluster.host(0).state();
-    timeout(LATE, state.wait_for(|state| *state == MemberState::Joining)).await.expect("in time").expect("a state");
+    timeout(time_limit(), state.wait_for(|state| *state == MemberState::Joining))
+        .await
+        .expect("in time")
+        .expect("a state");
     let short = cluster.client_with(ClusterTimes::default());
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert!(matches!(short.get("k").await, Err(PlaneError::Unreachable { .. })));
@@ -194,7 +196,7 @@ async fn the_first_start_needs_all_and_later_ones_a_majority() {
     cluster.restart(1).await;
     let mut state = cluster.host(0).state();
     let missing = MemberState::Founding { missing: vec!["m2".into()] };
-    timeout(LATE, state.wait_for(|state| *state == missing)).await.expect("in time").expect("a state");
+    timeout(time_limit(), state.wait_for(|state| *state == missing)).await.expect("in time").expect("a state");
     assert!(cluster.client_with(ClusterTimes::default()).get("k").await.is_err());
     cluster.restart(2).await;
     cluster.answers().await;

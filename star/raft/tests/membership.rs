@@ -9,6 +9,7 @@ use star_control::{
 };
 use star_core::{Clock, Incarnation, ServerId};
 use star_raft::{MemberState, RaftTimes, recovery};
+use star_test_support::time_limit;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
@@ -52,7 +53,7 @@ async fn register(cluster: &Cluster, level: u32, draining: &[usize]) {
 }
 
 async fn wait_for_state(cluster: &Cluster, index: usize, is_wanted: impl FnMut(&MemberState) -> bool) {
-    timeout(LATE, cluster.host(index).state().wait_for(is_wanted)).await.expect("in time").expect("a state");
+    timeout(time_limit(), cluster.host(index).state().wait_for(is_wanted)).await.expect("in time").expect("a state");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +142,7 @@ async fn renewals_need_no_disk_and_outlast_the_leader() {
         if files(&cluster) == before {
             break sent;
         }
-        assert!(Clock.now().since(began) < LATE, "renewals are written to disk");
+        assert!(Clock.now().since(began) < time_limit(), "renewals are written to disk");
     };
     let leader = cluster.leader().await;
     cluster.stop(leader);

@@ -14,9 +14,9 @@ use star_core::{
     network::{ClientOptions, TcpClient},
 };
 use star_raft::{Member, RaftHost, RaftOptions, remote_client};
-use star_test_support::{Cluster, Place, Signal, block_on, child_process};
+use star_test_support::{Cluster, Place, Signal, block_on, child_process, time_limit};
 
-use crate::support::{LATE, TTL_MAX, TcpMember, answered, revision, set_for_sure};
+use crate::support::{TTL_MAX, TcpMember, answered, revision, set_for_sure};
 
 /// What a process that is a member gets to know: its index, all addresses, its directory.
 const TASK: &str = "STAR_RAFT_TEST_MEMBER";
@@ -65,7 +65,7 @@ async fn find_leader(cluster: &Cluster) -> usize {
                 return index;
             }
         }
-        assert!(Clock.now().since(began) < LATE, "nobody leads");
+        assert!(Clock.now().since(began) < time_limit(), "nobody leads");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

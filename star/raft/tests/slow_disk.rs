@@ -6,6 +6,7 @@ use bytes::Bytes;
 use star_control::{CasOutcome, ControlPlane, Renewed, Revision, embedded::ClusterTimes};
 use star_core::{Clock, Incarnation};
 use star_raft::RaftTimes;
+use star_test_support::time_limit;
 use tokio::time::timeout;
 
 use crate::support::{Cluster, LATE, Transport, answered, revision, set_for_sure};
@@ -33,7 +34,7 @@ async fn a_renewal_in_memory_does_not_wait_for_a_write_to_a_stuck_disk() {
     // The first renewals are logged, until the member has found that no older release takes part.
     let began = Clock.now();
     for expected in 0.. {
-        assert!(Clock.now().since(began) < LATE, "every renewal waits for the disk");
+        assert!(Clock.now().since(began) < time_limit(), "every renewal waits for the disk");
         cluster.slow_disks[0].set(2 * LATE);
         let value = Bytes::from_static(b"v");
         let mut write = std::pin::pin!(set_for_sure(&plane, "k", expected, &value));

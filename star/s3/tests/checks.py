@@ -6,7 +6,6 @@ import base64
 import hashlib
 import random
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +14,6 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 from botocore.exceptions import ClientError
-from gateway import TIMEOUT
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 ALGORITHMS = ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"]
@@ -50,14 +48,6 @@ def race(*calls: Callable[[], object]) -> list[str]:
 
     with ThreadPoolExecutor(len(calls)) as pool:
         return list(pool.map(start, calls))
-
-
-def wait_until(condition: Callable[[], object], seconds: float = TIMEOUT, explain: Callable[[], str] = str) -> None:
-    """Waits until a condition holds. After `seconds` it fails, with the text that `explain` returns."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out: {explain()}"
-        time.sleep(0.1)
 
 
 def from_now(**offset: float) -> datetime:

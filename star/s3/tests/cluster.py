@@ -11,14 +11,14 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import starstore
-from gateway import STAR, TIMEOUT, Key, run, running
+from gateway import STAR, Key, run, running
 from ports import free_ports
+from times import TIMEOUT
 
 CONFIG = """
 cluster = {{ servers = [{servers}], keys_directory = "keys" }}
 store = {{ directory = "store", capacity_bytes = "256 MiB" }}
 service.directory = "service"
-control.lease_ttl_ms = 3000
 admin.listen = "off"
 """
 
@@ -40,7 +40,7 @@ class Cluster:
     def try_star(self, *words: str) -> subprocess.CompletedProcess[str]:
         command, environment = self.command(*words), self.environment
         return subprocess.run(
-            command, cwd=self.directory, env=environment, capture_output=True, text=True, timeout=3 * TIMEOUT
+            command, cwd=self.directory, env=environment, capture_output=True, text=True, timeout=TIMEOUT
         )
 
     def add_key(self, name: str, *rights: str) -> Key:

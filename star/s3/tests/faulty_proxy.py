@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from gateway import TIMEOUT, Gateway
+from gateway import Gateway
+from times import TIMEOUT
 
 
 @dataclass

@@ -17,11 +17,10 @@ from urllib.parse import urlsplit
 import boto3
 import starstore
 from botocore.config import Config
+from times import TIMEOUT
 
 #: The program `star`.
 STAR = os.environ.get("STAR_PROGRAM", "star")
-#: Seconds after which a wait counts as a hang. It is long enough for a loaded machine.
-TIMEOUT = 60
 #: A client of boto3, which has no type annotations.
 S3 = Any
 
@@ -116,7 +115,7 @@ class Gateway:
 
 def run(command: list[str], directory: Path, environment: dict[str, str]) -> str:
     """Runs a command that must succeed, and returns its output."""
-    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=3 * TIMEOUT)
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -18,7 +18,8 @@ from xml.etree import ElementTree
 
 from botocore.exceptions import ClientError
 from buckets import Bucket
-from gateway import ADMIN, TIMEOUT, Gateway, Key
+from gateway import ADMIN, Gateway, Key
+from times import TIMEOUT
 
 SETTINGS = {
     "get_bucket_versioning": "Status",

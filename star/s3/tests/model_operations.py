@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from botocore.exceptions import BotoCoreError
 from buckets import Bucket, Upload, tag_set
-from checks import etag, from_now, race, wait_until
+from checks import etag, from_now, race
 from cluster import Cluster, RestartableGateway
 from model_comparison import (
     Answer,
@@ -31,6 +31,7 @@ from model_comparison import (
     version_option,
 )
 from model_reference import KEYS, Model, Recorded, Refused, Retention, Rule, Version
+from times import wait_until
 
 #: The gateways' flags. After one scan of the lifecycle rules, everything that it saw is older than a day.
 GATEWAY_FLAGS = ("--lifecycle-day", "10ms", "--threads", "2")

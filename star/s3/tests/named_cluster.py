@@ -13,9 +13,9 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
-from checks import wait_until
-from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, running
+from gateway import ADMIN, FLAGS, STAR, Gateway, running
 from ports import free_ports
+from times import LONG_LEASE_MS, TIMEOUT, WAIT_SECONDS, assert_timed, wait_until
 
 #: The name under which commands and gateways resolve names.
 CLIENT = "client"
@@ -25,7 +25,9 @@ NAMES = "abcde"
 class NamedCluster(ExitStack):
     """All servers have one port, at different loopback addresses."""
 
-    def __init__(self, directory: Path, lease_ms: int, names: str = "abc") -> None:
+    def __init__(self, directory: Path, lease_ms: int = LONG_LEASE_MS, names: str = "abc") -> None:
+        if lease_ms != LONG_LEASE_MS:
+            assert_timed()
         super().__init__()
         self.directory, self.port = directory, free_ports(1)
         self.shm = self.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
@@ -69,11 +71,11 @@ class NamedCluster(ExitStack):
     def stop(self, name: str, kill: bool = False) -> None:
         server = self.servers.pop(name)
         server.kill() if kill else server.terminate()
-        server.wait(2 * TIMEOUT)
+        server.wait(TIMEOUT)
 
     def star(self, *words: str) -> subprocess.CompletedProcess[str]:
         command = self.command(CLIENT, *words)
-        return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=3 * TIMEOUT)
+        return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=TIMEOUT)
 
     def succeed(self, *words: str) -> None:
         """Repeats a command until it succeeds."""
@@ -82,7 +84,7 @@ class NamedCluster(ExitStack):
     def status(self) -> dict[str, Any]:
         return dict(json.loads(self.star("status", "--json").stdout or "{}"))
 
-    def wait_until_well(self, seconds: float = TIMEOUT) -> None:
+    def wait_until_well(self, seconds: float = WAIT_SECONDS) -> None:
         def is_well() -> bool:
             assert all(server.poll() is None for server in self.servers.values()), "a server has ended"
             return self.star("status").stdout.startswith(f"All is well: {len(self.servers)} servers")

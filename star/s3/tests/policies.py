@@ -10,9 +10,10 @@ from urllib.parse import urlencode
 from xml.etree import ElementTree
 
 from buckets import Bucket
-from gateway import TIMEOUT, Gateway, Key
+from gateway import Gateway, Key
 from raw_http import Response, send
 from signer import Signer
+from times import TIMEOUT
 
 Json = dict[str, Any]
 

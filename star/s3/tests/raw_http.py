@@ -8,7 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http.client import parse_headers
 
-from gateway import TIMEOUT, Gateway
+from gateway import Gateway
+from times import TIMEOUT
 
 
 @dataclass

@@ -6,7 +6,7 @@ import socket
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from gateway import TIMEOUT
+from times import TIMEOUT
 
 
 class SlowTransfer:

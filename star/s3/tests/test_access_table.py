@@ -12,12 +12,13 @@ from typing import NamedTuple
 
 import pytest
 from buckets import Bucket, Upload
-from checks import from_now, wait_until
+from checks import from_now
 from forms import form
 from gateway import ADMIN, Gateway, Key, single, unique_name
 from policies import Json, NativeConnection, policy, set_policy, statement, temporary_key
 from raw_http import Request, send
 from signer import Signer
+from times import wait_until
 
 #: `public` is an anonymous caller where a policy allows reads. `denied` may write, where a policy denies that.
 CALLERS = ["anonymous", "public", "read", "add", "put", "delete", "write", "denied", "temporary", "expired", "admin"]

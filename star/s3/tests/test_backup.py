@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from botocore.exceptions import ClientError
 from buckets import Bucket
-from checks import MIB, data, etag, refused, wait_until
-from gateway import S3, TIMEOUT, Gateway, single
+from checks import MIB, data, etag, refused
+from gateway import S3, Gateway, single
+from times import TIMEOUT, wait_until
 
 
 def contents(s3: S3) -> dict[str, object]:
@@ -75,7 +76,7 @@ def test_overwrite_replaces_the_first_bucket(backup: tuple[str, dict[str, object
 def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
     """Runs `star` on the store. The command may fail."""
     command = gateway.star_command(*words)
-    return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=3 * TIMEOUT)
+    return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
 
 
 def bodies(bucket: Bucket, key: str) -> list[bytes]:

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 import starstore
 from buckets import Bucket, Upload
-from checks import KIB, MIB, data, outcome, refused, wait_until
+from checks import KIB, MIB, data, outcome, refused
 from gateway import ADMIN, FLAGS, STAR, Gateway, running, single
+from times import wait_until
 
 OLD = data(300 * KIB)
 FAST_DAYS = ("--lifecycle-day", "1s")

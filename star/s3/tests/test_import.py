@@ -17,8 +17,9 @@ import pytest
 from buckets import Bucket, tag_set
 from checks import MIB, data, from_now, refused
 from faulty_proxy import Exchange, Proxy, proxy_to
-from gateway import ADMIN, S3, TIMEOUT, Gateway, Key, run, single
+from gateway import ADMIN, S3, Gateway, Key, run, single
 from importing import LightClient, Run, differences, finish, start_import
+from times import TIMEOUT
 
 ODD_KEYS = ["a b+c%2F", "ü/日本?#&=", "../up", "two//slashes", "folder/", "/leading", "line\nbreak"]
 

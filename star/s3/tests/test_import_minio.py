@@ -21,9 +21,10 @@ import pytest
 from botocore import UNSIGNED
 from botocore.exceptions import BotoCoreError, ClientError
 from buckets import Bucket, Upload, tag_set
-from checks import MIB, data, from_now, refused, wait_until
-from gateway import TIMEOUT, Gateway, Key, single
+from checks import MIB, data, from_now, refused
+from gateway import Gateway, Key, single
 from importing import LightClient, differences, finish, start_import
+from times import TIMEOUT, wait_until
 
 OBJECTS = int(os.environ.get("IMPORT_OBJECTS", "20000"))
 LARGE_MIB = int(os.environ.get("IMPORT_LARGE_MIB", "2048"))

@@ -8,8 +8,9 @@ from functools import partial
 
 import pytest
 from buckets import Bucket, Upload
-from checks import from_now, refused, wait_until
+from checks import from_now, refused
 from gateway import S3, Gateway, single, unique_name
+from times import wait_until
 
 EXPIRE = {"Expiration": {"Days": 1}}
 NONCURRENT = {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}

@@ -21,12 +21,13 @@ from urllib.parse import quote, urlsplit
 import pytest
 import starstore
 from buckets import Bucket
-from checks import KIB, MIB, wait_until
-from gateway import ADMIN, FLAGS, STAR, TIMEOUT, Gateway, run, running
+from checks import KIB, MIB
+from gateway import ADMIN, FLAGS, STAR, Gateway, run, running
 from memory_limit import allocated_bytes, heap_bytes, memory_limit
 from ports import free_ports
 from signer import Signer
 from slow_clients import SlowDownload, SlowTransfer, SlowUpload
+from times import LONG_LEASE_MS, TIMEOUT, wait_until
 
 
 def soak(*values: object, name: str) -> object:
@@ -40,7 +41,7 @@ def shm() -> Iterator[Path]:
 
 
 def single_command(shm: Path, *settings: str) -> list[str]:
-    settings = (f"store.directory={shm}", "control.lease_ttl_ms=3s", *settings)
+    settings = (f"store.directory={shm}", f"control.lease_ttl_ms={LONG_LEASE_MS}", *settings)
     return [STAR, "s3", "--single", "--data", "data", *FLAGS, *(f"--set={setting}" for setting in settings)]
 
 
@@ -139,6 +140,7 @@ def test_slow_clients_fit_the_limit_and_shut_out_nobody(
         assert memory["budget_bytes"] == limit.bytes and memory["shares"]["store"]["used_bytes"] > film_mib * MIB
 
 
+@pytest.mark.soak
 def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: Path, shm: Path) -> None:
     certificate, key, clients = tmp_path / "tls.crt", tmp_path / "tls.key", 200
     subject = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", certificate]
@@ -149,11 +151,11 @@ def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: 
         bucket = Bucket(gateway.client(verify=str(certificate), signature_version="s3v4"), "star")
         store, body = gateway.native(), os.urandom(600 * KIB)
         store.set_many({f"star/listed/{number:0200}": b"" for number in range(1000)})
-        context, together = ssl.create_default_context(cafile=certificate), Barrier(clients, timeout=3 * TIMEOUT)
+        context, together = ssl.create_default_context(cafile=certificate), Barrier(clients, timeout=TIMEOUT)
 
         def request(method: str, operation: str, sent: bytes | None, **parameters: str) -> bytes:
             url = urlsplit(bucket.s3.generate_presigned_url(operation, {"Bucket": "star", **parameters}))
-            with closing(HTTPSConnection(url.netloc, context=context, timeout=3 * TIMEOUT)) as connection:
+            with closing(HTTPSConnection(url.netloc, context=context, timeout=TIMEOUT)) as connection:
                 connection.connect()
                 together.wait()
                 connection.request(method, f"{url.path}?{url.query}", sent)
@@ -182,7 +184,7 @@ def test_a_burst_of_deletes_with_many_keys_fits_the_limit(tmp_path: Path, shm: P
         together, heaps = Barrier(clients, timeout=TIMEOUT), []
 
         def delete(_: int) -> int:
-            with closing(HTTPConnection(gateway.host, timeout=3 * TIMEOUT)) as connection:
+            with closing(HTTPConnection(gateway.host, timeout=TIMEOUT)) as connection:
                 together.wait()
                 with suppress(ConnectionError):
                     connection.request("POST", request.target, request.body, request.headers)
@@ -203,7 +205,7 @@ def test_a_burst_of_completions_of_an_upload_with_many_parts_fits_the_limit(tmp_
 
         def send(method: str, query: str, body: bytes) -> int:
             request = signer.request(method, f"/star/k?{query}uploadId={quote(upload, safe='')}", body)
-            with closing(HTTPConnection(gateway.host, timeout=3 * TIMEOUT)) as connection:
+            with closing(HTTPConnection(gateway.host, timeout=TIMEOUT)) as connection:
                 connection.request(method, request.target, request.body, request.headers)
                 return connection.getresponse().status
 
@@ -295,7 +297,7 @@ class LimitedCluster:
         servers = ", ".join(
             f'{{ name = "{name}", addr = "127.0.0.1:{self.port + "abcd".index(name)}" }}' for name in names
         )
-        lines = [f"cluster.servers = [{servers}]", "control.lease_ttl_ms = 3000", 'admin.listen = "off"']
+        lines = [f"cluster.servers = [{servers}]", f"control.lease_ttl_ms = {LONG_LEASE_MS}", 'admin.listen = "off"']
         (self.directory / "config.toml").write_text("\n".join(lines))
 
     def star(self, *words: str) -> str:
@@ -329,7 +331,7 @@ class LimitedCluster:
 @pytest.mark.parametrize(
     ("objects", "mib", "content_type"),
     [
-        pytest.param(15, 16, None, id="values"),
+        soak(15, 16, None, name="values"),
         soak(80, 60, "video/mp4", name="chunks"),
         soak(5000, 1, None, name="short-values"),
     ],
@@ -352,7 +354,7 @@ def test_servers_of_256_mib_replace_a_member_and_make_a_backup_under_load(
                 store.set(f"object{number}", body[number:], content_type=content_type)
             cluster.configure("abcd")
             cluster.start("d")
-            wait_until(lambda: cluster.is_well(4), 10 * TIMEOUT)
+            wait_until(lambda: cluster.is_well(4), TIMEOUT)
             cluster.star("server", "drain", "a")
             cluster.servers.pop("a").terminate()
             cluster.configure("bcd")

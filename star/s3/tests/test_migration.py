@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from buckets import Bucket
 from checks import refused
-from gateway import TIMEOUT, Gateway, single
+from gateway import Gateway, single
 from released_data import describe, unpack
+from times import TIMEOUT
 
 
 def s3_format(gateway: Gateway) -> int:

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 from buckets import Bucket, Upload, tag_set
-from checks import KIB, MIB, data, etag, refused, wait_until
+from checks import KIB, MIB, data, etag, refused
 from gateway import Gateway, single
+from times import wait_until
 
 
 def test_native_clients_read_s3_objects(gateway: Gateway, any_bucket: Bucket) -> None:

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 from buckets import Bucket
 from checked_load import checked_load
-from checks import wait_until
-from gateway import TIMEOUT
 from named_cluster import NamedCluster
+from times import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.timed
 SOAK = [pytest.mark.soak, pytest.mark.timeout(4 * 3600)]
 SITES = {"ab": 20, "ac": 110, "bc": 250}
 
@@ -168,7 +168,7 @@ def test_growing_and_shrinking_ends_despite_kills(tmp_path: Path, rounds: int) -
             start("d")
             start("e")
             kill_some()
-            cluster.wait_until_well(2 * TIMEOUT)
+            cluster.wait_until_well(TIMEOUT)
             for name in "de":
                 cluster.succeed("server", "drain", name, "--no-wait")
             kill_some()
@@ -180,5 +180,5 @@ def test_growing_and_shrinking_ends_despite_kills(tmp_path: Path, rounds: int) -
                 for directory in [*tmp_path.glob(f".star/*/star/{name}"), *tmp_path.glob(f".star/*/{name}")]:
                     shutil.rmtree(directory)
                 Path(cluster.shm, "star", name).unlink(missing_ok=True)
-            cluster.wait_until_well(2 * TIMEOUT)
+            cluster.wait_until_well(TIMEOUT)
             assert all(bucket.read(key) == body for key, body in objects.items())

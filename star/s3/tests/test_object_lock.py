@@ -6,10 +6,11 @@ from functools import partial
 
 import pytest
 from buckets import Bucket, tag_set
-from checks import from_now, outcome, refused, wait_until
+from checks import from_now, outcome, refused
 from forms import form, signed_fields
 from gateway import S3, Gateway
 from raw_http import send
+from times import wait_until
 
 
 @pytest.fixture

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 import starstore
 from buckets import Bucket
-from checks import MIB, data, outcome, refused, wait_until
+from checks import MIB, data, outcome, refused
 from forms import form
 from gateway import ADMIN, OLD_FORMAT, S3, Gateway, single, unique_name
 from policies import NativeConnection, policy, set_policy, statement
 from raw_http import fetch, send
+from times import wait_until
 
 
 def publish(bucket: Bucket, pattern: str = "*") -> None:

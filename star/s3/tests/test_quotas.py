@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 from buckets import Bucket, Upload
-from checks import KIB, MIB, data, outcome, race, refused, wait_until
+from checks import KIB, MIB, data, outcome, race, refused
 from gateway import S3, Gateway, single
 from raw_http import Connection, send
 from signer import Signer
+from times import wait_until
 
 
 def quota(gateway: Gateway, bucket: Bucket, *flags: str) -> dict[str, dict[str, int]]:

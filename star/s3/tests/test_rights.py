@@ -7,11 +7,12 @@ from functools import partial
 
 import pytest
 from buckets import Bucket, Upload, tag_set
-from checks import outcome, refused, wait_until
+from checks import outcome, refused
 from forms import form, signed_fields
 from gateway import Gateway, unique_name
 from raw_http import fetch, send
 from signer import Signer
+from times import wait_until
 
 KEYS = ["hidden/k", "read/k", "secret", "write/k"]
 

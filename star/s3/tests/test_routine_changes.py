@@ -12,13 +12,13 @@ import pytest
 from botocore.exceptions import ClientError
 from buckets import Bucket
 from checked_load import checked_load
-from checks import wait_until
 from gateway import ADMIN, Key, single
 from named_cluster import NamedCluster
+from times import wait_until
 
 
 def test_a_change_of_the_ca_fails_no_request(tmp_path: Path) -> None:
-    with NamedCluster(tmp_path, 3000) as cluster:
+    with NamedCluster(tmp_path) as cluster:
         cluster.succeed("keys", "init")
         cluster.boot()
         with checked_load(Bucket(cluster.gateway().client(), "data")) as latencies:
@@ -30,7 +30,7 @@ def test_a_change_of_the_ca_fails_no_request(tmp_path: Path) -> None:
 
 
 def test_a_gateway_gives_up_its_first_key_when_the_cluster_is_closed(tmp_path: Path) -> None:
-    with NamedCluster(tmp_path, 3000) as cluster:
+    with NamedCluster(tmp_path) as cluster:
         cluster.boot()
         gateway = cluster.gateway(AWS_ACCESS_KEY_ID=ADMIN.id, AWS_SECRET_ACCESS_KEY=ADMIN.secret)
         old = Bucket(gateway.client(), "data")

@@ -8,11 +8,12 @@ import json
 import boto3
 import pytest
 from buckets import Bucket
-from checks import outcome, refused, wait_until
+from checks import outcome, refused
 from gateway import ADMIN, S3, Gateway, Key, unique_name
 from policies import ask_sts, policy, set_policy, statement, temporary_key
 from raw_http import fetch, send
 from signer import Signer
+from times import wait_until
 
 
 def sts(gateway: Gateway, key: Key) -> S3:

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 from buckets import Bucket
-from checks import wait_until
-from gateway import TIMEOUT, Gateway
+from gateway import Gateway
 from ports import free_ports
+from times import TIMEOUT, wait_until
 
 HOME = Path(os.environ.get("STAR_TEST_TRITON", "none"))
 EXAMPLES = Path(__file__).parents[3] / "examples" / "models"

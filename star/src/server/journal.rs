@@ -78,9 +78,9 @@ pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
         sync_within: syncs_soon.then_some(SOON_SYNC_DELAY),
         ..JournalOptions::new(directory.to_owned())
     };
-    // Tests shrink the files, so that a few megabytes fill several of each kind.
-    let small = std::env::var("TEST_STAR_SEGMENT_BYTES").ok().and_then(|bytes| bytes.parse::<u32>().ok());
-    match small.map(|bytes| u64::from(bytes.max(64 << 10))) {
+    // Tests shrink the files, so that a few megabytes fill several of each kind. Release builds obey too, so only safe sizes count.
+    let small = std::env::var("TEST_STAR_SEGMENT_BYTES").ok().and_then(|bytes| bytes.parse::<u64>().ok());
+    match small.map(|bytes| bytes.clamp(64 << 10, options.segment_bytes)) {
         Some(segment_bytes) => JournalOptions { segment_bytes, slack_bytes: 3 * segment_bytes, ..options },
         None => options,
     }

@@ -18,6 +18,7 @@ use star_objstore::{
     MappedStore, Options,
     journal::{Journal, JournalError, JournalOptions},
 };
+use star_test_support::time_limit;
 
 const STARS: u16 = 4;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -76,7 +77,7 @@ impl Server {
     }
 
     fn stop(self) -> tempfile::TempDir {
-        assert!(self.store.wait_for_journal(TIMEOUT));
+        assert!(self.store.wait_for_journal(time_limit()));
         self.directory
     }
 }
@@ -135,7 +136,7 @@ fn on_a_memory_file_system_most_turns_are_written_inline() {
         inline += u64::from(server.store.synced_journal() == turn);
         written.extend(records);
         if turn % 100 == 0 {
-            assert!(server.store.wait_for_journal(TIMEOUT));
+            assert!(server.store.wait_for_journal(time_limit()));
         }
     }
     assert!(inline > 750, "{inline} of 1,500");
@@ -164,7 +165,7 @@ fn a_snapshot_is_consistent_and_shortens_the_log() {
             taken.insert(format!("{star} at {turn}"), objects_of(&server.store, star));
         }
         if turn % 8 == 0 {
-            assert!(server.store.wait_for_journal(TIMEOUT));
+            assert!(server.store.wait_for_journal(time_limit()));
         }
     }
     assert!(taken.len() > 8, "{} snapshots were taken", taken.len());
@@ -188,7 +189,7 @@ fn a_journal_reports_damaged_and_missing_log_files() {
         let (mut server, _) = Server::start(tempfile::tempdir().unwrap()).unwrap();
         for _ in 0..24 {
             server.end_turn(&[7; 5_000]);
-            assert!(server.store.wait_for_journal(TIMEOUT), "each turn is a batch");
+            assert!(server.store.wait_for_journal(time_limit()), "each turn is a batch");
         }
         server.stop()
     };
@@ -216,7 +217,7 @@ fn a_read_only_open_reports_damage_and_changes_nothing() {
     for turn in 1.. {
         server.set(&format!("key-{}", turn % 50), turn, &[1; 100]);
         server.end_turn(&[0; 3_000]);
-        assert!(server.store.wait_for_journal(TIMEOUT));
+        assert!(server.store.wait_for_journal(time_limit()));
         if turn > 50 && (0..STARS).all(|star| path.join(format!("star-{star}")).exists()) {
             break;
         }

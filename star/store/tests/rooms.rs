@@ -4,7 +4,6 @@ use std::{
     io::{BufRead, BufReader, Write},
     path::Path,
     process::{Child, Stdio},
-    time::Duration,
 };
 
 use star_core::{
@@ -14,14 +13,12 @@ use star_core::{
     store::{Encoding, Place, Store},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, ROOM_BYTES_MIN, Reader, Room, RoomError};
-use star_test_support::child_process;
+use star_test_support::{child_process, time_limit};
 
 use crate::common::{allow, mix, options, set};
 
 const CAPACITY_BYTES: u64 = 8 << 20;
 const KILLS: u64 = 200;
-/// How long what needs no time may take on a machine that has none.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What is in a value of this seed.
 fn value(seed: u64, bytes: usize) -> Vec<u8> {
@@ -37,7 +34,7 @@ fn store(path: &Path) -> MappedStore {
 /// Looks after the rooms until what is used is what is said: a process that was forked meanwhile and has not begun its
 /// program holds the locks of this one for a moment.
 fn settle(store: &mut MappedStore, wanted: Capacity) {
-    let end = Clock.now() + PATIENCE;
+    let end = Clock.now() + time_limit();
     loop {
         store.look_after_rooms();
         // An empty page or two may be kept for small objects.

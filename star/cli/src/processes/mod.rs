@@ -16,6 +16,7 @@ pub(crate) use plan::place_for_stores;
 pub use program::Program;
 use rustix::process::Signal;
 use star_core::{Clock, Time, cluster::ServerInfo};
+use star_host::StartTimeout;
 
 use crate::{
     error::CliError,
@@ -23,8 +24,8 @@ use crate::{
     status::{self, ClusterStatus, ServerLine, UP},
 };
 
-/// How long servers may take until they serve, unless their lease is long.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+/// How long a start may make no progress, unless the lease is long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a starting cluster is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long a server may take to answer for its status.
@@ -61,11 +62,11 @@ impl Processes {
         Ok(processes)
     }
 
-    /// Waits until every server serves with all its threads; `watch` is told how many do. If one ends, or the time is up, the error says
+    /// Waits until every server serves with all its threads; `watch` is told how many do. If one ends, or the start stalls, the error says
     /// why, with the last lines of its log.
     pub async fn ready(&mut self, mut watch: impl FnMut(usize)) -> Result<ClusterStatus, CliError> {
         let clock = Clock;
-        let deadline = clock.now() + self.ready_within();
+        let mut timeout = StartTimeout::new(clock.now(), self.stall_timeout());
         loop {
             if let Some(dead) = self.children.iter_mut().find_map(|child| child.ended().map(|how| (child, how))) {
                 return Err(dead.0.failure(&dead.1));
@@ -81,7 +82,15 @@ impl Processes {
             if ready >= self.children.len() {
                 return Ok(cluster);
             }
-            if clock.now() >= deadline {
+            for child in &self.children {
+                let own = cluster.servers.iter().filter(|server| server.pid == Some(child.pid()));
+                let statuses: Vec<_> = own.filter_map(|server| server.own.as_ref()).collect();
+                statuses.iter().for_each(|status| timeout.record_status(clock.now(), status));
+                if statuses.is_empty() {
+                    timeout.record_process(clock.now(), child.pid());
+                }
+            }
+            if timeout.has_expired(clock.now()) {
                 return Err(self.too_late(&cluster));
             }
             tokio::time::sleep(LOOK_EVERY).await;
@@ -204,16 +213,19 @@ impl Processes {
     }
 
     /// A start after a crash waits for the old leases.
-    fn ready_within(&self) -> Duration {
-        READY_WITHIN.max(self.plan.stop_within)
+    fn stall_timeout(&self) -> Duration {
+        STALL_TIMEOUT.max(self.plan.stop_within)
     }
 
     fn too_late(&self, cluster: &ClusterStatus) -> CliError {
         let late = cluster.servers.iter().filter(|server| server.state != UP);
         let states: Vec<String> = late.clone().map(|server| format!("{} ({})", server.name, server.state)).collect();
         let logs: String = late.map(|server| self.log_tail(&server.name)).collect();
-        let seconds = self.ready_within().as_secs();
-        CliError::new(format!("some servers are not ready after {seconds} s: {}\n{logs}", states.join(", ")))
-            .hint("the log lines above show what they are waiting for")
+        let seconds = self.stall_timeout().as_secs();
+        CliError::new(format!(
+            "some servers are not ready after {seconds} s without progress: {}\n{logs}",
+            states.join(", ")
+        ))
+        .hint("the log lines above show what they are waiting for")
     }
 }

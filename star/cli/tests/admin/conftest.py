@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Iterator
 
 import pytest
-from deployment import TIMEOUT_S, Deployment, program
+from deployment import Deployment, program
 from playwright.sync_api import Browser, Page, expect, sync_playwright
+from times import TIMEOUT
 
 
 @pytest.fixture
@@ -18,8 +19,8 @@ def star(tmp_path: Path) -> Iterator[Deployment]:
 
 @pytest.fixture
 def open_server(star: Deployment) -> str:
-    """Starts one server without keys, and returns its admin address. Its long lease rules out retries."""
-    star.configure("a", '[control]\nlease_ttl_ms = "5 s"\nbootstrap_wait_ms = 0')
+    """Starts one server without keys, and returns its admin address."""
+    star.configure("a", "[control]\nbootstrap_wait_ms = 0")
     star.start("a")
     star.await_ready("a")
     return star.admin["a"]
@@ -28,7 +29,7 @@ def open_server(star: Deployment) -> str:
 @pytest.fixture
 def closed_server(star: Deployment) -> str:
     """Starts one server with the keys `root` and `shop`, and returns its admin address."""
-    star.configure("a", '[control]\nlease_ttl_ms = "3 s"\nbootstrap_wait_ms = 0')
+    star.configure("a", "[control]\nbootstrap_wait_ms = 0")
     star.run("keys", "init")
     star.start("a")
     star.await_ready("a")
@@ -42,7 +43,7 @@ def closed_server(star: Deployment) -> str:
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     path = program("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-    expect.set_options(timeout=TIMEOUT_S * 1000)
+    expect.set_options(timeout=TIMEOUT * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=path, args=["--host-resolver-rules=MAP *.test 127.0.0.1"])
 
@@ -52,7 +53,7 @@ def page(browser: Browser) -> Iterator[Page]:
     """A page on which no script may fail, and no `alert` may open."""
     problems: list[object] = []
     with browser.new_context() as context:
-        context.set_default_timeout(TIMEOUT_S * 1000)
+        context.set_default_timeout(TIMEOUT * 1000)
         page = context.new_page()
         page.on("pageerror", lambda error: problems.append(error))
         page.on("dialog", lambda dialog: problems.append((dialog.message, dialog.dismiss())))

@@ -11,16 +11,15 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 from typing import Any, Callable, Sequence
 
 import pytest
 from ports import free_ports
+from times import LEASE_VARIABLE, LONG_LEASE_MS, TIMEOUT, WAIT_SECONDS, assert_timed, wait_until
 
 STAR = os.environ["STAR_PROGRAM"]
 REPOSITORY = Path(__file__).parents[4]
-TIMEOUT_S = 90
 
 
 def program(*names: str) -> str:
@@ -28,18 +27,22 @@ def program(*names: str) -> str:
     return next(filter(None, map(shutil.which, names)), None) or pytest.skip(f"needs {names[0]}")
 
 
-def eventually(observe: Callable[[], object], expected: object = True, timeout_s: float = TIMEOUT_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while (seen := observe()) != expected:
-        assert time.monotonic() < deadline, f"expected {expected!r}, but the last result was {seen!r}"
-        time.sleep(0.2)
+def eventually(observe: Callable[[], object], expected: object = True, timeout_s: float = WAIT_SECONDS) -> None:
+    seen = None
+
+    def is_expected() -> bool:
+        nonlocal seen
+        seen = observe()
+        return seen == expected
+
+    wait_until(is_expected, timeout_s, lambda: f"Expected {expected!r}, but the last result was {seen!r}")
 
 
 def request(
     addr: str, path: str, method: str = "GET", body: bytes | None = None, headers: dict[str, str] | None = None
 ) -> tuple[int, str]:
     """Returns the status and the body. The status is 0 if nothing listens."""
-    with contextlib.closing(http.client.HTTPConnection(addr, timeout=TIMEOUT_S)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(addr, timeout=TIMEOUT)) as connection:
         try:
             connection.request(method, path, body, headers or {})
         except ConnectionRefusedError:
@@ -63,12 +66,16 @@ class Deployment(contextlib.ExitStack):
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(("STAR_", "AWS_"))}
         self.environment["STAR_STORE__DIRECTORY"] = self.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+        self.environment[LEASE_VARIABLE] = str(LONG_LEASE_MS)
 
     def reserve(self) -> str:
         """Returns an address that only this test uses."""
         return f"127.0.0.1:{free_ports(1)}"
 
-    def configure(self, names: str, settings: str = "") -> None:
+    def configure(self, names: str, settings: str = "", lease_ms: int = LONG_LEASE_MS) -> None:
+        if lease_ms < LONG_LEASE_MS:
+            assert_timed()
+        self.environment[LEASE_VARIABLE] = str(lease_ms)
         self.addrs, self.admin = ({name: self.reserve() for name in names} for _ in range(2))
         servers = (f'{{ name = "{name}", addr = "{addr}", zone = "rack-{name}" }}' for name, addr in self.addrs.items())
         (self.directory / "config.toml").write_text(f"[cluster]\nservers = [{', '.join(servers)}]\n{settings}\n")
@@ -82,7 +89,7 @@ class Deployment(contextlib.ExitStack):
     def launch(self, *arguments: str) -> dict[str, Any]:
         """Starts `star up` or `star s3`, and returns what it prints when it is ready."""
         process = self.spawn(STAR, *arguments, "--json")
-        self.callback(process.wait, TIMEOUT_S)
+        self.callback(process.wait, TIMEOUT)
         self.callback(process.terminate)
         assert process.stdout
         return dict(json.loads(process.stdout.readline()))

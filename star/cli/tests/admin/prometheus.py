@@ -12,7 +12,8 @@ import time
 from typing import Any, Callable
 from urllib.parse import urlencode
 
-from deployment import REPOSITORY, TIMEOUT_S, Deployment, eventually, program, request
+from deployment import REPOSITORY, Deployment, eventually, program, request
+from times import WAIT_SECONDS
 
 MONITORING = REPOSITORY / "packaging/monitoring"
 RULES = (MONITORING / "alerts.yml").read_text()
@@ -91,5 +92,5 @@ class Prometheus:
             return set(alerts) - self.matching(alerts, "firing")
 
         started = time.monotonic()
-        eventually(missing, set(), TIMEOUT_S + delay_s)
+        eventually(missing, set(), WAIT_SECONDS + delay_s)
         print(f"{', '.join(alerts)} fired after {time.monotonic() - started:.0f} s", flush=True)

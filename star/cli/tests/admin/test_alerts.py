@@ -22,7 +22,7 @@ def test_every_alert_has_a_test_that_makes_it_fire() -> None:
 
 
 def test_a_healthy_cluster_fills_the_dashboard_and_has_no_alert(star: Deployment) -> None:
-    star.configure("abc", '[control]\nlease_ttl_ms = "10 s"')
+    star.configure("abc", lease_ms=10_000)
     prometheus = Prometheus(star)
     star.start("abc")
     star.await_ready("abc")

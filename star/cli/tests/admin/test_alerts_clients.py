@@ -14,7 +14,7 @@ from botocore.exceptions import ClientError
 from deployment import Deployment, program
 from prometheus import Prometheus
 
-ONE_SERVER = '[control]\nlease_ttl_ms = "10 s"\nbootstrap_wait_ms = 0\n'
+ONE_SERVER = "[control]\nbootstrap_wait_ms = 0\n"
 SERVER_NAME = "star.test"
 
 

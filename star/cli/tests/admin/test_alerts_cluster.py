@@ -10,12 +10,10 @@ from deployment import Deployment, eventually, program
 from prometheus import Prometheus
 from small_disks import SmallDisks
 
-LEASE = '[control]\nlease_ttl_ms = "2 s"\n'
-
 
 @pytest.mark.parametrize("ends", ["one end", pytest.param("both ends", marks=pytest.mark.soak)])
 def test_a_link_is_cut(star: Deployment, ends: str) -> None:
-    star.configure("abc", f"{LEASE}[faults]\nallow = true")
+    star.configure("abc", "[faults]\nallow = true")
     prometheus = Prometheus(star)
     star.start("abc")
     prometheus.await_healthy()
@@ -34,7 +32,7 @@ def test_full_disks_of_a_journal_and_of_a_voter(star: Deployment) -> None:
         star.start("c", f"--set=control.directory={star.directory / 'c'}", wrapper=disks.wrapper)
 
     disks = SmallDisks(star, b="1g", c="4m")
-    star.configure("abc", LEASE)
+    star.configure("abc")
     prometheus = Prometheus(star)
     star.start("a")
     star.start("b", f"--set=journal.directory={star.directory / 'b'}", wrapper=disks.wrapper)
@@ -58,7 +56,7 @@ def test_full_disks_of_a_journal_and_of_a_voter(star: Deployment) -> None:
 
 @pytest.mark.soak
 def test_a_wiped_server_copies_slowly(star: Deployment) -> None:
-    star.configure("abc", f'{LEASE}[replication]\ncopy_bytes_per_second = "64 KiB"')
+    star.configure("abc", '[replication]\ncopy_bytes_per_second = "64 KiB"')
     prometheus = Prometheus(star)
     star.start("abc")
     star.await_ready("abc")
@@ -79,7 +77,7 @@ def test_a_wiped_server_copies_slowly(star: Deployment) -> None:
 
 @pytest.mark.soak
 def test_a_removed_server_is_not_replaced(star: Deployment) -> None:
-    star.configure("abc", LEASE)
+    star.configure("abc")
     prometheus = Prometheus(star)
     star.start("abc")
     prometheus.await_healthy()
@@ -95,7 +93,7 @@ def test_a_removed_server_is_not_replaced(star: Deployment) -> None:
 def test_redis_is_down(star: Deployment) -> None:
     host, port = star.reserve().split(":")
     redis = star.spawn(program("redis-server"), "--bind", host, "--port", port, "--save", "", "--logfile", "redis.log")
-    star.configure("a", f'[control]\nbackend = "redis"\nredis_url = "redis://{host}:{port}/0"\nlease_ttl_ms = "2 s"')
+    star.configure("a", f'[control]\nbackend = "redis"\nredis_url = "redis://{host}:{port}/0"')
     prometheus = Prometheus(star)
     star.start("a")
     prometheus.await_healthy()

@@ -15,7 +15,6 @@ from prometheus import Prometheus
 MIB = 2**20
 SMALL_SERVER = """
 [control]
-lease_ttl_ms = "20 s"
 bootstrap_wait_ms = 0
 [limits]
 value_bytes_max = "4 MiB"
@@ -42,7 +41,7 @@ def test_a_slow_disk(star: Deployment) -> None:
     library = star.directory / "slow_sync.so"
     source = REPOSITORY / "star/cli/tests/slow_sync.c"
     slow = star.directory / "slow"
-    star.configure("a", f'{SMALL_SERVER}[journal]\ndirectory = "{journal_on_disk(star)}"')
+    star.configure("a", f'{SMALL_SERVER}[journal]\ndirectory = "{journal_on_disk(star)}"', lease_ms=20_000)
     prometheus = Prometheus(star)
     subprocess.run([program("cc"), "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     star.start("a", wrapper=("env", f"LD_PRELOAD={library}", f"SLOW_WHILE={slow}"))
@@ -57,7 +56,7 @@ def test_damaged_values(star: Deployment) -> None:
     # The store holds less than half of them, so some of each kind are only on the disk.
     keys = [f"{kind}-{number}" for number in range(8) for kind in ("repairable", "lost")]
     journal = journal_on_disk(star)
-    star.configure("a", f'{SMALL_SERVER}[journal]\ndirectory = "{journal}"')
+    star.configure("a", f'{SMALL_SERVER}[journal]\ndirectory = "{journal}"', lease_ms=20_000)
     prometheus = Prometheus(star)
     star.start("a")
     star.await_ready("a")

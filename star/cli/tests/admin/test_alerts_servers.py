@@ -8,13 +8,13 @@ import pytest
 from deployment import Deployment, eventually, metric
 from prometheus import LONG_INTERVAL_S, Prometheus
 
-ONE_SERVER = '[control]\nlease_ttl_ms = "1 s"\nbootstrap_wait_ms = 0\n[journal]\nsync = "off"'
+ONE_SERVER = '[control]\nbootstrap_wait_ms = 0\n[journal]\nsync = "off"'
 
 
 def test_killed_servers(star: Deployment) -> None:
     one_down = ("StarServerDown c", "StarOneFailureFromOutage")
     two_down = ("StarServerDown b", "StarNotServed", "StarServerWithoutLease a")
-    star.configure("abc", '[control]\nlease_ttl_ms = "2 s"')
+    star.configure("abc")
     prometheus = Prometheus(star)
     star.start("abc")
     prometheus.await_healthy()
@@ -45,7 +45,7 @@ def test_killed_servers(star: Deployment) -> None:
 
 @pytest.mark.soak
 def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
-    star.configure("abc", '[control]\nlease_ttl_ms = "2 s"')
+    star.configure("abc")
     prometheus = Prometheus(star, LONG_INTERVAL_S)
     star.start("abc")
     prometheus.await_healthy()
@@ -55,6 +55,7 @@ def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
     prometheus.await_firing(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
 
 
+@pytest.mark.timed
 def test_a_server_that_keeps_stalling(star: Deployment) -> None:
     def stall() -> None:
         star.pause("a")
@@ -63,7 +64,7 @@ def test_a_server_that_keeps_stalling(star: Deployment) -> None:
         star.resume("a")
         star.await_ready("a")
 
-    star.configure("a", ONE_SERVER)
+    star.configure("a", ONE_SERVER, lease_ms=1000)
     prometheus = Prometheus(star)
     star.start("a")
     prometheus.await_healthy()
@@ -79,7 +80,7 @@ def test_a_server_that_keeps_crashing(star: Deployment) -> None:
         star.start("a")
         eventually(lambda: bool(prometheus.query(f"timestamp(star_build_info) > {started}")))
 
-    star.configure("a", ONE_SERVER)
+    star.configure("a", ONE_SERVER, lease_ms=1000)
     prometheus = Prometheus(star)
     star.start("a")
     prometheus.await_healthy()

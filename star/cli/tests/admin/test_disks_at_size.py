@@ -25,7 +25,7 @@ MIB = 2**20
 NOISE = random.Random(0).randbytes(8 * MIB)
 EXT4_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSH = struct.pack("I", 2)
-SETTINGS = '[store]\ncapacity_bytes = "256 MiB"\n[control]\nlease_ttl_ms = "5 s"\n'
+SETTINGS = '[store]\ncapacity_bytes = "256 MiB"\n'
 
 
 def mount_disk(star: Deployment, name: str, size: int) -> Path:

@@ -28,7 +28,7 @@ def test_a_server_is_ready_only_while_requests_succeed(star: Deployment) -> None
 
 
 def test_a_server_with_a_lease_is_not_ready_while_its_writes_hang(star: Deployment) -> None:
-    star.configure("abc", '[control]\nlease_ttl_ms = "20 s"')
+    star.configure("abc", lease_ms=20_000)
     star.start("abc")
     star.await_ready("abc")
     star.servers["c"].send_signal(signal.SIGSTOP)

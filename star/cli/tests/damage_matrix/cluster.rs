@@ -20,15 +20,15 @@ pub(crate) const LARGE_SEGMENT_BYTES: usize = 3_600 << 10;
 /// Creates a directory with the configuration of a cell's cluster.
 pub(crate) fn place_for(cell: Cell) -> Place {
     let replicas = if cell.servers == 5 { 2 } else { 0 };
-    let place = Place::new(cell.servers).with_cluster(&format!("stars = {STARS}\nreplicas = {replicas}"));
+    let place =
+        Place::new(cell.servers).with_lease(LEASE).with_cluster(&format!("stars = {STARS}\nreplicas = {replicas}"));
     if has_cold_keys(cell) {
         place.edit_config("[store]\n", "[store]\nentries_max = 160\nkey_index = \"on\"\n");
     }
     place.with_capacity(if cell.has_large_files() { "32 MiB" } else { "1 MiB" }).with(&format!(
-        "[journal]\nsync = \"{}\"\n[limits]\nvalue_bytes_max = \"64 KiB\"\n[server]\nreaders = 1\n\
-         [control]\nlease_ttl_ms = {}\nlease_drift_margin_ms = 120",
+        "[control]\nlease_drift_margin_ms = 120\n\
+         [journal]\nsync = \"{}\"\n[limits]\nvalue_bytes_max = \"64 KiB\"\n[server]\nreaders = 1",
         cell.sync.label(),
-        LEASE.as_millis()
     ))
 }
 

@@ -6,13 +6,17 @@ use std::{
     fs,
     os::unix::fs::{FileExt, symlink},
     path::{Path, PathBuf},
+    process::Command,
 };
+
+use star_test_support::wait_until;
 
 use crate::damage_matrix::{
     cell::{Cell, Extent, Fault, File, When},
     cluster::directory,
     template::{Template, copy_tree, star_of, writes_in},
 };
+use crate::locate::{Location, all_values};
 
 /// What one server has lost.
 #[derive(Debug, Default)]
@@ -81,15 +85,15 @@ pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Tar
         File::OlderLog => drop(paths.pop()),
         _ => {}
     }
+    let located = if file == File::ControlPlane { Vec::new() } else { located_writes(&journal) };
     let read = |path: PathBuf| {
-        let mut writes = writes_in(&fs::read(&path).ok()?);
-        // A snapshot's parity can look like a value with any number.
-        writes.retain(|(_, write)| (*write as usize) < template.writes.len());
-        if matches!(file, File::NewestLog | File::OlderLog) {
-            // A reused file has older batches behind its end.
-            let end = writes.iter().enumerate().max_by_key(|(_, (_, write))| *write).map_or(0, |(index, _)| index + 1);
-            writes.truncate(end);
-        }
+        let writes = if number_of(&path, "log-").or(number_of(&path, "star-")).is_some() {
+            let in_file = located.iter().filter(|(name, ..)| path.ends_with(name));
+            path.exists().then(|| in_file.map(|(_, at, write)| (*at, *write)).collect())?
+        } else {
+            // A journal does not record where tables have their values, or which values a running server has evicted.
+            writes_in(&fs::read(&path).ok()?)
+        };
         Some(Target { path, writes })
     };
     let mut targets: Vec<Target> = paths.into_iter().filter_map(read).collect();
@@ -97,6 +101,24 @@ pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Tar
         targets.retain(|target| !target.writes.is_empty());
     }
     targets
+}
+
+/// Returns the writes in the log and the snapshots of a journal, with their files' names and in the order of their offsets.
+fn located_writes(journal: &Path) -> Vec<(PathBuf, usize, u32)> {
+    // A running server has locked its journal, and may change it during the copy.
+    let copy = tempfile::tempdir().expect("a directory");
+    wait_until("the journal is copied", || {
+        let _ = fs::remove_dir_all(copy.path().join("journal"));
+        Command::new("cp").arg("-a").args([journal, &copy.path().join("journal")]).status().expect("cp runs").success()
+    });
+    let write_at = |value: &Location| {
+        let (_, write) = *writes_in(&value.read_start(16)).first()?;
+        Some((PathBuf::from(value.path.file_name()?), value.offset as usize, write))
+    };
+    let values = all_values(&copy.path().join("journal"));
+    let mut writes: Vec<_> = values.iter().filter(|value| !value.is_in("values-")).filter_map(write_at).collect();
+    writes.sort();
+    writes
 }
 
 impl Damage {

@@ -10,6 +10,8 @@ use star::{BlockingClient, Options, Transport};
 use star_core::security::{KeyFile, Refusal, SecurityStatus};
 use star_test_support::{Cluster, Place, Run};
 
+use crate::client::client_options;
+
 /// The arguments with which a command does not use the key folder.
 pub(crate) const WITHOUT_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=/nonexistent"];
 
@@ -71,7 +73,7 @@ impl KeysCluster {
     /// Returns a client that uses only TCP, with a key file or without a key.
     #[track_caller]
     pub(crate) fn client(&self, key: Option<&Path>) -> BlockingClient {
-        let options = Options { transport: Transport::Tcp, ..Options::default() };
+        let options = Options { transport: Transport::Tcp, ..client_options() };
         let options = key.into_iter().fold(options, Options::with_key_file);
         BlockingClient::connect(&self.place.addrs, options).expect("a client")
     }

@@ -22,8 +22,7 @@ use star_core::{
     },
     security::{KEYS_DOCUMENT, KeyFile},
 };
-
-const TIMEOUT: Duration = Duration::from_mins(1);
+use star_test_support::time_limit;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Codec {
@@ -95,8 +94,8 @@ impl Connection {
     pub(crate) fn plain(addr: &str) -> Self {
         let socket = TcpStream::connect(addr).expect("the server listens");
         socket.set_nodelay(true).expect("a socket");
-        socket.set_read_timeout(Some(TIMEOUT)).expect("a socket");
-        socket.set_write_timeout(Some(TIMEOUT)).expect("a socket");
+        socket.set_read_timeout(Some(time_limit())).expect("a socket");
+        socket.set_write_timeout(Some(time_limit())).expect("a socket");
         Self { socket, tls: None, input: BytesMut::new(), decoder: Decoder::new(1 << 30) }
     }
 

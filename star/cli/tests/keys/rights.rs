@@ -1,7 +1,5 @@
 //! What read, write and admin keys may do, for every request in both codecs.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use serde_json::{Value, json};
 use star::{BlockingClient, ClientError, Condition, Encoding, ErrorCode, Options, Transport, Version, WriteOptions};
@@ -12,10 +10,13 @@ use star_core::{
 };
 use star_test_support::wait_until;
 
-use crate::keys::{
-    cluster::KeysCluster,
-    connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
-    server::{ORIGINAL, Server},
+use crate::{
+    client::client_options,
+    keys::{
+        cluster::KeysCluster,
+        connection::{CODECS, Codec, Connection, auth, compact, get, outcome, set},
+        server::{ORIGINAL, Server},
+    },
 };
 
 const UPLOAD: &str = "0e9c7f7e-51d3-4d4b-9f0e-1f6f3a7c2b11";
@@ -220,7 +221,7 @@ fn large_objects_and_the_mapped_store_follow_the_rights() {
     let wide = cluster.add_key("wide", &["--read", "", "--write", "doc/"]);
     let admin = cluster.add_key("admin", &["--admin"]);
     let connect = |key, transport| {
-        let options = Options { transport, give_up_after: Duration::from_mins(1), ..Options::default() };
+        let options = Options { transport, ..client_options() };
         BlockingClient::connect(&cluster.place.addrs, options.with_key_file(key))
     };
     let value = |bytes: usize, step: usize| (0..bytes).map(|at| (at * step % 251) as u8).collect::<Bytes>();
@@ -308,7 +309,7 @@ fn only_an_admin_key_writes_the_s3_entry() {
 
 #[test]
 fn only_an_admin_key_uses_the_reserve() {
-    let cluster = KeysCluster::stopped(1, "[control]\nlease_ttl_ms = 4000");
+    let cluster = KeysCluster::stopped(1, "");
     cluster.edit_config("[store]\n", "[store]\nentries_max = 8\nkey_index = \"off\"\n");
     cluster.keys(&["init"]);
     let cluster = cluster.started();

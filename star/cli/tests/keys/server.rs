@@ -15,9 +15,7 @@ use crate::keys::{
 /// The value of the objects that every port has at the start.
 pub(crate) const ORIGINAL: &str = "original";
 
-/// Raw connections do not retry, so a loaded machine must not cost the server its lease.
-const SETTINGS: &str =
-    "[control]\nlease_ttl_ms = 5000\n\n[journal]\nsync = \"off\"\n\n[limits]\nvalue_bytes_max = \"8 MiB\"";
+const SETTINGS: &str = "[journal]\nsync = \"off\"\n\n[limits]\nvalue_bytes_max = \"8 MiB\"";
 
 /// The port of a write thread.
 #[derive(Debug)]

@@ -20,9 +20,6 @@ use crate::keys::{
     operations::{assert_fails, assert_says, copy_folder},
 };
 
-/// A lease that a loaded machine does not lose by chance.
-const LONG_LEASE: &str = "[control]\nlease_ttl_ms = \"3s\"";
-
 fn start(cluster: &mut KeysCluster, name: &str) {
     cluster.start(name, &["--set", &format!("cluster.keys_directory=keys-{name}")]);
 }
@@ -51,7 +48,7 @@ fn distribute(cluster: &KeysCluster, load: &Load, names: &[&str]) {
 
 #[test]
 fn a_cluster_is_closed_without_a_failed_request() {
-    let mut cluster = start_all(KeysCluster::stopped(3, LONG_LEASE));
+    let mut cluster = start_all(KeysCluster::stopped(3, ""));
     let load = Load::start(&cluster.place.addrs, None);
     load.wait_for_progress();
     assert_says(&cluster.log("a"), "the cluster is open");
@@ -94,7 +91,7 @@ fn a_cluster_is_closed_without_a_failed_request() {
 
 #[test]
 fn the_ca_is_replaced_without_a_failed_request() {
-    let cluster = KeysCluster::stopped(3, LONG_LEASE);
+    let cluster = KeysCluster::stopped(3, "");
     cluster.keys(&["init"]);
     for copy in ["keys-a", "keys-b", "keys-c", "old"] {
         copy_folder(&cluster.folder(), &cluster.path().join(copy));
@@ -153,10 +150,19 @@ fn settled_epochs(cluster: &KeysCluster) -> Option<Vec<Value>> {
 }
 
 #[test]
+fn leases_hold_while_a_hundred_clients_connect_at_once() {
+    leases_hold_while_clients_connect_at_once(100);
+}
+
+#[test]
 fn leases_hold_while_a_thousand_clients_connect_at_once() {
+    leases_hold_while_clients_connect_at_once(1000);
+}
+
+fn leases_hold_while_clients_connect_at_once(count: usize) {
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).expect("the hard limit is allowed");
-    let cluster = KeysCluster::closed(3, LONG_LEASE);
+    let cluster = KeysCluster::closed(3, "");
     let key = cluster.add_key("app", &["--read", ""]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let mut before = None;
@@ -177,7 +183,7 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
     block_on(async {
         let mut clients = JoinSet::new();
         let retries = Arc::new(Semaphore::new(16));
-        for addr in cluster.place.addrs.iter().cycle().take(1000) {
+        for addr in cluster.place.addrs.iter().cycle().take(count) {
             let retries = Arc::clone(&retries);
             let addrs = [addr.clone()];
             let options = options.clone();
@@ -194,7 +200,7 @@ fn leases_hold_while_a_thousand_clients_connect_at_once() {
                 client
             });
         }
-        assert_eq!(clients.join_all().await.len(), 1000);
+        assert_eq!(clients.join_all().await.len(), count);
     });
 
     cluster.run(&["set", "k", "after"]).expect(0);

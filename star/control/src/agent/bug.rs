@@ -77,7 +77,7 @@ impl Planted {
 
     /// Returns the planted bug. Without the feature `planted-bugs` this is a constant `None`, so the compiler removes the bugs.
     pub(super) fn bug(self) -> Option<Bug> {
-        if cfg!(any(test, feature = "planted-bugs")) { self.0 } else { None }
+        if star_core::planted::IS_ENABLED { self.0 } else { None }
     }
 
     /// Returns whether `bug` is planted: a constant `false` without the feature `planted-bugs`.

@@ -8,6 +8,7 @@ use star_control::{
     plane::{NAME_BYTES_MAX, VALUE_BYTES_MAX},
 };
 use star_core::{Clock, Incarnation, Time};
+use star_test_support::time_limit;
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
@@ -46,8 +47,6 @@ const B: Incarnation = Incarnation(u64::MAX);
 const TTL: Duration = Duration::from_millis(300);
 /// Redis counts whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
-/// Long after anything here should have happened.
-const LATE: Duration = Duration::from_mins(1);
 
 async fn set<P: ControlPlane>(plane: &P, key: &str, expected: u64, value: &str, unleased: &[&str]) -> CasOutcome {
     let unleased: Vec<_> = unleased.iter().map(ToString::to_string).collect();
@@ -124,7 +123,7 @@ pub(crate) async fn revisions_count_up_under_load_and_a_watcher_hears_the_last<P
         writer.expect("a writer");
     }
     assert_eq!(plane.get("count").await.expect("an answer").expect("a count").revision, Revision(WRITERS * EACH));
-    timeout(LATE, watcher).await.expect("the watcher hears the last change").expect("a watcher");
+    timeout(time_limit(), watcher).await.expect("the watcher hears the last change").expect("a watcher");
 }
 
 pub(crate) async fn a_watch_wakes_for_its_document<P: ControlPlane>(plane: P) {
@@ -138,10 +137,11 @@ pub(crate) async fn a_watch_wakes_for_its_document<P: ControlPlane>(plane: P) {
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(news.try_recv().is_err(), "another document's change is no news");
     set(&plane, "k", 0, "v", &[]).await;
-    let found = timeout(LATE, news).await.expect("in time").expect("news").expect("a document");
+    let found = timeout(time_limit(), news).await.expect("in time").expect("news").expect("a document");
     assert_eq!((found.revision, &found.value[..]), (Revision(1), &b"v"[..]));
     // What has changed before the watch began is heard at once.
-    let found = timeout(LATE, plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
+    let found =
+        timeout(time_limit(), plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
     assert_eq!(found.revision, Revision(1));
 }
 
@@ -150,14 +150,16 @@ pub(crate) async fn a_dropped_watch_leaves_nothing_behind<P: ControlPlane>(plane
         let _ = timeout(Duration::from_micros(300), plane.changed("k", Revision::ABSENT)).await;
     }
     set(&plane, "k", 0, "v", &[]).await;
-    let found = timeout(LATE, plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
+    let found =
+        timeout(time_limit(), plane.changed("k", Revision::ABSENT)).await.expect("in time").expect("a document");
     assert_eq!(found.revision, Revision(1));
 }
 
 pub(crate) async fn a_watcher_notices_a_plane_that_forgot<P: ControlPlane>(plane: P) {
     set(&plane, "k", 0, "v", &[]).await;
     for (key, found) in [("k", Revision(1)), ("gone", Revision::ABSENT)] {
-        let error = timeout(LATE, plane.changed(key, Revision(5))).await.expect("in time").expect_err("it went back");
+        let error =
+            timeout(time_limit(), plane.changed(key, Revision(5))).await.expect("in time").expect_err("it went back");
         assert_eq!(error, PlaneError::WentBack { key: key.into(), known: Revision(5), found });
         assert!(!error.retry());
     }
@@ -188,7 +190,7 @@ pub(crate) async fn one_of_many_gets_a_lease<P: ControlPlane>(plane: P) {
 async fn acquire_at_last<P: ControlPlane>(plane: &P, name: &str, holder: Incarnation) -> Time {
     let began = Clock.now();
     while plane.acquire(name, holder, TTL).await.expect("an outcome") != Acquired::Held {
-        assert!(Clock.now().since(began) < LATE, "the lease never becomes free");
+        assert!(Clock.now().since(began) < time_limit(), "the lease never becomes free");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     Clock.now()
@@ -295,7 +297,7 @@ pub(crate) async fn no_write_slips_in_while_a_lease_is_held<P: ControlPlane>(pla
     let (ttl, mut held) = (Duration::from_millis(25), Vec::new());
     let began = Clock.now();
     // Both must have had their turn often enough, however busy the machine is.
-    while (held.len() < 40 || *written.borrow() < 11) && Clock.now().since(began) < LATE {
+    while (held.len() < 40 || *written.borrow() < 11) && Clock.now().since(began) < time_limit() {
         let sent = Clock.now();
         if plane.acquire("s", A, ttl).await == Ok(Acquired::Held) {
             held.push((Clock.now(), sent + ttl.saturating_sub(ROUNDING)));

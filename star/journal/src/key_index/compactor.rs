@@ -18,7 +18,11 @@ use lsm_tree::{
 use tracing::warn;
 
 use super::{IndexTree, Totals, into_io};
-use crate::{fs::is_shortage, shared::Shared};
+use crate::{
+    fs::is_shortage,
+    pause::{PausePoints, Point},
+    shared::Shared,
+};
 
 const TABLE_BYTES: u64 = 32 << 20;
 
@@ -118,6 +122,9 @@ impl Drop for Compactor {
 
 /// Takes one step in each index. Returns whether any has changed.
 fn compact_each_once(shared: &Shared) -> bool {
+    if PausePoints::of(&shared.directory.path).is_paused(Point::IndexCompaction) {
+        return false;
+    }
     let mut has_changed = false;
     for index in shared.indexes.trees() {
         index.remove_orphans();

@@ -37,6 +37,38 @@ impl Recovered {
         })
     }
 
+    /// Lists, for tests, all values in these batches or snapshot states: their bytes, or else their references to the value log.
+    #[cfg(feature = "planted-bugs")]
+    #[doc(hidden)]
+    pub fn recorded_values<'b>(
+        batches: impl Iterator<Item = &'b [u8]>,
+    ) -> Vec<(Key, Result<&'b [u8], star_core::store::ValueRef>)> {
+        let mut found = Vec::new();
+        for (record, mut values) in records(batches) {
+            let Record::Star(_, change) = record else { continue };
+            let (changes, mut referenced) = match change {
+                Change::Copied { changes, .. } => (changes, BTreeMap::new()),
+                Change::CopiedByReference { changes, referenced, .. } => (changes, referenced),
+                Change::Ready(_, Some(head)) => {
+                    found.push((head.key.clone(), Ok(values)));
+                    continue;
+                }
+                Change::ReadyByReference(_, head, reference) => {
+                    found.push((head.key.clone(), Err(reference)));
+                    continue;
+                }
+                _ => continue,
+            };
+            for (index, changed) in (0..).zip(&changes.objects) {
+                let Some(object) = changed.object else { continue };
+                let reference = referenced.remove(&index).map(Err);
+                let value = reference.or_else(|| values.split_off(..object.value_bytes as usize).map(Ok));
+                found.extend(value.map(|value| (changed.key.clone(), value)));
+            }
+        }
+        found
+    }
+
     /// Iterates over the keys that these batches write after the snapshot of their star, in the order of a replay.
     pub fn replayed_keys<'b>(
         snapshots: impl Iterator<Item = &'b [u8]>,

@@ -12,7 +12,7 @@ use star_control::{
 };
 use star_core::{Clock, Time};
 use star_raft::{Member, RaftHost, RaftOptions, RaftTimes, SlowDisk};
-use star_test_support::free_port;
+use star_test_support::{free_port, time_limit};
 use tempfile::TempDir;
 
 pub(crate) use self::{tcp::TcpMember, wires::Wires};
@@ -178,7 +178,7 @@ impl Cluster {
                     return index;
                 }
             }
-            assert!(Clock.now().since(began) < LATE, "nobody leads");
+            assert!(Clock.now().since(began) < time_limit(), "nobody leads");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -188,7 +188,7 @@ impl Cluster {
         let began = Clock.now();
         let expected: Vec<_> = voters.iter().map(|index| self.members[*index].clone()).collect();
         while !voters.iter().all(|index| self.host(*index).is_voter() && self.host(*index).voters() == expected) {
-            assert!(Clock.now().since(began) < LATE, "the voters are {:?}", self.host(voters[0]).voters());
+            assert!(Clock.now().since(began) < time_limit(), "the voters are {:?}", self.host(voters[0]).voters());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -216,7 +216,7 @@ pub(crate) async fn answered<T, A: Future<Output = Result<T, PlaneError>>>(mut a
     loop {
         match ask().await {
             Ok(answer) => return answer,
-            Err(error) => assert!(error.retry() && Clock.now().since(began) < LATE, "{error}"),
+            Err(error) => assert!(error.retry() && Clock.now().since(began) < time_limit(), "{error}"),
         }
     }
 }

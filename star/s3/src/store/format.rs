@@ -97,7 +97,7 @@ impl Store {
 
     /// A cluster is new if it has neither a bucket nor a server of an earlier release.
     async fn first_format(&self) -> Result<Format> {
-        let is_forced = cfg!(debug_assertions) && std::env::var("STAR_S3_FORMAT").is_ok_and(|text| text == "1");
+        let is_forced = star_core::planted::test_variable("STAR_S3_FORMAT").is_some_and(|text| text == "1");
         let is_new = !is_forced && self.buckets().await?.is_empty() && self.has_only_new_servers().await?;
         Ok(if is_new { Format::Index } else { Format::List })
     }

@@ -25,6 +25,7 @@ use super::MappedStore;
 use crate::{
     block::Block,
     index::{Index, Position, Slot},
+    journal::pause::PausePoints,
     journal::{IoPool, Job, JournalOptions, Stored, Stripes, ValueLog},
     notes::Notes,
 };
@@ -139,6 +140,7 @@ pub(super) struct Tiering {
     next_review: Time,
     /// The progress of reloading evicted values after a start.
     warming: Option<Walk>,
+    pause_points: PausePoints,
     /// The stars that the server has recorded as complete.
     complete_stars: BTreeSet<StarId>,
 }
@@ -284,6 +286,7 @@ impl MappedStore {
         let tiering = &mut self.tiering;
         tiering.stripes = Stripes::new(io_pool.files(), options.segment_bytes);
         tiering.compaction.configure(options);
+        tiering.pause_points = PausePoints::of(&options.directory);
         // The lengths include all changes so far.
         io_pool.files().take_changed();
         for (file, length) in io_pool.files().lengths() {

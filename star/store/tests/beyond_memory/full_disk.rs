@@ -11,8 +11,9 @@ use std::{
 
 use star_core::store::Store;
 use star_objstore::journal::{Cursor, Job, Journal, JournalOptions};
+use star_test_support::time_limit;
 
-use crate::beyond_memory::server::{Server, Settings, Stopped, TIMEOUT};
+use crate::beyond_memory::server::{Server, Settings, Stopped};
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -60,7 +61,7 @@ fn delete_some(server: &mut Server, step: usize) {
     for key in keys {
         server.delete(&key);
         server.end_turn();
-        assert!(server.store.wait_for_journal(TIMEOUT), "a delete waits for space");
+        assert!(server.store.wait_for_journal(time_limit()), "a delete waits for space");
     }
 }
 
@@ -127,12 +128,12 @@ fn a_file_is_removed_while_a_write_waits_for_its_space_on_a_small_disk() {
     };
     let first = write(1 << 20);
     let second = write(4096);
-    assert!(pool.files().wait_for(second, TIMEOUT));
+    assert!(pool.files().wait_for(second, time_limit()));
     let mut foreign = File::create(directory.path().join("foreign")).unwrap();
     while foreign.write_all(&[1; 4096]).is_ok() {}
     let third = write(500_000);
     pool.submit(Job::Remove(first.file));
-    assert!(pool.files().wait_for(third, TIMEOUT));
+    assert!(pool.files().wait_for(third, time_limit()));
 }
 
 #[test]

@@ -18,13 +18,13 @@ use star_objstore::{
     MappedStore, Options,
     journal::{Event, Journal, JournalOptions},
 };
+use star_test_support::time_limit;
 use tempfile::TempDir;
 
 use crate::common::{self, STARS};
 
 pub(crate) const CAPACITY_BYTES: u64 = 8 << 20;
 pub(crate) const VALUE_BYTES: usize = 20_000;
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const NEVER: Duration = Duration::MAX;
 
 /// The sizes of a server's store and journal.
@@ -157,7 +157,7 @@ impl Server {
 
     pub(crate) fn stop(mut self) -> Stopped {
         self.end_turn();
-        assert!(self.store.wait_for_journal(TIMEOUT));
+        assert!(self.store.wait_for_journal(time_limit()));
         self.state
     }
 
@@ -210,7 +210,7 @@ impl Server {
         self.turn += 1;
         self.store.write_journal(self.turn, &mut self.records, 1);
         if self.turn.is_multiple_of(16) {
-            assert!(self.store.wait_for_journal(TIMEOUT));
+            assert!(self.store.wait_for_journal(time_limit()));
         }
     }
 
@@ -218,7 +218,7 @@ impl Server {
     pub(crate) fn idle_until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
         let begin = Instant::now();
         while !is_done(self) {
-            assert!(begin.elapsed() < TIMEOUT, "timed out: {what}");
+            assert!(begin.elapsed() < time_limit(), "timed out: {what}");
             self.end_turn();
             sleep(Duration::from_micros(200));
         }
@@ -233,7 +233,7 @@ impl Server {
             if let Some(fault) = self.store.value_fault(&name) {
                 return Err(fault);
             }
-            assert!(begin.elapsed() < TIMEOUT, "{key} is never fetched");
+            assert!(begin.elapsed() < time_limit(), "{key} is never fetched");
             waited = true;
             sleep(Duration::from_micros(50));
             self.store.take_fetched();

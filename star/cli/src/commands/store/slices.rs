@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use star_core::{
     Key, StarId,
     object::{INTERNAL_PREFIX, is_internal},
+    planted::test_variable,
     store::{Hint, MemoryStore, Modified, Store, Summary},
 };
 use star_objstore::journal::{Body, Entry, IndexTree, Journal, JournalError, KeyRange, Record};
@@ -21,7 +22,7 @@ const SAMPLES_PER_SLICE: usize = 256;
 /// Returns ascending ranges that contain all keys. Journals without a key index have one range.
 pub(super) fn slices<'j>(journals: impl Iterator<Item = &'j Journal>) -> Result<Vec<KeyRange>, JournalError> {
     // Tests shrink the slices, so that a few keys fill several.
-    let for_test = std::env::var("TEST_STAR_SLICE_BYTES").ok().and_then(|bytes| bytes.parse().ok());
+    let for_test = test_variable("TEST_STAR_SLICE_BYTES").and_then(|bytes| bytes.parse().ok());
     let slice_bytes = for_test.unwrap_or(SLICE_BYTES);
     let all = KeyRange::new("", None);
     let mut samples = Vec::new();

@@ -93,7 +93,7 @@ fn a_server_is_added_with_the_configuration_of_the_cluster() {
 
 #[test]
 fn keys_and_revocations_survive_a_recovery() {
-    let mut cluster = KeysCluster::closed(3, "[control]\nlease_ttl_ms = \"3s\"");
+    let mut cluster = KeysCluster::closed(3, "");
     let key = cluster.add_key("app", &["--write", ""]);
     let revoked = cluster.add_key("gone", &["--write", ""]);
     cluster.keys(&["revoke", "gone"]);

@@ -1,9 +1,7 @@
 //! Copies bytes between a version's content and the key's object.
 
-use std::sync::LazyLock;
-
 use star_client::{ClientError, Condition, ErrorCode, Staged, Version};
-use star_core::{Failure, object::RunId};
+use star_core::{Failure, object::RunId, planted::test_variable};
 
 use crate::{
     error::{Code, Result, is_replaced},
@@ -107,11 +105,9 @@ impl Store {
     }
 }
 
-/// For tests of debug builds: ends the process at once if the file in `STAR_S3_CRASH_FILE` names this step.
+/// Ends the process at once if a test's file in `STAR_S3_CRASH_FILE` names this step.
 pub(super) fn crash_point(step: &str) {
-    static FILE: LazyLock<Option<std::ffi::OsString>> = LazyLock::new(|| std::env::var_os("STAR_S3_CRASH_FILE"));
-    if cfg!(debug_assertions)
-        && let Some(file) = &*FILE
+    if let Some(file) = test_variable("STAR_S3_CRASH_FILE")
         && std::fs::read_to_string(file).is_ok_and(|text| text.contains(step))
     {
         std::process::abort();

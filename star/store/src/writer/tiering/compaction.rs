@@ -13,7 +13,7 @@ use star_core::Time;
 
 use super::{Disk, Purpose, Reach, Step, Walk, append::LOG_RESERVE_BYTES};
 use crate::{
-    journal::{Job, JournalOptions},
+    journal::{Job, JournalOptions, pause::Point},
     writer::MappedStore,
 };
 
@@ -84,8 +84,13 @@ impl MappedStore {
         if !self.tiering.compaction.sources.iter().any(|file| self.tiering.live_bytes_of(*file) > 0) {
             return;
         }
+        let is_paused = self.tiering.pause_points.is_paused(Point::ValueCompaction);
         let mut visited = 0;
-        while self.tiering.accepts_background_reads() && !self.tiering.is_behind() && !self.awaits_checkpoint() {
+        while !is_paused
+            && self.tiering.accepts_background_reads()
+            && !self.tiering.is_behind()
+            && !self.awaits_checkpoint()
+        {
             if visited == KEYS_PER_TURN {
                 self.request_turn();
                 break;

@@ -11,6 +11,7 @@ use crate::{
     block::{Block, Shape},
     checksum,
     index::{Index, Slot},
+    journal::pause::Point,
     journal::{Stored, ValueRange, ValueRead},
     writer::MappedStore,
 };
@@ -170,7 +171,8 @@ impl MappedStore {
     /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
         let reads = self.tiering.in_flight.get_mut();
-        if self.tiering.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2 {
+        let is_idle = self.tiering.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2;
+        if is_idle || self.tiering.pause_points.is_paused(Point::WarmUp) {
             return;
         }
         let mut bytes = reads.wanted_bytes();

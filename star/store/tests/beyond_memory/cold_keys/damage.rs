@@ -7,6 +7,7 @@ use std::{
 
 use star_core::Version;
 use star_objstore::journal::{DamageKind, KeyRange};
+use star_test_support::PausePoint;
 
 use super::*;
 
@@ -278,12 +279,10 @@ fn a_running_server_notices_a_removed_table_without_a_read() {
     let stopped = with_checkpoints();
     assert_eq!(stopped.settings.scrub_rate, 0);
     let directory = index_directories(&stopped).into_iter().min().unwrap();
+    let _pause = PausePoint::new(stopped.directory.path(), "index-compaction");
     let mut server = start(stopped);
-    // A compaction may replace the tables before the scrubber has missed them.
-    server.idle_until("the index counts as damaged", |server| {
-        files_in(&directory.join("tables")).iter().for_each(|table| _ = fs::remove_file(table));
-        server.index().damaged_stars == [StarId(0)]
-    });
+    files_in(&directory.join("tables")).iter().for_each(|table| fs::remove_file(table).unwrap());
+    server.idle_until("the index counts as damaged", |server| server.index().damaged_stars == [StarId(0)]);
 }
 
 #[test]

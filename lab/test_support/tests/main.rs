@@ -1,0 +1,3 @@
+//! The integration tests of this package.
+
+mod planted;

@@ -1,0 +1,58 @@
+# shellcheck shell=bash
+# Runs tests with nextest and pytest, and runs those again that only ran out of time. test.sh and stress.sh source this file.
+# The caller sets `target` and `logs`, two absolute directories.
+
+PATH="$target/tools/bin:$PATH:/usr/sbin:/sbin"
+export TEST_STAR_TIMES="$logs/tests.tsv"
+
+# Every command names the same packages and targets, so that Cargo compiles each crate once.
+targets=(--workspace --tests)
+
+# The tests that only compute, as a filter of nextest. No clock affects them.
+computing='package(star-sim) or package(star-model) or package(star-fuzz) or package(star-protocol) or package(star-history)'
+computing+=' or binary(counts) or (package(star-control) and test(/^plan::/))'
+computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_points)|fill|pieces|lengths)::/))'
+
+# The tests of size and load, and the simulator's runs with fixed flags. `make soak` runs them. The gate has smaller tests of the same code.
+long='(package(star-sim) and test(/^(star|objects|disaster)::/) and not test(the_same_run))'
+long+=' or (package(star-model) and test(/every_state_of_four_epochs|every_recovery_is_safe/))'
+long+=' or (package(star-cli) and test(/a_thousand_clients|twenty_four_servers|a_large_model|ten_replacements|evicted_values_are_read/))'
+long+=' or (package(star-lab) and test(/^compare::(numbers_of_servers|(link|interface)_rates|reads_at_one|systems_with_tls|quotas|a_lone)/))'
+long+=' or (package(star-lab) and test(/^chaos::.*(across_distant_sites|killed_again|two_write_threads|lost_on_redis_when_power_fails)/))'
+
+build_tests() { RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "${CARGO:-cargo}" test "${targets[@]}" --no-run; }
+
+# nextest NAME FILTER [OPTION...]: runs Rust tests, and writes the report NAME.xml.
+nextest() {
+    printf '[profile.default.junit]\npath = "%s"\n' "$logs/$1.xml" > "$logs/$1.toml"
+    cargo-nextest nextest run "${targets[@]}" --cargo-quiet --color never --tool-config-file "report:$logs/$1.toml" \
+        --config "target.'cfg(all())'.runner = ['$PWD/scripts/time-test.sh']" --filterset "$2" "${@:3}"
+}
+
+# pytest NAME ARGUMENT...: runs Python tests, and writes the report NAME.xml.
+pytest() { scripts/python.sh pytest "$target/debug/star" --junit-xml "$logs/$1.xml" "${@:2}"; }
+
+# allowing_reruns RUNNER NAME ARGUMENT...: runs nextest or pytest. If tests only ran out of time, it lists them for `rerun`, and succeeds.
+allowing_reruns() {
+    local code=0
+    rm -f "$logs/$2.xml"
+    "$@" || code=$?
+    # These codes mean that the run was complete, and that tests failed.
+    case "$1 $code" in
+        "nextest 100" | "pytest 1") python3 scripts/rerun.py "$logs/$2.xml" >> "$logs/reruns" ;;
+        *) return "$code" ;;
+    esac
+}
+
+# Runs each listed test once more, alone.
+rerun() {
+    local runner place name failed=0
+    while IFS=$'\t' read -r runner place name; do
+        echo "RERUN $name"
+        case "$runner" in
+            nextest) nextest rerun "binary_id(=$place) and test(=$name)" --run-ignored all < /dev/null || failed=1 ;;
+            pytest) pytest rerun "$place::$name" < /dev/null || failed=1 ;;
+        esac
+    done < "$logs/reruns"
+    return "$failed"
+}
