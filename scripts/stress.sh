@@ -35,11 +35,13 @@ else
     python3 scripts/changed-tests.py "$base" > "$logs/tests"
     [ -s "$logs/tests" ] || { echo "no test was added or altered since $base; BASE=COMMIT or TESTS=NAME selects others"; exit 0; }
 fi
+# Some tests read variables of these names.
+unset ROUNDS BASE TESTS
 filter="($(awk -F '\t' '$1 == "nextest" { printf "(%s) or ", $2 }' "$logs/tests")none())"
 mapfile -t python_tests < <(awk -F '\t' -v root="$PWD" '$1 == "pytest" { print root "/" $2 }' "$logs/tests" | sort --unique)
 
 scripts/cargo-tool.sh cargo-nextest
-build_tests 2>&1 | { grep -v '^ *Executable' || true; }
+build_tests 2>&1 | { grep --line-buffered -v '^ *Executable' || true; }
 count() { cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline --filterset "$1" | wc -l; }
 rust_tests="$(count "$filter and not ($computing)")"
 computing_tests="$(count "$filter and ($computing)")"
@@ -55,7 +57,7 @@ repeat_python() {
             mapfile -t tests < <(printf '%s\n' "${python_tests[@]}" | grep --fixed-strings "$PWD/$suite/")
             code=0
             pytest python -m "not soak" "${tests[@]}" || code=$?
-            [ "$code" -eq 0 ] || [ "$code" -eq 5 ] || return 1
+            [ "$code" -eq 0 ] || [ "$code" -eq 5 ] || { echo "round $round of $rounds has failed"; return 1; }
         done
     done
 }
@@ -64,7 +66,7 @@ repeat_rust() {
     local round
     for round in $(seq "$rounds"); do
         echo "round $round of $rounds"
-        nextest rust "$filter and not ($computing)" || return
+        nextest rust "$filter and not ($computing)" || { echo "round $round of $rounds has failed"; return 1; }
     done
 }
 

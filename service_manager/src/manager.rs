@@ -274,6 +274,9 @@ impl Manager {
             if self.timeout.map_or_else(|| stall.has_expired(Clock.now()), |timeout| waited >= timeout) {
                 let not_ready = record.processes.iter().zip(&healths).filter(|(_, health)| health.is_err());
                 let tails_of = not_ready.map(|(process, _)| tail(process)).collect();
+                if self.timeout.is_none() {
+                    say(format!("{}: the start makes no progress any more", record.service));
+                }
                 return Err(ServiceError::NotReady { service: record.service, waited, waiting, tails_of });
             }
             tokio::time::sleep(LOOK_EVERY).await;

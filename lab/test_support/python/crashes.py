@@ -3,11 +3,60 @@
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
+import threading
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 #: What the log of a crashed server has, or that of the program that started it.
 LOGGED_CRASHES = ("panicked", "internal error", " exited (")
+#: The return codes of a process that has crashed. 101 is a panic in Rust.
+CRASH_CODES = (101, -signal.SIGABRT, -signal.SIGBUS, -signal.SIGILL, -signal.SIGSEGV)
+
+
+def report(what: str) -> None:
+    """Prints a crash at once, where a later search would not find it. Only a failed test shows that output."""
+    os.write(2, f"\ncrashed: {what:.300}\n".encode(errors="replace"))
+
+
+def watch(patch: pytest.MonkeyPatch) -> None:
+    """Reports each failed thread, and each crash whose status a test collects, also if the test expects it."""
+    set_exception = Future.set_exception
+    excepthook = threading.excepthook
+    wait = subprocess.Popen.wait
+    poll = subprocess.Popen.poll
+
+    def report_future(future: Future[Any], exception: BaseException | None) -> None:
+        report(f"a thread raised {exception!r}")
+        set_exception(future, exception)
+
+    def report_thread(failure: threading.ExceptHookArgs) -> None:
+        report(f"a thread raised {failure.exc_value!r}")
+        excepthook(failure)
+
+    def report_wait(process: subprocess.Popen[Any], timeout: float | None = None) -> int:
+        code = wait(process, timeout)
+        if code in CRASH_CODES:
+            report(f"{process.args!r:.200} ended with {code}")
+        return code
+
+    def report_poll(process: subprocess.Popen[Any]) -> int | None:
+        was_running = process.returncode is None
+        code = poll(process)
+        # Nothing waited for this process, so any error is unexpected.
+        if was_running and code and (code > 0 or code in CRASH_CODES):
+            report(f"{process.args!r:.200} ended with {code}")
+        return code
+
+    patch.setattr(Future, "set_exception", report_future)
+    patch.setattr(threading, "excepthook", report_thread)
+    patch.setattr(subprocess.Popen, "wait", report_wait)
+    patch.setattr(subprocess.Popen, "poll", report_poll)
 
 
 def descendants() -> dict[Path, list[str]]:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from crashes import descendants
+from crashes import descendants, watch
 from times import LEASE_VARIABLE, LONG_LEASE_MS, OutOfTime
 
 #: Seconds after which a cleanup that hangs is interrupted too.
@@ -32,7 +32,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     item.user_properties.append(("test", name))
     start = time.monotonic()
     cpu_before = cpu_seconds()
-    result = yield
+    with pytest.MonkeyPatch.context() as patch:
+        watch(patch)
+        result = yield
     if path := os.environ.get("TEST_STAR_TIMES"):
         with open(path, "a") as times:
             times.write(f"{cpu_seconds() - cpu_before:.1f}\t{time.monotonic() - start:.1f}\t{item.nodeid}\n")

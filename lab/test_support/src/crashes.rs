@@ -7,12 +7,29 @@ use std::{
     process::{self, ExitStatus},
 };
 
-use rustix::process::{getpid, set_child_subreaper};
+use rustix::process::{Signal, getpid, set_child_subreaper};
 
 use crate::place;
 
 /// What the log of a crashed server has, or that of the program that started it.
 const LOGGED_CRASHES: [&str; 3] = ["panicked", "internal error", " exited ("];
+
+/// The signals of a process that has crashed.
+const CRASH_SIGNALS: [Signal; 4] = [Signal::ABORT, Signal::BUS, Signal::ILL, Signal::SEGV];
+
+/// The exit code of a Rust program that has panicked.
+const PANIC_CODE: i32 = 101;
+
+/// Prints a crash at once, where a later search would not find it. Only a failed test shows that output.
+pub(crate) fn report(what: &str) {
+    eprintln!("\ncrashed: {what}");
+}
+
+/// Returns whether a process has crashed, or the last command of a shell.
+pub(crate) fn is_crash(status: ExitStatus) -> bool {
+    let signal = status.signal().or(status.code().map(|code| code - 128));
+    status.code() == Some(PANIC_CODE) || CRASH_SIGNALS.iter().any(|crash| Some(crash.as_raw()) == signal)
+}
 
 /// Makes this process the parent of daemons that it starts, so that their exit status stays readable.
 pub(crate) fn adopt_orphans() {

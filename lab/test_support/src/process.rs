@@ -3,16 +3,12 @@
 use std::{
     borrow::BorrowMut,
     ops::{Deref, DerefMut},
-    os::unix::process::ExitStatusExt,
-    process::{Child, Command},
+    process::{Child, Command, ExitStatus},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::times::test_duration;
-
-/// The signals of a process that has crashed.
-const CRASHES: [Signal; 4] = [Signal::ABORT, Signal::BUS, Signal::ILL, Signal::SEGV];
+use crate::{crashes, times::test_duration};
 
 /// A child process that is killed when this is dropped.
 #[derive(Debug)]
@@ -45,16 +41,24 @@ impl Process {
 
     /// Kills the process unless it has exited, and waits for its exit.
     pub fn kill(&mut self) {
+        let earlier = self.0.try_wait().ok().flatten();
         let _ = self.0.kill();
-        let signal = self.0.wait().ok().and_then(|status| status.signal());
-        if let Some(signal) = signal.filter(|signal| CRASHES.iter().any(|crash| crash.as_raw() == *signal)) {
-            eprintln!("crashed: process {} ended with signal {signal}", self.0.id());
-        }
+        let _ = self.0.wait();
+        self.report_failure(earlier);
     }
 
     /// Returns whether the process has exited.
     pub fn has_exited(&mut self) -> bool {
-        self.0.try_wait().expect("a child process").is_some()
+        let status = self.0.try_wait().expect("a child process");
+        self.report_failure(status);
+        status.is_some()
+    }
+
+    /// Keeps a test from running again after this process has crashed or exited with an error, also if the test expects that.
+    fn report_failure(&self, status: Option<ExitStatus>) {
+        if let Some(status) = status.filter(|status| status.code() > Some(0) || crashes::is_crash(*status)) {
+            crashes::report(&format!("process {} ended with {status}", self.0.id()));
+        }
     }
 }
 

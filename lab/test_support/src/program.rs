@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::time_limit;
+use crate::{crashes, time_limit};
 
 /// The commands that retry their requests until `--timeout`.
 const CLIENT_COMMANDS: [&str; 13] =
@@ -98,7 +98,15 @@ impl Run {
     /// Converts a program's output to text.
     pub fn of(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Self { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+        let run = Self { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) };
+        // A shell names the crash of a command that is not its last.
+        let is_named = |words: &&str| run.stdout.contains(words) || run.stderr.contains(words);
+        if crashes::is_crash(output.status)
+            || ["panicked at", "Aborted", "Bus error", "Segmentation fault"].iter().any(is_named)
+        {
+            crashes::report(&format!("a command ended with {}: {:.300}", output.status, run.stderr));
+        }
+        run
     }
 
     /// Panics unless the program exited with this code.

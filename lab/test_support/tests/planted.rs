@@ -73,3 +73,23 @@ fn waits_for_a_failed_thread_once() {
     let is_done = thread::spawn(move || assert!(!fails, "a wrong value")).join().is_ok();
     wait_until("the thread is done", || is_done);
 }
+
+#[test]
+#[ignore = "child process"]
+fn waits_after_a_collected_failure_once() {
+    let fails = is_first_run("waits_after_a_collected_failure_once");
+    let mut server = Process::spawn(Command::new("sh").args(["-c", if fails { "exit 1" } else { "true" }]));
+    while !server.has_exited() {
+        star_test_support::pause();
+    }
+    wait_until("the server answers", || !fails);
+}
+
+#[test]
+#[ignore = "child process"]
+fn polls_with_a_crashing_client_once() {
+    let crashes = is_first_run("polls_with_a_crashing_client_once");
+    let place = Place::empty();
+    let script = if crashes { "ulimit -c 0; sh -c 'kill -ABRT $$'; true" } else { "echo value" };
+    wait_until("the client reads the value", || place.shell(script).contains("value"));
+}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -56,3 +58,32 @@ def test_hangs_after_a_wrong_value_once(is_first_run: bool) -> None:
         assert not is_first_run
     finally:
         wait_until(lambda: not is_first_run, 0.1)
+
+
+def read(is_wrong: bool) -> None:
+    assert not is_wrong
+
+
+def test_waits_for_a_failed_thread_once(is_first_run: bool) -> None:
+    thread = threading.Thread(target=read, args=[is_first_run])
+    thread.start()
+    thread.join()
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_waits_for_a_failed_future_once(is_first_run: bool) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(read, is_first_run)
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_waits_after_a_collected_failure_once(is_first_run: bool) -> None:
+    server = subprocess.Popen(["sh", "-c", f"exit {is_first_run:d}"])
+    while server.poll() is None:
+        time.sleep(0.01)
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_polls_with_a_crashing_client_once(is_first_run: bool) -> None:
+    script = "ulimit -c 0; kill -ABRT $$" if is_first_run else "true"
+    wait_until(lambda: subprocess.run(["sh", "-c", script]).returncode == 0, 0.1)

@@ -57,7 +57,10 @@ def test_a_test_gets_one_rerun(runner: str, tmp_path: Path) -> None:
         *((runner, "reads_a_wrong_value_once") for runner in RUNNERS),
         *((runner, "waits_for_a_crashed_server_once") for runner in RUNNERS),
         *((runner, "waits_after_a_logged_panic_once") for runner in RUNNERS),
-        ("nextest", "waits_for_a_failed_thread_once"),
+        *((runner, "waits_for_a_failed_thread_once") for runner in RUNNERS),
+        *((runner, "waits_after_a_collected_failure_once") for runner in RUNNERS),
+        *((runner, "polls_with_a_crashing_client_once") for runner in RUNNERS),
+        ("pytest", "waits_for_a_failed_future_once"),
         ("pytest", "hangs_after_a_wrong_value_once"),
     ],
 )

@@ -33,5 +33,5 @@ def checked_load(bucket: Bucket) -> Iterator[list[float]]:
             yield latencies
         finally:
             stop.set()
-        done.result()
+            done.result()
     assert latencies

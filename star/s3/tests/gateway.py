@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import signal
 import subprocess
 import sys
 import uuid
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 import boto3
 import starstore
 from botocore.config import Config
+from crashes import CRASH_CODES
 from times import TIMEOUT
 
 #: The program `star`.
@@ -133,10 +135,14 @@ def running(command: list[str], directory: Path, environment: dict[str, str]) ->
         yield Gateway(process.pid, directory, json.loads(line))
     finally:
         try:
+            # This reports a gateway that has failed meanwhile.
+            process.poll()
             process.communicate(timeout=TIMEOUT)
         finally:
             process.kill()
     assert "panicked" not in log.read_text(), log.read_text()
+    has_crash_point = process.returncode == -signal.SIGABRT and "STAR_S3_CRASH_FILE" in environment
+    assert process.returncode not in CRASH_CODES or has_crash_point, f"the gateway crashed: {log.read_text()}"
 
 
 def single(directory: Path, *flags: str, **variables: str) -> AbstractContextManager[Gateway]:

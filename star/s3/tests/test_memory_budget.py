@@ -60,7 +60,7 @@ def repeating(step: Callable[[], None], pause: float) -> Iterator[None]:
             yield
         finally:
             stop.set()
-        done.result()
+            done.result()
 
 
 def begin_transfers(bucket: Bucket, films: list[bytes], downloads: int, uploads: int) -> list[SlowTransfer]:
