@@ -25,7 +25,9 @@ def only_ran_out_of_time(case: Element, failures: list[Element]) -> bool:
         is_timeout = all(f"OutOfTime: {MARKER}" in failure.get("message", "") for failure in failures)
         # A failed assertion can be followed by a cleanup that hangs.
         is_chained = re.search(r"^(During handling of|The above exception was)", reports, re.MULTILINE)
-        return is_timeout and not is_chained and not panics and " exited (" not in output
+        # A child process prints its exception.
+        has_other_failure = any(words in output for words in ("Traceback (", " exited ("))
+        return is_timeout and not is_chained and not panics and not has_other_failure
     timeouts = len(re.findall(rf"panicked at .*\n{MARKER}", output))
     kind = failures[0].get("type", "")
     if kind == "test timeout":

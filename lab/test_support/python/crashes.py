@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -25,10 +26,11 @@ def report(what: str) -> None:
 
 
 def watch(patch: pytest.MonkeyPatch) -> None:
-    """Reports each failed thread, and each crash whose status a test collects, also if the test expects it."""
+    """Reports each failed thread or task, and each crash whose status a test collects, also if it is expected."""
     set_exception = Future.set_exception
     excepthook = threading.excepthook
-    wait = subprocess.Popen.wait
+    create_task = asyncio.BaseEventLoop.create_task
+    waitpid = os.waitpid
     poll = subprocess.Popen.poll
 
     def report_future(future: Future[Any], exception: BaseException | None) -> None:
@@ -39,11 +41,20 @@ def watch(patch: pytest.MonkeyPatch) -> None:
         report(f"a thread raised {failure.exc_value!r}")
         excepthook(failure)
 
-    def report_wait(process: subprocess.Popen[Any], timeout: float | None = None) -> int:
-        code = wait(process, timeout)
-        if code in CRASH_CODES:
-            report(f"{process.args!r:.200} ended with {code}")
-        return code
+    def report_task(task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and isinstance(task.exception(), Exception):
+            report(f"a task raised {task.exception()!r}")
+
+    def create_reported_task(*arguments: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401
+        task: asyncio.Task[Any] = create_task(*arguments, **options)
+        task.add_done_callback(report_task)
+        return task
+
+    def report_wait(pid: int, options: int) -> tuple[int, int]:
+        ended, status = waitpid(pid, options)
+        if not os.WIFSTOPPED(status) and os.waitstatus_to_exitcode(status) in CRASH_CODES:
+            report(f"process {ended} ended with wait status {status}")
+        return ended, status
 
     def report_poll(process: subprocess.Popen[Any]) -> int | None:
         was_running = process.returncode is None
@@ -55,7 +66,8 @@ def watch(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Future, "set_exception", report_future)
     patch.setattr(threading, "excepthook", report_thread)
-    patch.setattr(subprocess.Popen, "wait", report_wait)
+    patch.setattr(asyncio.BaseEventLoop, "create_task", create_reported_task)
+    patch.setattr(os, "waitpid", report_wait)
     patch.setattr(subprocess.Popen, "poll", report_poll)
 
 

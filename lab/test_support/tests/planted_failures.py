@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import multiprocessing
 import os
 import subprocess
 import threading
@@ -87,3 +89,23 @@ def test_waits_after_a_collected_failure_once(is_first_run: bool) -> None:
 def test_polls_with_a_crashing_client_once(is_first_run: bool) -> None:
     script = "ulimit -c 0; kill -ABRT $$" if is_first_run else "true"
     wait_until(lambda: subprocess.run(["sh", "-c", script]).returncode == 0, 0.1)
+
+
+def test_waits_for_a_failed_child_once(is_first_run: bool) -> None:
+    child = multiprocessing.get_context("fork").Process(target=read, args=[is_first_run])
+    child.start()
+    child.join()
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_waits_for_a_failed_task_once(is_first_run: bool) -> None:
+    async def read_later() -> None:
+        read(is_first_run)
+
+    async def main() -> None:
+        task = asyncio.create_task(read_later())
+        await asyncio.wait([task])
+        wait_until(lambda: not is_first_run, 0.1)
+        await task
+
+    asyncio.run(main())

@@ -61,6 +61,8 @@ def test_a_test_gets_one_rerun(runner: str, tmp_path: Path) -> None:
         *((runner, "waits_after_a_collected_failure_once") for runner in RUNNERS),
         *((runner, "polls_with_a_crashing_client_once") for runner in RUNNERS),
         ("pytest", "waits_for_a_failed_future_once"),
+        ("pytest", "waits_for_a_failed_task_once"),
+        ("pytest", "waits_for_a_failed_child_once"),
         ("pytest", "hangs_after_a_wrong_value_once"),
     ],
 )
