@@ -13,10 +13,13 @@ computing='package(star-sim) or package(star-model) or package(star-fuzz) or pac
 computing+=' or binary(counts) or (package(star-control) and test(/^plan::/))'
 computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_points)|fill|pieces|lengths)::/))'
 
-# The tests of size and load, and the simulator's runs with fixed flags. `make soak` runs them. The gate has smaller tests of the same code.
+# The tests of size and load, and the simulator's runs with fixed flags. `make soak` runs them. The gate has other tests of the same code.
 long='(package(star-sim) and test(/^(star|objects|disaster)::/) and not test(the_same_run))'
 long+=' or (package(star-model) and test(/every_state_of_four_epochs|every_recovery_is_safe/))'
 long+=' or (package(star-cli) and test(/a_thousand_clients|twenty_four_servers|a_large_model|ten_replacements|evicted_values_are_read/))'
+long+=' or (package(star-cli) and test(/the_ca_is_replaced|old_servers_free_the_space/))'
+long+=' or (package(star-journal) and test(an_error_at_any_call))'
+long+=' or (package(star-control) and test(/^plan::cases::(everything_settles_from_every_view|every_view_of_four_servers)/))'
 long+=' or (package(star-lab) and test(/^compare::(numbers_of_servers|(link|interface)_rates|reads_at_one|systems_with_tls|quotas|a_lone)/))'
 long+=' or (package(star-lab) and test(/^chaos::.*(across_distant_sites|killed_again|two_write_threads|lost_on_redis_when_power_fails)/))'
 
