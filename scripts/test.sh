@@ -33,8 +33,8 @@ source scripts/runners.sh
 
 # For a run from an empty `target` on two Intel Xeon cores at 2.0 GHz, with the settings of .ci/run.
 [ -n "$is_quick" ] || budgets=(
-    [build]=1600 [text-lints]=80 [install]=150 [rust-lints]=700 [requirements]=10 [simulations]=550 [wheel]=40 [doc-tests]=40
-    [python]=100 [s3]=250 [admin]=130 [harness]=40 [packages]=20 [rust]=1000 [timed-rust]=250 [timed-python]=40
+    [build]=1850 [text-lints]=60 [install]=90 [rust-lints]=680 [requirements]=10 [simulations]=450 [wheel]=50 [doc-tests]=30
+    [python]=100 [s3]=320 [admin]=90 [harness]=40 [packages]=20 [rust]=880 [timed-rust]=280 [timed-python]=50
 )
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
