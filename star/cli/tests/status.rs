@@ -28,7 +28,7 @@ fn status(place: &Place) -> Value {
 
 #[test]
 fn check_follows_a_cluster_that_loses_its_majority_and_recovers() {
-    let place = Place::new(3);
+    let place = Place::new(3).with_default_lease();
     let mut servers = Cluster::serve(&place);
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
     let text = place.run(&["status"]).expect(0).stdout;
