@@ -71,6 +71,11 @@ impl ReachKeeper {
         self.said.is_empty()
     }
 
+    /// Returns whether the server is reported as unreachable.
+    pub(crate) fn has_reported(&self, id: ServerId) -> bool {
+        self.said.contains(&id)
+    }
+
     fn note_good(&mut self, now: Time, cut: &BTreeMap<ServerId, Time>) {
         for (id, peer) in &mut self.peers {
             peer.good_since = (!cut.contains_key(id)).then(|| peer.good_since.unwrap_or(now));

@@ -5,10 +5,12 @@ mod suite;
 
 mod agent;
 mod conformance;
+mod extended_lease;
 mod first_lease;
 mod last_lease;
 mod late;
 mod leaving;
 mod redis;
 mod sentinel;
+mod single_agent;
 mod support;

@@ -13,6 +13,7 @@ mod handover;
 mod keep;
 mod knowledge;
 mod register;
+mod renewals;
 mod survivor;
 mod tend;
 

@@ -13,7 +13,7 @@ use star_core::{
 
 use super::{
     Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars, bug,
-    expired_peers::ExpiredPeers, knowledge::Part, leases, outcome,
+    expired_peers::ExpiredPeers, knowledge::Part, leases, outcome, renewals::Renewals,
 };
 use crate::{
     lease::LeaseConfig,
@@ -30,6 +30,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Tending {
     reach: ReachKeeper,
+    renewals: Renewals,
     blocked: BlockedStars,
     expired: ExpiredPeers,
     calm: Option<Calm>,
@@ -59,6 +60,7 @@ impl Tending {
     pub(super) fn new(lease: LeaseConfig) -> Self {
         Self {
             reach: ReachKeeper::new(lease),
+            renewals: Renewals::default(),
             blocked: BlockedStars::default(),
             expired: ExpiredPeers::default(),
             calm: None,
@@ -87,6 +89,22 @@ impl Tending {
             }
         }
         newcomers
+    }
+
+    /// Returns the servers of `alive` that may be reported as unreachable: those that have outlived their link, and those that are reported
+    /// already. Otherwise a running server could give up its stars to a dead one.
+    fn reportable(
+        &self,
+        state: &ClusterState,
+        alive: &BTreeSet<ServerId>,
+        report: &ServerReport,
+        margin: Duration,
+    ) -> BTreeSet<ServerId> {
+        let has_outlived_link = |id: &ServerId| match (report.cut.get(id), state.server(*id)) {
+            (Some(since), Some(server)) => self.renewals.has_renewed_after(&server.name, *since + margin),
+            _ => true,
+        };
+        alive.iter().copied().filter(|id| self.reach.has_reported(*id) || has_outlived_link(id)).collect()
     }
 
     /// Whether the last look showed that all is well, and nothing has changed here since.
@@ -175,6 +193,9 @@ impl Agent {
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
         let placement = self.absences.update(now, self.config.lease.ttl, (&state, self.config.plan.replicas), &alive);
         let steps = self.ready_stars(now, report);
+        self.tending.renewals.update(asked, leases);
+        // A renewal may still be on its way when its server dies.
+        let reportable = self.tending.reportable(&state, &alive, report, self.config.lease.look_every());
         let Tending { reach, blocked, grace_until, knows_others_at, stalled_joins, damaged_copies, .. } =
             &mut self.tending;
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
@@ -182,7 +203,7 @@ impl Agent {
         }
         let cut =
             report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (me, since)));
-        let mut unreachable = reach.say(now, &cut.collect(), &alive).clone();
+        let mut unreachable = reach.say(now, &cut.collect(), &reportable).clone();
         if !can_do_without(&state, me, &alive) {
             unreachable.remove(&me);
         }
