@@ -328,8 +328,8 @@ impl Server<'_> {
             return Err(Stopped);
         }
         for file in self.engine.unreferenced(self.pool.files().lengths().into_keys()) {
-            self.pool.submit(Job::Remove(file));
-            wait_until(|| !self.pool.files().lengths().contains_key(&file));
+            // Not as a job of the pool, whose end nothing shows. Like that job, this ignores an error.
+            let _ = self.pool.files().remove(file);
         }
         let is_incomplete = self.engine.is_incomplete();
         self.machine.promise(|promise| promise.may_be_incomplete = is_incomplete);
