@@ -53,7 +53,7 @@ pub(crate) enum ServiceError {
     Died { name: String, how: String, tail: LogTail },
     /// Not everything was ready in time.
     #[error("{service} is not ready after {}: {}{}", seconds(*waited), waiting.join("; "), tails(tails_of))]
-    NotReady { service: Service, waited: Duration, waiting: Vec<String>, tails_of: Vec<LogTail> },
+    NotReady { service: Service, waited: Duration, waiting: Vec<String>, tails_of: Vec<LogTail>, all_answer: bool },
     /// Redis was chosen as the control plane, and does not answer.
     #[error("the Redis control plane at {at} does not answer: {reason}")]
     NoRedis { at: String, reason: String },
@@ -115,7 +115,8 @@ impl ServiceError {
                 "find it as root with `ss -ltnp`, or set another port in the configuration".into()
             }
             Self::Died { tail, .. } => format!("the full log is {}", tail.path.display()),
-            Self::NotReady { service: Service::Objstore, .. } => {
+            // A server that does not answer may still be reading its journal, so no data is known to be missing.
+            Self::NotReady { service: Service::Objstore, all_answer: true, .. } => {
                 "start any servers on other machines, or wait longer with --timeout. If the missing data is permanently lost: \
                  service_manager restart objstore --lose-objects"
                     .into()

@@ -4,6 +4,7 @@
 mod args;
 mod error;
 mod found;
+mod health;
 mod keeper;
 mod launch;
 mod manager;

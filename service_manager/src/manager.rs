@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use star_core::network::ClientOptions;
-use star_core::{Clock, Time, machine, signals::Signals, status::ServerStatus};
+use star_core::{Clock, Time, machine, signals::Signals};
 use star_host::StartTimeout;
-use tokio::task::JoinSet;
 
 use crate::{
     error::ServiceError,
+    health::{healths, redis_health, triton_health},
     launch::{Launch, Started, sweep},
     objstore,
     process::{self, Identity},
@@ -19,8 +18,6 @@ use crate::{
     triton,
 };
 
-/// How long a process may take to say how it is.
-const ANSWER: Duration = Duration::from_secs(1);
 /// How long a process may take to end by itself, unless the caller says so.
 const GRACE: Duration = Duration::from_secs(5);
 /// The same for Triton, which lets answers under way and all models come to an end.
@@ -243,12 +240,13 @@ impl Manager {
         let mut ready_before = 0;
         let mut stall = StartTimeout::new(Clock.now(), STALL_TIMEOUT.max(self.settings.config.control.stop_within()));
         loop {
-            let mut statuses = Vec::new();
-            let healths = self.healths(record, started, &mut statuses).await;
+            let (healths, statuses) = healths(&self.settings, record, |process| is_one_of(started, process)).await;
+            let mut all_answer = true;
             statuses.iter().for_each(|status| stall.record_status(Clock.now(), status));
             for (process, health) in record.processes.iter().zip(&healths) {
                 if health.is_err() && statuses.iter().all(|status| status.name != process.name) {
                     stall.record_process(Clock.now(), process.identity.pid);
+                    all_answer = false;
                 }
             }
             // Only now: what answered may have been another process, at a port that ours did not get.
@@ -277,7 +275,7 @@ impl Manager {
                 if self.timeout.is_none() {
                     say(format!("{}: the start makes no progress any more", record.service));
                 }
-                return Err(ServiceError::NotReady { service: record.service, waited, waiting, tails_of });
+                return Err(ServiceError::NotReady { service: record.service, waited, waiting, tails_of, all_answer });
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -372,7 +370,7 @@ impl Manager {
 
     async fn status_of(&self, service: Service) -> Result<ServiceStatus, ServiceError> {
         let record = self.settings.directory.load(service)?;
-        let healths = self.healths(&record, &[], &mut Vec::new()).await;
+        let (healths, _) = healths(&self.settings, &record, |_| false).await;
         let mut processes: Vec<_> = record
             .processes
             .iter()
@@ -395,68 +393,6 @@ impl Manager {
         let control = record.control.filter(|_| !processes.is_empty());
         Ok(ServiceStatus { service, state, control, processes })
     }
-
-    /// Asks all processes of a record at once how they are; the answers come in the order of the record.
-    /// Of those that were `started` just now it is known how many threads write.
-    /// The statuses of the servers that answer are added to `statuses`.
-    async fn healths(
-        &self,
-        record: &Record,
-        started: &[Started],
-        statuses: &mut Vec<ServerStatus>,
-    ) -> Vec<Result<String, String>> {
-        if record.service != Service::Objstore {
-            let mut healths = Vec::new();
-            for process in &record.processes {
-                healths.push(match record.service {
-                    _ if !record.is_alive(process) => Err("has exited".to_owned()),
-                    Service::Triton => triton_health(&process.addr).await,
-                    _ => redis_health(&self.settings).await,
-                });
-            }
-            return healths;
-        }
-        let mut asked = JoinSet::new();
-        for (place, process) in record.processes.iter().enumerate() {
-            let (name, addr, alive) = (process.name.clone(), process.addr.clone(), record.is_alive(process));
-            let writers = if is_one_of(started, process) { self.settings.config.server.writers } else { 1 };
-            let config = &self.settings.config;
-            let options = ClientOptions {
-                pool_size: 1,
-                connect_timeout: ANSWER,
-                request_timeout: ANSWER,
-                ..config.client_options()
-            };
-            // The key folder comes first: a server that starts cannot check client keys yet.
-            let credentials = if config.key_folder().is_readable() {
-                config.admin_credentials()
-            } else {
-                options.credentials.clone()
-            };
-            let options = ClientOptions { credentials, ..options };
-            asked.spawn(async move {
-                let dead = Err("has exited".to_owned());
-                let mut seen = Vec::new();
-                let health =
-                    if alive { objstore::health(&name, &addr, writers, options, &mut seen).await } else { dead };
-                (place, health, seen)
-            });
-        }
-        let mut answers = asked.join_all().await;
-        answers.sort_by_key(|(place, ..)| *place);
-        statuses.extend(answers.iter_mut().flat_map(|(_, _, seen)| seen.drain(..)));
-        answers.into_iter().map(|(_, health, _)| health).collect()
-    }
-}
-
-async fn redis_health(settings: &Settings) -> Result<String, String> {
-    let limit = tokio::time::timeout(ANSWER, redis::health(settings)).await;
-    limit.unwrap_or_else(|_| Err(format!("no answer to PING within {} ms", ANSWER.as_millis())))
-}
-
-async fn triton_health(addr: &str) -> Result<String, String> {
-    let limit = tokio::time::timeout(ANSWER, triton::health(addr)).await;
-    limit.unwrap_or_else(|_| Err(format!("no answer to GET /v2/health/ready within {} ms", ANSWER.as_millis())))
 }
 
 /// What is to be started and does not run.

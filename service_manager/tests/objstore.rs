@@ -257,6 +257,18 @@ fn a_start_that_fails_stops_what_it_has_started() {
 }
 
 #[test]
+fn a_server_that_does_not_answer_yet_is_no_reason_to_lose_objects() {
+    let place = ManagedPlace::new(1);
+    place.succeed(&["start", "objstore"]);
+    let pid = place.pids()[0];
+    signal(pid, Signal::STOP);
+    let failed = place.call(&["start", "objstore", "--timeout", "1s"]);
+    signal(pid, Signal::CONT);
+    assert_eq!(failed.code, Some(1), "{failed:#?}");
+    assert!(failed.stderr.contains("wait longer") && !failed.stderr.contains("--lose-objects"), "{failed:#?}");
+}
+
+#[test]
 fn an_interrupted_start_leaves_nothing() {
     let mut place = ManagedPlace::new(2);
     // A server of another machine, for which those of this one wait. Networks discard what is sent to its address.

@@ -222,10 +222,15 @@ impl Processes {
         let states: Vec<String> = late.clone().map(|server| format!("{} ({})", server.name, server.state)).collect();
         let logs: String = late.map(|server| self.log_tail(&server.name)).collect();
         let seconds = self.stall_timeout().as_secs();
+        let hint = if logs.is_empty() {
+            "they have logged nothing; check that the disks of their directories respond"
+        } else {
+            "the log lines above show what they are waiting for"
+        };
         CliError::new(format!(
             "some servers are not ready after {seconds} s without progress: {}\n{logs}",
             states.join(", ")
         ))
-        .hint("the log lines above show what they are waiting for")
+        .hint(hint)
     }
 }
