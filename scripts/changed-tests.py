@@ -2,7 +2,7 @@
 
 It compares the working tree, new files included, with the commit.
 A change between a file's tests, as to a helper, counts for all of them.
-A line is `nextest FILTER` or `pytest FILE::TEST`, separated by a tab.
+A line is `nextest FILTER` or `pytest FILE[::TEST]`, separated by a tab.
 """
 
 from __future__ import annotations
@@ -65,10 +65,14 @@ def package_of(path: Path) -> str:
 
 def main() -> None:
     for path, lines in sorted(changed_lines(sys.argv[1]).items()):
+        is_suite = path.name.startswith("test_") and path.suffix == ".py" and path.parts[0] != "packaging"
+        if is_suite and re.search("^class Test", path.read_text(), re.MULTILINE):
+            print(f"pytest\t{path}")
+            continue
         names = changed_tests(path, lines)
         if names and path.suffix == ".rs":
             print(f"nextest\tpackage({package_of(path)}) and test(/(^|::)({'|'.join(names)})$/)")
-        elif path.parts[0] != "packaging":
+        elif is_suite:
             print("".join(f"pytest\t{path}::{name}\n" for name in names), end="")
 
 

@@ -29,6 +29,10 @@ def only_ran_out_of_time(case: Element, failures: list[Element]) -> bool:
         has_other_failure = any(words in output for words in ("Traceback (", " exited ("))
         return is_timeout and not is_chained and not panics and not has_other_failure
     timeouts = len(re.findall(rf"panicked at .*\n{MARKER}", output))
+    # A thread that joins a failed one panics too. The first panic is in the output, and decides.
+    panics -= len(
+        re.findall(r"panicked at .*\n(a scoped thread panicked|.*: Any \{ \.\. \}$|.*: JoinError::Panic)", output, re.M)
+    )
     kind = failures[0].get("type", "")
     if kind == "test timeout":
         return panics == timeouts and re.search(f"^{MARKER}", output, re.MULTILINE) is not None
@@ -47,7 +51,9 @@ def main() -> None:
     for case in ElementTree.parse(sys.argv[1]).iter("testcase"):
         failures = [part for part in case if part.tag in ("failure", "error")]
         if failures and not only_ran_out_of_time(case, failures):
-            sys.exit(f"no test runs again, because {case.get('name')} has not only run out of time")
+            sys.exit(
+                f"no test runs again, because {case.get('name')} has failed, and its output shows more than a timeout"
+            )
         if failures:
             commands.append(command_of(case))
     if not commands:

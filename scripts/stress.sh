@@ -42,7 +42,13 @@ mapfile -t python_tests < <(awk -F '\t' -v root="$PWD" '$1 == "pytest" { print r
 
 scripts/cargo-tool.sh cargo-nextest
 build_tests 2>&1 | { grep --line-buffered -v '^ *Executable' || true; }
-count() { cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline --filterset "$1" | wc -l; }
+list() { cargo-nextest nextest list "${targets[@]}" --cargo-quiet --message-format oneline --filterset "$1"; }
+count() { list "$1" | wc -l; }
+list "$filter" | tee "$logs/rust-tests"
+[ ${#python_tests[@]} -eq 0 ] || printf '%s\n' "${python_tests[@]#"$PWD/"}"
+for name in $(sed -n 's/.*test(\/(^|::)(\(.*\))$\/)$/\1/p' "$logs/tests" | tr '|' ' '); do
+    grep -qE "[ :]$name$" "$logs/rust-tests" || echo "warning: $name does not run: it is ignored, or its file has no \`mod\` line" >&2
+done
 rust_tests="$(count "$filter and not ($computing)")"
 computing_tests="$(count "$filter and ($computing)")"
 [ $((rust_tests + computing_tests + ${#python_tests[@]})) -gt 0 ] || fail "no test of the gate matches; ignored tests run in make soak"

@@ -9,6 +9,7 @@ import subprocess
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from multiprocessing.pool import Pool
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ import pytest
 
 #: What the log of a crashed server has, or that of the program that started it.
 LOGGED_CRASHES = ("panicked", "internal error", " exited (")
+#: What a Python or Rust program prints when it crashes.
+CRASH_WORDS = ("Traceback (", "panicked at ")
 #: The return codes of a process that has crashed. 101 is a panic in Rust.
 CRASH_CODES = (101, -signal.SIGABRT, -signal.SIGBUS, -signal.SIGILL, -signal.SIGSEGV)
 
@@ -25,6 +28,11 @@ def report(what: str) -> None:
     os.write(2, f"\ncrashed: {what:.300}\n".encode(errors="replace"))
 
 
+def report_error(where: str, error: BaseException | None) -> None:
+    if error is not None and not str(error).startswith("out of time: "):
+        report(f"{where} raised {error!r}")
+
+
 def watch(patch: pytest.MonkeyPatch) -> None:
     """Reports each failed thread or task, and each crash whose status a test collects, also if it is expected."""
     set_exception = Future.set_exception
@@ -32,18 +40,20 @@ def watch(patch: pytest.MonkeyPatch) -> None:
     create_task = asyncio.BaseEventLoop.create_task
     waitpid = os.waitpid
     poll = subprocess.Popen.poll
+    communicate = subprocess.Popen.communicate
+    start_pool = Pool.__init__
 
     def report_future(future: Future[Any], exception: BaseException | None) -> None:
-        report(f"a thread raised {exception!r}")
+        report_error("a thread", exception)
         set_exception(future, exception)
 
     def report_thread(failure: threading.ExceptHookArgs) -> None:
-        report(f"a thread raised {failure.exc_value!r}")
+        report_error("a thread", failure.exc_value)
         excepthook(failure)
 
     def report_task(task: asyncio.Task[Any]) -> None:
-        if not task.cancelled() and isinstance(task.exception(), Exception):
-            report(f"a task raised {task.exception()!r}")
+        if not task.cancelled():
+            report_error("a task", task.exception())
 
     def create_reported_task(*arguments: Any, **options: Any) -> asyncio.Task[Any]:  # noqa: ANN401
         task: asyncio.Task[Any] = create_task(*arguments, **options)
@@ -64,6 +74,20 @@ def watch(patch: pytest.MonkeyPatch) -> None:
             report(f"{process.args!r:.200} ended with {code}")
         return code
 
+    def report_output(process: subprocess.Popen[Any], *arguments: Any, **options: Any) -> tuple[Any, Any]:  # noqa: ANN401
+        outputs = communicate(process, *arguments, **options)
+        for output in filter(None, outputs):
+            words = CRASH_WORDS if isinstance(output, str) else [word.encode() for word in CRASH_WORDS]
+            if process.returncode and any(word in output for word in words):
+                report(f"{process.args!r:.100} printed {output[-150:]!r}")
+        return outputs
+
+    def report_pool(*arguments: Any, **options: Any) -> None:  # noqa: ANN401
+        report("perhaps a worker, since multiprocessing.Pool does not show their errors")
+        start_pool(*arguments, **options)
+
+    patch.setattr(Pool, "__init__", report_pool)
+    patch.setattr(subprocess.Popen, "communicate", report_output)
     patch.setattr(Future, "set_exception", report_future)
     patch.setattr(threading, "excepthook", report_thread)
     patch.setattr(asyncio.BaseEventLoop, "create_task", create_reported_task)

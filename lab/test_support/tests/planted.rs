@@ -22,6 +22,16 @@ fn is_slow_once() {
 
 #[test]
 #[ignore = "child process"]
+fn is_slow_in_a_thread_once() {
+    let is_slow = is_first_run("is_slow_in_a_thread_once");
+    let wait = move || wait_until("the machine is fast", || !is_slow);
+    thread::scope(|scope| {
+        scope.spawn(|| thread::spawn(wait).join().expect("the thread ends"));
+    });
+}
+
+#[test]
+#[ignore = "child process"]
 fn hangs_once() {
     let _place = Place::empty();
     let hangs = is_first_run("hangs_once");

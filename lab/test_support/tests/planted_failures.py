@@ -6,6 +6,7 @@ import asyncio
 import multiprocessing
 import os
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -100,7 +101,8 @@ def test_waits_for_a_failed_child_once(is_first_run: bool) -> None:
 
 def test_waits_for_a_failed_task_once(is_first_run: bool) -> None:
     async def read_later() -> None:
-        read(is_first_run)
+        if is_first_run:
+            pytest.fail("this raises no Exception, but a BaseException")
 
     async def main() -> None:
         task = asyncio.create_task(read_later())
@@ -109,3 +111,19 @@ def test_waits_for_a_failed_task_once(is_first_run: bool) -> None:
         await task
 
     asyncio.run(main())
+
+
+def test_waits_for_a_failed_pool_once(is_first_run: bool) -> None:
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        pool.apply_async(read, [is_first_run]).wait()
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_waits_after_a_captured_traceback_once(is_first_run: bool) -> None:
+    subprocess.run([sys.executable, "-c", f"assert not {is_first_run}"], capture_output=True)
+    wait_until(lambda: not is_first_run, 0.1)
+
+
+def test_is_slow_in_a_thread_once(is_first_run: bool) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(wait_until, lambda: not is_first_run, 0.1).result()

@@ -38,10 +38,10 @@ def run_gate(runner: str, directory: Path, *names: str) -> tuple[subprocess.Comp
 
 @pytest.mark.parametrize("runner", RUNNERS)
 def test_tests_that_ran_out_of_time_run_again_and_the_last_line_names_them(runner: str, tmp_path: Path) -> None:
-    done, runs = run_gate(runner, tmp_path, "is_slow_once", "hangs_once")
-    assert (done.returncode, runs) == (0, [2, 2])
+    done, runs = run_gate(runner, tmp_path, "is_slow_once", "is_slow_in_a_thread_once", "hangs_once")
+    assert (done.returncode, runs) == (0, [2, 2, 2])
     *_, totals, last = done.stdout.splitlines()
-    assert totals == "total: 2 passed, 0 failed, 0 skipped"
+    assert totals == "total: 3 passed, 0 failed, 0 skipped"
     assert last.startswith("ran out of time") and "is_slow_once" in last and "hangs_once" in last
 
 
@@ -63,6 +63,8 @@ def test_a_test_gets_one_rerun(runner: str, tmp_path: Path) -> None:
         ("pytest", "waits_for_a_failed_future_once"),
         ("pytest", "waits_for_a_failed_task_once"),
         ("pytest", "waits_for_a_failed_child_once"),
+        ("pytest", "waits_for_a_failed_pool_once"),
+        ("pytest", "waits_after_a_captured_traceback_once"),
         ("pytest", "hangs_after_a_wrong_value_once"),
     ],
 )
