@@ -1,30 +1,26 @@
 #!/usr/bin/env bash
-# Runs the checks of `make lint`: lint.sh [text|rust]
+# Runs the checks of `make lint`: lint.sh [text|rust|built]
 # `text` compiles nothing: the format, and the lints and types of Python and JavaScript. It installs its tools.
 # `rust` is Clippy, the API docs and the API check. It installs nothing but crates.
+# `built` is the part of `rust` that remains after the build of `test.sh --lint`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 cargo="${CARGO:-cargo}"
 case "${1:-}" in
-    "" | text | rust) ;;
+    "" | text | rust | built) ;;
     *)
-        echo "usage: $0 [text|rust]" >&2
+        echo "usage: $0 [text|rust|built]" >&2
         exit 2
         ;;
 esac
-if [ "${1:-}" != rust ]; then
+if [ "${1:-text}" = text ]; then
     "$cargo" fmt --all --check
     scripts/check-python.sh
     scripts/check-console.sh
 fi
-if [ "${1:-}" != text ]; then
-    scripts/need.sh cc
-    # This is `cargo clippy -- -D warnings`, in a form whose results the API check can reuse.
-    RUSTC_WORKSPACE_WRAPPER="$(command -v clippy-driver)"
-    export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-Dwarnings
-    "$cargo" check --workspace --all-targets --keep-going
-    scripts/check-api.sh
-    # A client needs neither the feature `server` nor `writer`, which all other runs of Cargo switch on.
-    "$cargo" check --package star-client
-fi
+[ "${1:-}" != text ] || exit 0
+if [ "${1:-}" = built ]; then scripts/check-api.sh --built; else scripts/check-api.sh; fi
+# A client needs neither the feature `server` nor `writer`, which all other runs of Cargo switch on.
+# Its own directory keeps this run from holding Cargo's lock.
+"$cargo" clippy --package star-client --target-dir "${CARGO_TARGET_DIR:-target}/lint" -- -D warnings

@@ -15,15 +15,18 @@ computing+=' or (package(star-objstore) and test(/^(tests::(schedules|crash_poin
 
 # The tests of size and load, and the simulator's runs with fixed flags. `make soak` runs them. The gate has other tests of the same code.
 long='(package(star-sim) and test(/^(star|objects|disaster)::/) and not test(the_same_run))'
+long+=' or (package(star-sim) and test(/^rates::(writes_grow|the_route_auto)/))'
 long+=' or (package(star-model) and test(/every_state_of_four_epochs|every_recovery_is_safe/))'
 long+=' or (package(star-cli) and test(/a_thousand_clients|twenty_four_servers|a_large_model|ten_replacements|evicted_values_are_read/))'
 long+=' or (package(star-cli) and test(/the_ca_is_replaced|old_servers_free_the_space/))'
 long+=' or (package(star-journal) and test(an_error_at_any_call))'
 long+=' or (package(star-control) and test(/^plan::cases::(everything_settles_from_every_view|every_view_of_four_servers)/))'
+long+=' or (package(star-control) and test(plan::settles::every_pair_of_views_of_three_servers))'
 long+=' or (package(star-lab) and test(/^compare::(numbers_of_servers|(link|interface)_rates|reads_at_one|systems_with_tls|quotas|a_lone)/))'
 long+=' or (package(star-lab) and test(/^chaos::.*(across_distant_sites|killed_again|two_write_threads|lost_on_redis_when_power_fails)/))'
 
-build_tests() { RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "${CARGO:-cargo}" test "${targets[@]}" --no-run; }
+# build_tests [OPTION...]
+build_tests() { RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "${CARGO:-cargo}" test "${targets[@]}" --no-run "$@"; }
 
 # nextest NAME FILTER [OPTION...]: runs Rust tests, and writes the report NAME.xml.
 nextest() {

@@ -2,6 +2,9 @@
 # Cargo's compiler wrapper in test.sh. A profile applies to all targets of a package, so Cargo would optimize each test program like its
 # library. That pays only for the tests that compute a lot. The others mostly wait for sockets, and compile far faster without it.
 # Not sh: dash drops variables such as CARGO_BIN_EXE_star-lab.
+
+# Huge pages save the compiler about a tenth of its time.
+export MALLOC_CONF=thp:always,metadata_thp:always
 case " $* " in
     *" --test "*) ;;
     *) exec "$@" ;;

@@ -91,6 +91,8 @@ alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
 
+simulate_voters() { "$cargo" build --quiet --workspace --tests && "$target/debug/sim_voters" --seeds "$((10000 * scale))"; }
+
 simulate_control_plane() {
     SEEDS="1000..$((1000 + 300 * scale))" "$cargo" test --quiet --workspace --test integration -- simulation::random simulation::members
 }
@@ -124,6 +126,7 @@ sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster
 sim/control-plane simulate_control_plane
+sim/voters simulate_voters
 chaos/embedded chaos 120
 chaos/redis chaos 60 --control redis
 chaos/memory-only chaos 60 --memory-only

@@ -141,24 +141,25 @@ fail() {
     exit 1
 }
 
-start_phase build build_tests
 if [ -n "$has_lints" ]; then
+    # The build runs Clippy and rustdoc too. Every later run of Cargo needs the same wrapper to reuse it.
+    export RUSTC_WORKSPACE_WRAPPER="$PWD/scripts/rustc-with-lints.sh"
+    start_phase build build_tests --examples
     run_phase text-lints scripts/lint.sh text || fail "the format or a lint has failed (see above)"
+else
+    start_phase build build_tests
 fi
-run_phase install install || fail "cannot install what the tests need (see above)"
-if [ -n "$has_lints" ]; then
-    # The lints get the CPU time that the tests leave. Their own directory keeps them from holding Cargo's lock.
-    start_phase rust-lints at_idle_priority env CARGO_TARGET_DIR="$target/lint" CARGO_PROFILE_DEV_OPT_LEVEL=0 scripts/lint.sh rust
-fi
+RUSTC_WORKSPACE_WRAPPER='' run_phase install install || fail "cannot install what the tests need (see above)"
 # In the background, because bash delays its signal handlers until a foreground command has ended.
 tail --lines +1 --follow --pid "${background[build]}" "$logs/build.log" | grep --line-buffered -v '^ *Executable' &
 wait $! || true
-await_phase build || fail "the tests do not compile (see above)"
+await_phase build || fail "the tests do not compile${has_lints:+, or Clippy or rustdoc has warnings} (see above)"
 run_phase requirements probe || fail "cannot list the tests (see above)"
 if [ "${CI:-}" = true ] && grep -q ^SKIPPED "$logs/requirements.log"; then
     report || exit
 fi
 
+[ -z "$has_lints" ] || start_phase rust-lints scripts/lint.sh built
 # Tests of real servers wait much of the time. Those that only compute get the CPU time that they leave.
 start_phase simulations at_idle_priority rust_tests simulations "$computing" --profile idle
 has_python=
@@ -174,12 +175,12 @@ if [ -z "$is_quick" ]; then
     start_phase packages packaging/tests/quick.sh "$target/debug/star"
 fi
 run_phase rust rust_tests rust "not ($computing) and not group(timed)" || true
-await_phases "${!suites[@]}" packages
+await_phases "${!suites[@]}" packages rust-lints
 
 # These depend on time, so only work at idle priority runs beside them.
 run_phase timed-rust rust_tests timed-rust "group(timed)" || true
 [ -z "$has_python" ] || run_phase timed-python timed_python_tests || true
-await_phases simulations rust-lints
+await_phases simulations
 
 [ ! -s "$logs/reruns" ] || run_phase reruns rerun || true
 [ ! -e "$TEST_STAR_TIMES" ] || sort --reverse --numeric-sort --output "$TEST_STAR_TIMES" "$TEST_STAR_TIMES"

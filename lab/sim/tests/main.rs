@@ -14,3 +14,6 @@ mod star;
 mod toy;
 mod voters;
 mod world;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -2,7 +2,8 @@
 
 use star_sim::voters::{Bug, run};
 
-const SEEDS: u64 = 2000;
+/// `make soak` runs 10,000.
+const SEEDS: u64 = 500;
 /// The rarest bug shows in about one seed of a thousand.
 const PLANTED_SEEDS: u64 = 10_000;
 
