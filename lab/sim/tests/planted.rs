@@ -94,7 +94,7 @@ const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Control(Control::DamagedKeepsPlace), Mode::Kills, "committed on all members", 100),
     (Bug::Control(Control::LossUnguarded), Mode::Kills, "no loss without consent", 60),
     (Bug::Journal(Journal::GapIgnored), Mode::Kills, "agreement", 200),
-    (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "version monotone", 100),
+    (Bug::Journal(Journal::MissingFragmentSkipped), Mode::Kills, "clean means latest", 400),
 ];
 
 /// The bugs that need holes in snapshots to show.
