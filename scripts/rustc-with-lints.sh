@@ -33,10 +33,9 @@ if [[ $kind = *lib ]]; then
         --out-dir "$directory/lib$CARGO_CRATE_NAME$suffix.api"
 fi
 
-export CLIPPY_ARGS=-Dwarnings
-[[ $outputs = *link* ]] || exec clippy-driver "${command[@]}"
+[[ $outputs = *link* ]] || exec clippy-driver "${command[@]}" -D warnings
 # Clippy could generate the code too, but it switches off optimizations and run-time checks.
 scratch="$(mktemp --directory)"
 trap 'rm -rf "$scratch"' EXIT
-clippy-driver "$rustc" "${options[@]}" --emit=metadata --out-dir "$scratch"
+clippy-driver "$rustc" "${options[@]}" -D warnings --emit=metadata --out-dir "$scratch"
 "${command[@]}"
