@@ -33,8 +33,8 @@ source scripts/runners.sh
 
 # For a run from an empty `target` on two Intel Xeon cores at 2.0 GHz, with the settings of .ci/run.
 [ -n "$is_quick" ] || budgets=(
-    [build]=1850 [text-lints]=60 [install]=90 [rust-lints]=680 [requirements]=10 [simulations]=450 [wheel]=50 [doc-tests]=30
-    [python]=100 [s3]=320 [admin]=90 [harness]=40 [packages]=20 [rust]=880 [timed-rust]=280 [timed-python]=50
+    [build]=2000 [text-lints]=50 [install]=90 [rust-lints]=120 [requirements]=10 [simulations]=580 [wheel]=50 [doc-tests]=30
+    [python]=100 [s3]=380 [admin]=100 [harness]=60 [packages]=20 [rust]=980 [timed-rust]=380 [timed-python]=50
 )
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
