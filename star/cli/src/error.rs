@@ -116,7 +116,7 @@ impl CliError {
 
     /// Prints the error and returns the exit code.
     pub fn report(&self, json: bool) -> Exit {
-        if self.is_closed_pipe() {
+        if self.is_closed_pipe() && output::ends_with_reader() {
             // Whoever read the output has seen enough.
             return Exit::Done;
         }

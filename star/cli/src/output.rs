@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, IsTerminal, Write},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -18,25 +19,52 @@ pub const BAD: Style = Style::new().bold().fg_color(Some(clap::builder::styling:
 /// What stands out.
 pub const STRONG: Style = Style::new().bold();
 
+static ENDS_WITH_READER: AtomicBool = AtomicBool::new(true);
+
+/// Chooses what a closed stdout means, as after `| head`.
+///
+/// With `true`, the command only prints, so it ends with code 0. With `false`, it has work to finish or a result to report. Its further
+/// lines are then dropped, and any other write to a closed pipe is an error.
+pub(crate) fn set_ends_with_reader(ends: bool) {
+    ENDS_WITH_READER.store(ends, Ordering::Relaxed);
+}
+
+/// Returns whether a closed pipe ends the command with code 0.
+pub(crate) fn ends_with_reader() -> bool {
+    ENDS_WITH_READER.load(Ordering::Relaxed)
+}
+
+/// Ends a line and flushes it. Drops the error of a closed pipe if the command must continue.
+fn end_line(out: &mut impl Write, written: io::Result<()>) -> io::Result<()> {
+    match written.and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe && !ends_with_reader() => Ok(()),
+        result => result,
+    }
+}
+
 /// Prints a value as JSON on one line.
 pub fn json_line(value: &impl Serialize) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    serde_json::to_writer(&mut out, value)?;
-    out.write_all(b"\n")?;
-    out.flush()
+    let written = serde_json::to_writer(&mut out, value).map_err(io::Error::from);
+    end_line(&mut out, written)
 }
 
 /// Prints text on a line of its own. Unlike `println!` it does not panic if nobody reads any more.
 pub fn line(text: impl AsRef<str>) -> io::Result<()> {
     let mut out = anstream::stdout().lock();
-    writeln!(out, "{}", text.as_ref())?;
-    out.flush()
+    let written = out.write_all(text.as_ref().as_bytes());
+    end_line(&mut out, written)
 }
 
 /// Prints a line that holds keys or values. A pipe gets every byte; a terminal gets control characters escaped.
 pub fn data_line(text: impl AsRef<str>) -> io::Result<()> {
+    bytes_line(text.as_ref().as_bytes())
+}
+
+/// Like [`data_line`], for bytes that need not be UTF-8.
+pub(crate) fn bytes_line(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    if out.is_terminal() {
+    let written = if out.is_terminal() {
         let shown = |one: char| {
             if one.is_control() && !matches!(one, '\n' | '\t') {
                 one.escape_default().to_string()
@@ -44,11 +72,11 @@ pub fn data_line(text: impl AsRef<str>) -> io::Result<()> {
                 one.to_string()
             }
         };
-        writeln!(out, "{}", text.as_ref().chars().map(shown).collect::<String>())?;
+        out.write_all(String::from_utf8_lossy(bytes).chars().map(shown).collect::<String>().as_bytes())
     } else {
-        writeln!(out, "{}", text.as_ref())?;
-    }
-    out.flush()
+        out.write_all(bytes)
+    };
+    end_line(&mut out, written)
 }
 
 /// Returns a key as a field of a line: unchanged, or quoted if it contains a line break.

@@ -161,6 +161,8 @@ pub(super) async fn print_json(key: &str, mut download: Download, is_range: bool
 /// Says that there is no such object.
 pub(super) fn missing(global: &GlobalArgs, key: &str) -> CliResult {
     if global.json {
+        // A closed pipe must not hide the exit code.
+        output::set_ends_with_reader(false);
         output::json_line(&json!({"status": "NOT_FOUND", "key": key}))?;
     } else {
         output::note(format!("key {key:?} not found"));

@@ -31,7 +31,7 @@ pub(crate) mod watch;
 use crate::{
     command_line::{Cli, Command},
     error::CliResult,
-    laboratory,
+    laboratory, output,
 };
 
 /// Does what the command line says.
@@ -40,6 +40,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
     if let Some((command, reason)) = without_cluster(&cli.command) {
         global.refuse_connect(command, reason)?;
     }
+    output::set_ends_with_reader(only_prints(&cli.command));
     match cli.command {
         Command::Up(args) => up::run(&global, &args),
         Command::Serve(args) => serve::run(&global, &args),
@@ -73,6 +74,11 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),
     }
+}
+
+/// Returns whether a command prints any amount and does nothing else, so that it may end when its reader has seen enough.
+fn only_prints(command: &Command) -> bool {
+    matches!(command, Command::Get(_) | Command::Ls(_) | Command::Watch(_) | Command::Completions(_))
 }
 
 /// Returns the name of a command that contacts no running cluster, and what it does instead. `star-lab` checks its own commands.

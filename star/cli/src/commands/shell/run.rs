@@ -167,7 +167,7 @@ impl Session {
         if self.json() {
             get::print_json(key, download, false).await?;
         } else if download.fits_memory() {
-            output::data_line(String::from_utf8_lossy(&download.read_all().await?))?;
+            output::bytes_line(&download.read_all().await?)?;
         } else {
             let text = format!("{key:?} has {}, which is too much to print here", output::bytes(download.length()));
             return Err(CliError::new(text).hint("use `star get KEY -o FILE`, or `star get KEY --range 0-1023`"));
