@@ -5,11 +5,11 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use crate::syncing_file::SyncingFile;
+use crate::{file_access, syncing_file::SyncingFile};
 
 /// The kernel's limit on a chain of symbolic links.
 const LINKS_MAX: usize = 40;
@@ -29,14 +29,17 @@ impl AtomicFile {
         Self::open(path, 0o600)
     }
 
-    /// Creates a file with the permissions of the one that it replaces. If there is none, it gets `mode`, less the umask.
+    /// Creates a file with the owner and permissions of the one that it replaces. If there is none, it gets `mode`, less the umask.
+    ///
+    /// With a `mode` that is private to the owner, as for a secret, nothing is taken from the replaced file.
     pub(crate) fn create_with_mode(path: &Path, mode: u32) -> io::Result<Self> {
-        let Some(existing) = fs::metadata(path).ok().filter(fs::Metadata::is_file) else {
+        let is_shared = mode & 0o077 != 0;
+        let Some(existing) = fs::metadata(path).ok().filter(|found| is_shared && found.is_file()) else {
             return Self::open(path, mode);
         };
         let new = Self::create(path)?;
         if new.is_regular() {
-            new.file().set_permissions(fs::Permissions::from_mode(existing.mode() & 0o777))?;
+            file_access::inherit(new.file(), path, &existing)?;
         }
         Ok(new)
     }

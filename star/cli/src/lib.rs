@@ -16,6 +16,7 @@ pub mod connection;
 pub mod decoders;
 pub mod error;
 pub mod faults;
+mod file_access;
 mod help;
 mod interrupt;
 mod judgement;

@@ -8,7 +8,7 @@ use std::{
 use star::BlockingClient;
 use star_test_support::{Cluster, Place, Run, star};
 
-use crate::client::client_options;
+use crate::{client::client_options, keys::cluster::KeysCluster};
 
 fn cluster() -> (Place, Cluster) {
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"1 MiB\"");
@@ -166,6 +166,7 @@ fn delete_mirrors_the_source_but_keeps_what_is_excluded() {
     place.run(&["sync", "empty", "star://p", "--delete", "--exclude", "*.log"]).expect(1);
     assert!(place.run(&["sync", "in", "star://", "--delete"]).expect(2).stderr.contains("--all"));
     place.run(&["sync", "star://missing", "out", "--delete"]).expect(3);
+    place.run(&["sync", "star://p/folder", "out", "--delete", "--exclude", "x"]).expect(1);
     assert_eq!(keys(&place), "p p-sibling p/file p/folder/x p/keep.log");
     assert_eq!(files(&place, "out"), "file folder/x keep.log");
     assert_eq!(counts(&place, "sync in star:// --delete --all", 0), [2, 0, 5, 0]);
@@ -200,6 +201,7 @@ fn what_cannot_be_read_is_skipped_and_not_deleted() {
     assert_eq!(counts(&place, "sync in star://p --delete --follow-symlinks", 1), [0, 3, 0, 3]);
     write(&place, &format!("in/{}x", "a-long-name/".repeat(100)), "");
     assert_eq!(counts(&place, "cp -r in star://q", 1), [2, 0, 0, 5], "a key above the limit does not stop the others");
+    assert_eq!(counts(&place, "sync star://q in --delete --dry-run", 1)[2], 1, "such a path has no object");
 }
 
 #[test]
@@ -208,4 +210,74 @@ fn special_files_are_counted_and_written_exactly() {
     let version = fs::read_to_string("/proc/version").expect("a file whose size shows as 0");
     assert_eq!(place.run(&["cp", "/proc/version", "star://v", "--json"]).expect(0).json()["bytes"], version.len());
     assert_eq!(place.run(&["cp", "star://v", "/dev/stdout", "--verbose"]).expect(0).stdout, version);
+}
+
+#[test]
+fn delete_keeps_files_whose_objects_the_key_cannot_see() {
+    let cluster = KeysCluster::closed(1, "");
+    let place = &cluster.place;
+    for path in ["site/public/x", "site/private/x"] {
+        write(place, path, path);
+    }
+    counts(place, "sync site star://p", 0);
+    write(place, "site/public/gone", "");
+    let key = cluster.add_key("reader", &["--read", "p/public/"]);
+    for flag in ["--dry-run", "--verbose"] {
+        let run = cluster.run_as(Some(&key), &["sync", "star://p", "site", "--delete", flag]).expect(1);
+        assert!(run.stderr.contains("site/private/x") && run.stdout.contains("1 deleted"), "{run:#?}");
+    }
+    assert_eq!(files(place, "site"), "private/x public/x");
+}
+
+#[test]
+fn sync_applies_its_lifetime_and_attributes_to_unchanged_files() {
+    let (place, _servers) = cluster();
+    write(&place, "in/x", "x");
+    let stat = || place.run(&["stat", "p/x", "--json"]).expect(0).json();
+    for (flags, copied, expires) in [
+        ("-v", 1, false),
+        ("--ttl 1h", 1, true),
+        ("--ttl 1h", 0, true),
+        ("--ttl 30d", 1, true),
+        ("--ttl 1h", 1, true),
+        ("--checksum", 1, false),
+        ("--content-type text/css", 1, false),
+        ("--content-type text/css --attribute a=1", 1, false),
+        ("--attribute a=1", 0, false),
+        ("-v", 0, false),
+    ] {
+        assert_eq!(counts(&place, &format!("sync in star://p {flags}"), 0)[0], copied, "{flags}");
+        assert_eq!(stat()["expires_ms"].is_u64(), expires, "{flags}");
+    }
+    assert_eq!(stat()["content_type"], "text/css");
+    assert_eq!(stat()["metadata"]["a"], "1");
+}
+
+#[test]
+fn a_replaced_file_keeps_its_access_rights_as_another_user() {
+    const ACL: &str = "system.posix_acl_access";
+    let (place, _servers) = cluster();
+    place.run(&["set", "p/x", "secret"]).expect(0);
+    let file = place.path().join("out/x");
+    // The format's version, and then the tag, rights and id of the owner, one more user, the group, the mask and all others.
+    let entries = [(1, 6, u32::MAX), (2, 4, 4003), (4, 0, u32::MAX), (16, 4, u32::MAX), (32, 0, u32::MAX)];
+    let words = entries.into_iter().flat_map(|(tag, rights, id)| [tag | (rights << 16), id]);
+    let acl: Vec<u8> = [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect();
+    for command in ["get p/x -o out/x", "cp -r star://p out"] {
+        let replace =
+            |wrapper: &str| place.shell(&format!("{wrapper} star {command} >/dev/null; stat -c %u:%g:%a out/x"));
+        let prepare = "rm -rf out; mkdir out; touch out/x; chown 4001:4002 out/x; chmod 640 out/x";
+        assert_eq!(place.shell(prepare), "", "this test needs root");
+        assert_eq!(replace(""), "4001:4002:640\n", "{command}");
+
+        rustix::fs::setxattr(&file, ACL, &acl, rustix::fs::XattrFlags::empty()).expect("a file system with ACLs");
+        assert_eq!(replace(""), "4001:4002:640\n", "{command}");
+        let mut kept = vec![0; acl.len()];
+        rustix::fs::getxattr(&file, ACL, &mut kept[..]).expect("an ACL");
+        assert_eq!(kept, acl, "{command}");
+
+        assert_eq!(place.shell(prepare), "");
+        assert_eq!(replace("setpriv --bounding-set -chown"), "0:0:600\n", "{command} cannot keep the group");
+        assert_eq!(fs::read(&file).expect("a file"), b"secret");
+    }
 }

@@ -49,6 +49,7 @@ Examples:
   star sync site star://www --delete --dry-run    print what would be copied and deleted
   star sync . star://src --exclude .git --exclude '*.o'
 A file and an object differ if their sizes or modification times do. The source wins, even if it is older.
+An object is also copied again if it lacks a given attribute, or has less than half of its --ttl left.
 --delete runs after the copies, and only if none of them failed. It refuses a source without files.
 Exit code 1: something was skipped. 3: the source has no keys.";
 

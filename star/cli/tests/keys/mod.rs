@@ -2,7 +2,7 @@
 
 mod bad_input;
 mod certificates;
-mod cluster;
+pub(crate) mod cluster;
 mod connection;
 mod listings;
 mod operations;

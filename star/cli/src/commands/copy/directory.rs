@@ -4,9 +4,8 @@
 //! without following symbolic links. So a link that appears during the copy cannot redirect it either.
 
 use std::{
-    fs::{self, File, Metadata, Permissions},
+    fs::{self, File, Metadata},
     io::{self, ErrorKind},
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -16,6 +15,8 @@ use rustix::{
     io::Errno,
 };
 use star_core::session::random_number;
+
+use crate::file_access;
 
 /// Linux's limit on one component of a path.
 const NAME_BYTES_MAX: usize = 255;
@@ -69,17 +70,17 @@ impl Confined {
         open_at(&parent, name, OFlags::RDONLY | OFlags::NONBLOCK, 0)
     }
 
-    /// Creates the missing folders, and a temporary file that will replace this one. It gets the permissions of the `replaced` file.
+    /// Creates the missing folders, and a temporary file that will replace this one. It gets the access rights of the `replaced` file.
     pub(super) fn create(&self, replaced: Option<&Metadata>) -> io::Result<NewFile> {
         let (parent, name) = self.open_parent(&self.path, true)?;
-        let mode = replaced.map(|found| found.permissions().mode() & 0o777);
         let part = format!(".star-{:016x}.part", random_number());
-        let file = open_at(&parent, &part, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode.unwrap_or(0o666))?;
-        if let Some(mode) = mode {
-            // This restores what the umask has removed. Some file systems have no permissions.
-            let _ = file.set_permissions(Permissions::from_mode(mode));
+        let mode = if replaced.is_some() { 0o600 } else { 0o666 };
+        let file = open_at(&parent, &part, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?;
+        let new = NewFile { file, parent, name: name.to_owned(), part: Some(part) };
+        if let Some(replaced) = replaced {
+            file_access::inherit(&new.file, &self.root.join(&self.path), replaced)?;
         }
-        Ok(NewFile { file, parent, name: name.to_owned(), part: Some(part) })
+        Ok(new)
     }
 
     /// Deletes the file, and the folders that become empty by that.

@@ -10,7 +10,7 @@ use std::{
 use indicatif::ProgressBar;
 use rustix::fs::{Mode, OFlags};
 use star::{CasOutcome, Condition, ErrorCode, ObjectInfo, StarClient, Version, WriteOptions};
-use star_core::Clock;
+use star_core::{Clock, object::Expiry};
 
 use super::{directory::Confined, files::FileState, location::SCHEME};
 use crate::{
@@ -74,7 +74,11 @@ pub(super) enum Job {
         key: String,
         version: Version,
     },
-    DeleteFile(Confined),
+    /// Deletes a file unless `key` has an object.
+    DeleteFile {
+        key: String,
+        target: Confined,
+    },
 }
 
 /// The result of a job that has not failed.
@@ -100,7 +104,7 @@ impl Job {
             Self::Download { key, .. } | Self::DownloadAs { key, .. } | Self::DeleteObject { key, .. } => {
                 format!("{SCHEME}{key}")
             }
-            Self::DeleteFile(target) => target.name(),
+            Self::DeleteFile { target, .. } => target.name(),
         }
     }
 
@@ -108,7 +112,7 @@ impl Job {
     pub(super) fn target(&self) -> String {
         match self {
             Self::Upload { key, .. } | Self::DeleteObject { key, .. } => format!("{SCHEME}{key}"),
-            Self::Download { target, .. } | Self::DeleteFile(target) => target.name(),
+            Self::Download { target, .. } | Self::DeleteFile { target, .. } => target.name(),
             Self::DownloadAs { path, .. } => path.to_string_lossy().into_owned(),
         }
     }
@@ -118,7 +122,7 @@ impl Job {
         match self {
             Self::Upload { state, .. } => state.size,
             Self::Download { info, .. } | Self::DownloadAs { info, .. } => info.size,
-            Self::DeleteObject { .. } | Self::DeleteFile(_) => 0,
+            Self::DeleteObject { .. } | Self::DeleteFile { .. } => 0,
         }
     }
 
@@ -144,6 +148,7 @@ impl Job {
                     blocking(move || open_regular(&path, follow))
                 };
                 if let Some(info) = existing
+                    && context.has_requested_attributes(info)
                     && context.is_unchanged(key, info, *state, async { Ok(open().await?.0) }).await?
                 {
                     return Ok(Outcome::Unchanged);
@@ -157,7 +162,7 @@ impl Job {
                 download.save(path, download.info().modified(), &context.progress, &context.interrupt).await?;
                 Ok(Outcome::Copied(download.length()))
             }
-            Self::DeleteObject { .. } | Self::DeleteFile(_) if context.dry_run => Ok(Outcome::Deleted),
+            Self::DeleteObject { .. } if context.dry_run => Ok(Outcome::Deleted),
             Self::DeleteObject { key, version } => {
                 match context.client.delete(key, Condition::IfVersion(*version)).await? {
                     None | Some(CasOutcome::Conflict(Version(0))) => Ok(Outcome::Vanished),
@@ -165,9 +170,12 @@ impl Job {
                     Some(CasOutcome::Conflict(_)) => Err(CliError::new("another client has written it meanwhile")),
                 }
             }
-            Self::DeleteFile(target) => {
-                let target = target.clone();
-                blocking(move || target.remove()).await?;
+            Self::DeleteFile { key, target } => {
+                context.check_absent(key).await?;
+                if !context.dry_run {
+                    let target = target.clone();
+                    blocking(move || target.remove()).await?;
+                }
                 Ok(Outcome::Deleted)
             }
         }
@@ -177,6 +185,34 @@ impl Job {
 impl Context {
     async fn open(&self, key: &str) -> Result<Option<Download>, CliError> {
         self.interrupt.guard(async { Ok(Download::open(&self.client, key, (..).into()).await?) }).await
+    }
+
+    /// Fails unless a key certainly has no object. A listing does not prove that, because it omits what the client key may not read.
+    async fn check_absent(&self, key: &str) -> Result<(), CliError> {
+        match self.interrupt.guard(async { Ok(self.client.stat(key).await) }).await? {
+            Ok(None) => Ok(()),
+            Ok(Some(_)) => Err(CliError::new("another client has written its object meanwhile")),
+            // The path exceeds the limit on keys.
+            Err(error) if error.has_code(ErrorCode::TooLarge) => Ok(()),
+            Err(error) if error.has_code(ErrorCode::Forbidden) => {
+                Err(CliError::new("the client key may not read its object, which may exist; --exclude it"))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns whether an object has the attributes that the flags name, and about the lifetime that a new copy would get.
+    fn has_requested_attributes(&self, info: &ObjectInfo) -> bool {
+        let has_lifetime = match (self.options.expiry, info.expires_ms) {
+            (Expiry::Never, None) => true,
+            // Without a tolerance, each run would copy everything.
+            (Expiry::AfterMs(ttl), Some(end)) => end.saturating_sub(Clock.unix_ms()).abs_diff(ttl) <= ttl / 2,
+            _ => false,
+        };
+        let wanted = &self.options.attributes;
+        has_lifetime
+            && (wanted.content_type.is_none() || wanted.content_type == info.attributes.content_type)
+            && wanted.metadata.iter().all(|(name, value)| info.attributes.metadata.get(name) == Some(value))
     }
 
     /// Compares a file with an object. It opens `file` only if the bytes must be compared.

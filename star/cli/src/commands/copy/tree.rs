@@ -131,6 +131,7 @@ impl Tree {
     }
 
     async fn delete_files(&self, queue: &mut Queue) -> Result<(), CliError> {
+        let has_objects = self.has_object_to_copy(queue).await?;
         let mut objects = self.source_objects(queue).await?;
         let mut files = Files::open(&self.root, &self.exclude, false).await?;
         while let Some(entry) = files.next().await? {
@@ -138,11 +139,30 @@ impl Tree {
                 continue;
             }
             match entry.kind {
-                Kind::File(_) => queue.push(Job::DeleteFile(Confined::new(&self.root, &entry.path))).await?,
+                Kind::File(_) if !has_objects => {
+                    let source = printable(&format!("{SCHEME}{}", self.prefix));
+                    let text = format!("{source} has no object to copy, so --delete would delete every file");
+                    return Err(CliError::new(text).hint("check the prefix and --exclude"));
+                }
+                Kind::File(_) => {
+                    let target = Confined::new(&self.root, &entry.path);
+                    queue.push(Job::DeleteFile { key: self.key(&entry.path), target }).await?;
+                }
                 _ => self.report_entry(queue, &entry),
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the source has an object that is not excluded, and whose key can be a path.
+    async fn has_object_to_copy(&self, queue: &mut Queue) -> Result<bool, CliError> {
+        let mut objects = self.source_objects(queue).await?;
+        while let Some((path, _)) = objects.next().await? {
+            if !self.exclude.matches(&path, false) && check_path(&path).is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Lists the objects of a source. A prefix without any is a missing source, not an empty one.
