@@ -212,6 +212,7 @@ fn turning_the_journal_off_is_refused_while_it_holds_objects() {
 fn star_up_keeps_objects_only_with_a_data_directory() {
     let place = Place::new(3);
     let stop = |mut running: Process| assert_eq!(running.stop(Signal::TERM), Some(0));
+    assert!(place.run(&["up", "--set", "journal.directory=data"]).expect(2).stderr.contains("--data"));
     let running = place.up(&["--data", "data"]);
     set_all(&place, "kept");
     stop(running);

@@ -68,6 +68,10 @@ impl UpArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
+    if args.data.is_none() && global.overrides.iter().any(|(key, _)| key == "journal.directory") {
+        return Err(CliError::usage("`star up` does not use journal.directory, and would discard the objects at exit")
+            .hint("keep them with --data DIR instead"));
+    }
     let data = args.data.as_deref().map(|data| {
         fs::create_dir_all(data)
             .and_then(|()| fs::canonicalize(data))
