@@ -82,9 +82,8 @@ impl ServerKeys {
         let mut data = [control, options.journal.as_ref(), options.unused_journal.as_ref(), Some(&options.store_path)]
             .into_iter()
             .flatten();
-        // The mode is saved beside the control plane's data, so a lost disk of that does not mean that the cluster is open.
-        let has_lost_mode =
-            control.and(options.key_mode_file.as_ref()).and_then(|file| file.parent()).is_some_and(|it| !it.exists());
+        // The mode is saved beside the control plane's data, so the loss of that does not mean that the cluster is open.
+        let has_lost_mode = options.key_mode_file.is_some() && control.is_some_and(|directory| !directory.exists());
         let mode = match (saved_mode, folder.exists()) {
             (ServerMode::Required, false) => {
                 return Err(StartError::KeyFolderMissing { path: folder.path().to_owned() });

@@ -90,3 +90,14 @@ fn a_server_without_the_control_plane_stops_serving_a_key() {
     cluster.start("c", &[]);
     wait_until("the key reads again", || client.get("k").is_ok_and(|object| object.is_some()));
 }
+
+#[test]
+fn a_server_stays_closed_after_its_control_directory_was_emptied() {
+    let mut cluster = KeysCluster::closed(1, "");
+    cluster.run(&["set", "k", "v"]).expect(0);
+    cluster.kill("a");
+    assert_eq!(cluster.place.shell("rm -r .star/control/test/*"), "");
+    cluster.start("a", &["--lose-objects"]);
+    wait_until("it serves", || cluster.run(&["set", "k", "new"]).code == Some(0));
+    assert_closed(&cluster.place.addrs[0]);
+}
