@@ -28,6 +28,17 @@ pub struct Record {
     pub removed: bool,
 }
 
+impl Record {
+    /// Parses a stored record. Every release writes `pushes`, so JSON without it belongs to another program, and must not be replaced.
+    pub(crate) fn decode(bytes: &[u8]) -> serde_json::Result<Self> {
+        let fields: Map<String, Value> = serde_json::from_slice(bytes)?;
+        if !fields.contains_key("pushes") {
+            return Err(serde::de::Error::missing_field("pushes"));
+        }
+        serde_json::from_value(Value::Object(fields))
+    }
+}
+
 /// A model as it was pushed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Model {

@@ -5,6 +5,7 @@ use std::{
     fs, io,
     io::Read,
     path::{Component, Path, PathBuf},
+    time::SystemTime,
 };
 
 use serde_json::{Map, Value};
@@ -34,6 +35,13 @@ pub(crate) enum Content {
 }
 
 impl Content {
+    /// Returns a file's size and modification time, which change when it is written or replaced.
+    pub(crate) fn state(&self) -> Result<Option<(u64, SystemTime)>, ModelError> {
+        let Self::File(path) = self else { return Ok(None) };
+        let state = fs::metadata(path).and_then(|found| Ok((found.len(), found.modified()?)));
+        state.map(Some).map_err(|error| ModelError::unreadable(path, &error))
+    }
+
     pub(crate) fn open(&self) -> Result<Box<dyn Read + Send>, ModelError> {
         match self {
             Self::File(path) => match fs::File::open(path) {

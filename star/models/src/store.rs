@@ -16,7 +16,7 @@ use star_core::{Version, message::Condition, session::random_number};
 use crate::{
     ModelError, Source,
     files::is_too_large,
-    record::{Model, RECORDS, Record, check_name, parts_of, push_of, record_key},
+    record::{File, Model, RECORDS, Record, check_name, parts_of, push_of, record_key},
 };
 
 /// Keys of one page.
@@ -72,17 +72,14 @@ impl Models {
         let push = format!("{:016x}", random_number());
         let begun = self.change(name, |record| record.pushing = Some(push.clone())).await?;
         self.clean(&begun).await?;
-        let mut files = Vec::new();
-        for (path, content) in &source.files {
-            match self.store_file(&begun, &push, files.len(), path, content, &mut progress).await {
-                Ok(file) => files.push(file),
-                Err(error) => {
-                    // Best effort: a later push removes what stays.
-                    let _ = self.remove_push(name, &push).await;
-                    return Err(error);
-                }
+        let files = match self.store_files(&begun, &push, source, &mut progress).await {
+            Ok(files) => files,
+            Err(error) => {
+                // Best effort: a later push removes what stays.
+                let _ = self.remove_push(name, &push).await;
+                return Err(error);
             }
-        }
+        };
         let model = Model { push, config: source.config.clone(), files };
         let version = begun.record.pushes + 1;
         let record = Record { pushes: version, model: Some(model.clone()), ..Record::default() };
@@ -95,6 +92,28 @@ impl Models {
             let _ = self.remove_push(name, &old.push).await;
         }
         Ok(Pushed { name: name.to_owned(), version, model })
+    }
+
+    /// Stores all files of a push. Fails if one changes meanwhile, because the model could then be a mixture of two.
+    async fn store_files(
+        &self,
+        begun: &Stored,
+        push: &str,
+        source: &Source,
+        progress: &mut impl FnMut(u64),
+    ) -> Result<Vec<File>, ModelError> {
+        let states = source.files.iter().map(|(_, content)| content.state()).collect::<Result<Vec<_>, _>>()?;
+        let mut files = Vec::new();
+        for (path, content) in &source.files {
+            files.push(self.store_file(begun, push, files.len(), path, content, progress).await?);
+        }
+        for ((path, content), before) in source.files.iter().zip(states) {
+            if content.state()? != before {
+                let what = format!("{path} changed during the push, so the stored model is unchanged");
+                return Err(ModelError::wrong(what, "push again when the model's files are complete"));
+            }
+        }
+        Ok(files)
     }
 
     /// Removes a model. Its record stays and says so, for those who have loaded the model.
@@ -141,7 +160,7 @@ impl Models {
         let Some(object) = self.client.get(&record_key(&name)).await? else {
             return Ok(Stored { name, version: Version(0), record: Record::default() });
         };
-        let record = serde_json::from_slice(&object.value).map_err(|error| {
+        let record = Record::decode(&object.value).map_err(|error| {
             let key = record_key(&name);
             let cure =
                 format!("use another model name, or remove the object with `star del {key}` if it is not needed");

@@ -95,3 +95,35 @@ async fn check_end(cluster: &StarCluster, models: &Models, source: &Source) {
     assert!(models.record("m").await.expect("a record").record.removed);
     assert!(client.list("model-parts/", None, 1000).await.expect("a list").keys.is_empty());
 }
+
+#[test]
+fn a_push_replaces_nothing_if_a_file_changes_or_the_key_has_another_object() {
+    runtime().block_on(async {
+        let cluster = StarCluster::start_local(1).await.expect("a cluster");
+        let client = connect(&cluster).await;
+        let models = Models::new(client.clone());
+        let directory = tempfile::tempdir().expect("a directory");
+        let source = write_model(directory.path(), 0);
+        models.push("m", &source, |_| ()).await.expect("the first push");
+
+        // The trainer saves again, after the push has stored the first file.
+        let mut is_saved = false;
+        let save = |_| {
+            if !std::mem::replace(&mut is_saved, true) {
+                write_model(directory.path(), 1);
+            }
+        };
+        let old = std::fs::File::options().write(true).open(directory.path().join("1/model.py")).expect("a file");
+        old.set_modified(std::time::UNIX_EPOCH).expect("a time");
+        let error = models.push("m", &source, save).await.expect_err("the files are of two models");
+        assert!(error.to_string().contains("changed during the push"), "{error}");
+        assert_eq!(writer_of(models.load_request("m").await.expect("a model").body()), b'0');
+
+        for other in [r#"{"learning_rate":0.1}"#, "{}", "[]", "[3]"] {
+            client.set("models/settings", other).await.expect("a write");
+            let error = models.push("settings", &source, |_| ()).await.expect_err("the key is taken");
+            assert!(error.to_string().contains("is not a model record"), "{error}");
+            assert_eq!(client.get("models/settings").await.expect("a read").expect("it stays").value, other);
+        }
+    });
+}
