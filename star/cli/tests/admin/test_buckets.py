@@ -127,6 +127,16 @@ def test_a_bucket_is_created_configured_and_deleted(site: Site, page: Page) -> N
     assert json.loads(site.s3.get_bucket_policy(Bucket="photos")["Policy"])["Statement"][0] == deny
     expect(page.get_by_label("Prefixes, one per line")).to_have_value("a*/")
 
+    # The form does not drop a condition that it cannot show.
+    plain = site.s3.get_bucket_policy(Bucket="photos")["Policy"]
+    limited = json.loads(plain)
+    limited["Statement"][1]["Condition"] = {"StringEquals": {"aws:Referer": "https://example.com/"}}
+    site.s3.put_bucket_policy(Bucket="photos", Policy=json.dumps(limited))
+    save(page, "Public access", outcome="that change was kept")
+    assert site.fetch("/photos/a*/x")[0] == 403
+    site.s3.put_bucket_policy(Bucket="photos", Policy=json.dumps(json.loads(plain), sort_keys=True))
+    save(page, "Public access")
+
     page.get_by_label("Size limit").fill("0.5")
     page.get_by_label("Object limit").fill("2")
     save(page, "Usage and quota")

@@ -26,11 +26,27 @@ async function parsedPolicy(bucket) {
   return { policy, statements: [policy.Statement ?? []].flat() };
 }
 
-/** Replaces the console's statement, and keeps all others. @type {(bucket: string, prefixes: string[]) => Promise<unknown>} */
-async function setPublicPrefixes(bucket, prefixes) {
-  const { policy, statements } = await parsedPolicy(bucket);
+/** Returns the console's statement for these prefixes, or none. @type {(bucket: string, prefixes: string[]) => Statement[]} */
+function ownStatements(bucket, prefixes) {
   const Resource = prefixes.map((prefix) => `arn:aws:s3:::${bucket}/${prefix.replace(/[*?$]/g, (wildcard) => `\${${wildcard}}`)}*`);
-  const own = prefixes.length ? [{ Sid: SID, Effect: "Allow", Principal: "*", Action: "s3:GetObject", Resource }] : [];
+  const statement = { Sid: SID, Effect: "Allow", Principal: "*", Action: "s3:GetObject", Resource };
+  return prefixes.length ? [statement] : [];
+}
+
+/** Returns a text that is equal for statements that differ only in their notation. @param {Statement[]} statements */
+const canonical = (statements) => JSON.stringify(statements.map((one) => Object.entries(one).map(([name, value]) => [name, [value].flat()]).sort()));
+
+/**
+ * Replaces the console's statement, and keeps all others. `shown` are the prefixes that the form was loaded with.
+ * @type {(bucket: string, shown: string[], prefixes: string[]) => Promise<unknown>}
+ */
+async function setPublicPrefixes(bucket, shown, prefixes) {
+  const { policy, statements } = await parsedPolicy(bucket);
+  // Otherwise the form would drop a condition, or open what another admin has just closed.
+  if (prefixes.length && canonical(statements.filter(({ Sid }) => Sid === SID)) !== canonical(ownStatements(bucket, shown))) {
+    throw new Error(`the policy's statement ${SID} was edited, and that change was kept. Load the page again, or change it under “Policy”`);
+  }
+  const own = ownStatements(bucket, prefixes);
   const Statement = [...statements.filter(({ Sid }) => Sid !== SID), ...own];
   return s3.write({ bucket }, "policy", Statement.length ? JSON.stringify({ ...policy, Statement }, null, 2) : "");
 }
@@ -53,7 +69,7 @@ export async function publicForm(bucket) {
     const body = [html("p", {}, "Anybody who reaches a gateway can then read these objects without a key:"), what, note("You can make them private again, but copies stay with their readers.")];
     const opensMore = prefixes.some((prefix) => !old.some((open) => prefix.startsWith(open)));
     if (opensMore && !(await dialog({ title: "Make objects public?", body, confirm: "Make public", isDestructive: true }))) return false;
-    return setPublicPrefixes(bucket, prefixes);
+    return setPublicPrefixes(bucket, old, prefixes);
   };
   const state = allowed.length ? [tag("public", "busy"), " Anybody may ", userText(allowed.join("; ")), "."] : [tag("private"), " Every request needs a key."];
   const remark = allowed.length
