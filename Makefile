@@ -153,7 +153,14 @@ sanitize: ## Run the tests of the mapped store under the address sanitizer (need
 	scripts/sanitize.sh address
 
 clean: ## Stop the services, and delete the build output and all stored objects, logs and Redis data in .star
-	if [ -x $(TARGET)/service_manager ]; then $(TARGET)/service_manager stop all --lose-objects; fi
+	@# The configuration may name journals outside .star, such as those of a real cluster.
+	if [ -x $(TARGET)/service_manager ]; then \
+		$(TARGET)/service_manager stop all && \
+		if [ -d .star ]; then \
+			STAR_SERVICE__DIRECTORY=.star STAR_JOURNAL__DIRECTORY=.star/journal \
+				$(TARGET)/service_manager stop all --lose-objects --config config.toml; \
+		fi; \
+	fi
 	$(CARGO) clean
 	rm -rf .star
 

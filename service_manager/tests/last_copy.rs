@@ -152,3 +152,24 @@ fn killed_again_as_soon_as_one_has_registered_all_objects_are_there() {
 fn registered(place: &ManagedPlace, name: &str) -> usize {
     place.log(name).matches(": serving addr=").count()
 }
+
+#[test]
+fn make_clean_deletes_no_journal_outside_the_checkout() {
+    let place = ManagedPlace::new(1);
+    let programs = place.path().join("build/release");
+    fs::create_dir_all(&programs).expect("a directory");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_service_manager"), programs.join("service_manager"))
+        .expect("a link");
+    fs::create_dir(place.path().join(".star")).expect("a directory");
+    place.succeed(&["start", "objstore"]);
+    let written = Wire::connect(&place.addr(0)).ask(&json!({"type": "SET", "key": "k", "value": "kept"}));
+    assert_eq!(written["status"], "OK", "{written}");
+
+    let makefile = concat!(env!("CARGO_MANIFEST_DIR"), "/../Makefile");
+    assert_eq!(place.shell(&format!("make -f {makefile} clean BUILD=build CARGO=true >log 2>&1 || cat log")), "");
+    assert!(!place.path().join(".star").exists());
+    assert!(place.pids().is_empty(), "the server was stopped");
+    place.succeed(&["start", "objstore"]);
+    let read = Wire::connect(&place.addr(0)).ask(&json!({"type": "GET", "key": "k"}));
+    assert_eq!(read["value"], "kept", "{read}");
+}
