@@ -93,6 +93,11 @@ struct Entry<'a> {
     value: Option<&'a RawValue>,
     #[serde(borrow)]
     value_b64: Option<&'a RawValue>,
+    /// Read only to refuse it, like `if_absent`: a write that ignored its condition would overwrite a newer object.
+    #[serde(borrow)]
+    if_version: Option<&'a RawValue>,
+    #[serde(borrow)]
+    if_absent: Option<&'a RawValue>,
 }
 
 fn even_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
@@ -179,11 +184,13 @@ impl Fields<'_> {
         if self.key.is_some() || self.value.is_some() || self.value_b64.is_some() {
             return Err(bad(r#"a SET takes "key" and a value, or "entries", not both"#));
         }
-        if self.condition()? != Condition::Always {
-            return Err(bad(r#"a SET of many "entries" takes no condition: send one CAS for each key"#));
-        }
         let Some(raw) = self.entries else { return Err(missing("entries")) };
         let parts: Vec<Entry<'_>> = list_field("entries", raw)?;
+        let has_condition =
+            |part: &Entry<'_>| part.if_version.is_some() || part.if_absent.is_some_and(|raw| raw.get() != "false");
+        if self.condition()? != Condition::Always || parts.iter().any(has_condition) {
+            return Err(bad(r#"a SET of many "entries" takes no condition: send one CAS for each key"#));
+        }
         let mut entries = Vec::with_capacity(parts.len());
         let mut values = Vec::new();
         for (index, part) in parts.iter().enumerate() {

@@ -125,6 +125,8 @@ fn refusals_name_what_is_wrong() {
         (r#"{"type":"SET","entries":[{"key":"a","value":1},{"key":"b"}]}"#, BadRequest, r#"entry 1: field "value""#),
         (r#"{"type":"SET","entries":[3]}"#, BadRequest, r#"field "entries""#),
         (r#"{"type":"SET","entries":[],"if_absent":true}"#, BadRequest, "no condition"),
+        (r#"{"type":"SET","entries":[{"key":"a","value":1,"if_version":3}]}"#, BadRequest, "no condition"),
+        (r#"{"type":"SET","entries":[{"key":"a","value":1,"if_absent":true}]}"#, BadRequest, "no condition"),
         (r#"{"type":"CAS","key":"k","value":1}"#, BadRequest, "if_version"),
         (r#"{"type":"CAS","key":"k","value":1,"if_version":1,"if_absent":true}"#, BadRequest, "not both"),
         (r#"{"type":"CAS","key":"k","value":1,"if_version":-1}"#, BadRequest, "whole number"),
