@@ -27,6 +27,7 @@ mod manual_servers;
 mod model;
 mod owners;
 mod pause_points;
+mod pipes;
 mod placement;
 mod plane;
 mod reader_histories;

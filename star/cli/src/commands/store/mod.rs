@@ -71,6 +71,7 @@ struct DumpArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StoreArgs) -> CliResult {
+    crate::output::set_ends_with_reader(matches!(args.command, StoreCommand::Dump(_)));
     match &args.command {
         StoreCommand::Stat(args) => for_each_file(global, args, mapped::stat, journal::stat),
         StoreCommand::Verify(args) => for_each_file(global, args, mapped::verify, journal::verify),
