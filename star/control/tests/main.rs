@@ -5,6 +5,7 @@ mod suite;
 
 mod agent;
 mod conformance;
+mod consent;
 mod extended_lease;
 mod first_lease;
 mod last_lease;

@@ -21,7 +21,7 @@ pub(crate) fn record(id: u16, name: &str, incarnation: u64) -> ServerRecord {
 
 /// The agent of server a, and a control plane that answers at once.
 pub(crate) struct Harness {
-    agent: Agent,
+    pub(crate) agent: Agent,
     pub(crate) now: Time,
     pub(crate) revision: Revision,
     pub(crate) state: Arc<ClusterState>,

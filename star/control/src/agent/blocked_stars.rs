@@ -28,6 +28,8 @@ const GIVE_UP_AFTER_LEASES: u32 = 8;
 #[derive(Debug, Default)]
 pub(super) struct BlockedStars {
     since: BTreeMap<StarId, Time>,
+    /// Since when every star has had a running server, as far as [`Self::has_recovered`] has seen.
+    served_since: Option<Time>,
     /// The message for the operator; `None` if there is nothing to report.
     pub(super) message: Option<String>,
 }
@@ -102,6 +104,21 @@ impl BlockedStars {
         let has_changed = self.message != text;
         self.message = text;
         has_changed
+    }
+
+    /// Returns whether every star has been served for [`GIVE_UP_AFTER_LEASES`] lease periods. A loss after that is a new one, which the
+    /// operator has not accepted.
+    pub(super) fn has_recovered(
+        &mut self,
+        now: Time,
+        ttl: Duration,
+        state: &ClusterState,
+        alive: &BTreeSet<ServerId>,
+    ) -> bool {
+        let is_served =
+            self.since.is_empty() && state.stars.iter().all(|view| view.serving().any(|id| alive.contains(&id)));
+        self.served_since = is_served.then(|| self.served_since.unwrap_or(now));
+        self.served_since.is_some_and(|since| now.since(since) >= ttl * GIVE_UP_AFTER_LEASES)
     }
 
     /// Returns whether some star has been blocked for [`GIVE_UP_AFTER_LEASES`] lease periods.

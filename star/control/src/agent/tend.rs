@@ -201,6 +201,10 @@ impl Agent {
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
             self.knowledge.tell(ControlEvent::Awaited(blocked.message.clone()));
         }
+        if self.store.lose_objects && blocked.has_recovered(now, self.config.lease.ttl, &state, &alive) {
+            tracing::info!("all stars are served, so --lose-objects no longer applies");
+            self.store.lose_objects = false;
+        }
         let cut =
             report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (me, since)));
         let mut unreachable = reach.say(now, &cut.collect(), &reportable).clone();
