@@ -6,7 +6,8 @@
 #![allow(unsafe_code, reason = "pthread_atfork has no safe wrapper")]
 
 use std::{
-    cell::RefCell,
+    cell::Cell,
+    mem::ManuallyDrop,
     sync::{
         Once,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -17,6 +18,16 @@ use crate::{pins::InheritedPins, reader::Left};
 
 /// The number of forks between this process and the ancestor that registered the fork handlers.
 static FORKS: AtomicU32 = AtomicU32::new(0);
+
+/// The number of forks that this process and its ancestors have begun.
+static FORKS_BEGUN: AtomicU32 = AtomicU32::new(0);
+
+/// Returns a number that changes whenever this process forks.
+#[doc(hidden)]
+pub fn forks_begun() -> u32 {
+    OwnerProcess::current();
+    FORKS_BEGUN.load(Relaxed)
+}
 
 /// The process that created a resource. Threads, file locks and connections belong to it alone, not to its forked children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,21 +69,23 @@ impl OwnerProcess {
 thread_local! {
     /// The state that lasts across a fork: all three handlers run in the forking thread. The list of dropped readers is locked only
     /// so that no other thread holds its lock during the fork, which would block the child forever.
-    static FORK_STATE: RefCell<Option<(Left, InheritedPins)>> = const { RefCell::new(None) };
+    /// It has no destructor, so it is also available while the thread or the process exits.
+    static FORK_STATE: Cell<Option<ManuallyDrop<(Left, InheritedPins)>>> = const { Cell::new(None) };
 }
 
 extern "C" fn before() {
-    let _ = FORK_STATE.try_with(|inherited| inherited.replace(Some((Left::lock(), InheritedPins::prepare()))));
+    FORKS_BEGUN.fetch_add(1, Relaxed);
+    FORK_STATE.set(Some(ManuallyDrop::new((Left::lock(), InheritedPins::prepare()))));
 }
 
 extern "C" fn in_parent() {
-    // The child has the files open as well, so their locks and pins stay.
-    let _ = FORK_STATE.try_with(RefCell::take);
+    // The child has the mappings as well, so their locks and pins stay.
+    drop(FORK_STATE.take().map(ManuallyDrop::into_inner));
 }
 
 extern "C" fn in_child() {
     FORKS.fetch_add(1, Relaxed);
-    if let Ok(Some((_, inherited))) = FORK_STATE.try_with(RefCell::take) {
+    if let Some((_left, inherited)) = FORK_STATE.take().map(ManuallyDrop::into_inner) {
         inherited.accept();
     }
 }

@@ -15,6 +15,7 @@ mod checksum;
 mod chunk;
 #[cfg(feature = "writer")]
 mod copy_on_write;
+mod descriptor;
 mod error;
 mod file;
 mod forks;
@@ -61,6 +62,8 @@ pub use error::{AtPath, OpenError};
 #[doc(hidden)]
 pub use forks::Birthplace;
 pub use forks::OwnerProcess;
+#[doc(hidden)]
+pub use forks::forks_begun;
 #[cfg(feature = "writer")]
 pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};

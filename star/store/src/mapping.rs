@@ -58,6 +58,18 @@ impl Mapping {
         Ok(this)
     }
 
+    /// Maps whole pages of a file for writing, and as many private zeros directly behind them.
+    pub(crate) fn with_private_twin(file: &File, offset: usize, bytes: usize) -> io::Result<Self> {
+        let rights = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: the kernel chooses addresses that nothing else has.
+        let start = unsafe { mmap_anonymous(ptr::null_mut(), 2 * bytes, rights, MapFlags::PRIVATE)? };
+        let address = found(start.cast())?;
+        let this = Self { address, bytes, taken: (address, 2 * bytes) };
+        // SAFETY: this replaces the first half of those addresses.
+        unsafe { mmap(start, bytes, rights, MapFlags::SHARED | MapFlags::FIXED, file, offset as u64)? };
+        Ok(this)
+    }
+
     /// Puts memory of this process in the place of the file, all zeros. Called in a process that was just forked.
     pub(crate) fn detach(&self) {
         let flags = MapFlags::PRIVATE | MapFlags::FIXED;

@@ -47,6 +47,11 @@ impl Memory {
         Ok(Self { map: Mapping::new(file, offset, bytes, true)?, writable: true })
     }
 
+    /// See [`Mapping::with_private_twin`].
+    pub(crate) fn with_private_twin(file: &File, offset: usize, bytes: usize) -> io::Result<Self> {
+        Ok(Self { map: Mapping::with_private_twin(file, offset, bytes)?, writable: true })
+    }
+
     /// Where it is mapped.
     pub(crate) fn addresses(&self) -> Range<usize> {
         let start = self.map.address().addr();

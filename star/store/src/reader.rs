@@ -120,7 +120,7 @@ impl Reader {
         let found = file.metadata().map_err(failed("examine", path))?;
         let table = Table::new(&geometry);
         let clock = LeaseClock::new(Machine::new(ahead));
-        let holder = Holder::open(path, &file, &geometry, &memory);
+        let holder = Holder::open(path, file, &geometry, &memory);
         let identity = (found.dev(), found.ino());
         Ok(Self { memory, geometry, table, clock, holder, path: path.to_path_buf(), identity })
     }

@@ -31,7 +31,7 @@ pub(crate) struct Holder {
 
 impl Holder {
     /// None where the file may only be read: then nothing can be pinned, and objects are copied. `mapped` is the whole file.
-    pub(crate) fn open(path: &Path, same: &File, geometry: &Geometry, mapped: &Memory) -> Option<Self> {
+    pub(crate) fn open(path: &Path, same: File, geometry: &Geometry, mapped: &Memory) -> Option<Self> {
         let records = Arc::new(Records::open(path, same, geometry, mapped.addresses())?);
         inherited::register(&records);
         Some(Self { records, quick: AtomicPtr::default(), claiming: Mutex::new(()), owner: OwnerProcess::current() })
@@ -48,10 +48,8 @@ impl Holder {
         let mut tried = 0;
         loop {
             let claimed = records.count();
-            for record in records.numbers(tried..claimed) {
-                if let Some(at_word) = records.table.pin(&records.memory, record, from, block_at) {
-                    return Some(NonNull::from(&records.memory.pins()[at_word]));
-                }
+            if let Some(pin) = records.pin(tried..claimed, from, block_at) {
+                return Some(pin);
             }
             tried = claimed;
             if !self.claim(claimed) {
@@ -69,7 +67,8 @@ impl Holder {
             return None;
         }
         let own = own_number() % QUICK;
-        PinTable::pin_at(quick.as_slice(), own, block_at).then(|| NonNull::from(&quick[own]))
+        let is_pinned = PinTable::pin_at(quick.as_slice(), own, block_at) && inherited::confirm_pin(&quick[own]);
+        is_pinned.then(|| NonNull::from(&quick[own]))
     }
 
     pub(crate) fn records(&self) -> &Records {

@@ -6,9 +6,12 @@
 
 mod holder;
 mod inherited;
+mod lent;
 mod limbo;
+mod owners;
 mod records;
 mod set;
+mod witness;
 
 use std::{
     fs::File,
@@ -18,6 +21,7 @@ use std::{
 pub(crate) use holder::Holder;
 pub(crate) use inherited::{InheritedPins, holder_of, release_inherited};
 pub(crate) use limbo::Limbo;
+pub(crate) use owners::PinWord;
 pub(crate) use records::Records;
 pub(crate) use set::PinSet;
 

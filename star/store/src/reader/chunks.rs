@@ -139,7 +139,7 @@ impl Reader {
         let chunks = if let Some(chunks) = cached.filter(|chunks| chunks.layout.ranges == layout.ranges) {
             chunks
         } else {
-            let map = || Joined::map(holder.records().file(), &layout, false);
+            let map = || Joined::map(holder.records().source.get()?, &layout, false);
             let mapped = map().or_else(|_| {
                 // The process may be out of addresses or mappings.
                 drop(cache().map(|mut cache| mem::take(&mut *cache)));

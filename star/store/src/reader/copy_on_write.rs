@@ -28,14 +28,15 @@ impl Draft {
     /// Creates a copy-on-write mapping of a pinned object.
     pub fn new(object: Ref) -> io::Result<Self> {
         let records = object.records().ok_or(io::ErrorKind::NotFound)?;
+        let file = records.source.get()?;
         if let Some(Body::Chunks(chunks)) = object.shared().map(|shared| &shared.body) {
-            return Ok(Self { mapping: Joined::map(records.file(), &chunks.layout, true)?, value_at: 0, object });
+            return Ok(Self { mapping: Joined::map(file, &chunks.layout, true)?, value_at: 0, object });
         }
         let offset = object.as_ptr().addr() - records.mapped().start;
         let value_at = offset % page_bytes();
         let pages = offset - value_at..offset + object.len().max(1);
         let layout = ChunkLayout { ranges: vec![pages], tail: Vec::new() };
-        Ok(Self { mapping: Joined::map(records.file(), &layout, true)?, value_at, object })
+        Ok(Self { mapping: Joined::map(file, &layout, true)?, value_at, object })
     }
 }
 

@@ -3,27 +3,24 @@
 
 use std::{
     fmt,
-    fs::File,
+    fs::{File, OpenOptions},
     io, mem,
     ops::Deref,
     ptr::NonNull,
     slice,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering::Release},
-    },
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicU64},
 };
 
 use star_core::{Version, store::Encoding};
 
 use super::{
     Reader,
-    shared::{Body, SHARED_BYTES_MIN, SharedObject},
+    shared::{Body, SharedObject},
 };
 use crate::{
     block::Block,
     memory::Memory,
-    pins::{self, Holder, Records},
+    pins::{self, Holder, PinWord, Records},
 };
 
 /// An object in the mapped file, pinned: its bytes stay where and as they are until this is dropped, also after the
@@ -108,7 +105,10 @@ impl Ref {
         }
         let records = self.records().ok_or(io::ErrorKind::NotFound)?;
         let offset = self.as_ptr().addr() - records.mapped().start;
-        Ok(Place { file: records.file().try_clone()?, offset: offset as u64 })
+        // A clone shares its file offset, but it also works after `setuid`.
+        let file =
+            records.source.reopen(OpenOptions::new().read(true)).or_else(|_| records.source.get()?.try_clone())?;
+        Ok(Place { file, offset: offset as u64 })
     }
 
     /// Removes the object's pages from this process's resident set, after a read that will not be repeated. They stay in the store, and
@@ -127,20 +127,15 @@ impl Ref {
         unsafe { libc::madvise(self.as_ptr().with_addr(first).cast_mut().cast(), end - first, libc::MADV_DONTNEED) };
     }
 
-    /// Holds the same object once more. `None` if this process holds as many as it can.
+    /// Holds the same object once more. Both references share one pin, so the result is never `None`.
     pub fn again(&self) -> Option<Self> {
-        if self.pin.is_none() {
+        match self.pin {
+            // SAFETY: the mapping stays while `self` owns the pin.
+            Some(pin) => unsafe { PinWord::new(pin) }.add_owner(),
             // SAFETY: `block` is from `Arc::into_raw`, and `self` keeps the count above zero.
-            unsafe { Arc::increment_strong_count(self.block.cast::<SharedObject>().as_ptr()) };
-            return Some(Self { ..*self });
+            None => unsafe { Arc::increment_strong_count(self.block.cast::<SharedObject>().as_ptr()) },
         }
-        let records = self.records()?;
-        let at = self.block.addr().get() - records.mapped().start;
-        let pin = || Some(Self::new(records.add_pin(at)?, self.block));
-        if self.len() < SHARED_BYTES_MIN {
-            return pin();
-        }
-        records.shared.get(at).or_else(|| Some(records.shared.insert(at, SharedObject::plain(pin()?))))
+        Some(Self { ..*self })
     }
 
     /// The block as it lies in itself.
@@ -186,8 +181,7 @@ impl Drop for Ref {
     fn drop(&mut self) {
         match self.pin {
             // SAFETY: the mapping is there until its pins are found gone, and this one is gone with the very access.
-            // Release: what was read of the block was read before.
-            Some(pin) => unsafe { pin.as_ref() }.store(0, Release),
+            Some(pin) => unsafe { PinWord::new(pin) }.release(),
             // SAFETY: this reference owns one count.
             None => unsafe { release_shared(self.block.cast()) },
         }

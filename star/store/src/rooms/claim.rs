@@ -13,6 +13,7 @@ use star_core::{Incarnation, message::RoomPlace};
 
 use super::lock_bytes;
 use crate::{
+    descriptor::Descriptor,
     error::OpenError,
     file::{self, failed},
     forks::OwnerProcess,
@@ -73,15 +74,18 @@ impl Claim {
         let memory =
             Memory::writable_part(&self.file, pages.start, pages.len()).map_err(failed("map a room of", &self.path))?;
         let (value_at, value_bytes) = (value.start - pages.start, value.len());
-        Ok(Room { memory, value_at, value_bytes, file: self.file, only_writer: None })
+        let file = Descriptor::new(self.file).map_err(failed("examine", &self.path))?;
+        Ok(Room { memory, value_at, value_bytes, file, only_writer: None })
     }
 
     /// Copies `value` into the room without mapping it, which saves the page faults. The server keeps the room until the result is dropped.
     pub fn fill(self, place: &RoomPlace, value: &[u8]) -> Result<impl Drop + Send + use<>, OpenError> {
         let (_, range) = self.lock_pages(place, value.len() as u64)?;
         let only_writer = Some(OwnerProcess::current());
-        let room = Room { memory: Memory::none(), value_at: 0, value_bytes: 0, file: self.file, only_writer };
-        room.file.write_all_at(value, range.start as u64).map_err(failed("write to a room of", &self.path))?;
+        let file = Descriptor::new(self.file).map_err(failed("examine", &self.path))?;
+        let room = Room { memory: Memory::none(), value_at: 0, value_bytes: 0, file, only_writer };
+        let written = room.file.get().and_then(|file| file.write_all_at(value, range.start as u64));
+        written.map_err(failed("write to a room of", &self.path))?;
         Ok(room)
     }
 
@@ -127,7 +131,7 @@ pub struct Room {
     value_at: usize,
     value_bytes: usize,
     /// Holds the locks, as the mapping does.
-    file: File,
+    file: Descriptor,
     /// The process that releases the locks when it drops the room, even if a forked child still has the file open.
     only_writer: Option<OwnerProcess>,
 }
@@ -142,8 +146,8 @@ impl Room {
 impl Drop for Room {
     fn drop(&mut self) {
         if self.only_writer.is_some_and(|process| process.is_current()) {
-            // After an error the locks end with the last descriptor.
-            let _ = lock::unlock_all(&self.file);
+            // After an error the locks end with the last descriptor or mapping.
+            let _ = self.file.get().and_then(lock::unlock_all);
         }
     }
 }

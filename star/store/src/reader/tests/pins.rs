@@ -109,7 +109,7 @@ fn pins_have_an_end_and_copies_go_on() {
     pins.clear();
     scene.store().release_pinned();
     assert_eq!(scene.store().pinned().objects, 0);
-    let others: Vec<_> = (0..300).map_while(|_| Some((scene.reader(), scene.reader().get_ref(&key).ok()?))).collect();
+    let others: Vec<_> = (0..300).map_while(|_| scene.reader().get_ref(&key).ok()).collect();
     assert_eq!(others.len(), 255 - 16, "a record for each reader while there are any");
 }
 
