@@ -29,7 +29,6 @@ type Outcome = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 #[pyclass(frozen, module = "starstore._native")]
 pub(crate) struct Completions {
     shared: Arc<Shared>,
-    receiver: UnixStream,
     /// The thread ends when the sender is dropped.
     driver: Option<(Handle, oneshot::Sender<()>)>,
     process: OwnerProcess,
@@ -38,6 +37,7 @@ pub(crate) struct Completions {
 struct Shared {
     state: Mutex<State>,
     sender: UnixStream,
+    receiver: UnixStream,
 }
 
 #[derive(Default)]
@@ -54,8 +54,8 @@ impl Completions {
         let runtime = client.wait(async { Handle::current() }).map_err(|error| raise(&error))?;
         let (stop, stopped) = oneshot::channel();
         thread::Builder::new().name("star-asyncio".into()).spawn(move || drop(client.wait(stopped)))?;
-        let shared = Arc::new(Shared { state: Mutex::default(), sender });
-        Ok(Self { shared, receiver, driver: Some((runtime, stop)), process: OwnerProcess::current() })
+        let shared = Arc::new(Shared { state: Mutex::default(), sender, receiver });
+        Ok(Self { shared, driver: Some((runtime, stop)), process: OwnerProcess::current() })
     }
 
     /// Starts an operation, and returns its number.
@@ -92,7 +92,7 @@ impl Drop for Completions {
             let running = mem::take(&mut lock(&self.shared.state).running);
             running.values().for_each(AbortHandle::abort);
         } else {
-            // The tasks and the thread are the parent's.
+            // The tasks and the thread are the parent's. The child may have closed the sockets, and reused their numbers.
             mem::forget((self.driver.take(), Arc::clone(&self.shared)));
         }
     }
@@ -102,12 +102,12 @@ impl Drop for Completions {
 impl Completions {
     /// Returns a descriptor that is readable while results are ready.
     fn fileno(&self) -> RawFd {
-        self.receiver.as_raw_fd()
+        self.shared.receiver.as_raw_fd()
     }
 
     /// Returns the finished operations: the number, whether it succeeded, and the result or the exception.
     fn take(&self, py: Python<'_>) -> Vec<(u64, bool, Py<PyAny>)> {
-        let _ = (&self.receiver).read(&mut [0; 64]);
+        let _ = (&self.shared.receiver).read(&mut [0; 64]);
         let finished = mem::take(&mut lock(&self.shared.state).finished);
         let convert = |(number, outcome): (u64, Outcome)| match outcome(py) {
             Ok(value) => (number, true, value),

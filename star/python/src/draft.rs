@@ -15,6 +15,17 @@ pub(crate) struct Draft {
     bytes: usize,
     /// Keeps the memory at `start` alive.
     _owner: Owner,
+    /// Dropped after the owner.
+    _release: ReleaseInherited,
+}
+
+/// Releases the pins that a forked child has inherited, if a draft was their last user.
+struct ReleaseInherited;
+
+impl Drop for ReleaseInherited {
+    fn drop(&mut self) {
+        star_objstore::let_go();
+    }
 }
 
 enum Owner {
@@ -32,8 +43,9 @@ impl Draft {
         let bytes = object.len();
         let (start, owner) = if let ObjectRef::InPlace(object) = object
             && let Some(pin) = object.again()
+            // This fails if the program has closed the store's descriptor.
+            && let Ok(mut draft) = star_objstore::Draft::new(pin)
         {
-            let mut draft = star_objstore::Draft::new(pin)?;
             (draft.as_mut_ptr(), Owner::Mapped(draft))
         } else {
             let mut copy = Vec::new();
@@ -41,7 +53,7 @@ impl Draft {
             copy.extend_from_slice(object);
             (copy.as_mut_ptr(), Owner::Copied(copy))
         };
-        Ok(Self { start, bytes, _owner: owner })
+        Ok(Self { start, bytes, _owner: owner, _release: ReleaseInherited })
     }
 }
 

@@ -17,7 +17,7 @@ use pyo3::{
     prelude::*,
 };
 use star_client::BlockingClient;
-use star_objstore::OwnerProcess;
+use star_objstore::{OwnerProcess, forks_begun};
 
 use crate::{
     errors::{used_after_fork, written_version},
@@ -38,6 +38,8 @@ pub(crate) struct Room {
     /// The number of exported buffer views.
     views: AtomicUsize,
     process: OwnerProcess,
+    /// The value of [`forks_begun`] when the room was created.
+    forks: u32,
 }
 
 impl Room {
@@ -46,7 +48,8 @@ impl Room {
         let bytes = room.len();
         let open = Mutex::new(Some(room));
         let views = AtomicUsize::new(0);
-        Ok(Self { client, key: key.to_owned(), window, bytes, open, views, process: OwnerProcess::current() })
+        let (process, forks) = (OwnerProcess::current(), forks_begun());
+        Ok(Self { client, key: key.to_owned(), window, bytes, open, views, process, forks })
     }
 
     /// Takes the room for sealing or aborting. Fails while a buffer view of it exists.
@@ -101,6 +104,14 @@ impl Room {
             py.detach(|| unsafe { ptr::copy_nonoverlapping(self.window.start(), room.as_mut_ptr(), self.bytes) });
         }
         self.window.detach()?;
+        if room.is_in_place() && self.forks != forks_begun() {
+            // A child can still write to these pages, so they must not become the object.
+            let (key, copy) = (self.key.as_str(), py.detach(|| room.to_vec()));
+            wait(py, &self.client, |_| room.abort())?;
+            let outcome =
+                wait(py, &self.client, |client| async move { client.compare_and_set(key, condition, copy).await })?;
+            return written_version(&self.key, outcome);
+        }
         written_version(&self.key, wait(py, &self.client, |_| room.seal_if(condition))?)
     }
 

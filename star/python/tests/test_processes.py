@@ -8,11 +8,12 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 
 import numpy as np
 import pytest
-from conftest import Cluster, wait_until_local
+from conftest import Cluster, running, wait_until_local
 from times import TIMEOUT
 
 import starstore
@@ -136,6 +137,56 @@ def test_rooms_and_watches_stay_with_their_process(store: starstore.Client) -> N
     assert room.seal() == store["o/k"].version and bytes(memoryview(store["o/k"])[:3]) == b"abc"
     event = watch.next(timeout=TIMEOUT)
     assert event is not None and event.key == "o/k"
+
+
+def test_a_child_cannot_change_a_sealed_room() -> None:
+    def write_late() -> None:
+        sealed.wait()
+        memoryview(room)[:3] = b"xyz"
+
+    with running(1) as cluster:
+        store = cluster.connect()
+        room, sealed = store.create("k", 1 << 20), FORK.Event()
+        memoryview(room)[:3] = b"abc"
+        assert room.in_place
+        child = FORK.Process(target=write_late, daemon=True)
+        child.start()
+        room.seal()
+        sealed.set()
+        child.join()
+        assert child.exitcode == 0 and bytes(store["k"])[:3] == b"abc"
+
+
+def test_a_worker_keeps_its_arrays_after_setuid_and_without_descriptors() -> None:
+    if os.geteuid() != 0:
+        pytest.skip("setuid needs root")
+
+    def parent(cluster: Cluster) -> bool:
+        store = cluster.connect()
+        store.set_array("weights", np.ones(1 << 18))
+        found = store.get_in_place("weights")
+        original, replaced = bytes(found), FORK.Event()
+        os.setuid(65534)
+        if (pid := os.fork()) == 0:
+            is_intact = False
+            try:
+                os.closerange(3, 1024)
+                replaced.wait(TIMEOUT)
+                is_intact = found == original and bytes(found.draft()) == original
+            finally:
+                os._exit(not is_intact)
+        del found
+        for number in range(16):
+            store.set_array("weights", np.full(1 << 18, number))
+        was_pinned = pinned_bytes(store) >= len(original)
+        replaced.set()
+        is_intact = os.waitpid(pid, 0)[1] == 0
+        while pinned_bytes(store):
+            time.sleep(0.01)
+        return was_pinned and is_intact
+
+    with running(1) as cluster:
+        assert forked(lambda: parent(cluster))
 
 
 def sample(addresses: list[str], worker: int, results: multiprocessing.Queue[tuple[int, int, int]]) -> None:
