@@ -59,6 +59,7 @@ class NewFile(io.BufferedIOBase):
         self._writer: Writer | None = None
         self._sent = 0
         self._seeks = False
+        self._is_stored = False
         self._process = self._last_writer = os.getpid()
         # A file may be opened inside an exception handler. That exception says nothing about the file.
         self._earlier_error = sys.exception()
@@ -68,6 +69,11 @@ class NewFile(io.BufferedIOBase):
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError(f"cannot pickle {self.key!r} while it is open for writing: pass its path instead")
+
+    @property
+    def is_discarded(self) -> bool:
+        """Whether the bytes are gone without having been stored."""
+        return self._buffer is None and self._writer is None and not self._is_stored
 
     def writable(self) -> bool:
         """Returns `True`."""
@@ -156,11 +162,14 @@ class NewFile(io.BufferedIOBase):
             self._mark_closed()
 
     def commit(self) -> None:
-        """Closes and stores the file. Does nothing if it is already stored or discarded."""
-        if self._buffer is None and self._writer is None:
+        """Closes and stores the file. Does nothing if it is already stored, and raises `ValueError` if discarded."""
+        if self._is_stored:
             return
+        if self.is_discarded:
+            raise ValueError(f"{self.key!r} was discarded, so it cannot be stored: write it again")
         with self._guarded():
             self._stream().commit()
+        self._is_stored = True
         self._writer = None
         self._mark_closed()
 
@@ -302,6 +311,9 @@ class FileTransaction(Transaction):  # type: ignore[misc]
     def complete(self, commit: bool = True) -> None:
         """Stores or discards the files. A file that was not closed may be incomplete, and fails the transaction."""
         unclosed = [file.key for file in self.files if isinstance(file, NewFile) and not file.is_finished]
+        # The program has discarded these itself, or was told of their failure.
+        for file in [file for file in self.files if isinstance(file, NewFile) and file.is_discarded]:
+            self.files.remove(file)
         super().complete(commit=commit and not unclosed)
         if commit and unclosed:
             raise ValueError(f"the transaction stored nothing, because {unclosed[0]!r} was not closed: close it first")

@@ -259,6 +259,12 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         for key in {source for source, _ in pairs} & {target for _, target in pairs}:
             if self.isfile(key):
                 raise OSError(errno.EINVAL, "Nothing was moved, because a file is both a source and a target", key)
+        sources_of: dict[str, set[str]] = {}
+        for source, target in pairs:
+            sources_of.setdefault(target, set()).add(source)
+        for target, sources in sources_of.items():
+            if len(sources) > 1 and sum(map(self.isfile, sources)) > 1:
+                raise OSError(errno.EINVAL, "Nothing was moved, because several files have the same target", target)
         for source, target in pairs:
             version = self._copy(source, target, options | {"autocommit": True})
             if version is not None:

@@ -143,6 +143,17 @@ def test_commit_stores_during_an_exception(files: Files) -> None:
     assert file.closed and files.cat("handled/k") == b"wanted"
 
 
+def test_commit_does_not_report_success_for_a_discarded_file(files: Files) -> None:
+    file = files.open("discarded/k", "wb")
+    try:
+        _ = 1 // 0
+    except ZeroDivisionError:
+        file.close()
+    with pytest.raises(ValueError, match="was discarded"):
+        file.commit()
+    assert not files.exists("discarded/k")
+
+
 def test_the_second_of_two_conditional_writers_fails(files: Files) -> None:
     for mode, error, wanted in (("xb", FileExistsError, b"1"), ("ab", starstore.ConflictError, b"11")):
         first, second = files.open("racing/k", mode), files.open("racing/k", mode)

@@ -168,6 +168,8 @@ def test_a_move_never_loses_a_file(files: fsspec.AbstractFileSystem) -> None:
     files.mv("moves/a", "moves/")
     with pytest.raises(OSError, match="Nothing was moved"):
         files.mv("moves/", "moves/sub", recursive=True)
+    with pytest.raises(OSError, match="same target"):
+        files.mv(["moves/a", "moves/sub/a"], "moved/")
     assert files.cat(files.find("moves")) == both
     with pytest.raises(ZeroDivisionError), files.transaction:
         files.mv("moves/", "moved/", recursive=True, maxdepth=1)
