@@ -15,7 +15,7 @@ target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
 triton="${STAR_TEST_TRITON:-$target/triton}"
 tools="$target/python-wheel"
 # Libraries that the tests use. The package itself requires none of them.
-libraries=(pytest pytest-timeout numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright)
+libraries=(pytest pytest-timeout numpy pandas pyarrow fsspec safetensors ml_dtypes polars duckdb onnx boto3 awscli playwright huggingface_hub)
 environment="$target/python-test/environment"
 suites=(star/python/tests star/s3/tests star/cli/tests/admin lab/test_support/tests)
 selection="not soak"
@@ -138,7 +138,7 @@ case "${1:-}" in
         run_suites "${@:2}"
         ;;
     soak)
-        libraries+=(torch transformers zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
+        libraries+=(torch transformers peft zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
         environment="$target/python-test/soak-environment"
         suites=(star/python/tests star/s3/tests/test_pytorch_clients.py)
         selection=soak

@@ -82,18 +82,12 @@ def before_the_commit(monkeypatch: pytest.MonkeyPatch, action: Callable[[], obje
     monkeypatch.setattr(sources.Folder, "check_unchanged", interrupt)
 
 
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_a_push_stores_only_the_model_and_aligns_it(store: starstore.Client, name: str, tmp_path: Path) -> None:
     library = pytest.importorskip("safetensors.numpy")
     folder = save(tmp_path / "my model (ü)", 7, count=3 << 20)
     kept = ["spiece.model", "modeling_x.py", "chat_template.jinja", "additional_chat_templates/tools.jinja"]
-    ignored = [
-        ".env",
-        ".git/config",
-        "pytorch_model.bin",
-        "consolidated.safetensors",
-        "training_args.bin",
-        "a/b/c.json",
-    ]
+    ignored = [".env", ".git/config", "pytorch_model.bin", "consolidated.safetensors", "training_args.bin", "a/b.png"]
     for path in [*kept, *ignored, "checkpoint-5/config.json", "checkpoint-5/optimizer.pt", "runs/events"]:
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(path)
@@ -277,6 +271,8 @@ def test_a_full_store_keeps_the_old_revision(tmp_path: Path) -> None:
         (SHARDS[2], b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("tokenizer.json", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("chat_template.jinja", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        ("adapter_config.json", b"{}", "no adapter_model.safetensors"),
+        ("head.pt", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("generation_config.json", b"{x", "not valid JSON"),
         ("config.json", b"\xef\xbb\xbf{}", "without a BOM"),
         (SHARDS[2], b"".join(tensors.file_parts({f"w{SHARDS[0]}": np.ones(1)})), "both hold"),
@@ -326,7 +322,12 @@ def test_a_damaged_model_is_refused_and_a_push_repairs_it(store: starstore.Clien
     assert number_of(huggingface.get(store, name)) == 1
 
     key = manifest.key_of(name, "manifest")
-    for bad in (b"", b'{"format": 2}', bytes(store[key]).replace(b'"config.json', b'"../config.json')):
+    for bad in (
+        b"",
+        b'{"format": 2}',
+        b'{"format": 3}',
+        bytes(store[key]).replace(b'"config.json', b'"../config.json'),
+    ):
         store[key] = bad
         for call in (huggingface.get, huggingface.delete, partial(huggingface.push, source=tmp_path)):
             with pytest.raises(starstore.FormatError):
@@ -399,5 +400,8 @@ def test_a_push_completes_a_commit_that_came_from_a_partial_cache(
     monkeypatch.setattr(sources.Folder, "_hash", lambda _: "commit")
     (save(tmp_path, 1) / "tokenizer.json").unlink()
     huggingface.push(store, name, tmp_path)
+    revisions = huggingface.follow(store, name)
+    incomplete = next(revisions)
     huggingface.push(store, name, save(tmp_path, 1))
     assert "tokenizer.json" in huggingface.get(store, name).files
+    assert not incomplete.is_current() and "tokenizer.json" in next(revisions).files

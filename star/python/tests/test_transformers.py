@@ -20,6 +20,7 @@ from conftest import Cluster, mapped_file, running
 
 import starstore
 from starstore import huggingface
+from starstore.huggingface import manifest
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -233,3 +234,84 @@ def test_custom_code_runs_only_on_request(store: starstore.Client, tmp_path: Pat
         model = huggingface.load(store, "custom", model_class, trust_remote_code=True)
         assert mark.exists() and type(model).__name__ == "OwnModel"
         assert_same(outputs(model), outputs(original))
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_an_adapter_is_applied(
+    store: starstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: str
+) -> None:
+    import peft
+    import transformers
+
+    base = transformers.AutoModelForCausalLM.from_config(transformers.LlamaConfig(vocab_size=100, **SMALL), dtype=dtype)
+    base.save_pretrained(tmp_path)
+    seen = [outputs(base.eval())]
+    tuned = peft.get_peft_model(base, peft.LoraConfig(target_modules=["q_proj", "v_proj"], modules_to_save=["lm_head"]))
+    for _ in range(2):
+        for parameter in tuned.parameters():
+            if parameter.requires_grad:
+                parameter.data.normal_()
+        tuned.save_pretrained(tmp_path)
+        huggingface.push(store, "tuned", tmp_path)
+        model = huggingface.load(store, "tuned")
+        assert outputs(model) not in seen and not model.training
+        seen.append(outputs(model))
+        assert_same(seen[-1], outputs(transformers.AutoModelForCausalLM.from_pretrained(tmp_path)))
+        assert mapped_file(model.model.layers[0].self_attn.q_proj.base_layer.weight.data_ptr())
+
+    monkeypatch.setitem(sys.modules, "peft", None)
+    with pytest.raises(ImportError, match="pip install peft"):
+        huggingface.load(store, "tuned")
+    # This is what release 0.2.0 has stored.
+    current = manifest.read(store, "tuned")
+    assert current.current is not None
+    del current.current.sizes["adapter_model.safetensors"]
+    manifest.replace(store, "tuned", current, current.current, None)
+    with pytest.raises(starstore.ModelError, match="without its adapter"):
+        huggingface.load(store, "tuned")
+
+
+def test_an_adapter_that_does_not_fit_is_refused(store: starstore.Client, tmp_path: Path) -> None:
+    import peft
+    import transformers
+
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL))
+    base.save_pretrained(tmp_path)
+    peft.get_peft_model(base, peft.LoraConfig(target_modules=["q_proj"])).save_pretrained(tmp_path)
+    config = tmp_path / "adapter_config.json"
+    config.write_text(config.read_text().replace("q_proj", "k_proj"))
+    huggingface.push(store, "misfit", tmp_path)
+    with pytest.raises(starstore.ModelError, match="has no weights for"):
+        huggingface.load(store, "misfit")
+
+
+def test_the_type_and_a_configuration_by_path_are_those_of_transformers(
+    store: starstore.Client, tmp_path: Path
+) -> None:
+    import torch
+    import transformers
+
+    config = transformers.LlamaConfig(vocab_size=100, **SMALL)
+    original = transformers.AutoModelForCausalLM.from_config(config, dtype="bfloat16")
+    original.model.norm.float()
+    original.save_pretrained(tmp_path)
+    fields = json.loads((tmp_path / "config.json").read_text())
+    del fields["dtype"]
+    (tmp_path / "config.json").write_text(json.dumps(fields))
+    huggingface.push(store, "mixed", tmp_path)
+    wanted = transformers.AutoModelForCausalLM.from_pretrained(tmp_path).dtype
+    assert huggingface.load(store, "mixed").dtype == wanted == torch.bfloat16
+    (tmp_path / "config.json").write_text(json.dumps(fields | {"rms_norm_eps": 0.5}))
+    assert huggingface.load(store, "mixed", config=str(tmp_path)).config.rms_norm_eps == 0.5
+
+
+def test_the_name_on_the_hub_selects_the_tokenizer(store: starstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    import transformers
+
+    name = "distilbert/distilgpt2"
+    usual = type(transformers.AutoTokenizer.from_pretrained(name))
+    monkeypatch.setattr("transformers.models.auto.tokenization_auto.MODEL_IDS_TO_TOKENIZERS_BACKEND", [name])
+    huggingface.push(store, "renamed", name)
+    found = huggingface.get(store, "renamed").tokenizer()
+    assert type(found) is type(transformers.AutoTokenizer.from_pretrained(name)) is not usual

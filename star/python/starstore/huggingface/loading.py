@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import copy
 import importlib.util
+import os
 import re
+from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ModelError
-from .selection import CONFIG, read_json
+from .caller import warn
+from .selection import CONFIG, INDEX, read_json
 
 if TYPE_CHECKING:
     import torch
@@ -32,6 +36,14 @@ def require(*libraries: str) -> None:
             raise ImportError(f"loading a model needs {library}: pip install torch transformers") from error
 
 
+def require_peft(name: str) -> None:
+    """Raises `ImportError` unless peft is installed. transformers would ignore the adapter."""
+    try:
+        importlib.import_module("peft")
+    except ModuleNotFoundError as error:
+        raise ImportError(f"{name!r} has an adapter, which needs peft: pip install peft") from error
+
+
 def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
     """Calls `from_pretrained` of a class such as `AutoConfig`, and reports its errors with the model's name."""
     require("transformers")
@@ -51,15 +63,26 @@ def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: boo
 
 
 def build_tokenizer(
-    kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]
+    kind: str | type[Any], folder: Path, name: str, hub_name: str, trust_remote_code: bool, options: dict[str, Any]
 ) -> Any:  # noqa: ANN401
     """Returns the model's tokenizer."""
     # transformers would return one with an empty vocabulary, or blame a missing library.
     if not any(TOKENIZER_FILE.search(file.name) for file in folder.iterdir()):
         raise ModelError(f"{name!r} has no tokenizer: save one into the model's folder, and push that again")
+    if getattr(kind, "__name__", kind) == "AutoTokenizer" and name_selects_tokenizer(hub_name):
+        config = build("AutoConfig", folder, name, trust_remote_code, {})
+        config.name_or_path = hub_name
+        options = {"config": config} | options
     tokenizer = build(kind, folder, name, trust_remote_code, options)
     tokenizer.name_or_path = name
     return tokenizer
+
+
+def name_selects_tokenizer(hub_name: str) -> bool:
+    """Returns whether transformers overrides the tokenizer's class for a model of this name."""
+    require("transformers")
+    module = importlib.import_module("transformers.models.auto.tokenization_auto")
+    return any(fnmatch(hub_name.lower(), pattern) for pattern in getattr(module, "MODEL_IDS_TO_TOKENIZERS_BACKEND", ()))
 
 
 def untrusted_code(name: str) -> ModelError:
@@ -84,11 +107,14 @@ def build_model(
         raise TypeError("output_loading_info is not supported: transformers logs missing and unexpected weights")
     model_options = {option: value for option, value in options.items() if option in MODEL_OPTIONS}
     others = {option: value for option, value in options.items() if option not in MODEL_OPTIONS}
-    if (config := others.pop("config", None)) is None:
+    config = others.pop("config", None)
+    if config is None or isinstance(config, str | os.PathLike):
         others["return_unused_kwargs"] = True
         # A class such as `CLIPVisionModel` takes its own part of the configuration.
         config_class = getattr(model_class, "config_class", None) or "AutoConfig"
-        config, others = build(config_class, folder, name, trust_remote_code, others)
+        config, others = build(
+            config_class, folder if config is None else Path(config), name, trust_remote_code, others
+        )
         for option in ("name_or_path", "trust_remote_code"):
             others.pop(option, None)
     chosen = choose_class(folder, name, config, model_class, trust_remote_code)
@@ -98,12 +124,32 @@ def build_model(
         config = config.get_text_config()
         if quantization is not None:
             config.quantization_config = quantization
+    if getattr(config, "dtype", None) is None and (folder / INDEX).exists():
+        metadata = read_json(repr(name), INDEX, lambda path: (folder / path).read_bytes()).get("metadata")
+        config = copy.deepcopy(config)
+        config.dtype = metadata.get("dtype") if isinstance(metadata, dict) else None
+    for path in getattr(type(config), "extra_files", ()):
+        if (folder / path).exists():
+            state = state | importlib.import_module("safetensors.torch").load_file(folder / path)
     # Unlike `load_state_dict` on the meta device, this also creates the buffers that no file holds.
     model = chosen.from_pretrained(None, config=config, state_dict=dict(state), **model_options, **others)
     model.name_or_path = model.config.name_or_path = name
     if model.can_generate() and "generation_config" not in options:
         configure_generation(model, folder, trust_remote_code)
     return model
+
+
+def apply_adapter(model: PreTrainedModel, folder: Path, name: str, options: dict[str, Any]) -> None:
+    """Loads the adapter in `folder`, which `from_pretrained` does only if it is given a path."""
+    adapter = options.get("adapter_name", "default")
+    loaded = model.load_adapter(str(folder), adapter_name=adapter, adapter_kwargs=options.get("adapter_kwargs"))
+    # transformers only logs these, and the model then computes as if it had not been tuned.
+    if missing := set(getattr(loaded, "missing_keys", ())):
+        problem = f"the adapter of {name!r} has no weights for {min(missing)!r} and {len(missing) - 1} more parameters"
+        remedy = f"load it with the class that it was trained with, which may not be {type(model).__name__}"
+        if missing >= {key for key, _ in model.named_parameters() if adapter in key.split(".")}:
+            raise ModelError(f"{problem}: {remedy}")
+        warn(f"{problem}: {remedy}")
 
 
 def choose_class(

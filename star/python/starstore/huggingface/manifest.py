@@ -16,9 +16,10 @@ from typing import NamedTuple
 
 from ..client import Client
 from ..errors import FormatError
-from .selection import is_safe_path
+from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_safe_path
 
-FORMAT = 1
+#: Format 2 has the fields of format 1. It marks a revision with an adapter, which release 0.2.0 would ignore.
+FORMAT = 2
 UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -31,6 +32,13 @@ class Published(NamedTuple):
     sizes: dict[str, int]
     #: The paths of the safetensors files.
     weights: list[str]
+    #: The model's name on the hub, if it came from there.
+    repository: str | None = None
+
+    @property
+    def contents(self) -> tuple[str, frozenset[str]]:
+        """What tells revisions apart. A later push can add files of the same commit."""
+        return self.id, frozenset(self.sizes)
 
 
 class Manifest(NamedTuple):
@@ -72,14 +80,16 @@ def read(store: Client, name: str) -> Manifest:
     match fields:
         case {"format": int(number)} if number > FORMAT:
             raise FormatError(f"{key!r} has format {number}, which a later release wrote: upgrade starstore")
-        case {"format": 1, "current": None, "pending": str() | None as pending}:
+        case {"format": 1 | 2, "current": None, "pending": str() | None as pending}:
             return Manifest(None, pending, found.version)
         case {
-            "format": 1,
+            "format": 1 | 2,
             "current": {"id": str(revision), "upload": str(upload), "sizes": dict(sizes), "weights": list(weights)},
             "pending": str() | None as pending,
         } if all(map(is_safe_path, sizes)) and all(isinstance(path, str) and path in sizes for path in weights):
-            return Manifest(Published(revision, upload, sizes, weights), pending, found.version)
+            repository = fields["current"].get("repository")
+            current = Published(revision, upload, sizes, weights, repository if isinstance(repository, str) else None)
+            return Manifest(current, pending, found.version)
     raise FormatError(f"{key!r} is not the manifest of a model: delete that key, and push the model again")
 
 
@@ -89,7 +99,8 @@ def replace(store: Client, name: str, old: Manifest, current: Published | None, 
     if current is None and pending is None:
         store.delete(key, if_version=old.version)
         return Manifest()
-    value = json.dumps({"format": FORMAT, "current": current and current._asdict(), "pending": pending}).encode()
+    number = 2 if current and {ADAPTER_CONFIG, ADAPTER_WEIGHTS} <= current.sizes.keys() else 1
+    value = json.dumps({"format": number, "current": current and current._asdict(), "pending": pending}).encode()
     version = store.set(key, value, if_version=old.version or None, if_absent=not old.version)
     return Manifest(current, pending, version)
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import NamedTuple
 
 from .. import tensorfile
 from ..errors import ModelError
-from .selection import LOADED_FILE, read_json
+from .caller import warn
+from .selection import ADAPTER_WEIGHTS, INDEX, LOADED_FILE, WEIGHT_FILE, read_json
 from .sources import Source
 
 LFS_POINTER = b"version https://git-lfs"
@@ -29,23 +31,41 @@ class Plan(NamedTuple):
 
 def plan_files(files: Source) -> dict[str, Plan]:
     """Returns the plan of each file. Raises `ModelError` for a file that could not be loaded."""
-    for path in filter(LOADED_FILE.search, files.selection.paths):
-        if files.read(path, 0, len(LFS_POINTER)) == LFS_POINTER:
+    for path in files.selection.paths:
+        is_loaded = LOADED_FILE.search(path) or WEIGHT_FILE.search(path)
+        if is_loaded and files.read(path, 0, len(LFS_POINTER)) == LFS_POINTER:
             raise ModelError(f"{path} of {files.origin} is only a pointer of Git LFS: run `git lfs pull`")
     for path in filter(JSON_FILE.fullmatch, files.selection.others):
         read_json(files.origin, path, files.read_whole)
+    if ADAPTER_WEIGHTS in files.selection.others and not read_header(files, ADAPTER_WEIGHTS)[0]:
+        raise ModelError(f"{ADAPTER_WEIGHTS} of {files.origin} holds no tensor: save the adapter again")
     plans = {path: Plan(b"", [(0, files.size(path))]) for path in files.selection.others}
     file_of: dict[str, str] = {}
+    tied_names: set[str] = set()
     for path in files.selection.weights:
         entries, tied = read_header(files, path)
         for entry in entries:
             if (other := file_of.setdefault(entry.name, path)) != path:
                 raise ModelError(f"{other} and {path} of {files.origin} both hold {entry.name!r}: save the model again")
-        header, order = tensorfile.aligned_header(entries, tied, {"format": "pt"})
+        tied_names |= tied.keys()
+        header, order = tensorfile.aligned_header(entries, tied, read_metadata(files, path) | {"format": "pt"})
         plans[path] = Plan(header, [(entry.offset, entry.length) for entry in order])
     if not file_of:
         raise ModelError(f"the weights of {files.origin} hold no tensor: save the model again")
+    if INDEX in files.selection.others:
+        listed = read_json(files.origin, INDEX, files.read_whole).get("weight_map", {})
+        if missing := set(listed) - tied_names - file_of.keys():
+            warn(
+                f"{INDEX} of {files.origin} names {len(missing)} tensors that no file holds, such as {min(missing)!r}. "
+                "transformers initializes missing weights at random: save the model again"
+            )
     return plans
+
+
+def read_metadata(files: Source, path: str) -> dict[str, str]:
+    """Returns the metadata of a valid safetensors file, without the list of tied tensors."""
+    header = json.loads(bytes(files.read(path, 8, int.from_bytes(files.read(path, 0, 8), "little"))))
+    return {name: value for name, value in (header.get(tensorfile.METADATA) or {}).items() if name != tensorfile.TIED}
 
 
 def read_header(files: Source, path: str) -> tuple[list[tensorfile.Entry], dict[str, str]]:

@@ -14,7 +14,7 @@ from . import manifest
 from .caller import warn
 from .manifest import Published, checked_name, key_of
 from .revision import Revision
-from .selection import WEIGHT_FILE, select
+from .selection import ADAPTER_CONFIG, CONFIG, WEIGHT_FILE, select
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -74,26 +74,27 @@ def _follow(store: Client, name: str) -> Iterator[Revision]:
             if not store._is_closed():
                 raise
         if found:
-            last = found[0].id
+            last = found[0].id, frozenset(found[0].files)
             yield found.pop()
         else:
             time.sleep(POLL_SECONDS)
 
 
-def _read_newer(store: Client, name: str, last: str | None) -> list[Revision]:
+def _read_newer(store: Client, name: str, last: tuple[str, frozenset[str]] | None) -> list[Revision]:
     found = manifest.read(store, name)
-    if not found.version and last is None and _weights_in_folder(store, name):
+    if not found.version and last is None and weights_in_folder(store, name):
         raise ModelError(
             f"{name!r} is a folder of separate files, which are replaced one by one, so it cannot be followed. "
             "Publish each complete upload with push(store, name, get(store, folder))"
         )
-    if found.current is None or found.current.id == last:
+    if found.current is None or found.current.contents == last:
         return []
     revision = _read_published(store, name, found.current)
     return [] if revision is None else [revision]
 
 
-def _weights_in_folder(store: Client, name: str) -> list[ObjectInfo]:
+def weights_in_folder(store: Client, name: str) -> list[ObjectInfo]:
+    """Returns the files of weights that other tools have copied to the keys below `name/`."""
     return [entry for entry in store.scan(f"{name}/", "/") if WEIGHT_FILE.search(entry.key)]
 
 
@@ -108,7 +109,7 @@ def _read_published(store: Client, name: str, current: Published) -> Revision | 
                 return None
             raise ModelError(f"{prefix + path!r} was deleted or overwritten, so {name!r} is incomplete: push it again")
         files[path] = file
-    if copied := _weights_in_folder(store, name):
+    if copied := weights_in_folder(store, name):
         warn(
             f"copied files such as {copied[0].key!r} are ignored, because {name!r} has a pushed revision: "
             "delete them, or call starstore.huggingface.delete() to load them instead"
@@ -116,15 +117,17 @@ def _read_published(store: Client, name: str, current: Published) -> Revision | 
 
     def is_current() -> bool:
         latest = manifest.read(store, name).current
-        return latest is not None and latest.id == current.id
+        return latest is not None and latest.contents == current.contents
 
-    return Revision(name, current.id, prefix, files, current.weights, is_current)
+    return Revision(name, current.id, prefix, files, current.weights, is_current, current.repository)
 
 
 def _list_folder(store: Client, name: str) -> dict[str, tuple[int, int]]:
-    """Returns the version and size of each file in a folder and in its direct subfolders, without hidden ones."""
+    """Returns the version and size of each file in a folder and in its subfolders, without hidden ones at its top."""
     entries = [entry for entry in store.scan(f"{name}/", "/") if not entry.key.startswith(f"{name}/.")]
-    entries += [entry for folder in entries if folder.is_prefix for entry in store.scan(folder.key, "/")]
+    # A folder that is no model may hold any number of keys.
+    delimiter = "" if any(entry.key == f"{name}/{CONFIG}" for entry in entries) else "/"
+    entries += [entry for folder in entries if folder.is_prefix for entry in store.scan(folder.key, delimiter)]
     return {entry.key[len(name) + 1 :]: (entry.version, entry.size) for entry in entries if not entry.is_prefix}
 
 
@@ -144,7 +147,9 @@ def _read_folder(store: Client, name: str) -> Revision | None:
 
     def is_current() -> bool:
         latest = _list_folder(store, name)
-        return manifest.read(store, name).current is None and all(latest.get(path) == listing[path] for path in files)
+        watched = [*files, ADAPTER_CONFIG]
+        is_unchanged = all(latest.get(path) == listing.get(path) for path in watched)
+        return manifest.read(store, name).current is None and is_unchanged
 
     if not is_current():
         return None

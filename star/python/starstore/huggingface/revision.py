@@ -16,7 +16,7 @@ from ..buffers import aligned_view
 from ..errors import ModelError
 from . import loading
 from .caller import warn
-from .selection import CONFIG
+from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG, OTHER_FILE_BYTES_MAX, WEIGHT_FILE
 
 if TYPE_CHECKING:
     import torch
@@ -40,6 +40,7 @@ class Revision:
         files: dict[str, Object],
         weights: list[str],
         is_current: Callable[[], bool],
+        repository: str | None = None,
     ) -> None:
         self.name = name
         #: The commit for a model from the hub, and otherwise a hash.
@@ -50,6 +51,7 @@ class Revision:
         self.files: Mapping[str, Object] = MappingProxyType(files)
         self._weights = weights
         self._is_current = is_current
+        self._repository = repository
 
     def __repr__(self) -> str:
         return f"<starstore.huggingface.Revision {self.id} of {self.name!r}>"
@@ -71,24 +73,41 @@ class Revision:
         """Returns a transformers model whose weights are in shared memory. Changes to them stay in this process.
 
         `model_class`, such as `AutoModel`, is by default the architecture that the configuration names. `options` are
-        those of `from_pretrained`. Code among the model's files runs only with `trust_remote_code`.
+        those of `from_pretrained`. Code among the model's files runs only with `trust_remote_code`. An adapter
+        among them is applied, which needs peft.
         """
         loading.require("torch", "transformers")
+        has_adapter = ADAPTER_CONFIG in self.files
+        if has_adapter:
+            if ADAPTER_WEIGHTS not in self.files:
+                raise ModelError(f"an earlier release stored {self.name!r} without its adapter: push the model again")
+            loading.require_peft(self.name)
         state, shared = self._state_dict()
-        with self._folder() as folder:
+        with self._folder(with_large_weights=True) as folder:
             model = loading.build_model(folder, self.name, state, model_class, trust_remote_code, options)
-        self._warn_if_private(model, state, shared)
+            self._warn_if_private(model, state, shared)
+            if has_adapter:
+                loading.apply_adapter(model, folder, self.name, options)
         return model
 
     def tokenizer(self, kind: type[Any] | None = None, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
         """Returns the result of `from_pretrained` of the class `kind`, by default `AutoTokenizer`."""
         with self._folder() as folder:
-            return loading.build_tokenizer(kind or "AutoTokenizer", folder, self.name, trust_remote_code, options)
+            hub_name = self._repository or self.name
+            return loading.build_tokenizer(
+                kind or "AutoTokenizer", folder, self.name, hub_name, trust_remote_code, options
+            )
 
     def processor(self, kind: type[Any] | None = None, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
         """Returns the result of `from_pretrained` of the class `kind`, by default `AutoProcessor`."""
         with self._folder() as folder:
-            return loading.build(kind or "AutoProcessor", folder, self.name, trust_remote_code, options)
+            processor = loading.build(kind or "AutoProcessor", folder, self.name, trust_remote_code, options)
+        if hasattr(processor, "tokenizer") and loading.name_selects_tokenizer(self._repository or self.name):
+            warn(
+                f"transformers chooses the tokenizer of {self.name!r} by its name on the hub, which processors "
+                "do not get from the store. Its tokens may differ: use tokenizer() for text"
+            )
+        return processor
 
     def save(self, folder: str | os.PathLike[str]) -> None:
         """Writes all files into a folder, for programs that need a path. Raises `FileExistsError` if it has any."""
@@ -104,12 +123,15 @@ class Revision:
             (folder / path).write_bytes(memoryview(self.files[path]))
 
     @contextmanager
-    def _folder(self) -> Iterator[Path]:
-        """Writes all files but the weights into a temporary folder, because transformers reads them only by path."""
+    def _folder(self, with_large_weights: bool = False) -> Iterator[Path]:
+        """Writes all files but the main weights into a temporary folder: transformers reads them only by path."""
         with tempfile.TemporaryDirectory(prefix="starstore-model-") as temporary:
             # transformers names the module of custom code after the folder.
             folder = Path(temporary, f"starstore_{self.id}" if self.id.isalnum() else "starstore")
-            self._write(folder, [path for path in self.files if path not in self._weights])
+            large = [path for path, file in self.files.items() if len(file) > OTHER_FILE_BYTES_MAX]
+            # Of further weights, transformers reads only those beside the configuration.
+            unused = [path for path in large if WEIGHT_FILE.search(path) and ("/" in path or not with_large_weights)]
+            self._write(folder, [path for path in self.files if path not in self._weights and path not in unused])
             yield folder
 
     def _state_dict(self) -> tuple[dict[str, torch.Tensor], set[int]]:
@@ -123,7 +145,8 @@ class Revision:
             found = tensors.torch_tensors(view, entries, tied, key)
             if twice := found.keys() & state.keys():
                 raise ModelError(f"two files of {self.name!r} hold the tensor {min(twice)!r}: save the model again")
-            state |= found
+            # Without a type in the configuration, transformers takes that of the first tensor by name.
+            state |= sorted(found.items())
             if self.files[path].in_place:
                 shared |= {found[entry.name].data_ptr() for entry in entries if tensors.is_aligned(entry)}
         return state, shared

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import logging
+import posixpath
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -13,22 +15,42 @@ from .caller import warn
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+#: The list of a sentence-transformers model's parts, each in a folder.
+MODULES = "modules.json"
 #: Weights in any format, and the state of training.
 WEIGHT_FILE = re.compile(
     r"\.(safetensors|bin|pt|pth|pkl|ckpt|h5|msgpack|ot|onnx|onnx_data|gguf|tflite|mlmodel|nemo|npz)(\.index\.json)?$"
 )
-#: What processors and custom code keep in subfolders.
-SUBFOLDER_FILE = re.compile(r"\.(json|txt|model|jinja|py)$")
+#: The usual names of a model's main weights, in any format or variant.
+MAIN_WEIGHTS = re.compile(
+    r"((pytorch|tf|flax|rust|openvino|adapter)_model|model|consolidated)(\.(fp16|bf16|fp32|\d+))?(-\d+-of-\d+)?"
+    r"\.(safetensors|bin|pt|pth|ckpt|h5|msgpack|ot)(\.index\.json)?"
+)
+#: Exports for other runtimes, and the state of training.
+UNUSED_FILE = re.compile(
+    r"\.(onnx|onnx_data|gguf|tflite|mlmodel|nemo)$|\.tfevents\."
+    r"|^(optimizer|scheduler|scaler|rng_state(_\d+)?|training_args)\.(bin|pt|pth)$"
+)
+UNUSED_FOLDER = re.compile(r"checkpoint-\d+|global_step\d+|onnx|openvino|coreml|original|runs|logs|wandb|__pycache__")
+DOCUMENTATION = re.compile(r"\.(md|pdf|html|ipynb|log|png|jpe?g|gif|svg|webp|mp[34]|wav|flac)$", re.IGNORECASE)
+#: What processors and custom code keep in subfolders, besides weights.
+SUBFOLDER_FILE = re.compile(r"\.(json|txt|model|spm|tiktoken|jinja|py|ya?ml)$")
 #: The files that transformers reads, unlike images and other documentation.
 LOADED_FILE = re.compile(r"\.(json|txt|model|spm|tiktoken|jinja|py|safetensors)$")
-#: Larger files are no tokenizers or configurations.
+#: A larger file is stored only if the model names it.
 OTHER_FILE_BYTES_MAX = 128 << 20
+
+_log = logging.getLogger("starstore")
 
 
 class Selection(NamedTuple):
     """The paths of a model's files, relative to its folder."""
 
+    #: The safetensors files of the model itself.
     weights: list[str]
+    #: The rest, which includes adapters and the weights of further modules.
     others: list[str]
 
     @property
@@ -43,11 +65,16 @@ def is_safe_path(path: str) -> bool:
 
 
 def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) -> Selection:
-    """Chooses among the files in `sizes`. Raises `ModelError` unless they hold a configuration and all weights."""
-    sizes = {path: size for path, size in sizes.items() if is_safe_path(path) and path.count("/") <= 1}
+    """Chooses among the files in `sizes`. Raises `ModelError` unless they hold a configuration and all weights.
+
+    Warns of each file that it leaves out, unless the model cannot need it.
+    """
+    sizes = {path: size for path, size in sizes.items() if is_safe_path(path)}
     if CONFIG not in sizes:
-        below = sorted(path.partition("/")[0] for path in sizes if path.endswith(f"/{CONFIG}"))
+        below = sorted(path.partition("/")[0] for path in sizes if path.partition("/")[2] == CONFIG)
         hint = f"name a subfolder, such as {below[0]!r}" if below else "use a folder that save_pretrained() wrote"
+        if ADAPTER_CONFIG in sizes:
+            hint = "save the adapter's base model into the same folder"
         raise ModelError(f"{origin} is not a transformers model, because it has no {CONFIG}: {hint}")
     first = read_json(origin, CONFIG, read).get("transformers_weights") or (WEIGHTS if WEIGHTS in sizes else INDEX)
     if not isinstance(first, str) or first not in sizes:
@@ -61,15 +88,77 @@ def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) 
     weights = read_index(origin, first, read) if is_index else [first]
     if missing := [path for path in weights if path not in sizes]:
         raise ModelError(f"{origin} is incomplete: it lacks {missing[0]!r}, which {first} names. Copy it again")
-    # Such a folder holds another model, such as a checkpoint or an export.
-    other_models = {path.partition("/")[0] for path in sizes if "/" in path and WEIGHT_FILE.search(path)}
+    if ADAPTER_CONFIG in sizes and ADAPTER_WEIGHTS not in sizes:
+        raise ModelError(
+            f"{origin} has {ADAPTER_CONFIG}, but no {ADAPTER_WEIGHTS}. If it is still being copied, try again. "
+            f"Otherwise save the adapter with save_pretrained(), or delete {ADAPTER_CONFIG} to do without it"
+        )
+    required = {first, CONFIG} | ({ADAPTER_WEIGHTS} if ADAPTER_CONFIG in sizes else set())
+    others = select_others(origin, sizes, required | set(weights), read_module_folders(origin, sizes, read))
+    return Selection(weights, sorted(others - set(weights)))
 
-    def is_needed(path: str) -> bool:
-        if path in weights or WEIGHT_FILE.search(path) or sizes[path] > OTHER_FILE_BYTES_MAX:
-            return is_index and path == first
-        return "/" not in path or (path.partition("/")[0] not in other_models and bool(SUBFOLDER_FILE.search(path)))
 
-    return Selection(weights, sorted(filter(is_needed, sizes)))
+def select_others(origin: str, sizes: Mapping[str, int], required: set[str], modules: tuple[str, ...]) -> set[str]:
+    """Returns the required files, those in the folders `modules`, and all small ones that the model may need."""
+
+    def is_unused(path: str) -> bool:
+        folder, name = posixpath.split(path)
+        if UNUSED_FILE.search(name) or (folder and DOCUMENTATION.search(name)):
+            return True
+        if folder and not path.startswith(modules) and UNUSED_FOLDER.fullmatch(path.partition("/")[0]):
+            return True
+        if not MAIN_WEIGHTS.fullmatch(name):
+            return False
+        # What remains is unused if the same weights are there in the preferred format.
+        preferred = [ADAPTER_WEIGHTS] if name.startswith("adapter_") else [WEIGHTS, INDEX]
+        if not folder:
+            return WEIGHTS in preferred or (name != ADAPTER_WEIGHTS and ADAPTER_WEIGHTS in sizes)
+        return ".safetensors" not in name and any(f"{folder}/{one}" in sizes for one in preferred)
+
+    def is_stored(path: str) -> bool:
+        is_known = "/" not in path or (
+            path.count("/") == 1 and (SUBFOLDER_FILE.search(path) or WEIGHT_FILE.search(path))
+        )
+        return path.startswith(modules) or (bool(is_known) and sizes[path] <= OTHER_FILE_BYTES_MAX)
+
+    unused = set(filter(is_unused, sizes.keys() - required))
+    candidates = sizes.keys() - required - unused
+    stored = set(filter(is_stored, candidates))
+    if unused:
+        _log.info("%s: left out, because the model does not use them: %s", origin, list_paths(unused))
+    if left_out := candidates - stored:
+        warn(
+            f"{origin} has files that are left out, because they are large, deep in subfolders or of an unknown type: "
+            f"{list_paths(left_out)}. If the model needs them, store them separately"
+        )
+    return required | stored
+
+
+def list_paths(paths: set[str]) -> str:
+    """Names files for a message. Several in one subfolder count as one."""
+    groups: dict[str, list[str]] = {}
+    for path in sorted(paths):
+        groups.setdefault(path.partition("/")[0], []).append(path)
+    return ", ".join(
+        repr(group[0]) if len(group) == 1 else f"{group[0]!r} and {len(group) - 1} more in {top!r}"
+        for top, group in groups.items()
+    )
+
+
+def read_module_folders(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) -> tuple[str, ...]:
+    """Returns the subfolders that hold a part of the model, each with a slash: further adapters, and its modules."""
+    adapters = [path.partition("/")[0] for path in sizes if path.partition("/")[2] == ADAPTER_CONFIG]
+    folders = [f"{folder}/" for folder in adapters if not UNUSED_FOLDER.fullmatch(folder)]
+    modules = parse_json(origin, MODULES, read) if MODULES in sizes else []
+    for module in modules if isinstance(modules, list) else []:
+        match module:
+            case {"path": str(path)} if path.strip("./"):
+                folders.append(f"{posixpath.normpath(path)}/")
+                # The module Normalize has no files.
+                is_empty = not any(file.startswith(folders[-1]) for file in sizes)
+                if is_empty and not str(module.get("type")).endswith("Normalize"):
+                    warn(f"{origin} lacks the folder {path!r}, which {MODULES} names: copy the model again")
+    return tuple(folders)
 
 
 def read_index(origin: str, path: str, read: Callable[[str], bytes]) -> list[str]:
@@ -80,14 +169,19 @@ def read_index(origin: str, path: str, read: Callable[[str], bytes]) -> list[str
     return sorted(set(files.values()))
 
 
-def read_json(origin: str, path: str, read: Callable[[str], bytes]) -> dict[str, Any]:
-    """Parses a file that holds a JSON object."""
+def parse_json(origin: str, path: str, read: Callable[[str], bytes]) -> object:
+    """Parses a file that holds any JSON value."""
     try:
-        value = json.loads(read(path).decode())
+        return json.loads(read(path).decode())
     except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ModelError(
             f"{path} of {origin} is not valid JSON ({error}): correct it, and save it as UTF-8 without a BOM"
         ) from error
+
+
+def read_json(origin: str, path: str, read: Callable[[str], bytes]) -> dict[str, Any]:
+    """Parses a file that holds a JSON object."""
+    value = parse_json(origin, path, read)
     if not isinstance(value, dict):
         raise ModelError(f"{path} of {origin} is not a JSON object: correct it, or copy it again")
     return value

@@ -1,16 +1,19 @@
-"""Where a push reads a model: a local folder, the Hugging Face hub, or a revision in a store."""
+"""Where a push reads a model: a local folder, or a revision in a store. `hub.py` adds the Hugging Face hub."""
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
 from ..errors import ModelError
+from .caller import warn
 from .revision import Revision
-from .selection import CONFIG, LOADED_FILE, Selection, select
+from .selection import ADAPTER_CONFIG, CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
 
 
 class Source(ABC):
@@ -20,6 +23,8 @@ class Source(ABC):
     origin: str
     #: The same id means the same files.
     id: str
+    #: The name on the hub, if the files came from there.
+    repository: str | None = None
     sizes: dict[str, int]
     selection: Selection
 
@@ -57,26 +62,49 @@ def digest(file: IO[bytes]) -> bytes:
     return state.digest()
 
 
+def list_files(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yields the files and broken links below a folder, without hidden ones. It follows links, but no cycle."""
+    real = folder.resolve()
+    try:
+        entries = [] if real in above else [path for path in folder.iterdir() if not path.name.startswith(".")]
+    except PermissionError:
+        if not above:
+            raise
+        entries = []
+        if not UNUSED_FOLDER.fullmatch(folder.name):
+            warn(f"the folder {str(folder)!r} is left out, because this user may not read it")
+    for path in entries:
+        if path.is_dir():
+            yield from list_files(path, (*above, real))
+        elif path.is_file() or (not path.exists() and (LOADED_FILE.search(path.name) or WEIGHT_FILE.search(path.name))):
+            yield path
+
+
 class Folder(Source):
     """A local folder. Its id is a hash of the chosen files."""
 
     def __init__(self, folder: Path, known_id: str | None = None) -> None:
         self.folder = folder
         self.origin = f"the folder {str(folder)!r}"
-        for path in folder.glob("[!.]*"):
-            if LOADED_FILE.search(path.name) and not path.exists():
-                raise ModelError(f"{path.name} in {self.origin} is a link to nothing: restore its target, or delete it")
-        files = [path for pattern in ("[!.]*", "[!.]*/*") for path in folder.glob(pattern) if path.is_file()]
-        self._states = {path.relative_to(folder).as_posix(): self._state(path) for path in files}
-        self.sizes = {path: state[0] for path, state in self._states.items() if state}
+        self._states = {path.relative_to(folder).as_posix(): self._state(path) for path in list_files(folder)}
+        self.sizes = {path: state[0] if state else 0 for path, state in self._states.items()}
+        self._check_links([path for path in self.sizes if "/" not in path and LOADED_FILE.search(path)])
         self.selection = self._select()
+        self._check_links(self.selection.paths)
         self.id = known_id or self._hash()
+
+    def _check_links(self, paths: list[str]) -> None:
+        for path in paths:
+            if not self._states[path]:
+                raise ModelError(f"{path} in {self.origin} is a link to nothing: restore its target, or delete it")
 
     @staticmethod
     def _state(path: Path) -> tuple[int, ...]:
         try:
             found = path.stat()
-        except FileNotFoundError:
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ELOOP):
+                raise
             return ()
         return found.st_size, found.st_ino, found.st_mtime_ns
 
@@ -92,42 +120,10 @@ class Folder(Source):
         return read_file(self.folder / path, start, length)
 
     def check_unchanged(self) -> None:
-        """Raises `ModelError` if a file has another size, inode or modification time."""
-        for path in self.selection.paths:
-            if self._state(self.folder / path) != self._states[path]:
+        """Raises `ModelError` if a file has another size, inode or modification time, or an adapter was added."""
+        for path in [*self.selection.paths, ADAPTER_CONFIG]:
+            if self._state(self.folder / path) != self._states.get(path, ()):
                 raise ModelError(f"{path} in {self.origin} changed during the push: push it again when it is complete")
-
-
-class Hub(Source):
-    """One commit of a repository on the hub. A file is downloaded into the hub's cache when it is first read."""
-
-    def __init__(self, repository: str, commit: str, sizes: dict[str, int], token: str | bool | None) -> None:
-        self.repository = repository
-        self.origin = f"{repository!r} on the hub"
-        self.id = commit
-        self.sizes = sizes
-        self._token = token
-        self._downloads: dict[str, Path] = {}
-        self.selection = self._select()
-
-    def read(self, path: str, start: int, length: int) -> bytes:
-        """Returns a range of a file."""
-        return read_file(self._download(path), start, length)
-
-    def size(self, path: str) -> int:
-        """Returns the size of the downloaded file. Some mirrors list no sizes."""
-        return self._download(path).stat().st_size
-
-    def _download(self, path: str) -> Path:
-        from huggingface_hub import hf_hub_download
-
-        if path not in self._downloads:
-            try:
-                file = hf_hub_download(self.repository, path, revision=self.id, token=self._token)
-            except Exception as error:
-                raise ModelError(f"cannot download {path} of {self.origin}: {error}") from error
-            self._downloads[path] = Path(file)
-        return self._downloads[path]
 
 
 class Stored(Source):
@@ -137,6 +133,7 @@ class Stored(Source):
         self.files = revision.files
         self.origin = repr(revision.name)
         self.id = revision.id
+        self.repository = revision._repository
         self.sizes = {path: len(file) for path, file in self.files.items()}
         self.selection = self._select()
 
@@ -145,8 +142,8 @@ class Stored(Source):
         return memoryview(self.files[path])[start : start + length]
 
 
-def open_source(source: str | os.PathLike[str] | Revision, revision: str | None, token: str | bool | None) -> Source:
-    """Opens a source. As in transformers, a folder that exists takes precedence over a name on the hub."""
+def open_local(source: str | os.PathLike[str] | Revision, revision: str | None) -> Source | None:
+    """Opens a source, or returns `None` for a name on the hub. As in transformers, a folder comes first."""
     if not isinstance(source, str | os.PathLike | Revision):
         raise TypeError(f"cannot push a {type(source).__name__}: call its save_pretrained(folder), and push the folder")
     if isinstance(source, Revision) or (folder := Path(source).expanduser()).is_dir():
@@ -155,29 +152,4 @@ def open_source(source: str | os.PathLike[str] | Revision, revision: str | None,
         return Stored(source) if isinstance(source, Revision) else Folder(folder)
     if not isinstance(source, str) or folder.exists() or source.startswith((".", "/", "~")) or source.count("/") > 1:
         raise ModelError(f"{os.fspath(source)!r} is not a folder: name the one that holds {CONFIG} and the weights")
-    return open_hub(source, revision, token)
-
-
-def open_hub(repository: str, revision: str | None, token: str | bool | None) -> Source:
-    """Opens a repository on the hub, or its copy in the cache if the hub is not reachable."""
-    try:
-        from huggingface_hub import HfApi, errors, try_to_load_from_cache
-    except ImportError as error:
-        raise ImportError(
-            f"{repository!r} is not a folder, and a download from the hub needs: pip install huggingface_hub"
-        ) from error
-    try:
-        info = HfApi().model_info(repository, revision=revision, files_metadata=True, token=token)
-    except (errors.RepositoryNotFoundError, errors.RevisionNotFoundError, errors.HFValidationError) as error:
-        raise ModelError(
-            f"{repository!r} is not a folder, and the hub has no such model or revision. "
-            "Check the name; a private or gated model needs `hf auth login` or a token"
-        ) from error
-    except Exception as error:
-        # The exceptions of the hub's HTTP library have no stable base class.
-        cached = try_to_load_from_cache(repository, CONFIG, revision=revision)
-        if not isinstance(cached, str):
-            raise ModelError(f"{repository!r} is not a folder, and the request to the hub failed: {error}") from error
-        snapshot = Path(cached).parent
-        return Folder(snapshot, known_id=snapshot.name)
-    return Hub(repository, info.sha, {file.rfilename: file.size or 0 for file in info.siblings}, token)
+    return None

@@ -11,10 +11,14 @@ from typing import TYPE_CHECKING
 
 from ..errors import ConflictError, ModelError, StarError
 from . import manifest
+from .caller import warn
+from .hub import COMMIT, Hub, HubUnavailableError, open_cache, open_hub
 from .lock import locked
-from .manifest import Published, checked_name, key_of
+from .manifest import Manifest, Published, checked_name, key_of
 from .plan import Plan, plan_files
-from .sources import Source, open_source
+from .read import get, weights_in_folder
+from .selection import LOADED_FILE, WEIGHT_FILE
+from .sources import Source, open_local
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -37,16 +41,23 @@ def push(
 
     `source` is a name on the hub, a folder, or a `Revision`; by default it is `name`. `revision` and `token` are for
     the hub. If the store has these files already, nothing is written. Readers never get a part of a revision.
+
+    Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id.
     """
     name = checked_name(store, name)
-    files = open_source(name if source is None else source, revision, token)
-    if not _is_stored(store, name, files):
-        # This also downloads the weights, which may take long, and needs no lock.
-        plans = plan_files(files)
-        with locked(store, key_of(name, "lock")):
-            if not _is_stored(store, name, files):
-                _publish(store, name, files, plans)
-    return files.id
+    source = name if source is None else source
+    if (local := open_local(source, revision)) is not None:
+        _store(store, name, local, None)
+        return local.id
+    while True:
+        # The hub is asked after this read, so its answer is not older than this revision.
+        before = manifest.read(store, name)
+        try:
+            stored_id = _push_from_hub(store, name, open_hub(str(source), revision, token), revision, before)
+        except HubUnavailableError as outage:
+            stored_id = _push_without_hub(store, name, str(source), revision, before, outage)
+        if stored_id is not None:
+            return stored_id
 
 
 def delete(store: Client, name: str | os.PathLike[str]) -> bool:
@@ -61,20 +72,81 @@ def delete(store: Client, name: str | os.PathLike[str]) -> bool:
             return old.current is not None
 
 
+def _push_from_hub(store: Client, name: str, files: Hub, revision: str | None, before: Manifest) -> str | None:
+    """Returns the commit, or `None` if another push came first, which may have had a newer one."""
+    if not _store(store, name, files, before):
+        return None
+    files.record_in_cache(revision or "main")
+    return files.id
+
+
+def _push_without_hub(
+    store: Client, name: str, repository: str, revision: str | None, before: Manifest, outage: HubUnavailableError
+) -> str | None:
+    """Returns the id of the revision that the store then has, or `None` if another push came first."""
+    current = manifest.read(store, name).current
+    if current != before.current:
+        return None
+    commit = revision if revision and COMMIT.fullmatch(revision) else None
+    if current is None and commit is None and weights_in_folder(store, name):
+        warn(f"{name!r} keeps its copied files, which may be out of date. {outage}")
+        return get(store, name).id
+    if current is not None and commit in (None, current.id):
+        if _is_intact(store, name, current):
+            if commit is None:
+                warn(
+                    f"{name!r} keeps its revision {current.id}, which may be out of date. To replace it without "
+                    f"the hub, push a folder, or pass a commit as revision. {outage}"
+                )
+            return current.id
+        if manifest.read(store, name).current != current:
+            return None
+        # Files of the revision were deleted. Only the same commit may repair it.
+        revision = current.id
+    files = open_cache(repository, revision)
+    if files is None:
+        raise ModelError(str(outage)) from outage.__cause__
+    for path in current.sizes if current else ():
+        if LOADED_FILE.search(path) and not WEIGHT_FILE.search(path) and path not in files.sizes:
+            raise ModelError(f"{name!r} was not replaced, because the hub's cache lacks its {path!r}. {outage}")
+    if not _store(store, name, files, before):
+        return None
+    warn(f"{name!r} was stored from the hub's cache, which may be out of date or lack files, as {files.id}. {outage}")
+    return files.id
+
+
+def _store(store: Client, name: str, files: Source, before: Manifest | None) -> bool:
+    """Makes `files` current. Returns `False` instead if another revision has replaced that of `before`."""
+    if _is_stored(store, name, files):
+        return True
+    # This also downloads the weights, which may take long, and needs no lock.
+    plans = plan_files(files)
+    with locked(store, key_of(name, "lock")):
+        if not _is_stored(store, name, files):
+            old = manifest.read(store, name)
+            if before is not None and old.current != before.current:
+                return False
+            _publish(store, name, files, plans, old)
+    return True
+
+
 def _is_stored(store: Client, name: str, files: Source) -> bool:
     current = manifest.read(store, name).current
     # Without the hub, an earlier push may have found only some files of this commit in the cache.
     if current is None or current.id != files.id or not current.sizes.keys() >= set(files.selection.paths):
         return False
+    return _is_intact(store, name, current)
+
+
+def _is_intact(store: Client, name: str, current: Published) -> bool:
     prefix = key_of(name, current.upload, "")
     return current.sizes == {entry.key.removeprefix(prefix): entry.size for entry in store.scan(prefix)}
 
 
-def _publish(store: Client, name: str, files: Source, plans: dict[str, Plan]) -> None:
+def _publish(store: Client, name: str, files: Source, plans: dict[str, Plan], old: Manifest) -> None:
     upload = uuid.uuid4().hex
     sizes = {path: plan.size for path, plan in plans.items()}
     try:
-        old = manifest.read(store, name)
         begun = manifest.replace(store, name, old, old.current, upload)
         # This frees the space of a push that was killed.
         manifest.delete_unused_uploads(store, name)
@@ -82,7 +154,8 @@ def _publish(store: Client, name: str, files: Source, plans: dict[str, Plan]) ->
             for path, plan in plans.items():
                 _upload(store, key_of(name, upload, path), files, path, plan, advance)
         files.check_unchanged()
-        manifest.replace(store, name, begun, Published(files.id, upload, sizes, files.selection.weights), None)
+        published = Published(files.id, upload, sizes, files.selection.weights, files.repository)
+        manifest.replace(store, name, begun, published, None)
     except ConflictError as error:
         error.add_note(f"Another process pushed or deleted {name!r} during this push, which stored nothing.")
         raise
