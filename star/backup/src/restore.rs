@@ -32,6 +32,10 @@ pub struct Options {
     pub prefix: String,
     /// Replaces objects that differ. In a bucket with versions, the replaced object stays as a version.
     pub overwrite: bool,
+    /// Makes `overwrite` include the settings of a bucket that widen access, lift a limit or expire objects.
+    pub all_settings: bool,
+    /// In buckets with versions, makes each key's version in the backup current, by adding a copy of it or a delete marker.
+    pub make_current: bool,
     /// Restores only objects whose values are damaged in the cluster.
     pub only_damaged: bool,
     /// Reports what would change, and writes nothing.
@@ -47,6 +51,8 @@ impl Default for Options {
         Self {
             prefix: String::new(),
             overwrite: false,
+            all_settings: false,
+            make_current: false,
             only_damaged: false,
             dry_run: false,
             timeout: cluster_state::DEFAULT_TIMEOUT,

@@ -83,7 +83,7 @@ pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error>
 pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Vec<DenyRule>, S3Error> {
     let store = Store::new(client.clone());
     let of_bucket = async |name: &str| {
-        let Some(bucket) = store.find_bucket(name).await? else { return Ok(Vec::new()) };
+        let Some(bucket) = store.bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
         Ok::<_, S3Error>(
             bucket.policy()?.map(|policy| policy.deny_rules(name, bucket.is_versioned())).unwrap_or_default(),
         )
@@ -98,6 +98,18 @@ pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Ve
         }
     }
     Ok(rules)
+}
+
+/// Returns the names under which a bucket may exist, or have left its restrictions, in ascending order.
+pub async fn names_with_records(client: &StarClient) -> Result<Vec<String>, S3Error> {
+    Store::new(client.clone()).bucket_names().await
+}
+
+/// Returns the ids of the client keys that the denies in a bucket's policy name. A deleted bucket may have left such denies.
+pub async fn denied_keys(client: &StarClient, name: &str) -> Result<Vec<String>, S3Error> {
+    let Some(bucket) = Store::new(client.clone()).bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };
+    let named = bucket.policy()?.into_iter().flat_map(|policy| policy.key_ids());
+    Ok(named.filter(|(_, is_denied)| *is_denied).map(|(id, _)| id.clone()).collect())
 }
 
 /// Passes the denies of bucket policies on to the servers. A gateway without one refuses such policies.

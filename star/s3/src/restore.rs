@@ -2,6 +2,9 @@
 //!
 //! A restore merges the versions of a backup with those of the cluster, and removes none. It needs three passes, each finished before the
 //! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
+//! [`Merger::settle_current`] then finds the keys whose current version is not the backup's.
+
+mod current;
 
 use std::{
     cell::{Cell, RefCell},
@@ -14,9 +17,13 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use star_client::{ObjectInfo, StarClient};
 use star_core::object::SYSTEM_PREFIX;
 
+use self::current::Differences;
+pub use self::current::{CurrentOutcome, CurrentStatus};
 use crate::{
     error::S3Error,
-    store::{Bucket, Entry, Name, Object, Records, Store, check_bucket_name, cluster_record_key, entries_of},
+    store::{
+        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key, entries_of,
+    },
 };
 
 const KEYS_IN_FLIGHT: usize = 32;
@@ -32,7 +39,7 @@ pub enum Role {
     Bucket,
     /// An upload, a part, or an unknown record: restore it like any object.
     Data,
-    /// The bytes of a version. They never change, so replace them only if they are damaged.
+    /// The bytes of a version, or the restrictions of a deleted bucket. Replace them only if they are damaged.
     Content,
     /// Describes versions: pass it to [`Merger::versions`].
     Versions,
@@ -65,7 +72,7 @@ pub fn classify(key: &str) -> KeyInfo {
     let role = match record.kind {
         Records::Bucket => Role::Bucket,
         Records::Parts | Records::Uploads => Role::Data,
-        Records::Versions => Role::Content,
+        Records::Restrictions | Records::Versions => Role::Content,
         Records::Histories | Records::Index => Role::Versions,
         Records::Aliases | Records::Expiry | Records::FirstSeen | Records::Usage => Role::Transient,
     };
@@ -85,8 +92,12 @@ pub fn is_selected(key: &str, prefix: &str) -> bool {
     }
 }
 
-/// Like [`is_selected`], but `false` for the settings of a bucket that `prefix` selects only a part of.
+/// Like [`is_selected`], but `false` for the settings of a bucket that `prefix` selects only a part of, and for what a deleted
+/// bucket has left.
 pub fn is_match(key: &str, prefix: &str) -> bool {
+    if !prefix.is_empty() && Records::parse(key).is_some_and(|record| record.kind == Records::Restrictions) {
+        return false;
+    }
     let KeyInfo { role, bucket, .. } = classify(key);
     match bucket.filter(|_| role == Role::Bucket) {
         Some(bucket) => (bucket + "/").starts_with(prefix) || key.starts_with(prefix),
@@ -120,6 +131,10 @@ pub fn record_prefixes(prefix: &str) -> Vec<String> {
 pub struct MergeOptions {
     /// Whether the backup's settings replace those of an existing bucket. Versioning and object lock stay on in any case.
     pub overwrite: bool,
+    /// Whether `overwrite` includes settings that widen access, lift a limit or expire objects.
+    pub all_settings: bool,
+    /// Whether to add a version to each key whose current version is not the backup's.
+    pub make_current: bool,
     /// Whether to report only what would change.
     pub dry_run: bool,
 }
@@ -142,6 +157,8 @@ pub enum Merged {
 pub enum Plan {
     /// Like any object.
     Ordinary,
+    /// In place of the key's object, after [`Merger::before_overwrite`]. Only [`MergeOptions::make_current`] gives this plan.
+    Overwrite,
     /// Not at all: it is one of the key's versions.
     Covered,
     /// Under this key, unless that exists: it is the only copy of a version's bytes.
@@ -207,6 +224,8 @@ pub struct Merger {
     missing: RefCell<MissingObjects>,
     last_record_ms: Cell<Option<u64>>,
     assumed: RefCell<Vec<AssumedSettings>>,
+    withheld: RefCell<Vec<&'static str>>,
+    differences: RefCell<Differences>,
 }
 
 /// The keys whose objects a backup has lost.
@@ -243,6 +262,8 @@ impl Merger {
             missing: RefCell::default(),
             last_record_ms: Cell::default(),
             assumed: RefCell::default(),
+            withheld: RefCell::default(),
+            differences: RefCell::default(),
         }
     }
 
@@ -275,16 +296,39 @@ impl Merger {
     /// Restores a record with the role [`Role::Bucket`].
     pub async fn bucket(&self, key: &str, value: &[u8]) -> Result<Merged, S3Error> {
         let Some(record) = Records::parse(key) else { return Ok(Merged::Unchanged) };
-        let (outcome, bucket) = Box::pin(self.store.merge_bucket(record.bucket, value, self.options)).await?;
-        self.remember(record.bucket, Some(Rc::new(bucket)));
-        Ok(outcome)
+        let merged = Box::pin(self.store.merge_bucket(record.bucket, value, self.options)).await?;
+        self.remember(record.bucket, Some(Rc::new(merged.bucket)));
+        self.withheld.replace(merged.withheld);
+        Ok(merged.outcome)
+    }
+
+    /// Returns the names of the settings that the last call of [`Self::bucket`] has left out without [`MergeOptions::all_settings`].
+    pub fn take_withheld_settings(&self) -> Vec<&'static str> {
+        self.withheld.take()
+    }
+
+    /// Says that the backup has an object under `key` which is not restored, so that the key does not count as deleted.
+    pub fn skip_object(&self, key: &str) {
+        let Some((bucket, rest)) = key.split_once('/') else { return };
+        if !matches!(self.versioned.borrow().get(bucket), Some(None)) {
+            self.differences.borrow_mut().add_object(&Name::listed(bucket, rest), SavedObject::Version);
+        }
     }
 
     /// Decides how to restore a key with the role [`Role::Object`].
     pub async fn plan_object(&self, key: &str, info: &ObjectInfo) -> Result<Plan, S3Error> {
-        let Some((_, name)) = self.in_versioned_bucket(key).await? else { return Ok(Plan::Ordinary) };
+        let found = self.in_versioned_bucket(key).await.inspect_err(|_| self.skip_object(key))?;
+        let Some((_, name)) = found else { return Ok(Plan::Ordinary) };
+        self.differences.borrow_mut().add_object(&name, SavedObject::Version);
         let saved = Object::new(key, info.clone());
-        Box::pin(self.store.plan_object(&name, &saved, self.last_record_ms.get(), self.options)).await
+        let (plan, version) =
+            Box::pin(self.store.plan_object(&name, &saved, self.last_record_ms.get(), self.options)).await?;
+        if matches!(plan, Plan::Ordinary | Plan::Overwrite) {
+            self.differences.borrow_mut().add_object(&name, SavedObject::Ordinary);
+        } else if version.is_some() {
+            self.differences.borrow_mut().add(name, version);
+        }
+        Ok(plan)
     }
 
     /// Keeps the object of a key in a versioned bucket as a version. Call it before replacing that object.
@@ -310,17 +354,26 @@ impl Merger {
             entries.retain(|entry| ids.insert(entry.id.clone()));
             let bucket = self.bucket_for(name.bucket(), &entries).await?;
             let may_be_lost = self.missing.borrow().may_contain(name.as_str());
-            let merged = self.store.merge_versions(&bucket, &name, &entries, may_be_lost, self.options).await;
-            merged.map_err(|error| error.about(name.as_str()))
+            let object = self.differences.borrow().object(&name);
+            let merged = self.store.merge_versions(&bucket, &name, &entries, object, may_be_lost, self.options).await;
+            let (outcomes, newest) = merged.map_err(|error| error.about(name.as_str()))?;
+            self.differences.borrow_mut().add_merged(&name, &newest, may_be_lost);
+            Ok::<_, S3Error>(outcomes)
         };
-        let keys = by_key.into_iter().filter(|(_, entries)| !entries.is_empty());
-        Box::pin(stream::iter(keys).map(merge).buffered(KEYS_IN_FLIGHT).try_concat()).await
+        by_key.retain(|_, entries| !entries.is_empty());
+        let last = by_key.keys().next_back().cloned();
+        let outcomes = Box::pin(stream::iter(by_key).map(merge).buffered(KEYS_IN_FLIGHT).try_concat()).await?;
+        self.differences.borrow_mut().last_merged = last;
+        Ok(outcomes)
     }
 
     /// Returns a bucket with the settings that `entries` need, also if the backup has lost its record.
     async fn bucket_for(&self, name: &str, entries: &[Entry]) -> Result<Rc<Bucket>, S3Error> {
         let needs_lock =
             entries.iter().any(|entry| entry.labels.retention.is_some() || entry.labels.legal_hold.is_some());
+        if self.versioned_bucket(name).await?.is_none() {
+            self.differences.borrow_mut().late_buckets.insert(name.to_owned());
+        }
         let (outcome, bucket) = self.store.versioned_bucket(name, needs_lock, self.options).await?;
         // After a dry run's change, only the cache has the settings.
         let cached = self.versioned.borrow().get(name).cloned().flatten();
@@ -336,12 +389,15 @@ impl Merger {
     async fn in_versioned_bucket(&self, key: &str) -> Result<Option<(Rc<Bucket>, Name)>, S3Error> {
         let parts = key.split_once('/').filter(|(bucket, rest)| !rest.is_empty() && check_bucket_name(bucket).is_ok());
         let Some((bucket, rest)) = parts else { return Ok(None) };
-        let cached = self.versioned.borrow().get(bucket).cloned();
-        let found = match cached {
-            Some(found) => found,
-            None => self.remember(bucket, self.store.find_bucket(bucket).await?),
-        };
-        Ok(found.map(|found| (found, Name::listed(bucket, rest))))
+        Ok(self.versioned_bucket(bucket).await?.map(|found| (found, Name::listed(bucket, rest))))
+    }
+
+    async fn versioned_bucket(&self, name: &str) -> Result<Option<Rc<Bucket>>, S3Error> {
+        let cached = self.versioned.borrow().get(name).cloned();
+        match cached {
+            Some(found) => Ok(found),
+            None => Ok(self.remember(name, self.store.find_bucket(name).await?)),
+        }
     }
 
     fn remember(&self, name: &str, bucket: Option<Rc<Bucket>>) -> Option<Rc<Bucket>> {

@@ -27,6 +27,15 @@ class Recorded(Enum):
     MAYBE = "maybe"
 
 
+class Restored(Enum):
+    """What a restore makes of a backup's current object."""
+
+    NO = "no"
+    AS_OBJECT = "as the current object"
+    #: Another version may be current.
+    AS_VERSION = "as a recorded version"
+
+
 class Retention(NamedTuple):
     mode: str
     until: datetime
@@ -203,44 +212,60 @@ class Model:
         return replace(deepcopy(self), saved_at=next(ORDERS))
 
     def restore(self, saved: Model, overwrites: bool) -> bool:
-        """Returns whether a key keeps an object that differs from the backup's."""
-        has_conflict = False
+        """Returns whether a key's current object, or the bucket's versioning, still differs from the backup's."""
+        has_conflict = (self.versioning, saved.versioning) == ("Suspended", "Enabled")
+        if has_conflict and overwrites:
+            self.versioning, has_conflict = "Enabled", False
         for key, versions in saved.keys.items():
             was_empty, current = not self.keys[key], saved.current(key)
+            recorded = [version.order for version in versions if version.recorded is Recorded.YES]
+            had_newest = any(version.order in recorded[-1:] for version in self.keys[key])
+            outcome = Restored.AS_VERSION
             if current and current.recorded is Recorded.NO:
-                has_conflict |= not self.restore_object(key, current, saved.saved_at, overwrites)
-            self.merge(key, [version for version in deepcopy(versions) if version.recorded is Recorded.YES])
+                outcome = self.restore_object(key, current, saved.saved_at, overwrites)
+            added = [version for version in deepcopy(versions) if version.recorded is Recorded.YES]
+            self.merge(key, added, keeps_null=outcome is Restored.AS_VERSION)
             if was_empty and not current and self.current(key):
                 # The backup has a native delete: versions, but no object.
                 self.write_natively(key, Version(is_native=True))
+            live = self.current(key)
+            if not current:
+                # Without an object, a backup's newest version may also have been written during the backup.
+                is_its_newest = had_newest and live is not None and live.order == recorded[-1]
+                has_conflict |= bool(recorded and live) and not is_its_newest
+            elif outcome is Restored.AS_VERSION:
+                has_conflict |= live is None or (live.etag, live.tags) != (current.etag, current.tags)
+            has_conflict |= outcome is Restored.NO
         return has_conflict
 
-    def restore_object(self, key: str, saved: Version, saved_at: int, overwrites: bool) -> bool:
-        """Restores an object that was no recorded version, like a native write. Returns `False` after a conflict."""
+    def restore_object(self, key: str, saved: Version, saved_at: int, overwrites: bool) -> Restored:
+        """Restores an object that was no recorded version, like a native write."""
         for version in self.keys[key]:
             if version.recorded is Recorded.YES:
                 has_its_id = version.id in ("null", saved.id) or version.was_demoted
                 if has_its_id and (version.etag, version.modified) == (saved.etag, saved.modified):
-                    return True
+                    return Restored.AS_VERSION
             elif (version.body, version.tags, version.modified) == (saved.body, saved.tags, saved.modified):
-                return True
+                return Restored.AS_OBJECT
         for newest in self.keys[key][-1:] if self.versioning else []:
             if newest.written > saved_at and (newest.body is not None or newest.recorded is Recorded.YES):
                 self.merge(key, [replace(saved, id=None, order=saved_at, recorded=Recorded.YES, was_demoted=True)])
-                return True
+                return Restored.AS_VERSION
         if self.current(key):
             if not overwrites:
-                return False
+                return Restored.NO
             self.record(key)
         self.write_natively(key, replace(saved, etag=None if saved.is_native else saved.etag))
-        return True
+        return Restored.AS_OBJECT
 
-    def merge(self, key: str, saved: list[Version]) -> None:
+    def merge(self, key: str, saved: list[Version], keeps_null: bool = True) -> None:
         """Adds the versions that the key lacks, at their places."""
         versions = self.keys[key]
         for version in saved:
             if all(version.order != present.order for present in versions):
                 null = self.find(key, "null")
+                if null and keeps_null and not null.is_native:
+                    null.recorded = Recorded.YES
                 if null and null.recorded is Recorded.NO:
                     # An unrecorded object has the id null only while it is alone.
                     null.id = None

@@ -28,6 +28,8 @@ DENIED_ACTIONS = "GetObject PutObject DeleteObject ListBucket"
 
 READERS = "read write denied admin"
 WRITERS = "write denied admin"
+#: For the requests that would lift or avoid a deny.
+NOT_DENIED = "write admin"
 ANY_RIGHT = "read add put delete write denied admin"
 GET = "public read write temporary admin"
 ADD = "add put write temporary admin"
@@ -123,20 +125,21 @@ def bucket_rows(bucket: Bucket) -> Iterator[Row]:
         Row("PUT", "?acl", WRITERS, headers={"x-amz-acl": "public-read"}),
         Row("PUT", "?cors", WRITERS, CORS),
         Row("PUT", "?encryption", WRITERS, "<E/>", result="NotImplemented"),
-        Row("PUT", "?lifecycle", WRITERS, LIFECYCLE),
+        Row("PUT", "?lifecycle", NOT_DENIED, LIFECYCLE),
         Row("PUT", "?object-lock", WRITERS, "<O><ObjectLockEnabled>Enabled</ObjectLockEnabled></O>"),
         Row("PUT", "?ownershipControls", WRITERS, OWNERSHIP.format("BucketOwnerEnforced")),
         Row("PUT", "?ownershipControls", "admin", OWNERSHIP.format("ObjectWriter")),
         Row("PUT", "?tagging", WRITERS, TAGS),
         Row("PUT", "?versioning", WRITERS, "<V><Status>Enabled</Status></V>"),
-        Row("PUT", "?policy", WRITERS, own_policy),
+        Row("PUT", "?policy", NOT_DENIED, own_policy),
         Row("PUT", "?publicAccessBlock", WRITERS, "<P><BlockPublicAcls>true</BlockPublicAcls></P>"),
         Row("PUT", "?quota", "admin", "<Q><Objects>1000</Objects></Q>"),
         *(Row("DELETE", f"?{name}", "admin") for name in ("publicAccessBlock", "quota")),
         *(
             Row("DELETE", f"?{name}", WRITERS)
-            for name in ("cors", "encryption", "lifecycle", "ownershipControls", "policy", "tagging")
+            for name in ("cors", "encryption", "lifecycle", "ownershipControls", "tagging")
         ),
+        Row("DELETE", "?policy", NOT_DENIED),
     ]
 
 

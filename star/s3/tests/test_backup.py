@@ -10,6 +10,7 @@ import pytest
 from botocore.exceptions import ClientError
 from buckets import Bucket
 from checks import MIB, data, etag, refused
+from cluster import closed_cluster
 from gateway import S3, Gateway, single
 from times import TIMEOUT, wait_until
 
@@ -79,6 +80,13 @@ def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
 
 
+def leave_newer(gateway: Gateway, *flags: str) -> str:
+    """Restores `file` where newer versions stay current, and returns the summary."""
+    done = attempt(gateway, "restore", "file", *flags)
+    assert done.returncode == 1 and "use --make-current" in done.stderr, done.stderr
+    return done.stdout
+
+
 def bodies(bucket: Bucket, key: str) -> list[bytes]:
     """Returns the contents of a key's versions, the newest first."""
     return [bucket.read(key, VersionId=version) for version in bucket.versions(Prefix=key)]
@@ -105,15 +113,14 @@ def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
             bucket.delete("purged", VersionId=purged)
 
             before = contents(s3)
-            planned = [
-                json.loads(line) for line in gateway.star("restore", "file", "--dry-run", "--json", *flags).splitlines()
-            ]
-            assert {line["version_id"] for line in planned if "version_id" in line} == {january, purged}
+            planned = attempt(gateway, "restore", "file", "--dry-run", "--json", *flags).stdout.splitlines()
+            added = [line for line in map(json.loads, planned) if line["status"] == "WOULD_RESTORE"]
+            assert {line["version_id"] for line in added if "version_id" in line} == {january, purged}
             assert contents(s3) == before
 
-            gateway.star("restore", "file", *flags)
+            assert leave_newer(gateway, *flags).endswith("3 not current\n")
             assert contents(s3) == wanted
-            assert gateway.star("restore", "file", *flags).startswith("0 objects restored")
+            assert leave_newer(gateway, *flags).startswith("0 objects restored")
 
 
 def test_a_restore_keeps_the_versions_of_a_bucket_that_had_none(tmp_path: Path) -> None:
@@ -124,7 +131,7 @@ def test_a_restore_keeps_the_versions_of_a_bucket_that_had_none(tmp_path: Path) 
         bucket.set_versioning().put("k", b"newer")
         bucket.delete("k", VersionId="null")
         gateway.star("set", f"{bucket.name}/k", "native")
-        gateway.star("restore", "file", "--overwrite")
+        leave_newer(gateway, "--overwrite")
         assert bucket.get_bucket_versioning()["Status"] == "Enabled"
         assert bodies(bucket, "k") == [b"native", b"newer", b"saved"]
 
@@ -215,7 +222,22 @@ def test_a_key_that_cannot_read_versions_replaces_no_backup_of_a_bucket(tmp_path
         assert "no S3 buckets or versions" in attempt(gateway, *reader, "objects", "--prefix", "docs/").stderr
         failed = attempt(gateway, *reader, "file", "--bucket", "docs")
         assert failed.returncode == 1 and "settings and versions" in failed.stderr
+        failed = attempt(gateway, *reader, "file")
+        assert failed.returncode == 1 and "it has S3 buckets" in failed.stderr
         assert (tmp_path / "file").read_bytes() == saved
+
+
+def test_the_backup_of_an_empty_cluster_replaces_none_with_objects(tmp_path: Path) -> None:
+    with closed_cluster(tmp_path, 1, {}) as cluster:
+        for _ in range(2):
+            cluster.star("backup", "file")
+        cluster.star("set", "k", "the last copy")
+        cluster.star("backup", "file")
+        cluster.star("del", "k")
+        failed = cluster.try_star("backup", "file")
+        assert failed.returncode == 1 and "file is unchanged" in failed.stderr
+        cluster.star("restore", "file")
+        assert cluster.star("get", "k") == "the last copy"
 
 
 @pytest.mark.parametrize("flags", [[], ["--overwrite"]], ids=["add", "overwrite"])
@@ -235,13 +257,13 @@ def test_a_native_write_is_restored_below_newer_changes(tmp_path: Path, flags: l
         # A listing records the delete.
         assert len(bucket.markers()) == 1
 
-        assert gateway.star("restore", "file", *flags).startswith("4 objects restored")
+        assert leave_newer(gateway, *flags).startswith("4 objects restored")
         assert bucket.keys() == ["large", "native", "only"]
         assert bodies(bucket, "deleted") == [b"saved", b"first"]
         assert bodies(bucket, "large") == [b"newer", large, b"first"]
         assert bodies(bucket, "native") == [b"newer", b"saved", b"first"]
         assert bodies(bucket, "only") == [b"newer", b"saved"]
-        assert gateway.star("restore", "file", *flags).startswith("0 objects restored")
+        assert leave_newer(gateway, *flags).startswith("0 objects restored")
 
 
 def test_locked_versions_get_object_lock_without_the_settings_of_their_bucket(tmp_path: Path) -> None:

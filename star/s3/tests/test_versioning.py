@@ -83,7 +83,8 @@ def test_restores_keep_one_version_of_a_null_version(gateway: Gateway, bucket: B
     bucket.set_versioning("Suspended").put("k", b"first")
     gateway.star("backup", files["null"], "--prefix", f"{bucket.name}/")
     bucket.put("k", b"second")
-    gateway.star("restore", files["null"])
+    with pytest.raises(AssertionError, match="1 not current"):
+        gateway.star("restore", files["null"])
     bucket.delete("k", VersionId="null")
     gateway.star("backup", files["new"], "--prefix", f"{bucket.name}/")
     (renamed,) = bucket.versions()

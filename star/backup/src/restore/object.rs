@@ -122,6 +122,7 @@ impl Target {
         let Some(merger) = self.merger_of(wanted) else { return Ok(None) };
         match merger.plan_object(&wanted.key, &wanted.info).await {
             Ok(Plan::Ordinary) => {}
+            Ok(Plan::Overwrite) => wanted.rule = Rule::Overwrite,
             Ok(Plan::Content(key)) => {
                 wanted.key = key;
                 wanted.info.expires_ms = None;

@@ -42,6 +42,21 @@ pub enum Status {
         /// Whether [`Options::overwrite`](super::Options::overwrite) would replace it.
         is_replaceable: bool,
     },
+    /// The key's versions are merged, but the current one is not the backup's.
+    /// [`Options::make_current`](super::Options::make_current) would change that. The outcome has the id of the current one.
+    NotCurrent {
+        /// Whether the key has no object in the cluster.
+        is_deleted: bool,
+        /// Whether the key has no object in the backup.
+        is_deleted_in_backup: bool,
+    },
+    /// A copy of the backup's current version was added to the key.
+    MadeCurrent {
+        /// Whether that is a delete marker.
+        is_deleted: bool,
+    },
+    /// A bucket keeps these settings, because those of the backup would widen access, lift a limit or expire objects.
+    SettingsWithheld(Vec<&'static str>),
     /// It has attributes or an expiry time, which servers before 0.1.2 cannot store.
     UnsupportedAttributes,
     /// It needs chunks, which servers before 0.1.2 cannot store.
@@ -69,6 +84,12 @@ pub struct Totals {
     pub conflicts: u64,
     /// The conflicts that [`Options::overwrite`](super::Options::overwrite) would resolve.
     pub replaceable: u64,
+    /// Keys whose current version is not the backup's. Their versions are also counted by their own outcomes.
+    pub not_current: u64,
+    /// Keys that may have another current version, and that were too many to check in one restore. They have no outcome.
+    pub unchecked: u64,
+    /// Buckets that keep some settings without [`Options::all_settings`](super::Options::all_settings).
+    pub withheld: u64,
     /// Skipped, because their expiry time has passed.
     pub expired: u64,
     /// Skipped, because older servers cannot store them.
@@ -82,12 +103,15 @@ pub struct Totals {
 impl Totals {
     /// Returns the number of all outcomes.
     pub fn all(&self) -> u64 {
-        self.restored + self.unchanged + self.conflicts + self.expired + self.unsupported + self.failed
+        let skipped = self.conflicts + self.not_current + self.withheld + self.expired + self.unsupported;
+        self.restored + self.unchanged + skipped + self.failed
     }
 
     pub(super) fn count(&mut self, status: &Status) {
         match status {
-            Status::Restored | Status::Replaced => self.restored += 1,
+            Status::Restored | Status::Replaced | Status::MadeCurrent { .. } => self.restored += 1,
+            Status::NotCurrent { .. } => self.not_current += 1,
+            Status::SettingsWithheld(_) => self.withheld += 1,
             Status::Unchanged => self.unchanged += 1,
             Status::Expired => self.expired += 1,
             Status::Conflict { is_replaceable, .. } => {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use star_client::ObjectInfo;
-use star_s3::restore::{Merged, Merger, VersionOutcome, VersionStatus};
+use star_s3::restore::{CurrentOutcome, CurrentStatus, Merged, Merger, VersionOutcome, VersionStatus};
 
 use super::{
     Outcome, Status,
@@ -16,7 +16,10 @@ pub(super) type Record = (String, ObjectInfo, Bytes);
 /// Merges a bucket's settings.
 pub(super) async fn merge_bucket(target: &Target, merger: &Merger, record: &Record) -> Result<Outcome, Error> {
     let (key, _, value) = record;
-    let status = match merger.bucket(key, value).await {
+    let result = merger.bucket(key, value).await;
+    let withheld = merger.take_withheld_settings();
+    let status = match result {
+        Ok(_) if !withheld.is_empty() => Status::SettingsWithheld(withheld),
         Ok(Merged::Restored) => Status::Restored,
         Ok(Merged::Unchanged) => Status::Unchanged,
         Ok(_) => Status::Conflict { version: target.version_of(key).await?, is_damaged: false, is_replaceable: true },
@@ -46,6 +49,20 @@ pub(super) async fn merge_versions(target: &Target, merger: &Merger, batch: &[Re
         }
     }
     Ok(outcomes)
+}
+
+/// Describes a key whose current version was not the backup's.
+pub(super) async fn current_outcome(target: &Target, current: CurrentOutcome) -> Result<Outcome, Error> {
+    let CurrentOutcome { object: key, status, .. } = current;
+    let (version_id, status) = match status {
+        Ok(CurrentStatus::MadeCurrent { is_deleted }) => (None, Status::MadeCurrent { is_deleted }),
+        Ok(CurrentStatus::NotCurrent { version_id, is_deleted, is_deleted_in_backup }) => {
+            (version_id, Status::NotCurrent { is_deleted, is_deleted_in_backup })
+        }
+        Ok(_) => (None, Status::NotCurrent { is_deleted: false, is_deleted_in_backup: false }),
+        Err(error) => (None, target.not_merged(&key, error).await?),
+    };
+    Ok(Outcome { key, version_id, status })
 }
 
 /// Replaces the cluster's record if it is damaged and has the same version. Returns `None` if it is not damaged.

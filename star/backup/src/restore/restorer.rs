@@ -10,7 +10,7 @@ use tokio::task::LocalSet;
 use super::{
     Options, Outcome, Pass, Source, Status, Totals, Value,
     object::{Rule, Target, Wanted, is_plain},
-    records::{Record, merge_bucket, merge_versions},
+    records::{Record, current_outcome, merge_bucket, merge_versions},
     replaces_history,
     scheduler::Scheduler,
 };
@@ -51,6 +51,8 @@ impl<'a> Restorer<'a> {
         let only_plain = level < OBJECTS_LEVEL;
         let mut merge_options = MergeOptions::default();
         merge_options.overwrite = options.overwrite;
+        merge_options.all_settings = options.all_settings;
+        merge_options.make_current = options.make_current;
         merge_options.dry_run = options.dry_run;
         let merges = !only_plain && !options.only_damaged && !replaces_history();
         let target = Rc::new(Target {
@@ -92,7 +94,7 @@ impl<'a> Restorer<'a> {
                 self.finish_writes().await?;
                 self.merge_versions().await?;
             }
-            Ok(())
+            self.settle_current().await
         };
         LocalSet::new().run_until(Box::pin(passes)).await
     }
@@ -130,6 +132,7 @@ impl<'a> Restorer<'a> {
     pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
         let ObjectHeader { key, mut info } = header;
         if let Some(status) = self.admit(&mut info) {
+            self.target.merger.iter().for_each(|merger| merger.skip_object(&key));
             self.report(&Outcome::new(key, status));
             return Ok(());
         }
@@ -193,6 +196,19 @@ impl<'a> Restorer<'a> {
                 .push(Outcome::new(assumed.key, Status::SettingsAssumed { has_object_lock: assumed.has_object_lock }));
         }
         outcomes.iter().for_each(|outcome| self.report(outcome));
+        Ok(())
+    }
+
+    /// Reports the keys whose current version is not the backup's, or makes that current.
+    async fn settle_current(&mut self) -> Result<(), Error> {
+        let target = Rc::clone(&self.target);
+        let Some(merger) = &target.merger else { return Ok(()) };
+        self.totals.unchecked = merger.unchecked_keys();
+        while let Some(batch) = merger.settle_current().await {
+            for current in batch {
+                self.report(&current_outcome(&target, current).await?);
+            }
+        }
         Ok(())
     }
 

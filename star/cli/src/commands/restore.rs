@@ -4,6 +4,8 @@ mod journal;
 mod report;
 
 use std::{
+    cell::RefCell,
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, IsTerminal, Read},
     os::unix::fs::OpenOptionsExt,
@@ -15,12 +17,12 @@ use indicatif::ProgressBar;
 use serde_json::json;
 use star_backup::{
     Flaw,
-    restore::{CheckedFile, Options, Outcome, Restorer, Source, Totals},
+    restore::{CheckedFile, Options, Outcome, Restorer, Source, Status},
 };
 use star_core::Version;
 use star_s3::restore::{Role, classify, is_match, is_selected};
 
-use self::journal::JournalSource;
+use self::{journal::JournalSource, report::Finished};
 use super::{backup::SelectionArgs, s3::deny_rules::DenyRules, store::merge::Journals};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
@@ -39,6 +41,7 @@ Examples:
   star restore objects.bak --dry-run         list what would change, and change nothing
   star restore objects.bak --bucket photos   only one S3 bucket, with its settings and versions
   star restore objects.bak --overwrite       also replace objects that differ from the backup
+  star restore objects.bak --make-current    in buckets with versions, also undo later writes and deletes
   star restore objects.bak --damaged         only objects whose reads fail with DAMAGED; deleted keys stay deleted
   star restore old/journal/prod/a            the journal of a stopped server, with those of its write threads
   star restore saved/a saved/b               several journals of one cluster, merged
@@ -46,15 +49,17 @@ The whole file is verified before anything is written. Input from a pipe is firs
 From a damaged or incomplete backup, all intact objects are restored, and the others are listed.
 Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
 S3 versions are merged with those in the cluster. No version is removed, not even with --overwrite.
+A newer version or delete marker stays current, and its key is listed. --make-current adds a copy of the backup's version above it.
 Attributes, modification times and expiry times are restored. Objects that have expired are not.
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
 Journals are not changed. All their readable objects are restored, and what is missing or may be stale is listed.
-Exit code 1: no key is selected, some keys were skipped, the backup is damaged or incomplete,
-or the journals show that writes may be missing.";
+Exit code 1: no key is selected, some keys or settings were skipped, another version stays current,
+the backup is damaged or incomplete, a restored Deny may not bind all clients, or the journals show that writes may be missing.";
 
-const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket and --overwrite. Otherwise create the bucket if it is \
-    missing, and set its versioning, object lock, default retention, lifecycle rules, CORS rules and tags again";
+const LOST_SETTINGS: &str = "restore those settings from another backup with --bucket, --overwrite and --all-settings. Otherwise create the bucket if it is \
+    missing, and set its versioning, object lock, default retention, lifecycle rules, CORS rules, tags, policy, public access block \
+    and quota again";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -69,6 +74,12 @@ pub(crate) struct RestoreArgs {
     /// Replace objects that differ from those in the backup
     #[arg(long)]
     overwrite: bool,
+    /// In buckets with versions, make the backup's version of each key current, by adding a copy of it
+    #[arg(long, conflicts_with = "damaged")]
+    make_current: bool,
+    /// With --overwrite, also restore bucket settings that widen access, lift a limit or expire objects
+    #[arg(long, requires = "overwrite", conflicts_with = "damaged")]
+    all_settings: bool,
     /// Restore only damaged objects. With --overwrite, also from an older version
     #[arg(long)]
     damaged: bool,
@@ -83,6 +94,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     let mut options = Options::default();
     options.prefix = args.selection.prefix();
     options.overwrite = args.overwrite;
+    options.make_current = args.make_current;
+    options.all_settings = args.all_settings;
     options.only_damaged = args.damaged;
     options.dry_run = args.dry_run;
     options.timeout = args.connect.timeout;
@@ -110,12 +123,12 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
     progress.reset();
     require_match(options, source.has_matches(), &name).inspect_err(|_| progress.finish_and_clear())?;
     progress.set_message("restoring");
-    let Some(totals) = restore(global, args, options, source.highest_version(), &mut source, &progress)? else {
+    let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress)? else {
         return Ok(Exit::Interrupted);
     };
     let mut details = json!({});
     flaws.extend_json(&mut details);
-    let exit = report::print_totals(global, options, totals, details);
+    let exit = report::print_totals(global, options, &finished, details);
     if flaws.is_empty() {
         return exit;
     }
@@ -147,10 +160,10 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> 
     require_match(options, has_matches, "the journals")?;
     let progress = value::waiting("restoring", None);
     let mut source = JournalSource { report, progress: progress.clone() };
-    let Some(totals) = restore(global, args, options, highest, &mut source, &progress)? else {
+    let Some(finished) = restore(global, args, options, highest, &mut source, &progress)? else {
         return Ok(Exit::Interrupted);
     };
-    let exit = report::print_totals(global, options, totals, source.report.json());
+    let exit = report::print_totals(global, options, &finished, source.report.json());
     source.report.print_advice();
     if source.report.is_complete() { exit } else { Ok(Exit::Error) }
 }
@@ -173,8 +186,15 @@ fn restore(
     highest: Version,
     source: &mut impl Source,
     progress: &ProgressBar,
-) -> Result<Option<Totals>, CliError> {
-    let mut on_outcome = |outcome: &Outcome| report::print_outcome(global, options, outcome, progress);
+) -> Result<Option<Finished>, CliError> {
+    let written_buckets = RefCell::new(BTreeSet::new());
+    let mut on_outcome = |outcome: &Outcome| {
+        if matches!(outcome.status, Status::Restored | Status::SettingsWithheld(_)) {
+            let info = classify(&outcome.key);
+            written_buckets.borrow_mut().extend(info.bucket.filter(|_| info.role == Role::Bucket));
+        }
+        report::print_outcome(global, options, outcome, progress);
+    };
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::transfer_client(global, &args.connect).await?;
@@ -195,11 +215,13 @@ fn restore(
             output::note(format!("interrupted: {summary}. Run the command again to continue"));
             return Ok(None);
         };
+        let mut unenforced_denies = Vec::new();
         if !options.dry_run {
-            Box::pin(DenyRules::new(global, &settings::load(global)?).apply_restored(&client)).await;
+            let rules = DenyRules::new(global, &settings::load(global)?);
+            unenforced_denies = Box::pin(rules.apply_restored(&client, written_buckets.take())).await;
         }
         done.map_err(explain)?;
-        Ok(Some(restorer.totals()))
+        Ok(Some(Finished { totals: restorer.totals(), unenforced_denies }))
     })
 }
 

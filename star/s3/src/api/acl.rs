@@ -93,11 +93,19 @@ async fn read(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Acl> 
     }
 }
 
+fn check_may_grant(call: &Call, bucket: &Bucket, acl: Acl) -> Result<()> {
+    if call.is_admin() || bucket.access.effective(acl) == Acl::Private {
+        return Ok(());
+    }
+    bucket.check_may_grant(call.key_id())
+}
+
 pub(super) async fn set_on_bucket(call: &Call, bucket: &Bucket, source: &mut Source) -> Result<Response> {
     let acl = read(call, bucket, source).await?;
     // It would be invisible, and open the bucket when an admin enables ACLs for its objects.
     let acl = if bucket.access.has_acls() { acl } else { Acl::Private };
     if acl != bucket.access.acl {
+        check_may_grant(call, bucket, acl)?;
         call.configure(|bucket| bucket.access.acl = acl).await?;
     }
     Ok(Response::default())
@@ -116,6 +124,7 @@ pub(super) async fn set_on_object(call: &Call, target: &Target, source: &mut Sou
     };
     // A change rewrites the object.
     if call.find(target).await?.object.meta.labels.acl != acl {
+        check_may_grant(call, &target.bucket, acl)?;
         call.store().change_labels(&target.bucket, &target.name, call.request.version_id()?, change).await?;
     }
     Ok(Response::default())

@@ -6,7 +6,7 @@ use crate::{
     error::{Code, Result, S3Error, ensure},
     http::{Response, text::iso_time, xml::Element},
     policy::{Action, Right},
-    store::{Acl, Bucket, Ownership, Versioning},
+    store::{Acl, Bucket, Ownership, Restriction, Versioning},
 };
 
 pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Source) -> Result<Response> {
@@ -29,14 +29,22 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     }
     let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
-    let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock).await?;
+    let is_new =
+        call.store().create_bucket_as(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
     if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
         return Err(exists());
     }
     if is_new && ownership.is_some() && call.store().bucket(name).await?.is_finalized() {
         let set = |bucket: &mut Bucket| {
-            bucket.access.acl = acl;
-            bucket.access.ownership = ownership;
+            // The bucket may have the restrictions of a deleted one.
+            if call.is_admin() && asked.is_some() || !bucket.has_acls_disabled_by_admin() {
+                let may_grant = call.is_admin() || bucket.check_may_grant(call.key_id()).is_ok();
+                if may_grant && !bucket.access.blocks().block_public_acls {
+                    bucket.access.acl = acl;
+                }
+                bucket.access.ownership = ownership;
+                bucket.set_author(Restriction::DisabledAcls, call.is_admin());
+            }
         };
         call.configure(set).await?;
     }
@@ -44,7 +52,7 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
 }
 
 pub(super) async fn delete(call: &Call, bucket: &Bucket) -> Result<Response> {
-    call.store().delete_bucket(&bucket.name).await?;
+    call.store().delete_bucket(&bucket.name, call.is_admin()).await?;
     if policy::may_have_deny(bucket) {
         policy::publish_denies(call).await?;
     }
@@ -112,6 +120,13 @@ pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Resu
             versioning == Versioning::Enabled || !bucket.has_object_lock,
             InvalidBucketState,
             "object lock needs versioning"
+        );
+        // Writes would then replace the version `null`, instead of keeping it.
+        let stops = bucket.versioning == Versioning::Enabled && versioning == Versioning::Suspended;
+        ensure!(
+            !stops || call.is_admin() || !bucket.admin_denies_deletes(call.key_id(), "")?,
+            AccessDenied,
+            "an admin's Deny forbids deletes in the bucket, so only an admin key may suspend its versioning"
         );
         bucket.versioning = versioning;
         Ok(())

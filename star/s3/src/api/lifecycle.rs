@@ -2,7 +2,7 @@
 
 use super::{Call, call::Target};
 use crate::{
-    error::{Code, Result},
+    error::{Code, Result, ensure},
     http::{
         Response,
         text::{encode, http_time, random_id},
@@ -28,7 +28,18 @@ pub(super) async fn set(call: &Call, body: Element) -> Result<Response> {
     };
     let configuration = Element::new("LifecycleConfiguration").with_all(body.children.into_iter().map(identify));
     rules::parse(&configuration)?;
-    call.configure(|bucket| bucket.lifecycle = Some(configuration.clone())).await.map(|()| Response::default())
+    let change = |bucket: &mut Bucket| {
+        for prefix in rules::newly_expiring(bucket.lifecycle.as_ref(), &configuration)? {
+            ensure!(
+                call.is_admin() || !bucket.admin_denies_deletes(call.key_id(), &prefix)?,
+                AccessDenied,
+                "an admin's Deny forbids deletes under the prefix {prefix:?}, so only an admin key may add a rule that expires objects there"
+            );
+        }
+        bucket.lifecycle = Some(configuration.clone());
+        Ok(())
+    };
+    call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
 }
 
 /// Adds the header that says when the current object expires.

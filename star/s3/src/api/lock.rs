@@ -107,9 +107,7 @@ pub(super) async fn configure(call: &Call, configuration: &Element) -> Result<Re
             InvalidBucketState,
             "object lock needs versioning. Enable that first"
         );
-        bucket.has_object_lock = true;
-        bucket.default_retention = default;
-        Ok(())
+        bucket.configure_lock(default, call.is_admin())
     };
     call.store().update_bucket(&call.request.bucket, change).await.map(|_| Response::default())
 }

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use super::Call;
 use crate::{
     body::Source,
-    error::{Code, Result, S3Error, ensure},
+    error::{Code, Result, ensure},
     http::{Body, Response, xml::Element},
     policy::{Policy, Subject},
     store::{Acl, Bucket},
@@ -32,12 +32,19 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
     let text = text.trim_start_matches('\u{feff}');
     let policy = Policy::parse(text, Subject::Bucket(name))?;
     for (id, is_denied) in policy.key_ids() {
-        let unknown = |error: S3Error| match error.code {
-            Code::InvalidAccessKeyId => Code::MalformedPolicy
-                .because(format!("the principal {id:?} is not the id of a client key. `star keys list` shows the ids")),
-            _ => error,
+        let key = match call.worker.shared.keys.with_current(|keys| keys.find(id)).await {
+            Err(error) if error.code == Code::InvalidAccessKeyId => {
+                // A revoked key may stay in a policy.
+                ensure!(
+                    bucket.policy().is_ok_and(|old| old.is_some_and(|old| old.key_ids().any(|(named, _)| named == id))),
+                    MalformedPolicy,
+                    "the principal {id:?} is not the id of a client key. `star keys list` shows the ids. If that key was revoked, \
+                     name its replacement instead"
+                );
+                continue;
+            }
+            found => found?,
         };
-        let key = call.worker.shared.keys.with_current(|keys| keys.find(id)).await.map_err(unknown)?;
         ensure!(
             !(is_denied && key.rights.admin),
             InvalidRequest,
@@ -72,8 +79,7 @@ async fn replace(call: &Call, new: Option<(&str, &Policy)>) -> Result<()> {
             new.is_some_and(|(_, policy)| policy.is_public()) && bucket.access.blocks().block_public_policy;
         ensure!(!is_blocked, AccessDenied, "the bucket's public access block refuses public policies");
         had_deny.set(may_have_deny(bucket));
-        bucket.access.set_policy(new.map(|(text, _)| text.to_owned()));
-        Ok(())
+        bucket.replace_policy(new.map(|(text, _)| text), call.key_id(), call.is_admin())
     };
     call.store().update_bucket(&call.request.bucket, change).await?;
     if had_deny.get() || new.is_some_and(|(_, policy)| policy.has_deny()) {

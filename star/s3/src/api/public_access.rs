@@ -5,7 +5,7 @@ use crate::{
     body::Source,
     error::{Code, Result, ensure},
     http::{Response, xml::Element},
-    store::{Bucket, Ownership, PublicAccessBlock},
+    store::{Bucket, Ownership, PublicAccessBlock, Restriction},
 };
 
 const FLAGS: [&str; 4] = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
@@ -73,5 +73,21 @@ pub(super) async fn set_ownership(call: &Call, controls: &Element) -> Result<Res
         Code::MalformedXML.because("ObjectOwnership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter")
     })?;
     ensure!(!ownership.enables_acls() || call.is_admin(), AccessDenied, "only an admin key may enable ACLs");
-    call.configure(|bucket| bucket.access.ownership = Some(ownership)).await.map(|()| Response::default())
+    let set = |bucket: &mut Bucket| {
+        bucket.set_author(Restriction::DisabledAcls, call.is_admin() || bucket.has_acls_disabled_by_admin());
+        bucket.access.ownership = Some(ownership);
+    };
+    call.configure(set).await.map(|()| Response::default())
+}
+
+pub(super) async fn delete_ownership(call: &Call) -> Result<()> {
+    let change = |bucket: &mut Bucket| {
+        // Without the controls, such a gateway enables ACLs at its next start, or when the bucket is created again.
+        let enables_acls = call.settings().enables_acls && bucket.has_acls_disabled_by_admin();
+        ensure!(!enables_acls || call.is_admin(), AccessDenied, "only an admin key may enable ACLs");
+        bucket.set_author(Restriction::DisabledAcls, true);
+        bucket.access.ownership = None;
+        Ok(())
+    };
+    call.store().update_bucket(&call.request.bucket, change).await.map(drop)
 }

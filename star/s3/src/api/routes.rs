@@ -147,7 +147,7 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("DELETE", "publicAccessBlock") => public_access::set_block(call, None).await,
         ("GET", "ownershipControls") => public_access::ownership(bucket),
         ("PUT", "ownershipControls") => public_access::set_ownership(call, &call.read_xml(source).await?).await,
-        ("DELETE", "ownershipControls") => call.configure(|bucket| bucket.access.ownership = None).await.map(deleted),
+        ("DELETE", "ownershipControls") => public_access::delete_ownership(call).await.map(deleted),
         ("GET", "quota") => quota::get(call, bucket).await,
         ("PUT", "quota") => quota::set(call, &call.read_xml(source).await?).await,
         ("DELETE", "quota") => call.store().set_quota(name, None).await.map(|_| Response::no_content()),

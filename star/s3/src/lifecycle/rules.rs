@@ -14,7 +14,7 @@ use crate::{
 const RULES_MAX: usize = 1000;
 const CONDITIONS: [&str; 3] = ["Prefix", "ObjectSizeGreaterThan", "ObjectSizeLessThan"];
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) id: String,
     pub(super) prefix: String,
@@ -57,6 +57,14 @@ pub(crate) fn parse(configuration: &Element) -> Result<Vec<Rule>> {
         rules.extend((status == "Enabled").then_some(rule));
     }
     Ok(rules)
+}
+
+/// Returns the prefixes of the enabled rules in `new` that expire objects or versions, and that `old` lacks.
+pub(crate) fn newly_expiring(old: Option<&Element>, new: &Element) -> Result<Vec<String>> {
+    let known = old.and_then(|old| parse(old).ok()).unwrap_or_default();
+    let is_known = |rule: &Rule| known.iter().any(|old| Rule { id: rule.id.clone(), ..old.clone() } == *rule);
+    let added = parse(new)?.into_iter().filter(|rule| rule.expires_versions() && !is_known(rule));
+    Ok(added.map(|rule| rule.prefix).collect())
 }
 
 fn positive(element: &Element, name: &'static str) -> Result<Option<u64>> {

@@ -1,14 +1,18 @@
 //! Buckets. A write reads its bucket's record afterwards, and the delete of a bucket marks it first, so one of them sees the other.
 
-use std::{cell::OnceCell, collections::BTreeMap, rc::Rc};
+use std::{
+    cell::{Cell, OnceCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
 
 use serde::{Deserialize, Serialize};
 use star_client::Version;
 use star_core::{Clock, object::SYSTEM_PREFIX};
 
 use super::{
-    Access, Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Quota, Records, Space, Store, Tags,
-    check_bucket_name, decode, encode, object::is_default,
+    Access, Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space, Store,
+    Tags, check_bucket_name, decode, encode, object::is_default,
 };
 use crate::{
     error::{Code, Result, ensure},
@@ -54,7 +58,8 @@ pub(crate) struct Bucket {
     pub(crate) access: Access,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) quota: Option<Quota>,
-    /// For each setting that an import has copied: its fingerprints at the source and here, at that time.
+    /// For each setting that an import has copied: its fingerprints at the source and here, at that time. Further entries
+    /// mark the restrictions that no admin has set.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) imported: BTreeMap<String, [u32; 2]>,
     #[serde(skip)]
@@ -148,6 +153,17 @@ impl Store {
         region: Option<String>,
         has_object_lock: bool,
     ) -> Result<bool> {
+        self.create_bucket_as(name, region, has_object_lock, true).await
+    }
+
+    /// Like [`Self::create_bucket`], for any caller. The bucket gets the restrictions that a deleted one has left under its name.
+    pub(crate) async fn create_bucket_as(
+        &self,
+        name: &str,
+        region: Option<String>,
+        has_object_lock: bool,
+        is_admin: bool,
+    ) -> Result<bool> {
         let key = Records::Bucket.key(name, "");
         // A gateway must also start on a full cluster.
         if self.find_bucket(name).await?.is_some() {
@@ -155,9 +171,18 @@ impl Store {
         }
         let versioning = if has_object_lock { Versioning::Enabled } else { Versioning::Never };
         let format = Box::pin(self.fix_cluster_format()).await?;
-        let bucket =
-            Bucket { region, versioning, has_object_lock, format, ..Bucket::default() }.created_at(Clock.unix_ms());
-        Ok(self.write_record(&key, &bucket, Version(0), Space::Ordinary).await?.is_some())
+        let bucket = Bucket { region, versioning, has_object_lock, format, ..Bucket::default() };
+        let mut bucket = bucket.created_at(Clock.unix_ms()).reopened(name);
+        bucket.set_author(Restriction::ObjectLock, is_admin || !has_object_lock);
+        let kept = self.kept_restrictions(name).await?;
+        if let Some(kept) = &kept {
+            bucket.restrict(kept);
+        }
+        let is_new = self.write_record(&key, &bucket, Version(0), Space::Ordinary).await?.is_some();
+        if is_new {
+            Box::pin(self.take_over_restrictions(name, kept.map(|kept| kept.version))).await?;
+        }
+        Ok(is_new)
     }
 
     /// Changes a bucket's record, and returns its new version.
@@ -206,13 +231,18 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes an empty bucket, with its unfinished uploads.
-    pub(crate) async fn delete_bucket(&self, name: &str) -> Result<()> {
+    /// Deletes an empty bucket, with its unfinished uploads. Unless an admin does that, its restrictions stay under its name.
+    pub(crate) async fn delete_bucket(&self, name: &str, is_admin: bool) -> Result<()> {
+        let restrictions_key = Records::Restrictions.key(name, "");
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
+            // Read first, so that a delayed delete cannot replace the restrictions of a later bucket.
+            let expected = self.client.stat(&restrictions_key).await?.unwrap_or_default().version;
+            let restrictions = Cell::new(None);
             let close = |bucket: &mut Bucket| {
                 bucket.is_closing = true;
+                restrictions.set(bucket.restrictions().filter(|_| !is_admin));
                 Ok(())
             };
             let version = self.update_bucket(name, close).await?;
@@ -230,8 +260,14 @@ impl Store {
                 after = Some(key);
             }
             // Listed before the delete, so that none belongs to a later bucket of this name.
-            let records = self.scan_all(&Records::root(name), "").await?;
-            if self.delete_version(&Records::Bucket.key(name, ""), version).await? {
+            let mut records = self.scan_all(&Records::root(name), "").await?;
+            records.retain(|entry| entry.key != restrictions_key);
+            let is_recorded = match restrictions.into_inner() {
+                Some(kept) => self.write_record(&restrictions_key, &kept, expected, Space::Reserve).await?.is_some(),
+                None => expected == Version(0) || self.delete_version(&restrictions_key, expected).await?,
+            };
+            if is_recorded && self.delete_version(&Records::Bucket.key(name, ""), version).await? {
+                self.forget_usage(name);
                 let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
                 return self.delete_versions(&keys.collect::<Vec<_>>()).await;
             }

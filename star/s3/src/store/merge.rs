@@ -1,18 +1,13 @@
-//! Merges the records of a backup into a cluster. No version is removed or changed.
-
-use std::rc::Rc;
-
-use star_client::Version;
+//! Merges the versions of a backup into a cluster. No version is removed or changed.
 
 use super::{
-    Backoff, Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, Space, Store, Versioning,
-    decode, encode,
+    Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, SavedVersion, Store, decode,
     history::{Record, index::IndexRecord},
     position::hash,
 };
 use crate::{
     error::{Result, ensure},
-    restore::{MergeOptions, Merged, NoncurrentVersion, Plan, VersionOutcome, VersionStatus},
+    restore::{MergeOptions, NoncurrentVersion, Plan, VersionOutcome, VersionStatus},
 };
 
 /// The most versions that one change adds.
@@ -32,115 +27,67 @@ pub(crate) fn entries_of(kind: Records, key: &str, value: &[u8]) -> Result<Vec<E
     Ok(entries)
 }
 
-/// Returns a bucket's settings after a restore. Versioning and object lock are turned on, but never off.
-fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
-    let mut merged = if overwrites { saved.clone() } else { live.clone() };
-    merged.format = live.format;
-    merged.has_object_lock = live.has_object_lock || saved.has_object_lock;
-    merged.default_retention = merged.default_retention.or(live.default_retention);
-    merged.versioning = match live.versioning {
-        _ if merged.has_object_lock => Versioning::Enabled,
-        Versioning::Never => saved.versioning,
-        kept => kept,
-    };
-    merged
+/// How the object that a backup has under a key was restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SavedObject {
+    /// The backup has none.
+    Absent,
+    /// Like any object, so it may be the key's object now.
+    Ordinary,
+    /// As a recorded version, or not at all.
+    Version,
+}
+
+/// A key's newest version after a merge.
+#[derive(Debug)]
+pub(crate) enum Newest {
+    /// One of the merged entries. A delete marker has no content.
+    Saved {
+        content_id: Option<String>,
+        is_added: bool,
+    },
+    Other {
+        has_object: bool,
+    },
 }
 
 impl Store {
-    /// Returns the outcome, and the bucket afterwards.
-    pub(crate) async fn merge_bucket(
-        &self,
-        name: &str,
-        value: &[u8],
-        options: MergeOptions,
-    ) -> Result<(Merged, Bucket)> {
-        let key = Records::Bucket.key(name, "");
-        let saved = decode::<Bucket>(&key, value)?.reopened(name);
-        let mut backoff = Backoff::default();
-        loop {
-            backoff.wait().await?;
-            let live = self.find_bucket(name).await?;
-            let (outcome, merged) = match &live {
-                Some(live) => {
-                    let merged = merged_settings(live, &saved, options.overwrite);
-                    let wanted = merged_settings(live, &saved, true).created_at(merged.created_ms);
-                    let is_unchanged = encode(&merged) == encode(&**live);
-                    let outcome = match () {
-                        () if encode(&merged.clone().reopened(name)) != encode(&wanted) => Merged::Conflict,
-                        () if is_unchanged => Merged::Unchanged,
-                        () => Merged::Restored,
-                    };
-                    if is_unchanged {
-                        return Ok((outcome, merged));
-                    }
-                    (outcome, merged)
-                }
-                None => (Merged::Restored, saved.clone()),
-            };
-            if options.dry_run {
-                return Ok((outcome, merged));
-            }
-            let mut merged = merged.reopened(name);
-            if live.is_none() {
-                merged.format = self.fix_cluster_format().await?;
-            }
-            let expected = live.map_or(Version(0), |live| live.version);
-            if self.write_record(&key, &merged, expected, Space::Ordinary).await?.is_some() {
-                return Ok((outcome, merged));
-            }
-        }
-    }
-
-    /// Turns on a bucket's versioning, and object lock if it `needs_lock`. Creates the bucket if it is missing.
-    pub(crate) async fn versioned_bucket(
-        &self,
-        name: &str,
-        needs_lock: bool,
-        options: MergeOptions,
-    ) -> Result<(Merged, Rc<Bucket>)> {
-        let suffices = |bucket: &Bucket| bucket.is_versioned() && (bucket.has_object_lock || !needs_lock);
-        let mut needed = match self.find_bucket(name).await? {
-            Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
-            Some(bucket) => Rc::unwrap_or_clone(bucket),
-            None => Bucket::default().created_at(star_core::Clock.unix_ms()),
-        };
-        needed.versioning = Versioning::Enabled;
-        needed.has_object_lock |= needs_lock;
-        let options = MergeOptions { overwrite: false, ..options };
-        let (outcome, bucket) = self.merge_bucket(name, encode(&needed).as_bytes(), options).await?;
-        Ok((outcome, Rc::new(bucket)))
-    }
-
-    /// Decides how to restore the object of a key in a versioned bucket.
+    /// Decides how to restore the object of a key in a versioned bucket. Also returns its version, if another may stay current.
     pub(crate) async fn plan_object(
         &self,
         name: &Name,
         saved: &Object,
         last_record_ms: Option<u64>,
         options: MergeOptions,
-    ) -> Result<Plan> {
+    ) -> Result<(Plan, Option<SavedVersion>)> {
         let history = self.history(name).await?;
         if history.count() == 0 && history.is_new() {
-            return Ok(Plan::Ordinary);
+            return Ok((Plan::Ordinary, None));
         }
+        let version = |id: &str, content_id: &str| SavedVersion::unless_current(saved, id, content_id, &history);
         if let Some(id) = &saved.meta.content_id {
             // It is a copy of a version. A dry run has not restored the content.
             let key = name.content(id);
             let is_missing = !options.dry_run && self.client.stat(&key).await?.is_none();
-            return Ok(if is_missing { Plan::Content(key) } else { Plan::Covered });
+            let plan = if is_missing { Plan::Content(key) } else { Plan::Covered };
+            return Ok((plan, version(saved.meta.version_id.as_deref().unwrap_or(NULL_VERSION), id)));
         }
         // It was unrecorded, and may have been recorded since.
         for id in [NULL_VERSION.to_owned(), saved.unrecorded_id(), noncurrent_id(saved)] {
-            let recorded = history.find(&id).await?.filter(|entry| entry.content_id().is_some());
-            if recorded.is_some_and(|entry| is_same_write(&entry, &Entry::null(saved))) {
-                return Ok(Plan::Covered);
+            let same = history.find(&id).await?.filter(|entry| is_same_write(entry, &Entry::null(saved)));
+            if let Some(content_id) = same.as_ref().and_then(Entry::content_id) {
+                return Ok((Plan::Covered, version(&id, content_id)));
             }
         }
         // The object's own time may be that of a file, but it is newer than all versions in its backup.
         let saved_ms = last_record_ms.zip(saved.info.modified_ms).map(|(record_ms, own_ms)| record_ms.max(own_ms));
         match saved_ms.filter(|saved_ms| last_change_ms(&history).is_some_and(|live_ms| live_ms > *saved_ms)) {
-            Some(saved_ms) => Ok(Plan::Noncurrent(Box::new(noncurrent_version(name, saved, saved_ms)?))),
-            None => Ok(Plan::Ordinary),
+            Some(saved_ms) => {
+                let id = noncurrent_id(saved);
+                Ok((Plan::Noncurrent(Box::new(noncurrent_version(name, saved, saved_ms)?)), version(&id, &id)))
+            }
+            None if options.make_current => Ok((Plan::Overwrite, None)),
+            None => Ok((Plan::Ordinary, None)),
         }
     }
 
@@ -150,6 +97,7 @@ impl Store {
         let add = async |history: &History<'_>| {
             let ceiling = history.newest().map_or(Position::MAX, |newest| newest.position);
             let mut merge = Merge::new(self, name, history, ceiling, MergeOptions::default());
+            merge.keep_null_id();
             let (id, status) = merge.add(entry.clone(), false).await?;
             ensure!(status != VersionStatus::ContentMissing, SlowDown, "version {id} was deleted during its restore");
             Ok((merge.change, ()))
@@ -186,24 +134,31 @@ impl Store {
         bucket: &Bucket,
         name: &Name,
         saved: &[Entry],
+        object: SavedObject,
         may_be_lost: bool,
         options: MergeOptions,
-    ) -> Result<Vec<VersionOutcome>> {
+    ) -> Result<(Vec<VersionOutcome>, Newest)> {
         let mut outcomes = Vec::new();
+        let mut newest = None;
         let mut ceiling = Position::MAX;
         for batch in saved.chunks(ADDITIONS_MAX) {
             let add = async |history: &History<'_>| {
                 let mut merge = Merge::new(self, name, history, ceiling, options);
+                if object != SavedObject::Ordinary {
+                    merge.keep_null_id();
+                }
                 merge.add_all(batch).await?;
                 merge.change.keeps_object &= history.object.is_some() || !may_be_lost;
+                let newest = merge.newest(&batch[0]);
                 let change = if options.dry_run { Change::default() } else { merge.change };
-                Ok((change, (merge.outcomes, merge.ceiling)))
+                Ok((change, (merge.outcomes, merge.ceiling, newest)))
             };
-            let (of_batch, lowest) = self.change_versions(bucket, name, add).await?;
+            let (of_batch, lowest, newest_of_batch) = self.change_versions(bucket, name, add).await?;
             outcomes.extend(of_batch);
             ceiling = lowest;
+            newest.get_or_insert(newest_of_batch);
         }
-        Ok(outcomes)
+        Ok((outcomes, newest.unwrap_or(Newest::Other { has_object: false })))
     }
 }
 
@@ -267,6 +222,8 @@ struct Merge<'a> {
     options: MergeOptions,
     /// The position of the previous entry. The positions in a list may differ between the backup and the cluster.
     ceiling: Position,
+    /// The position of the first entry, unless its content is missing.
+    first_position: Option<Position>,
     change: Change,
     outcomes: Vec<VersionOutcome>,
 }
@@ -279,17 +236,36 @@ impl<'a> Merge<'a> {
         ceiling: Position,
         options: MergeOptions,
     ) -> Self {
-        Self { store, name, history, options, ceiling, change: Change::default(), outcomes: Vec::new() }
+        Self {
+            store,
+            name,
+            history,
+            options,
+            ceiling,
+            first_position: None,
+            change: Change::default(),
+            outcomes: Vec::new(),
+        }
+    }
+
+    /// Records an object that was written through S3 before versioning. It would lose the id `null` to the first recorded version.
+    fn keep_null_id(&mut self) {
+        let is_null = self.history.unrecorded.as_ref().is_some_and(|entry| entry.id == NULL_VERSION);
+        let is_own = |object: &Object| !object.meta.is_native && object.meta.content_id.is_none();
+        self.change.records_unrecorded = is_null && self.history.object.as_ref().is_some_and(is_own);
     }
 
     async fn add_all(&mut self, batch: &[Entry]) -> Result<()> {
         // In a key without a history, the restore has put the object as it was in the backup.
         let restored = self.history.object.as_ref().filter(|_| self.history.is_new());
         let copy = restored.filter(|object| object.meta.content_id.is_some()).zip(self.history.unrecorded.as_ref());
-        self.change.keeps_object = self.history.is_new() && copy.is_none();
+        self.change.keeps_object = self.history.is_new() && copy.is_none() && !self.change.records_unrecorded;
         for saved in batch {
             let is_copied = copy.is_some_and(|(object, _)| saved.content_id() == object.meta.content_id.as_deref());
             let (version_id, status) = self.add(saved.clone(), is_copied).await?;
+            if self.outcomes.is_empty() && status != VersionStatus::ContentMissing {
+                self.first_position = Some(self.ceiling);
+            }
             self.outcomes.push(VersionOutcome { object: self.name.as_str().to_owned(), version_id, status });
         }
         let Some((object, unrecorded)) = copy else { return self.replace_outdated_copy().await };
@@ -306,6 +282,18 @@ impl<'a> Merge<'a> {
         }
         self.change.removed.push(unrecorded.clone());
         Ok(())
+    }
+
+    /// Returns the newest version after the change. `first` is the newest entry of the batch.
+    fn newest(&self, first: &Entry) -> Newest {
+        let history = self.history;
+        let keeps_unrecorded = history.unrecorded.as_ref().is_some_and(|entry| !self.change.removed.contains(entry));
+        let highest = history.newest_recorded().map_or(Position::MIN, |entry| entry.position);
+        if keeps_unrecorded || self.first_position.is_none_or(|position| position < highest) {
+            return Newest::Other { has_object: history.object.is_some() };
+        }
+        let is_added = self.outcomes.first().is_some_and(|outcome| outcome.status == VersionStatus::Restored);
+        Newest::Saved { content_id: first.content_id().map(str::to_owned), is_added }
     }
 
     /// Publishes the newest version if the key's object is a copy of an older one. A repair that has lost a write leaves that.
@@ -346,7 +334,9 @@ impl<'a> Merge<'a> {
             self.ceiling = live.position;
             return Ok((live.id, VersionStatus::Unchanged));
         }
-        if entry.id == NULL_VERSION && self.history.find_recorded(NULL_VERSION).await?.is_some() {
+        if entry.id == NULL_VERSION
+            && (self.change.records_unrecorded || self.history.find_recorded(NULL_VERSION).await?.is_some())
+        {
             entry.id = displaced_id(&entry);
         }
         let id = entry.id.clone();

@@ -2,18 +2,22 @@
 
 mod access;
 mod buckets;
+mod current;
 mod delete;
 mod format;
 mod history;
 pub(crate) mod import;
 mod listing;
 mod merge;
+mod merge_bucket;
 mod names;
 mod object;
 mod position;
 mod quota;
 mod read;
+mod restrictions;
 mod retention;
+mod statements;
 #[cfg(test)]
 mod tests;
 mod uploads;
@@ -31,16 +35,18 @@ use self::format::FormatTwo;
 pub(crate) use self::{
     access::{Access, Acl, Ownership, PublicAccessBlock},
     buckets::{Bucket, Versioning},
+    current::SavedVersion,
     delete::{Delete, Deleted, REMOVALS_MAX},
     format::{Format, cluster_record_key},
     history::{Change, History},
     listing::{Listed, Query, VersionRow},
-    merge::entries_of,
+    merge::{Newest, SavedObject, entries_of},
     names::{Name, Records},
     object::{EqualParts, Labels, Object, Tags},
-    position::Position,
+    position::{Position, hash},
     quota::{Changes, Ledger},
     read::Found,
+    restrictions::Restriction,
     retention::{DefaultRetention, Mode, Retention},
     uploads::{Completed, Part, Upload, UploadState},
     versions::{Entry, NULL_VERSION},

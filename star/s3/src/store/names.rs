@@ -33,6 +33,7 @@ pub(crate) enum Records {
     Histories,
     Index,
     Parts,
+    Restrictions,
     Uploads,
     Usage,
     Versions,
@@ -49,7 +50,7 @@ pub(crate) struct RecordKey<'a> {
 
 impl Records {
     /// Backups read keys in ascending order. They rely on histories coming before the index, and that before the contents.
-    const NAMES: [(Self, &'static str); 10] = [
+    const NAMES: [(Self, &'static str); 11] = [
         (Self::Aliases, "alias/"),
         (Self::Bucket, "bucket"),
         (Self::Expiry, "expiry"),
@@ -57,6 +58,7 @@ impl Records {
         (Self::Histories, "history/"),
         (Self::Index, "index/"),
         (Self::Parts, "part/"),
+        (Self::Restrictions, "restrictions"),
         (Self::Uploads, "upload/"),
         (Self::Usage, "usage"),
         (Self::Versions, "version/"),
@@ -76,8 +78,8 @@ impl Records {
         let (bucket, rest) = key.strip_prefix(SYSTEM_PREFIX)?.split_once("/#")?;
         let (kind, rest) = Self::NAMES.iter().find_map(|(kind, name)| Some((*kind, rest.strip_prefix(name)?)))?;
         let object = match kind {
-            Self::Bucket | Self::Expiry | Self::Usage if !rest.is_empty() => return None,
-            Self::Bucket | Self::Expiry | Self::Parts | Self::Usage => None,
+            Self::Bucket | Self::Expiry | Self::Restrictions | Self::Usage if !rest.is_empty() => return None,
+            Self::Bucket | Self::Expiry | Self::Parts | Self::Restrictions | Self::Usage => None,
             Self::FirstSeen | Self::Histories => Some(rest),
             Self::Aliases | Self::Index | Self::Uploads => Some(rest.rsplit_once('\0')?.0),
             Self::Versions => Some(rest.rsplit_once('/')?.0),

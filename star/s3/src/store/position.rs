@@ -86,7 +86,7 @@ impl Position {
 }
 
 /// Maps an id of any length to a number. Stored keys depend on it.
-pub(super) fn hash(id: &str) -> u128 {
+pub(crate) fn hash(id: &str) -> u128 {
     u128::from_be_bytes(fast_md5::digest(id.as_bytes()))
 }
 

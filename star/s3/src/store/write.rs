@@ -62,7 +62,7 @@ impl Store {
     }
 
     /// Returns the version's id.
-    async fn put_version(
+    pub(super) async fn put_version(
         &self,
         bucket: &Bucket,
         name: &Name,

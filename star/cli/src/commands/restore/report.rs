@@ -13,6 +13,13 @@ use crate::{
     output,
 };
 
+/// The result of a restore that has run to its end.
+pub(super) struct Finished {
+    pub(super) totals: Totals,
+    /// The restored buckets whose denies may not bind native clients.
+    pub(super) unenforced_denies: Vec<String>,
+}
+
 /// Prints an object that was skipped, or that a dry run would write.
 pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Outcome, progress: &ProgressBar) {
     let Outcome { key, version_id, status, .. } = outcome;
@@ -32,6 +39,21 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
             };
             ("CONFLICT", format!("skipped: {}{reason}, version {version}", name()))
         }
+        Status::MadeCurrent { is_deleted } if options.dry_run => {
+            let what = if *is_deleted { "a delete marker" } else { "the backup's version" };
+            ("WOULD_MAKE_CURRENT", format!("would make {what} current for {}", name()))
+        }
+        Status::NotCurrent { is_deleted, is_deleted_in_backup } => {
+            let reason = match (is_deleted, is_deleted_in_backup) {
+                (true, _) => "stays deleted",
+                (_, true) => "is deleted in the backup, but keeps its current version",
+                _ => "keeps a current version that differs from the backup's",
+            };
+            ("NOT_CURRENT", format!("not current: {} {reason}", describe(key)))
+        }
+        Status::SettingsWithheld(names) => {
+            ("SETTINGS_WITHHELD", format!("skipped a part of {}: {}", name(), names.join(", ")))
+        }
         Status::UnsupportedAttributes => {
             ("UNSUPPORTED", format!("skipped: {} has attributes or an expiry time", name()))
         }
@@ -45,8 +67,8 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
                 ("versioning", "object lock")
             };
             let text = format!(
-                "assumed for {}: {assumed} enabled, as its versions need. Set its {unknown}, lifecycle rules, CORS rules and tags \
-                 again, if it had any",
+                "assumed for {}: {assumed} enabled, as its versions need. Set its {unknown}, lifecycle rules, CORS rules, tags, \
+                 policy, public access block and quota again, if it had any",
                 name()
             );
             ("SETTINGS_ASSUMED", text)
@@ -60,11 +82,14 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
             if let Status::Conflict { version, .. } = status {
                 line["version"] = json!(version);
             }
+            if let Status::SettingsWithheld(names) = status {
+                line["settings"] = json!(names);
+            }
             if let Some(id) = version_id {
                 line["version_id"] = json!(id);
             }
             output::json_line(&line)
-        } else if matches!(status, Status::Restored | Status::Replaced) {
+        } else if matches!(status, Status::Restored | Status::Replaced | Status::MadeCurrent { .. }) {
             output::line(text)
         } else {
             output::note(text);
@@ -77,15 +102,21 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
     let restored = output::objects(totals.restored);
     let verb = if options.dry_run { "would be restored" } else { "restored" };
     let unchanged = output::count(totals.unchanged);
-    let expired =
-        if totals.expired > 0 { format!(", {} expired", output::count(totals.expired)) } else { String::new() };
-    format!("{restored} {verb}, {unchanged} unchanged{expired}")
+    let mut parts = vec![format!("{restored} {verb}, {unchanged} unchanged")];
+    for (count, what) in [(totals.expired, "expired"), (totals.not_current, "not current")] {
+        parts.extend((count > 0).then(|| format!("{} {what}", output::count(count))));
+    }
+    parts.join(", ")
 }
 
 /// Prints the totals and the next steps. The fields of `details` extend or replace those of the JSON line.
-pub(super) fn print_totals(global: &GlobalArgs, options: &Options, totals: Totals, details: Value) -> CliResult {
-    let Totals { restored, unchanged, conflicts, expired, unsupported, failed, .. } = totals;
-    let (status, exit) = match (conflicts, unsupported + failed) {
+pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Finished, details: Value) -> CliResult {
+    let totals = finished.totals;
+    let Totals {
+        restored, unchanged, conflicts, not_current, unchecked, withheld, expired, unsupported, failed, ..
+    } = totals;
+    let incomplete = unsupported + failed + unchecked + finished.unenforced_denies.len() as u64;
+    let (status, exit) = match (conflicts + not_current + withheld, incomplete) {
         (0, 0) => ("OK", Exit::Done),
         (_, 0) => ("CONFLICT", Exit::Error),
         _ => ("INCOMPLETE", Exit::Error),
@@ -96,6 +127,10 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, totals: Total
             "restored": restored,
             "unchanged": unchanged,
             "others": conflicts,
+            "not_current": not_current,
+            "unchecked": unchecked,
+            "withheld": withheld,
+            "unenforced_denies": finished.unenforced_denies,
             "expired": expired,
             "unsupported": unsupported,
             "failed": failed,
@@ -131,9 +166,27 @@ fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
     }
     if conflicts > replaceable {
         output::note(format!(
-            "skipped {} that would replace S3 versions, which a restore never does. If those are damaged, restore a later backup",
+            "skipped {} that would replace S3 versions or the restrictions of a deleted bucket, which a restore never does. If those are damaged, restore a later backup",
             output::objects(conflicts - replaceable)
         ));
+    }
+    if totals.not_current > 0 {
+        output::note(format!(
+            "another version stays current for {}; use --make-current to add a copy of the backup's above it. That removes no version",
+            output::objects(totals.not_current)
+        ));
+    }
+    if totals.unchecked > 0 {
+        output::note(format!(
+            "another version may stay current for {}, which were too many to check. Run the restore again with --make-current, or \
+             select fewer keys with --prefix",
+            output::objects(totals.unchecked)
+        ));
+    }
+    if totals.withheld > 0 {
+        output::note(
+            "the skipped settings would widen access, lift a limit or expire objects; use --overwrite --all-settings to restore them too",
+        );
     }
     if without_time > 0 {
         let objects = output::objects(without_time);

@@ -2,11 +2,14 @@
 //!
 //! The buckets' records are the source. Each copy reads the document before the records, and writes it by compare-and-set.
 
-use std::{error::Error, time::Duration};
+use std::{collections::BTreeSet, error::Error, time::Duration};
 
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use star::StarClient;
-use star_core::{config::Config, security::DenyRule};
+use star_core::{
+    config::Config,
+    security::{DenyRule, Selection},
+};
 use star_s3::buckets::{self, DenyStore};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -83,14 +86,52 @@ impl DenyRules {
     }
 
     /// Copies the rules after a restore, which may have brought policies back. Warns if native clients can avoid them.
-    pub(crate) async fn apply_restored(&self, client: &StarClient) {
-        let rules = Box::pin(buckets::deny_rules(client, &[])).await.unwrap_or_default();
-        let Some(DenyRule { bucket, .. }) = rules.first() else { return };
+    ///
+    /// Returns those of the `restored` buckets whose denies may then bind only S3 clients.
+    pub(crate) async fn apply_restored(&self, client: &StarClient, mut restored: BTreeSet<String>) -> Vec<String> {
+        let rules = match Box::pin(buckets::deny_rules(client, &[])).await {
+            Ok(rules) => rules,
+            Err(_) if restored.is_empty() => return Vec::new(),
+            Err(error) => {
+                let why = error.message();
+                output::note(format!(
+                    "cannot pass the restored policies on to the servers: {why}. Run the restore again"
+                ));
+                return restored.into_iter().collect();
+            }
+        };
+        let Some(DenyRule { bucket, .. }) = rules.first() else { return Vec::new() };
+        Box::pin(self.warn_of_unknown_keys(&rules, &restored)).await;
         let copied = async { self.copy(client, false).await.and(self.check_rules(bucket, &[]).await) };
-        if let Err(error) = copied.await {
-            let why = error.message();
+        let Err(error) = copied.await else { return Vec::new() };
+        let denying: BTreeSet<_> = rules.iter().map(|rule| &rule.bucket).collect();
+        let why = error.message();
+        for bucket in &denying {
             output::note(format!(
                 "warning: the policy of the bucket {bucket} has a Deny, which may bind only S3 clients: {why}"
+            ));
+        }
+        restored.retain(|bucket| denying.contains(bucket));
+        restored.into_iter().collect()
+    }
+
+    /// Warns of restored denies for keys that were revoked since the backup. They do not bind the replacements.
+    async fn warn_of_unknown_keys(&self, rules: &[DenyRule], restored: &BTreeSet<String>) {
+        let mut named = BTreeSet::new();
+        for rule in rules.iter().filter(|rule| restored.contains(&rule.bucket)) {
+            if let Selection::Only(ids) = &rule.key_ids {
+                named.extend(ids.iter().map(|id| (&rule.bucket, id)));
+            }
+        }
+        if named.is_empty() {
+            return;
+        }
+        // The copy of the rules reports why the keys are unreadable.
+        let Ok((_, keyring)) = async { self.admin().await?.read().await }.await else { return };
+        for (bucket, id) in named.into_iter().filter(|(_, id)| keyring.keys.iter().all(|key| key.id != **id)) {
+            output::note(format!(
+                "warning: the policy of the bucket {bucket} has a Deny for the key {id}, which the cluster lacks. Import that key, \
+                 or add the id of its replacement to the Deny"
             ));
         }
     }

@@ -124,6 +124,10 @@ impl History<'_> {
         self.unrecorded.as_ref().or(self.record.newest())
     }
 
+    pub(super) fn newest_recorded(&self) -> Option<&Entry> {
+        self.record.newest()
+    }
+
     pub(crate) fn count(&self) -> u64 {
         self.record.count() + u64::from(self.unrecorded.is_some())
     }

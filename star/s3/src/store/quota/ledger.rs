@@ -93,6 +93,13 @@ impl Store {
         }
     }
 
+    /// Empties the account of a deleted bucket. Its unreported deletes would otherwise be subtracted from the next bucket's usage.
+    pub(in crate::store) fn forget_usage(&self, bucket: &str) {
+        if let Some(ledger) = &self.ledger {
+            ledger.with(bucket, |account| *account = Account { reserved: account.reserved, ..Account::default() });
+        }
+    }
+
     /// Opens the account if it does not exist, and starts the task that reports its changes.
     async fn with_account<T>(
         &self,

@@ -1,0 +1,127 @@
+//! Finds the keys of versioned buckets whose current version is not the backup's after all versions are merged.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use star_core::planted::is_planted;
+
+use super::{KEYS_IN_FLIGHT, Merger};
+use crate::{
+    error::S3Error,
+    store::{Name, Newest, SavedObject, SavedVersion, hash},
+};
+
+/// The most keys that one restore remembers for the check of their current versions.
+const DIFFERING_MAX: usize = 500_000;
+
+/// A key whose current version was not the backup's.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CurrentOutcome {
+    /// Its `bucket/key`.
+    pub object: String,
+    /// What has become of it.
+    pub status: Result<CurrentStatus, S3Error>,
+}
+
+/// Whether the backup's version of a key was made current.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CurrentStatus {
+    /// Another version stays current.
+    NotCurrent {
+        /// The id of that version or delete marker.
+        version_id: Option<String>,
+        /// Whether the key has no object in the cluster.
+        is_deleted: bool,
+        /// Whether the key has no object in the backup.
+        is_deleted_in_backup: bool,
+    },
+    /// A copy of the backup's version was added.
+    MadeCurrent {
+        /// Whether that is a delete marker.
+        is_deleted: bool,
+    },
+}
+
+/// What the passes of a restore have seen of the keys of versioned buckets.
+#[derive(Debug, Default)]
+pub(super) struct Differences {
+    /// The hashes of the keys that have an object in the backup. A collision can only hide that a key is deleted there.
+    objects: BTreeMap<u64, SavedObject>,
+    /// The keys that may have another current version, with the backup's; `None` if they are deleted there.
+    keys: BTreeMap<Name, Option<SavedVersion>>,
+    /// The number of such keys beyond [`DIFFERING_MAX`].
+    unchecked: u64,
+    /// The key of the last merged records. Its records in the next batch are older ones.
+    pub(super) last_merged: Option<Name>,
+    /// The buckets that had no versioning while their objects were restored, so that `objects` lacks those.
+    pub(super) late_buckets: BTreeSet<String>,
+}
+
+impl Differences {
+    pub(super) fn add_object(&mut self, name: &Name, object: SavedObject) {
+        self.objects.insert(hash(name.as_str()) as u64, object);
+    }
+
+    pub(super) fn object(&self, name: &Name) -> SavedObject {
+        let unknown =
+            if self.late_buckets.contains(name.bucket()) { SavedObject::Ordinary } else { SavedObject::Absent };
+        self.objects.get(&(hash(name.as_str()) as u64)).copied().unwrap_or(unknown)
+    }
+
+    pub(super) fn add(&mut self, name: Name, saved: Option<SavedVersion>) {
+        if self.keys.len() < DIFFERING_MAX {
+            self.keys.insert(name, saved);
+        } else {
+            self.unchecked += 1;
+        }
+    }
+
+    /// Records which version is the newest after the merge of a key's newest records.
+    ///
+    /// A key may have changed between the backup's reads of its object and of its records. The records then count.
+    pub(super) fn add_merged(&mut self, name: &Name, newest: &Newest, may_be_lost: bool) {
+        if self.last_merged.as_ref() == Some(name) {
+            return;
+        }
+        if self.object(name) != SavedObject::Absent {
+            if let (Some(Some(saved)), Newest::Saved { content_id, is_added }) = (self.keys.get(name), newest)
+                && saved.is_recorded
+                && (*is_added || content_id.as_ref() != Some(&saved.content_id))
+            {
+                self.keys.remove(name);
+            }
+        } else if !may_be_lost {
+            match newest {
+                Newest::Other { has_object: true } | Newest::Saved { content_id: Some(_), is_added: true } => {
+                    self.add(name.clone(), None);
+                }
+                _ => drop(self.keys.remove(name)),
+            }
+        }
+    }
+}
+
+impl Merger {
+    /// Checks the current versions of some more keys, after all three passes. Returns `None` when no key is left.
+    ///
+    /// With [`MergeOptions::make_current`](super::MergeOptions::make_current), it adds a version to each key that differs.
+    pub async fn settle_current(&self) -> Option<Vec<CurrentOutcome>> {
+        let next = || self.differences.borrow_mut().keys.pop_first();
+        let batch: Vec<_> = std::iter::from_fn(next).take(KEYS_IN_FLIGHT).collect();
+        if batch.is_empty() || is_planted("restore-ignores-current") {
+            return None;
+        }
+        let settle = async |(name, saved): (Name, Option<SavedVersion>)| {
+            let status = Box::pin(self.store.settle_current(&name, saved.as_ref(), self.options)).await;
+            Some(CurrentOutcome { object: name.as_str().to_owned(), status: status.transpose()? })
+        };
+        Some(join_all(batch.into_iter().map(settle)).await.into_iter().flatten().collect())
+    }
+
+    /// Returns the number of keys that may have another current version, and that were too many to check.
+    pub fn unchecked_keys(&self) -> u64 {
+        self.differences.borrow().unchecked
+    }
+}

@@ -1,0 +1,140 @@
+//! Merges the settings of a backup's bucket with those in a cluster.
+
+use std::rc::Rc;
+
+use star_client::Version;
+use star_core::planted::is_planted;
+
+use super::{Acl, Backoff, Bucket, Ownership, Records, Space, Store, Versioning, decode, encode, statements};
+use crate::{
+    error::Result,
+    lifecycle::rules,
+    restore::{MergeOptions, Merged},
+};
+
+/// The result of a merge.
+pub(crate) struct MergedBucket {
+    pub(crate) outcome: Merged,
+    pub(crate) bucket: Bucket,
+    /// The names of the backup's settings that would widen access, lift a limit or expire objects, and were not restored.
+    pub(crate) withheld: Vec<&'static str>,
+}
+
+/// Returns a bucket's settings after a restore. Versioning and object lock are turned on, but never off.
+fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
+    let mut merged = if overwrites { saved.clone() } else { live.clone() };
+    merged.format = live.format;
+    merged.has_object_lock = live.has_object_lock || saved.has_object_lock;
+    merged.default_retention = merged.default_retention.or(live.default_retention);
+    merged.versioning = match (live.versioning, saved.versioning) {
+        _ if merged.has_object_lock => Versioning::Enabled,
+        (Versioning::Never, saved) => saved,
+        (_, Versioning::Enabled) if overwrites => Versioning::Enabled,
+        (kept, _) => kept,
+    };
+    merged.copy_authors(live);
+    merged
+}
+
+/// Puts back those settings of `live` that `merged` would weaken, and returns their names.
+fn withhold(merged: &mut Bucket, live: &Bucket) -> Vec<&'static str> {
+    let mut withheld = Vec::new();
+    let old = statements::split(live.access.policy_text());
+    let new = statements::split(merged.access.policy_text());
+    if old.iter().any(|it| it.is_deny && !new.contains(it)) || new.iter().any(|it| !it.is_deny && !old.contains(it)) {
+        merged.access.set_policy(live.access.policy_text().map(str::to_owned));
+        withheld.push("policy");
+    }
+    if ![Acl::Private, live.access.acl].contains(&merged.access.acl) {
+        merged.access.acl = live.access.acl;
+        withheld.push("ACL");
+    }
+    let has_acls = |bucket: &Bucket| bucket.access.ownership.is_some_and(Ownership::enables_acls);
+    if has_acls(merged) && !has_acls(live) {
+        merged.access.ownership = live.access.ownership;
+        withheld.push("ownership controls");
+    }
+    // Rules of a newer release may expire anything.
+    let added = merged.lifecycle.as_ref().map(|new| rules::newly_expiring(live.lifecycle.as_ref(), new));
+    if added.is_some_and(|prefixes| !prefixes.is_ok_and(|prefixes| prefixes.is_empty())) {
+        merged.lifecycle.clone_from(&live.lifecycle);
+        withheld.push("lifecycle rules");
+    }
+    withheld.extend(merged.restrict(live));
+    merged.copy_authors(live);
+    withheld
+}
+
+/// Merges the settings of a bucket that exists.
+fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> MergedBucket {
+    let mut bucket = merged_settings(live, saved, options.overwrite);
+    let wanted = merged_settings(live, saved, true).created_at(bucket.created_ms);
+    let is_careful = options.overwrite && !options.all_settings && !is_planted("restore-widens-access");
+    let withheld = if is_careful { withhold(&mut bucket, live) } else { Vec::new() };
+    let outcome = match () {
+        () if encode(&bucket.clone().reopened(&live.name)) != encode(&wanted) => Merged::Conflict,
+        () if encode(&bucket) == encode(live) => Merged::Unchanged,
+        () => Merged::Restored,
+    };
+    MergedBucket { outcome, bucket, withheld }
+}
+
+/// Returns the settings of a bucket that is missing. `kept` has the restrictions that it has left.
+fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -> MergedBucket {
+    let mut bucket = saved.clone();
+    let kept = kept.filter(|_| !(options.overwrite && options.all_settings));
+    let withheld = kept.map(|kept| bucket.restrict(kept)).unwrap_or_default();
+    MergedBucket { outcome: if withheld.is_empty() { Merged::Restored } else { Merged::Conflict }, bucket, withheld }
+}
+
+impl Store {
+    pub(crate) async fn merge_bucket(&self, name: &str, value: &[u8], options: MergeOptions) -> Result<MergedBucket> {
+        let key = Records::Bucket.key(name, "");
+        let saved = decode::<Bucket>(&key, value)?.reopened(name);
+        let mut backoff = Backoff::default();
+        loop {
+            backoff.wait().await?;
+            let live = self.find_bucket(name).await?;
+            let kept = if live.is_none() { self.kept_restrictions(name).await? } else { None };
+            let mut merged = match &live {
+                Some(live) => merge_existing(live, &saved, options),
+                None => merge_missing(kept.as_ref(), &saved, options),
+            };
+            if options.dry_run || live.as_ref().is_some_and(|live| encode(&merged.bucket) == encode(&**live)) {
+                return Ok(merged);
+            }
+            merged.bucket = merged.bucket.reopened(name);
+            if live.is_none() {
+                merged.bucket.format = self.fix_cluster_format().await?;
+            }
+            let expected = live.as_ref().map_or(Version(0), |live| live.version);
+            if self.write_record(&key, &merged.bucket, expected, Space::Ordinary).await?.is_none() {
+                continue;
+            }
+            if live.is_none() {
+                self.take_over_restrictions(name, kept.map(|kept| kept.version)).await?;
+            }
+            return Ok(merged);
+        }
+    }
+
+    /// Turns on a bucket's versioning, and object lock if it `needs_lock`. Creates the bucket if it is missing.
+    pub(crate) async fn versioned_bucket(
+        &self,
+        name: &str,
+        needs_lock: bool,
+        options: MergeOptions,
+    ) -> Result<(Merged, Rc<Bucket>)> {
+        let suffices = |bucket: &Bucket| bucket.is_versioned() && (bucket.has_object_lock || !needs_lock);
+        let mut needed = match self.find_bucket(name).await? {
+            Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
+            Some(bucket) => Rc::unwrap_or_clone(bucket),
+            None => Bucket::default().created_at(star_core::Clock.unix_ms()),
+        };
+        needed.versioning = Versioning::Enabled;
+        needed.has_object_lock |= needs_lock;
+        let options = MergeOptions { overwrite: false, ..options };
+        let merged = self.merge_bucket(name, encode(&needed).as_bytes(), options).await?;
+        Ok((merged.outcome, Rc::new(merged.bucket)))
+    }
+}
