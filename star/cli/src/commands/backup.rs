@@ -13,7 +13,7 @@ use star_backup::{
     backup::{self, Event, Options, Summary},
     file::{Item, Reader},
 };
-use star_s3::restore::{is_match, is_selected};
+use star_s3::restore::{classify, is_match, is_selected};
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
@@ -39,7 +39,7 @@ Objects keep their content type, metadata, modification time and expiry time. On
 A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
 Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
 It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.
-If --prefix matches nothing, the command fails rather than replace a backup that has objects.";
+A backup without objects does not replace one that has objects. Nor does one whose key may not read S3 buckets replace one that has them.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -105,9 +105,17 @@ async fn to_file(global: &GlobalArgs, args: &BackupArgs, name: &str) -> CliResul
     let failed = |error| unwritable(name, &error);
     let (report, file) = copy(global, args, AtomicFile::create(&args.file).map_err(failed)?, name).await?;
     let prefix = args.selection.prefix();
-    if matches_nothing(&prefix, report.summary) && file.is_regular() && may_have_objects(&args.file, name, &prefix) {
+    if matches_nothing(report.summary) && file.is_regular() && may_have_objects(&args.file, name, &prefix) {
         let error = CliError::new(format!("{name} is unchanged, because the new backup would have no objects"));
-        return Err(error.hint("check the prefix. To save an empty backup, remove the file or choose another name"));
+        return Err(error.hint(
+            "check the cluster and the prefix. To save an empty backup, remove the file or choose another name",
+        ));
+    }
+    if report.summary.lacks_records && file.is_regular() && has_buckets(&args.file, name) {
+        let error = CliError::new(format!(
+            "{name} is unchanged, because it has S3 buckets, and the new backup would have none"
+        ));
+        return Err(error.hint("use an admin key, or choose another name"));
     }
     let mut saved = name.to_owned();
     if report.summary.is_complete() {
@@ -154,18 +162,30 @@ where
             "warning: the backup has no S3 buckets or versions, because the client key may not read them: {hint}"
         ));
     }
-    if let Some(bucket) = args.selection.bucket.as_ref().filter(|_| summary.objects == 0 && summary.is_complete()) {
+    if let Some(bucket) = args.selection.bucket.as_ref().filter(|_| matches_nothing(summary)) {
         let error = CliError::new(format!("there is no bucket {bucket:?}"));
         return Err(error.hint("check the name, and that the client key may read the bucket"));
     }
-    if matches_nothing(&options.prefix, summary) {
+    if matches_nothing(summary) && !options.prefix.is_empty() {
         output::note(format!("warning: no key starts with {:?}", options.prefix));
     }
     Ok((Report { summary, flaws }, out))
 }
 
-fn matches_nothing(prefix: &str, summary: Summary) -> bool {
-    !prefix.is_empty() && !summary.has_matches && summary.is_complete()
+fn matches_nothing(summary: Summary) -> bool {
+    !summary.has_matches && summary.is_complete()
+}
+
+/// Returns whether a file is a backup with the settings or the versions of an S3 bucket.
+fn has_buckets(path: &Path, name: &str) -> bool {
+    let Ok(file) = File::open(path) else { return false };
+    let Ok(mut reader) = Reader::new(&file, name) else { return false };
+    while let Ok(Some(item)) = reader.next_item() {
+        if matches!(item, Item::Object(record) if classify(&record.header.key).bucket.is_some()) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns `false` if a file is missing or empty, or is an intact backup of nothing but the settings of the bucket of `prefix`.
@@ -210,6 +230,9 @@ impl Report {
         }
         let Summary { objects, value_bytes, .. } = self.summary;
         let mut line = json!({"status": "OK", "file": name, "objects": objects, "value_bytes": value_bytes});
+        if self.summary.lacks_records {
+            line["lacks_buckets"] = true.into();
+        }
         self.flaws.extend_json(&mut line);
         output::json_line(&line)
     }
