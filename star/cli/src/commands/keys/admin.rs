@@ -99,12 +99,17 @@ impl<'a> Admin<'a> {
         self.update(insert).await
     }
 
-    /// Fails while a server or a gateway of an earlier release may run. Those know neither rights by action nor deny rules.
-    pub(crate) async fn check_upgraded(&self) -> Result<(), CliError> {
-        let mut options = connection::options(&self.config, WAIT_MAX, Transport::Tcp);
+    /// Connects a client with all rights, whose requests give up after `timeout`.
+    pub(super) async fn client(&self, timeout: Duration) -> Result<StarClient, CliError> {
+        let mut options = connection::options(&self.config, timeout, Transport::Tcp);
         options.network.credentials = self.config.admin_credentials();
         let addrs: Vec<_> = self.known.iter().map(|(_, addr)| addr.clone()).collect();
-        let client = Box::pin(StarClient::connect(&addrs, options)).await?;
+        Ok(Box::pin(StarClient::connect(&addrs, options)).await?)
+    }
+
+    /// Fails while a server or a gateway of an earlier release may run. Those know neither rights by action nor deny rules.
+    pub(crate) async fn check_upgraded(&self) -> Result<(), CliError> {
+        let client = self.client(WAIT_MAX).await?;
         let status =
             Box::pin(star_s3::upgrade::status(&client)).await.map_err(|error| CliError::new(error.message()))?;
         if !status.has_only_new_servers {

@@ -13,6 +13,7 @@ use star_core::{
 
 use super::{
     admin::{Admin, check_name, read_small, security},
+    denies::Denies,
     report,
 };
 use crate::{atomic_file::AtomicFile, error::CliError, output};
@@ -163,12 +164,16 @@ fn describe(rights: &Rights) -> String {
 
 pub(super) async fn revoke(admin: &Admin<'_>, name: &str) -> Result<(), CliError> {
     let key = find(&admin.read().await?.1, name)?.clone();
-    if admin.remove(&key.id).await?.is_required != Some(true) {
+    let keyring = admin.remove(&key.id).await?;
+    if keyring.is_required != Some(true) {
         output::note(
             "warning: the cluster is open, so that client can still connect without a key. `star keys require` closes it",
         );
     }
-    report(admin.global, json!({"name": key.name, "id": key.id}), &format!("revoked the key {}", key.name))
+    let denies = Denies::find(admin, &keyring, |id| *id == key.id).await;
+    denies.warn(Some(&key.id));
+    let fields = denies.extend_json(json!({"name": key.name, "id": key.id}));
+    report(admin.global, fields, &format!("revoked the key {}", key.name))
 }
 
 pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
@@ -186,7 +191,9 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
         empty.deny_rules = old.unwrap_or_default().deny_rules;
         empty.is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
         if admin.write(revision, &empty).await? {
-            return report(admin.global, json!({}), "revoked all keys");
+            let denies = Denies::find(admin, &empty, |_| true).await;
+            denies.warn(None);
+            return report(admin.global, denies.extend_json(json!({})), "revoked all keys");
         }
     }
 }
@@ -216,8 +223,12 @@ pub(super) async fn import(admin: &Admin<'_>, path: &Path) -> Result<(), CliErro
         Ok(())
     };
     let after = admin.update(merge).await?;
-    for key in saved.keys.iter().filter(|key| !after.keys.contains(key)) {
-        output::note(format!("skipped {}: the cluster has another key of that name or id", key.name));
+    let works = |key: &KeyRecord| {
+        after.keys.iter().any(|other| (&other.id, &other.secret, &other.rights) == (&key.id, &key.secret, &key.rights))
+    };
+    let skipped: Vec<_> = saved.keys.iter().filter(|key| !works(key)).map(|key| &*key.name).collect();
+    for name in &skipped {
+        output::note(format!("skipped {name}: the cluster has another key of that name or id"));
     }
     let added: Vec<_> = saved
         .keys
@@ -226,7 +237,12 @@ pub(super) async fn import(admin: &Admin<'_>, path: &Path) -> Result<(), CliErro
         .map(|key| &*key.name)
         .collect();
     let names = if added.is_empty() { String::new() } else { format!(": {}", added.join(" ")) };
-    report(admin.global, json!({"added": added}), &format!("added {}{names}", keys(added.len())))
+    let text = format!("added {}{names}", keys(added.len()));
+    if skipped.is_empty() {
+        return report(admin.global, json!({"added": added}), &text);
+    }
+    let error = CliError::new(format!("{text}; skipped {}: {}", keys(skipped.len()), skipped.join(" ")));
+    Err(error.hint("clients with the skipped keys are refused. To use those, revoke the cluster's keys of these names, and import again"))
 }
 
 fn keys(count: usize) -> String {

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 mod clients;
 pub(crate) mod credentials;
+mod denies;
 mod require;
 mod rotate;
 
@@ -28,6 +29,7 @@ Examples:
   star keys add app --write app/ --credentials -  keep the ID:SECRET of another S3 server, from stdin
   STAR_KEY_FILE=shop.key star get img/logo        use it
   star keys require                               refuse clients without a key from now on
+  star keys denies shop                           list the buckets whose policies deny it something
   star keys revoke shop                           cut that client off
 
 These commands need the key folder: `keys` beside the configuration file, or [cluster] keys_directory.
@@ -83,6 +85,11 @@ enum What {
     /// List the client keys and their rights
     #[command(visible_alias = "ls")]
     List,
+    /// List the buckets whose policies have a Deny that names a key
+    Denies {
+        /// The key's name or id; the id of a revoked key
+        name: String,
+    },
     /// Revoke a client key, also for its open connections
     Revoke {
         /// The key's name or id
@@ -146,6 +153,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
                 clients::add(&admin, name, rights, credentials, output.as_deref()).await
             }
             What::List => clients::list(&admin).await,
+            What::Denies { name } => denies::list(&admin, name).await,
             What::Revoke { name: Some(name), .. } => clients::revoke(&admin, name).await,
             What::Revoke { name: None, .. } => clients::revoke_all(&admin).await,
             What::File { name, output } => clients::write_again(&admin, name, output.as_deref()).await,
