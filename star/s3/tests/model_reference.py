@@ -242,7 +242,9 @@ class Model:
         """Restores an object that was no recorded version, like a native write."""
         for version in self.keys[key]:
             if version.recorded is Recorded.YES:
-                has_its_id = version.id in ("null", saved.id) or version.was_demoted
+                # A native write loses the id null to a restore. Its new id is its version in Star, with leading zeros.
+                was_renamed = version.order == saved.order and (version.id or "").startswith("0" * 16)
+                has_its_id = version.id in ("null", saved.id) or version.was_demoted or was_renamed
                 if has_its_id and (version.etag, version.modified) == (saved.etag, saved.modified):
                     return Restored.AS_VERSION
             elif (version.body, version.tags, version.modified) == (saved.body, saved.tags, saved.modified):
