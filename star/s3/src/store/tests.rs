@@ -188,9 +188,11 @@ async fn a_delayed_delete_spares_a_version_that_a_restore_has_brought_back() {
 
         fixture.store.client.put(&key, "two", content.options(), Condition::Always).await.unwrap();
         let bucket = fixture.bucket().await;
-        let outcomes =
-            fixture.store.merge_versions(&bucket, &fixture.name, &saved, false, MergeOptions::default()).await;
-        let statuses: Vec<_> = outcomes.unwrap().iter().map(|outcome| outcome.status).collect();
+        let outcomes = fixture
+            .store
+            .merge_versions(&bucket, &fixture.name, &saved, SavedObject::Version, false, MergeOptions::default())
+            .await;
+        let statuses: Vec<_> = outcomes.unwrap().0.iter().map(|outcome| outcome.status).collect();
         assert_eq!(statuses, [VersionStatus::Restored, VersionStatus::Unchanged]);
         fixture.complete(revision, record).await;
         assert_eq!(fixture.entries(None).await, saved);
@@ -211,8 +213,15 @@ async fn a_restore_publishes_the_newest_version_after_a_lost_write() {
 
         let bucket = fixture.bucket().await;
         for status in [VersionStatus::Restored, VersionStatus::Unchanged] {
-            let merged = fixture.store.merge_versions(&bucket, &fixture.name, &saved, false, MergeOptions::default());
-            assert_eq!(merged.await.unwrap()[0].status, status);
+            let merged = fixture.store.merge_versions(
+                &bucket,
+                &fixture.name,
+                &saved,
+                SavedObject::Version,
+                false,
+                MergeOptions::default(),
+            );
+            assert_eq!(merged.await.unwrap().0[0].status, status);
             assert_eq!(fixture.entries(None).await, saved);
             assert_eq!(fixture.native().await.as_deref(), Some("two"));
         }
