@@ -48,7 +48,8 @@ async function add() {
 
 /** @param {Key} key */
 async function revoke({ name, id }) {
-  const body = [html("p", {}, "Its clients lose their access at once. This cannot be undone.")];
+  const denies = `A Deny that names it in a bucket's policy does not bind its replacement. "star keys denies ${id}" lists those buckets.`;
+  const body = [html("p", {}, "Its clients lose their access at once. This cannot be undone."), html("p", {}, denies)];
   const submit = () => call("DELETE", "keys", { id });
   if (await dialog({ title: `Revoke the key ${name}?`, body, confirm: "Revoke", isDestructive: true, submit })) await show();
 }
