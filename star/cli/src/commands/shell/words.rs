@@ -10,8 +10,8 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
         match (letter, quote) {
             (_, Some(open)) if letter == open => quote = None,
             ('\\', None | Some('"')) => match letters.next() {
-                // As in a POSIX shell, so that "C:\new" keeps its backslash.
-                Some(other) if quote.is_some() && !matches!(other, '"' | '\\') => {
+                // A letter needs no escape, so "C:\new" keeps its backslash.
+                Some(other) if quote.is_some() && other.is_alphanumeric() => {
                     word.get_or_insert_default().extend([letter, other]);
                 }
                 Some(escaped) => word.get_or_insert_default().push(escaped),
