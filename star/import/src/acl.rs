@@ -8,9 +8,10 @@ pub(crate) const PRIVATE: &str = "private";
 pub(crate) const NOT_CANNED: &str =
     "its ACL has grants that Star lacks, so it is private. Use a bucket policy, or `star keys add`";
 
-/// Returns the name of the canned ACL that an `AccessControlPolicy` equals.
-pub(crate) fn canned(policy: &Element) -> Option<&'static str> {
-    let owner = policy.child("Owner").and_then(|owner| owner.text_of("ID")).unwrap_or_default();
+/// Returns the name of the canned ACL that an `AccessControlPolicy` equals. `key_id` is that of the key that has read it.
+pub(crate) fn canned(policy: &Element, key_id: &str) -> Option<&'static str> {
+    // Garage names no owner, and shows the rights of the key that asks.
+    let owner = policy.child("Owner").map_or(key_id, |owner| owner.text_of("ID").unwrap_or_default());
     let mut grants = BTreeSet::new();
     for grant in policy.all("AccessControlList").flat_map(|list| &list.children) {
         let field = |name| grant.child("Grantee").and_then(|grantee| grantee.text_of(name)).unwrap_or_default();
@@ -27,4 +28,10 @@ pub(crate) fn canned(policy: &Element) -> Option<&'static str> {
         [("AllUsers", "READ"), ("AllUsers", "WRITE")] => Some("public-read-write"),
         _ => None,
     }
+}
+
+/// Returns whether the first canned ACL allows more than the second.
+pub(crate) fn is_wider(first: &str, second: &str) -> bool {
+    let rank = |name| ["authenticated-read", "public-read", "public-read-write"].iter().position(|it| *it == name);
+    rank(first) > rank(second)
 }

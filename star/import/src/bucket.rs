@@ -1,4 +1,4 @@
-//! Imports one bucket: walks its listing, and hands each key to a concurrent job.
+//! Imports one bucket: runs a concurrent job for each key, and reports what remains different.
 
 use std::{
     cell::{Cell, RefCell},
@@ -6,14 +6,10 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use star_s3::import::{Cursor, SourceId, Target};
-use tokio::sync::{mpsc, oneshot};
+use star_s3::import::{SourceId, Target};
+use tokio::sync::mpsc;
 
-use crate::{
-    Error, Event, Failure, Import, Problem, ProblemKind, Result, Setting,
-    key::Job,
-    source::{Listed, Listing, PAGE_ENTRIES},
-};
+use crate::{Error, Event, Failure, Import, Problem, ProblemKind, Result, Setting};
 
 pub(crate) struct BucketImport<'a> {
     pub(crate) import: &'a Import<'a>,
@@ -28,6 +24,8 @@ pub(crate) struct BucketImport<'a> {
     pub(crate) may_have_acls: Cell<bool>,
     /// Whether a version may be missing in Star.
     pub(crate) has_gaps: Cell<bool>,
+    /// The keys that the caller has named, and that have no job yet.
+    pub(crate) named: RefCell<BTreeSet<String>>,
     reported: RefCell<BTreeSet<&'static str>>,
 }
 
@@ -41,8 +39,9 @@ impl<'a> BucketImport<'a> {
             is_versioned: Cell::new(false),
             must_probe_locks: Cell::new(false),
             may_have_tags: Cell::new(true),
-            may_have_acls: Cell::new(!import.options.skipped.contains(&Setting::Acl)),
+            may_have_acls: Cell::new(true),
             has_gaps: Cell::new(false),
+            named: RefCell::new(import.options.keys.get(name).cloned().unwrap_or_default()),
             reported: RefCell::default(),
         }
     }
@@ -52,77 +51,40 @@ impl<'a> BucketImport<'a> {
             return Ok(());
         }
         Box::pin(self.copy_first_settings()).await?;
+        let before = self.import.summary().unaccounted();
         let (sender, mut receiver) = mpsc::channel(self.import.options.parallel);
         let jobs = stream::poll_fn(|context| receiver.poll_recv(context)).map(Ok);
         let work = jobs.try_for_each_concurrent(self.import.options.parallel, |job| Box::pin(self.run_job(job)));
         // After a failed listing, the jobs that have begun still finish.
-        let (listed, ()) = tokio::try_join!(async { Ok(Box::pin(self.list(sender)).await) }, work)?;
+        let (listed, ()) = tokio::try_join!(async { Ok(Box::pin(self.walk(sender)).await) }, work)?;
+        let missing = self.import.summary().unaccounted() - before;
+        if listed.is_err() {
+            self.import.count(|summary| summary.reported += missing.max(0) as u64);
+        } else if missing != 0 {
+            let message = format!(
+                "the listed versions and those that were copied, unchanged or reported differ by {missing}. \
+                This is a bug in Star: keep the source, and report it"
+            );
+            self.report(None, None, ProblemKind::Failed, message);
+            self.has_gaps.set(true);
+        }
         listed?;
         Box::pin(self.copy_last_settings()).await
     }
 
-    /// Sends a job for each key of either side.
-    async fn list(&self, jobs: mpsc::Sender<Job>) -> Result<()> {
-        let mut listing = Listing::new(self.name, &self.import.options.prefix, self.is_versioned.get());
-        let mut open: Option<Job> = None;
-        // The keys in Star up to this one have a job.
-        let mut covered = String::new();
-        while let Some(page) = listing.next_page(&self.import.source).await? {
-            self.import.count(|summary| summary.listed += page.len() as u64);
-            let keys: BTreeSet<_> = page.iter().map(|listed| listed.key.clone()).collect();
-            for (index, Listed { key, version, is_latest }) in page.into_iter().enumerate() {
-                let mut job = match open.take() {
-                    // A server may list a key from its start again if the marker's version was deleted.
-                    Some(job) if job.key == key && is_latest && index == 0 => Job::new(key),
-                    Some(job) if job.key == key && job.versions.len() < PAGE_ENTRIES => job,
-                    Some(mut job) => {
-                        let mut next = Job::new(key);
-                        if job.key == next.key {
-                            let (sender, receiver) = oneshot::channel::<Cursor>();
-                            job.older = Some(sender);
-                            next.newer = Some(receiver);
-                        }
-                        jobs.send(job).await.ok();
-                        next
-                    }
-                    None => Job::new(key),
-                };
-                job.versions.push(version);
-                open = Some(job);
-            }
-            if let Some(last) = keys.last().filter(|last| **last > covered) {
-                self.list_unlisted(&jobs, &covered, Some(last), &keys).await?;
-                covered.clone_from(last);
-            }
-        }
-        if let Some(job) = open {
-            jobs.send(job).await.ok();
-        }
-        self.list_unlisted(&jobs, &covered, None, &BTreeSet::new()).await
+    pub(crate) fn is_skipped(&self, setting: Setting) -> bool {
+        self.import.options.skipped.contains(&setting) || self.is_skipped_here(setting)
     }
 
-    /// Sends jobs for Star's keys behind `after`, up to `last`, that the source has not `listed`.
-    async fn list_unlisted(
-        &self,
-        jobs: &mpsc::Sender<Job>,
-        after: &str,
-        last: Option<&String>,
-        listed: &BTreeSet<String>,
-    ) -> Result<()> {
-        let mut after = after.to_owned();
-        loop {
-            let keys = self.target.keys(&self.import.options.prefix, &after).await?;
-            let Some(end) = keys.last() else { return Ok(()) };
-            after.clone_from(end);
-            for key in keys {
-                if last.is_some_and(|last| key > *last) {
-                    return Ok(());
-                }
-                if !listed.contains(&key) {
-                    jobs.send(Job::new(key)).await.ok();
-                }
-            }
-        }
+    /// Returns whether a setting is skipped for this bucket by name.
+    pub(crate) fn is_skipped_here(&self, setting: Setting) -> bool {
+        self.import.options.skipped_in_bucket.iter().any(|(bucket, it)| bucket == self.name && *it == setting)
+    }
+
+    /// Appends the flag that accepts a difference in this bucket.
+    pub(crate) fn with_advice(&self, setting: Setting, message: &str) -> String {
+        let message = message.trim_end_matches('.');
+        format!("{message}. To accept the difference, pass --skip {}:{}", self.name, setting.name())
     }
 
     /// Reports a problem of an object, or else of the bucket.
@@ -147,11 +109,18 @@ impl<'a> BucketImport<'a> {
 
     /// Reports the first problem of a setting, unless the setting is skipped.
     pub(crate) fn report_setting(&self, setting: Setting, kind: ProblemKind, message: impl Into<String>) {
-        let name = setting.name();
-        if !self.import.options.skipped.contains(&setting) && self.reported.borrow_mut().insert(name) {
+        if !self.is_skipped(setting) && self.reported.borrow_mut().insert(setting.name()) {
+            let is_final = [ProblemKind::Unsupported, ProblemKind::Conflict].contains(&kind);
+            let may_accept = is_final && Setting::OPTIONAL.contains(&setting);
             let message = message.into();
-            self.emit(&Problem { kind, bucket: self.name, key: None, version_id: None, setting: Some(name), message });
+            self.emit_setting(setting, kind, if may_accept { self.with_advice(setting, &message) } else { message });
         }
+    }
+
+    /// Reports a problem of a setting, even if that is skipped or has another one.
+    pub(crate) fn emit_setting(&self, setting: Setting, kind: ProblemKind, message: String) {
+        let setting = Some(setting.name());
+        self.emit(&Problem { kind, bucket: self.name, key: None, version_id: None, setting, message });
     }
 
     /// Warns once about a subject.

@@ -1,19 +1,21 @@
 //! Reads one version from the source, and verifies it.
 
+use std::cell::Cell;
+
 use hyper::HeaderMap;
 use star_core::planted::is_planted;
 use star_s3::import::{Description, Digest, Digester, Prepared, Slot, Upload, Version};
 
 use crate::{
-    Failure, ProblemKind, Result, Setting, Summary, acl,
+    Failure, ProblemKind, Result, Setting, SourceError, Summary, acl,
     bucket::BucketImport,
     source::{Download, SourceObject, header},
 };
 
 pub(crate) const ACLS_DISABLED: &str = "the source has public ACLs, which take no effect while the bucket's ACLs are disabled. \
-    Enable them with PutBucketOwnershipControls, or pass --skip acl";
-pub(crate) const NOT_ENCRYPTED: &str =
-    "Star does not encrypt stored data. Encrypt its disks, and pass --skip encryption";
+    Enable them with PutBucketOwnershipControls";
+const ACLS_IGNORED: &str = "objects have public ACLs, which SeaweedFS does not enforce. They stay private in Star";
+pub(crate) const NOT_ENCRYPTED: &str = "Star does not encrypt stored data. Encrypt its disks";
 
 /// What an entity tag says about the bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,6 +35,13 @@ impl Etag {
             Some(Ok(count @ 1..=10_000)) => Self::Parts(count),
             Some(_) => Self::Opaque,
         }
+    }
+}
+
+/// Records that the source lacks an operation on objects. Status 405 may be about one version only, such as a new delete marker.
+fn stop_asking(may_have: &Cell<bool>, error: &SourceError) {
+    if error.status() != 405 {
+        may_have.set(false);
     }
 }
 
@@ -140,7 +149,7 @@ impl BucketImport<'_> {
             match object.tags().await {
                 Ok(tags) => description.set_tags(tags),
                 Err(error) if error.is_denied() => denied("tags"),
-                Err(error) if error.is_not_implemented() && !has_tags => self.may_have_tags.set(false),
+                Err(error) if error.is_not_implemented() && !has_tags => stop_asking(&self.may_have_tags, &error),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -148,20 +157,33 @@ impl BucketImport<'_> {
         if self.must_probe_locks.get() {
             if object.may_read_lock().await? { self.must_probe_locks.set(false) } else { denied("lock") }
         }
-        if !is_minio && self.may_have_acls.get() {
-            match object.document("acl").await.map(|policy| acl::canned(&policy)) {
+        if !is_minio && self.may_have_acls.get() && !self.is_skipped(Setting::Acl) {
+            match object.canned_acl().await {
                 Ok(Some(acl::PRIVATE)) => {}
+                Ok(Some(_)) if object.source.is_seaweedfs() => {
+                    self.report_setting(Setting::Acl, ProblemKind::Unsupported, ACLS_IGNORED);
+                }
                 Ok(Some(name)) => {
                     description.set_acl(name);
                     self.check_acls_enabled().await?;
                 }
-                Ok(None) => self.omit(object, acl::NOT_CANNED),
+                Ok(None) => self.omit(object, &self.with_advice(Setting::Acl, acl::NOT_CANNED)),
                 Err(error) if error.is_denied() => denied("ACL"),
-                Err(error) if error.is_not_implemented() => self.may_have_acls.set(false),
+                Err(error) if error.is_not_implemented() => stop_asking(&self.may_have_acls, &error),
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(is_complete)
+    }
+
+    /// Fails if ACLs are skipped, and an earlier run has imported one that allows more than the source does now.
+    pub(crate) async fn check_kept_acl(&self, object: &SourceObject<'_>, kept: &str) -> Result<()> {
+        if self.target.has_acls().await? && acl::is_wider(kept, object.canned_acl().await?.unwrap_or(acl::PRIVATE)) {
+            let why =
+                format!("ACLs are skipped, so it stays {kept}, which it no longer is at the source. Change it in Star");
+            return Err(Failure::Conflict(why));
+        }
+        Ok(())
     }
 
     pub(crate) async fn check_acls_enabled(&self) -> Result<()> {
@@ -176,11 +198,11 @@ impl BucketImport<'_> {
             self.report_setting(Setting::Encryption, ProblemKind::Unsupported, NOT_ENCRYPTED);
         }
         if !["", "STANDARD"].contains(&header(headers, "x-amz-storage-class")) {
-            let message = "Star has only the storage class STANDARD. Pass --skip storage-class to accept that";
+            let message = "Star has only the storage class STANDARD";
             self.report_setting(Setting::StorageClass, ProblemKind::Unsupported, message);
         }
         if headers.contains_key("x-amz-website-redirect-location") {
-            let message = "objects have website redirects, which Star lacks. Pass --skip website to accept that";
+            let message = "objects have website redirects, which Star lacks";
             self.report_setting(Setting::Website, ProblemKind::Unsupported, message);
         }
         if headers.contains_key("x-amz-missing-meta") {

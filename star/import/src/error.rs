@@ -31,6 +31,10 @@ pub(crate) enum Failure {
     Mismatch(String),
     #[error("it changed at the source during the run. Import again")]
     Changed,
+    #[error("the source lists it, but answers that it does not exist. Repair or delete it there")]
+    Unreadable,
+    #[error("the source serves another version than those that it has listed. Import again, or check the key there")]
+    NoCurrent,
 }
 
 impl Failure {
@@ -42,7 +46,7 @@ impl Failure {
             Self::Target(error @ TargetError::Unavailable(_)) => return Err(Error::Target(error)),
             Self::Target(TargetError::Conflict(_)) | Self::Conflict(_) => ProblemKind::Conflict,
             Self::Refused(_) => ProblemKind::Unsupported,
-            Self::Changed => ProblemKind::Changed,
+            Self::Changed | Self::NoCurrent => ProblemKind::Changed,
             _ => ProblemKind::Failed,
         };
         Ok((kind, text))

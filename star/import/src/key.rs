@@ -1,34 +1,33 @@
 //! Imports the versions of one key.
 
-use std::collections::BTreeSet;
-
 use futures_util::future::join_all;
 use star_s3::import::{Cursor, Prepared, Refreshed, Slot, State, Version};
-use tokio::sync::oneshot;
 
-use crate::{Failure, ProblemKind, Result, Setting, bucket::BucketImport, source::Listing};
+use crate::{
+    Failure, ProblemKind, Result, Setting,
+    bucket::BucketImport,
+    job::{Job, Reason},
+    source::Listing,
+    unlisted::KEPT,
+};
 
+/// The most versions that are compared with Star at once.
+const COMPARED_VERSIONS_MAX: usize = 1000;
 /// The limits of the versions that become visible in one step. An interrupted run downloads an unfinished batch again.
 const BATCH_VERSIONS_MAX: usize = 100;
 const BATCH_BYTES: u64 = 64 << 20;
 /// How often an object without versions is read while it keeps changing.
 const ATTEMPTS_MAX: u32 = 3;
-const KEPT: &str = "the source no longer has it, and Star keeps it. Pass --delete to remove it";
 
-/// Consecutive versions of one key, the newest first. A key with many versions has a chain of jobs.
-pub(crate) struct Job {
-    pub(crate) key: String,
-    pub(crate) versions: Vec<Version>,
-    /// Where the job with the newer versions has ended.
-    pub(crate) newer: Option<oneshot::Receiver<Cursor>>,
-    /// Set unless these are the oldest versions.
-    pub(crate) older: Option<oneshot::Sender<Cursor>>,
-}
-
-impl Job {
-    pub(crate) fn new(key: String) -> Self {
-        Self { key, versions: Vec::new(), newer: None, older: None }
-    }
+/// What has become of a listed version.
+enum Outcome {
+    /// It is downloaded, and not visible yet.
+    Ready(Box<Prepared>),
+    Copied,
+    Unchanged,
+    Updated,
+    Vanished,
+    Reported,
 }
 
 /// Splits off the first batch. A delete marker stays with the version below it, because lifecycle rules remove one that is alone.
@@ -44,95 +43,152 @@ fn split_batch(slots: &[Slot]) -> (&[Slot], &[Slot]) {
 
 impl BucketImport<'_> {
     /// Fails only if the run must end.
-    pub(crate) async fn run_job(&self, Job { key, mut versions, newer, older }: Job) -> Result<()> {
-        let start = match newer {
+    pub(crate) async fn run_job(&self, mut job: Job) -> Result<()> {
+        let start = match &mut job.newer {
             Some(receiver) => receiver.await.ok(),
             None => Some(Cursor::START),
         };
-        // The earlier job has reported why it failed.
-        let Some(start) = start else { return Ok(()) };
-        let mut ids = BTreeSet::new();
-        versions.retain(|version| ids.insert(version.id.clone()));
-        let work = async {
-            let (next, has_others) = if versions.is_empty() {
-                (Cursor::END, true)
-            } else {
-                self.copy_versions(&key, versions, start).await?
-            };
-            if has_others {
-                let end = if older.is_some() { next } else { Cursor::END };
-                Box::pin(self.find_deleted(&key, &ids, start, end)).await?;
-            }
-            Ok(next)
-        };
-        match work.await {
-            Ok(next) => {
-                if let Some(sender) = older {
-                    sender.send(next).ok();
+        // Without a start, the job with the newer versions has reported why it failed.
+        if let Some(start) = start {
+            match self.import_key(&mut job, start).await {
+                Ok(next) => {
+                    if let Some(sender) = job.older {
+                        sender.send(next).ok();
+                    }
+                    return Ok(());
                 }
-                Ok(())
+                Err(failure) => self.tolerate(&job.key, None, failure)?,
             }
-            Err(failure) => self.tolerate(&key, None, failure),
         }
+        self.import.count(|summary| summary.reported += job.pending);
+        Ok(())
     }
 
-    /// Returns where older versions continue, and whether Star has other versions of the key.
-    async fn copy_versions(&self, key: &str, mut versions: Vec<Version>, start: Cursor) -> Result<(Cursor, bool)> {
+    /// Returns where older versions continue.
+    async fn import_key(&self, job: &mut Job, start: Cursor) -> Result<Cursor> {
+        match job.reason {
+            Reason::Directory => return Box::pin(self.check_directory(&job.key)).await.map(|()| start),
+            Reason::Named | Reason::Gap => Box::pin(self.look_up(job)).await?,
+            Reason::Listed if self.is_versioned.get() && job.newer.is_none() && !job.begins_with_current() => {
+                let served = Box::pin(self.import.source.stat(self.name, &job.key, None)).await?;
+                if !job.make_current(served.as_ref()) {
+                    return Err(Failure::NoCurrent);
+                }
+            }
+            Reason::Listed | Reason::InStar => {}
+        }
+        let mut next = start;
+        for first in (0..job.rows.len()).step_by(COMPARED_VERSIONS_MAX) {
+            let versions =
+                job.rows[first..].iter().take(COMPARED_VERSIONS_MAX).map(|row| row.version.clone()).collect();
+            next = self.copy_versions(job, versions, next).await?;
+        }
+        if job.has_others {
+            let end = if job.older.is_some() { next } else { Cursor::END };
+            Box::pin(self.find_deleted(job, start, end)).await?;
+        }
+        Ok(next)
+    }
+
+    /// Returns where older versions continue.
+    async fn copy_versions(&self, job: &mut Job, mut versions: Vec<Version>, start: Cursor) -> Result<Cursor> {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let comparison = self.target.compare(key, versions, start).await?;
-            let may_retry = !self.is_versioned.get() && attempts < ATTEMPTS_MAX;
+            let comparison = self.target.compare(&job.key, versions, start).await?;
+            job.has_others |= comparison.has_others;
+            let may_retry = !self.is_versioned.get() && attempts < ATTEMPTS_MAX && comparison.slots.len() == 1;
             let mut is_changed = false;
             let mut rest = &comparison.slots[..];
             while !rest.is_empty() {
                 let (batch, later) = split_batch(rest);
-                is_changed |= self.copy_batch(key, batch, may_retry).await?;
+                is_changed |= self.copy_batch(job, batch, may_retry).await?;
                 rest = later;
             }
             if !is_changed {
-                return Ok((comparison.next, comparison.has_others));
+                return Ok(comparison.next);
             }
             // Only a listing has the time in milliseconds.
-            versions = Vec::from_iter(Listing::current(&self.import.source, self.name, key).await?);
-            if versions.is_empty() {
-                self.import.count(|summary| summary.vanished += 1);
-            }
+            let current = match self.list_key(&job.key).await?.pop() {
+                Some(row) => Some(row.version),
+                None => Box::pin(self.import.source.stat(self.name, &job.key, None)).await?,
+            };
+            let Some(current) = current else {
+                self.settle(job, &comparison.slots[0].version, &Outcome::Vanished);
+                return Ok(comparison.next);
+            };
+            versions = vec![current];
         }
     }
 
     /// Returns whether a version has changed at the source, if it `may_retry`. Otherwise that is a problem.
-    async fn copy_batch(&self, key: &str, slots: &[Slot], may_retry: bool) -> Result<bool> {
-        let results = join_all(slots.iter().map(|slot| self.prepare(key, slot))).await;
-        let mut prepared = Vec::new();
-        let mut bytes = 0;
+    async fn copy_batch(&self, job: &mut Job, slots: &[Slot], may_retry: bool) -> Result<bool> {
+        let results = join_all(slots.iter().map(|slot| self.prepare(&job.key, slot))).await;
+        let (mut prepared, mut copied) = (Vec::new(), Vec::new());
+        let mut listed_again = None;
         let mut is_changed = false;
-        for (slot, result) in slots.iter().zip(results) {
-            match result {
-                Ok(Some(version)) => {
-                    bytes += slot.version.size;
-                    prepared.push(version);
+        for (Slot { version, .. }, mut result) in slots.iter().zip(results) {
+            if result.as_ref().is_err_and(Failure::is_vanished) {
+                if listed_again.is_none() {
+                    listed_again = Some(Box::pin(self.list_again(job, version)).await?);
                 }
-                Ok(None) => {}
+                result = match listed_again.iter().flatten().find(|it| it.id == version.id) {
+                    Some(listed) if listed == version => Err(Failure::Unreadable),
+                    Some(_) => Err(Failure::Changed),
+                    None => Ok(Outcome::Vanished),
+                };
+            }
+            match result {
+                Ok(Outcome::Ready(ready)) => {
+                    prepared.push(*ready);
+                    copied.push(version);
+                }
+                Ok(outcome) => self.settle(job, version, &outcome),
                 Err(Failure::Changed) if may_retry => is_changed = true,
-                Err(failure) if failure.is_vanished() => self.import.count(|summary| summary.vanished += 1),
-                Err(failure) => self.tolerate(key, Some(&slot.version.id), failure)?,
+                Err(failure) => {
+                    self.tolerate(&job.key, Some(&version.id), failure)?;
+                    self.settle(job, version, &Outcome::Reported);
+                }
             }
         }
         self.target.add(&prepared).await?;
-        self.count_copied(prepared.len() as u64, bytes);
+        copied.into_iter().for_each(|version| self.settle(job, version, &Outcome::Copied));
         Ok(is_changed)
     }
 
-    fn count_copied(&self, versions: u64, bytes: u64) {
-        self.import.count(|summary| {
-            summary.copied += versions;
-            summary.copied_bytes = summary.copied_bytes.saturating_add(bytes);
+    /// Returns the versions that the source lists for a key now. `missing` is one that it has not served.
+    async fn list_again(&self, job: &Job, missing: &Version) -> Result<Vec<Version>> {
+        let mut rows = self.list_key(&job.key).await?;
+        // A key that the source cannot read may match no prefix either.
+        let row = job.rows.iter().find(|row| row.version.id == missing.id && !row.page.is_empty());
+        if let Some(row) = row.filter(|_| rows.iter().all(|it| it.version.id != missing.id)) {
+            rows.extend(Listing::page_of(&self.import.source, self.name, row, self.is_versioned.get()).await?);
+        }
+        Ok(rows.into_iter().filter(|row| row.key == job.key).map(|row| row.version).collect())
+    }
+
+    /// Accounts for a listed version.
+    fn settle(&self, job: &mut Job, version: &Version, outcome: &Outcome) {
+        job.pending = job.pending.saturating_sub(1);
+        if matches!(outcome, Outcome::Vanished) {
+            // An earlier run may have imported it.
+            job.ids.remove(&version.id);
+            job.has_others = true;
+        }
+        self.import.count(|summary| match outcome {
+            Outcome::Ready(_) | Outcome::Copied => {
+                summary.copied += 1;
+                summary.copied_bytes = summary.copied_bytes.saturating_add(version.size);
+            }
+            Outcome::Unchanged => summary.unchanged += 1,
+            Outcome::Updated => summary.updated += 1,
+            Outcome::Vanished => summary.vanished += 1,
+            Outcome::Reported => summary.reported += 1,
         });
     }
 
     /// Updates a version that Star has, or returns it ready to be added.
-    async fn prepare(&self, key: &str, slot: &Slot) -> Result<Option<Prepared>> {
+    async fn prepare(&self, key: &str, slot: &Slot) -> Result<Outcome> {
         let options = &self.import.options;
         let version = &slot.version;
         let _permit = self.import.transfers.acquire().await;
@@ -140,67 +196,47 @@ impl BucketImport<'_> {
             State::Conflict(why) => return Err(Failure::Conflict(why.clone())),
             State::Deleted if !options.delete => {
                 self.report(Some(key), Some(&version.id), ProblemKind::DeletedAtSource, KEPT.to_owned());
-                return Ok(None);
+                return Ok(Outcome::Reported);
             }
-            State::Present => match Box::pin(self.refresh(key, slot)).await? {
-                Refreshed::Outdated => {}
-                refreshed => {
-                    let is_updated = refreshed == Refreshed::Updated;
-                    self.import.count(|it| *(if is_updated { &mut it.updated } else { &mut it.unchanged }) += 1);
-                    return Ok(None);
+            State::Present => {
+                if let Some(outcome) = Box::pin(self.refresh(key, slot)).await? {
+                    return Ok(outcome);
                 }
-            },
+            }
             _ => {}
         }
-        if options.dry_run {
-            self.count_copied(1, version.size);
-            Ok(None)
+        Ok(if options.dry_run {
+            Outcome::Copied
         } else if version.is_marker {
-            Ok(Some(self.target.prepare_marker(slot)))
+            Outcome::Ready(Box::new(self.target.prepare_marker(slot)))
         } else {
-            Box::pin(self.download(key, slot)).await.map(Some)
-        }
+            Outcome::Ready(Box::new(Box::pin(self.download(key, slot)).await?))
+        })
     }
 
-    async fn refresh(&self, key: &str, slot: &Slot) -> Result<Refreshed> {
-        if slot.version.is_marker || self.import.options.quick {
-            return Ok(Refreshed::Unchanged);
+    /// Returns `None` if the version must be copied again.
+    async fn refresh(&self, key: &str, slot: &Slot) -> Result<Option<Outcome>> {
+        let public_acl = slot.imported_public_acl();
+        // Even a quick run must notice that the source has made an object private.
+        if slot.version.is_marker || self.import.options.quick && public_acl.is_none() {
+            return Ok(Some(Outcome::Unchanged));
         }
         let object = self.object(key, &slot.version);
         let (mut description, is_complete) = self.describe(&object, &object.head().await?).await?;
-        if self.import.options.skipped.contains(&Setting::Acl) {
-            description.keep_acl(slot);
-        }
         // Tags or a lock that could not be read must not be removed.
-        Ok(if is_complete { self.target.refresh(slot, &description).await? } else { Refreshed::Unchanged })
-    }
-
-    /// Reports or removes the imported versions between two cursors that the source no longer has.
-    async fn find_deleted(&self, key: &str, listed: &BTreeSet<String>, start: Cursor, end: Cursor) -> Result<()> {
-        let mut cursor = Some(start);
-        while let Some(after) = cursor {
-            let (versions, next) = self.target.imported(key, after, end).await?;
-            for version in versions.iter().filter(|version| !listed.contains(&version.id)) {
-                if let Err(failure) = self.handle_unlisted(key, version).await {
-                    self.tolerate(key, Some(&version.id), failure)?;
-                }
+        if !is_complete {
+            return Ok(Some(Outcome::Reported));
+        }
+        if self.is_skipped(Setting::Acl) {
+            description.keep_acl(slot);
+            if let Some(name) = public_acl {
+                self.check_kept_acl(&object, name).await?;
             }
-            cursor = next;
         }
-        Ok(())
-    }
-
-    async fn handle_unlisted(&self, key: &str, version: &Version) -> Result<()> {
-        // A listing is no snapshot, and may be incomplete.
-        if self.object(key, version).exists().await? {
-            return Ok(());
-        }
-        if self.import.options.delete {
-            self.target.remove(key, version).await?;
-            self.import.count(|summary| summary.deleted += 1);
-        } else {
-            self.report(Some(key), Some(&version.id), ProblemKind::DeletedAtSource, KEPT.to_owned());
-        }
-        Ok(())
+        Ok(match self.target.refresh(slot, &description).await? {
+            Refreshed::Outdated => None,
+            Refreshed::Updated => Some(Outcome::Updated),
+            _ => Some(Outcome::Unchanged),
+        })
     }
 }

@@ -7,12 +7,18 @@ mod acl;
 mod bucket;
 mod download;
 mod error;
+mod job;
 mod key;
 mod report;
 mod settings;
 mod source;
+mod unlisted;
+mod walk;
 
-use std::cell::Cell;
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use star_client::StarClient;
 use star_s3::{embedded::Service, import::Target};
@@ -44,8 +50,12 @@ pub struct Options {
     pub quick: bool,
     /// Whether the source's entity tags are no MD5 hashes, although they look like them.
     pub opaque_etags: bool,
-    /// The settings that are neither copied nor reported.
+    /// The settings that are not copied in any bucket. They are reported only where Star may be more open than the source.
     pub skipped: Vec<Setting>,
+    /// The settings that are skipped in one bucket each.
+    pub skipped_in_bucket: Vec<(String, Setting)>,
+    /// For each bucket, the keys to import even if the source does not list them.
+    pub keys: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Default for Options {
@@ -59,6 +69,8 @@ impl Default for Options {
             quick: false,
             opaque_etags: false,
             skipped: Vec::new(),
+            skipped_in_bucket: Vec::new(),
+            keys: BTreeMap::new(),
         }
     }
 }
@@ -100,6 +112,12 @@ impl<'a> Import<'a> {
         if !wanted.is_empty() {
             let created = |name: &String| buckets.iter().find(|(listed, _)| listed == name).and_then(|it| it.1.clone());
             buckets = wanted.iter().map(|name| (name.clone(), created(name))).collect();
+        }
+        for name in self.options.keys.keys() {
+            if buckets.iter().all(|(other, _)| other != name) {
+                let message = "the list of keys names this bucket, but the run has no such bucket. Correct the list";
+                BucketImport::new(self, name, None).report(None, None, ProblemKind::Failed, message.to_owned());
+            }
         }
         for (name, created) in &buckets {
             (self.on_event)(Event::Bucket(name));

@@ -10,7 +10,8 @@ use serde::Serialize;
 pub struct Summary {
     /// The buckets that were begun.
     pub buckets: u64,
-    /// The versions and delete markers that the source has listed.
+    /// The versions and delete markers that the source has listed, or has served for a named key. After a complete run, it is the sum of
+    /// `copied`, `unchanged`, `updated`, `vanished` and `reported`.
     pub listed: u64,
     /// Those that were copied.
     pub copied: u64,
@@ -36,6 +37,15 @@ pub struct Summary {
     pub verified_by_second_read: u64,
     /// The problems.
     pub problems: u64,
+    /// The listed versions that a problem has kept from being copied or checked.
+    pub reported: u64,
+}
+
+impl Summary {
+    /// Returns how many more versions were listed than accounted for.
+    pub(crate) fn unaccounted(&self) -> i64 {
+        self.listed as i64 - (self.copied + self.unchanged + self.updated + self.vanished + self.reported) as i64
+    }
 }
 
 /// Something that a run tells its caller.

@@ -93,6 +93,8 @@ def finish(process: subprocess.Popen[str], seconds: float = TIMEOUT) -> Run:
     assert "panicked" not in errors, errors
     lines = [json.loads(line) for line in output.splitlines()]
     summary: dict[str, int] = next((line["summary"] for line in lines if "summary" in line), {})
+    if summary and process.returncode == 0:
+        assert summary["listed"] == sum(summary[name] for name in ("copied", "unchanged", "updated", "vanished"))
     return Run(process.returncode, summary, [line["problem"] for line in lines if "problem" in line], errors)
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from botocore import UNSIGNED
 from buckets import Bucket, tag_set
 from checks import MIB, data, from_now, refused
 from faulty_proxy import Exchange, Proxy, proxy_to
@@ -233,6 +234,153 @@ def test_a_listing_with_markers_last_is_ordered(importer: Importer, versioned: B
     versioned.delete("k")
     importer.proxy.change = move_markers
     assert importer.exactly(versioned)["copied"] == 2
+
+
+def edit_listing(exchange: Exchange, pattern: bytes, replacement: bytes) -> None:
+    if "versions=" in exchange.target or "list-type" in exchange.target:
+        exchange.replace(200, re.sub(pattern, replacement, exchange.body))
+
+
+@pytest.mark.parametrize("status", ["Enabled", "Suspended"])
+def test_a_null_version_that_is_listed_last_and_latest(importer: Importer, bucket: Bucket, status: str) -> None:
+    """SeaweedFS lists it so, whether it is current or not. Here it also begins a page."""
+
+    def like_seaweedfs(exchange: Exchange) -> None:
+        if "versions=" in exchange.target:
+            rows = re.findall(rb"<Version>.*?</Version>", exchange.body)
+            if "key-marker" in exchange.target:
+                page = listed.pop().replace(b"<IsLatest>false", b"<IsLatest>true")
+            else:
+                listed.extend(row for row in rows if b">null<" in row)
+                page = b"".join(row for row in rows if b">null<" not in row)
+                page += b"<IsTruncated>true</IsTruncated><NextKeyMarker>k</NextKeyMarker>"
+            exchange.replace(200, b"<ListVersionsResult>" + page + b"</ListVersionsResult>")
+
+    listed: list[bytes] = []
+    bucket.put("k", b"before versioning")
+    bucket.set_versioning().put("k", b"first")
+    bucket.set_versioning(status).put("k", b"second")
+    importer.proxy.change = like_seaweedfs
+    importer.exactly(bucket, "--delete")
+    bucket.set_versioning().put("k", b"third")
+    assert importer.exactly(bucket, "--delete")["copied"] == 1
+
+
+def test_the_sum_finds_a_planted_bug(importer: Importer, bucket: Bucket) -> None:
+    bucket.put("k")
+    done = importer(bucket, STAR_PLANTED_BUG="import-drops-a-version")
+    assert (done.code, done.listed(), done.summary["copied"]) == (1, [("failed", "")], 0)
+
+
+def test_a_listed_object_that_is_not_served_is_reported(importer: Importer, any_bucket: Bucket) -> None:
+    def lose(exchange: Exchange) -> None:
+        edit_listing(exchange, b"<Key>misspelled<", b"<Key>other<")
+        if exchange.downloads("lost"):
+            exchange.replace(404, b"<Error><Code>NoSuchKey</Code></Error>")
+
+    for key in ("kept", "lost", "misspelled"):
+        any_bucket.put(key)
+    importer.proxy.change = lose
+    done = importer(any_bucket)
+    assert (done.code, done.listed()) == (1, [("failed", "lost"), ("failed", "other")])
+    assert [done.summary[name] for name in ("listed", "copied", "reported", "vanished")] == [3, 1, 2, 0]
+
+
+def test_hidden_keys_are_imported_from_a_list(importer: Importer, any_bucket: Bucket, tmp_path: Path) -> None:
+    bucket, copy, keys = any_bucket, importer.copy_of(any_bucket), tmp_path / "keys.txt"
+    bucket.put("a")
+    is_versioned = "VersionId" in bucket.put("a/b ü")
+    hidden = rb"<(Version|Contents)><Key>a(/|%2F).*?</\1>"
+    importer.proxy.change = lambda exchange: edit_listing(exchange, hidden, b"")
+    keys.write_bytes("\ufeffa\r\na/b ü\r\ntypo\r\n".encode())
+    done = importer(bucket, "--keys", str(keys))
+    assert done.listed() == [("failed", "typo"), *[("unsupported", "a/b ü")] * is_versioned]
+    assert (done.summary["listed"], done.summary["copied"], copy.read("a/b ü")) == (2, 2, b"data")
+    bucket.put("a/b ü", b"new")
+    assert importer(bucket, "--delete").listed() == [("changed", "a/b ü")]
+    keys.write_text("a/b ü")
+    assert importer(bucket, "--keys", str(keys), "--skip", f"{bucket.name}:unlisted-versions").code == 0
+    assert copy.read("a/b ü") == b"new"
+
+
+def test_the_empty_settings_of_other_servers_are_no_difference(importer: Importer, bucket: Bucket) -> None:
+    grant = f"<Grant><Grantee><ID>{ADMIN.id}</ID></Grantee><Permission>FULL_CONTROL</Permission></Grant>"
+    answers = {
+        "cors=": (404, ""),
+        "lifecycle=": (404, ""),
+        "acl=": (200, f"<AccessControlPolicy><AccessControlList>{grant}</AccessControlList></AccessControlPolicy>"),
+        "ownershipControls=": (200, "<OwnershipControls><Rule><ObjectOwnership/></Rule></OwnershipControls>"),
+    }
+
+    def answer(exchange: Exchange) -> None:
+        if found := answers.get(exchange.target.partition("?")[2]):
+            exchange.replace(found[0], found[1].encode())
+
+    bucket.put("k")
+    importer.proxy.change = answer
+    importer.exactly(bucket)
+    denied = (403, "<Error><Code>AccessDenied</Code></Error>")
+    answers.update({"policy=": (404, ""), "lifecycle=": (404, "<html>a proxy</html>"), "replication=": denied})
+    assert importer(bucket).listed() == [("failed", name) for name in ("lifecycle", "policy", "replication")]
+
+
+def test_a_policy_of_minio_gives_the_same_access(importer: Importer, bucket: Bucket) -> None:
+    def like_minio(exchange: Exchange) -> None:
+        if exchange.target.endswith("?policy="):
+            exchange.replace(200, json.dumps({"Statement": statements}).encode())
+        exchange.headers["server"] = "MinIO"
+
+    target = importer.target
+    owner, stranger = target.add_key("--write", f"{bucket.name}/"), target.add_key("--read", "other/")
+    statements = [policy(bucket, "Allow", "*", ""), policy(bucket, "Deny", "*", "secret")]
+    bucket.put("open")
+    bucket.put("secret")
+    importer.proxy.change = like_minio
+    assert importer(bucket).code == 0
+    statements += [policy(bucket, "Allow", stranger.id, ""), policy(bucket, "Deny", owner.id, "")]
+    done = importer(bucket)
+    assert (done.code, done.listed()) == (1, [("unsupported", "policy")])
+    assert stranger.id in done.problems[0]["message"]
+    anonymous = Bucket(target.client(signature_version=UNSIGNED), bucket.name)
+    assert anonymous.read("open") == Bucket(target.client(owner), bucket.name).read("secret") == b"data"
+    for caller in (anonymous, Bucket(target.client(stranger), bucket.name)):
+        with refused(403):
+            caller.read("secret")
+    assert importer(bucket, "--skip", f"{bucket.name}:policy").code == 0
+
+
+def test_an_accepted_difference_leaves_no_other_bucket_open(importer: Importer, gateway: Gateway, s3: S3) -> None:
+    def set_policy(bucket: Bucket, principal: str, prefix: str = "") -> None:
+        bucket.put_bucket_policy(Policy=json.dumps({"Statement": [policy(bucket, "Allow", principal, prefix)]}))
+
+    def listed(*flags: str) -> list[tuple[str, str]]:
+        done = importer(odd, closed.name, "--delete", *flags)
+        assert done.code == bool(done.problems)
+        return [(problem["kind"], problem["bucket"]) for problem in done.problems]
+
+    odd, closed = Bucket.create(s3), Bucket.create(s3)
+    set_policy(odd, gateway.add_key("--read", "other/").id)
+    set_policy(closed, "*")
+    assert listed() == [("unsupported", odd.name)]
+    set_policy(importer.copy_of(odd), "*", "equivalent/")
+    closed.delete_bucket_policy()
+    assert listed("--skip", "policy") == [("conflict", closed.name)]
+    accept = ("--skip", f"{odd.name}:cors,policy")
+    assert listed(*accept) == []
+    with refused(404):
+        importer.copy_of(closed).get_bucket_policy()
+    odd.delete_bucket_policy()
+    set_policy(importer.copy_of(closed), "*")
+    assert listed(*accept) == [("conflict", odd.name), ("conflict", closed.name)]
+
+
+def test_an_object_that_became_private_does_not_stay_public(importer: Importer, bucket: Bucket) -> None:
+    bucket.put_bucket_ownership_controls(OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]})
+    bucket.put("k", ACL="public-read")
+    importer.exactly(bucket)
+    bucket.put_object_acl(Key="k", ACL="private")
+    assert importer(bucket, "--skip", "acl").listed() == [("conflict", "k")]
+    assert importer(bucket, "--quick").summary["updated"] == 1
 
 
 def test_wrong_bytes_are_never_stored(importer: Importer, versioned: Bucket) -> None:

@@ -19,8 +19,8 @@ pub(super) enum Document {
 }
 
 impl Document {
-    /// Returns `None` for a document that sets nothing.
-    pub(super) fn parse(setting: Setting, body: &[u8]) -> Result<Option<Self>, SourceError> {
+    /// Returns `None` for a document that sets nothing. `key_id` is that of the key that has read it.
+    pub(super) fn parse(setting: Setting, body: &[u8], key_id: &str) -> Result<Option<Self>, SourceError> {
         let text = String::from_utf8_lossy(body);
         if text.trim().is_empty() {
             return Ok(None);
@@ -35,12 +35,16 @@ impl Document {
         }
         root.name = setting.root().into();
         match setting {
-            Setting::Acl => return Ok(acl::canned(&root).filter(|name| *name != acl::PRIVATE).map(Self::CannedAcl)),
+            Setting::Acl => {
+                return Ok(acl::canned(&root, key_id).filter(|name| *name != acl::PRIVATE).map(Self::CannedAcl));
+            }
             Setting::Versioning => {
                 root.children.retain(|it| it.name == "Status" && ["Enabled", "Suspended"].contains(&it.text.as_str()));
             }
             Setting::ObjectLock if root.text_of("ObjectLockEnabled") != Some("Enabled") => return Ok(None),
             Setting::Tags => root.children.retain(|set| !set.children.is_empty()),
+            // SeaweedFS sends an empty value.
+            Setting::Ownership => root.children.retain(|rule| rule.children.iter().any(|it| !it.text.is_empty())),
             Setting::Quota => root.children.retain(|child| child.name != "Usage"),
             _ => {}
         }
@@ -50,6 +54,12 @@ impl Document {
     pub(super) fn quota(bytes: u64) -> Self {
         let document = format!("<Quota><Bytes>{bytes}</Bytes></Quota>");
         Self::Xml(Element::parse(document.as_bytes()).expect("the document is valid XML"))
+    }
+
+    /// Returns whether it has ownership controls that disable ACLs.
+    pub(super) fn disables_acls(&self) -> bool {
+        let Self::Xml(controls) = self else { return false };
+        controls.child("Rule").and_then(|rule| rule.text_of("ObjectOwnership")) == Some("BucketOwnerEnforced")
     }
 
     /// Returns a text that does not depend on the order of elements, which servers change.
@@ -75,7 +85,7 @@ fn canonical_xml(element: &Element) -> String {
     format!("{}({:?}{children})", element.name, element.text)
 }
 
-fn canonical_json(value: &serde_json::Value) -> String {
+pub(super) fn canonical_json(value: &serde_json::Value) -> String {
     match value {
         serde_json::Value::Array(items) => format!("[{}]", sorted(items.iter().map(canonical_json))),
         serde_json::Value::Object(fields) => {
@@ -88,7 +98,7 @@ fn canonical_json(value: &serde_json::Value) -> String {
 impl BucketImport<'_> {
     pub(super) async fn read_star(&self, setting: Setting) -> Result<Option<Document>> {
         match self.call_star(Method::GET, setting, None).await? {
-            Some(body) => Ok(Document::parse(setting, &body)?),
+            Some(body) => Ok(Document::parse(setting, &body, "")?),
             None => Ok(None),
         }
     }

@@ -38,6 +38,8 @@ pub enum Setting {
     StorageClass,
     /// MFA delete, and `MinIO`'s prefixes without versions, which Star lacks.
     VersioningOptions,
+    /// The versions of keys that the source serves, but does not list.
+    UnlistedVersions,
 }
 
 impl Setting {
@@ -58,6 +60,7 @@ impl Setting {
         Self::Logging,
         Self::StorageClass,
         Self::VersioningOptions,
+        Self::UnlistedVersions,
     ];
 
     /// Returns its name in flags, reports and the bucket's record.
@@ -80,6 +83,11 @@ impl Setting {
         matches!(self, Self::Ownership | Self::Acl | Self::Policy | Self::Lifecycle)
     }
 
+    /// Returns whether it decides who has access.
+    pub(super) fn controls_access(self) -> bool {
+        matches!(self, Self::Ownership | Self::Acl | Self::Policy | Self::PublicAccessBlock)
+    }
+
     fn names(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Versioning => ("versioning", "versioning", "VersioningConfiguration"),
@@ -99,6 +107,7 @@ impl Setting {
             Self::Logging => ("logging", "logging", "BucketLoggingStatus"),
             Self::StorageClass => ("storage-class", "", ""),
             Self::VersioningOptions => ("versioning-options", "", ""),
+            Self::UnlistedVersions => ("unlisted-versions", "", ""),
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Copies a bucket's settings by a three-way merge of the source, Star, and the state after the last import.
 
 mod document;
+mod exposure;
 mod kinds;
+mod policy;
 
 use star_s3::import::{Element, fingerprint};
 
@@ -94,19 +96,28 @@ impl BucketImport<'_> {
     }
 
     async fn copy(&self, setting: Setting) -> Result<()> {
-        if self.import.options.skipped.contains(&setting) {
-            return Ok(());
-        }
-        let copy = async { self.merge(setting, self.read_source(setting).await?).await };
+        let copy = async {
+            if !self.is_skipped(setting) {
+                self.merge(setting, self.read_source(setting).await?).await
+            } else if setting.controls_access() {
+                self.check_skipped(setting).await
+            } else {
+                Ok(())
+            }
+        };
         match Box::pin(copy).await {
-            Err(Failure::Source(error)) if setting == Setting::Quota && !error.is_fatal() => {
-                // It is no part of S3, and MinIO shows it only to an admin.
-                if self.import.source.is_minio() {
+            // It is no part of S3, and MinIO shows it only to an admin.
+            Err(Failure::Source(error)) if setting == Setting::Quota && !error.is_fatal() && !error.is_transient() => {
+                if self.import.source.is_minio() || error.is_denied() {
                     self.warn(
                         "unknown quota",
                         "the source's key may not see whether it has a quota. If so, set it with `star s3 quota`",
                     );
                 }
+            }
+            Err(failure) if self.is_skipped(setting) => {
+                let (kind, why) = failure.into_problem()?;
+                self.emit_setting(setting, kind, format!("cannot check who has access in Star: {why}"));
             }
             Err(failure) => {
                 let (kind, mut message) = failure.into_problem()?;
@@ -116,8 +127,7 @@ impl BucketImport<'_> {
                     );
                 }
                 if kind == ProblemKind::Unsupported {
-                    let name = setting.name();
-                    message = format!("{}. Set an equivalent, and pass --skip {name}", message.trim_end_matches('.'));
+                    message = format!("{}. Set an equivalent", message.trim_end_matches('.'));
                 }
                 self.report_setting(setting, kind, message);
             }
@@ -139,6 +149,9 @@ impl BucketImport<'_> {
             }
         }
         if at_source == recorded[0] {
+            if setting.controls_access() {
+                self.check_own(setting, wanted.as_ref(), recorded[1]).await?;
+            }
             return Ok(());
         }
         let mut in_star = fingerprint_of(self.read_star(setting).await?.as_ref());
@@ -179,26 +192,23 @@ impl BucketImport<'_> {
         }
         let body = match source.bucket_setting(self.name, setting.subresource()).await {
             Err(error) if error.is_absent() => return Ok(None),
+            // Garage sends no error code for these two.
+            Err(error) if error.is_empty_404() && matches!(setting, Setting::Cors | Setting::Lifecycle) => {
+                return Ok(None);
+            }
             body => body?,
         };
-        let document = Document::parse(setting, &body)?;
+        let document = Document::parse(setting, &body, source.key_id())?;
         match (setting, &document) {
             (Setting::Versioning, Some(_)) if Element::parse(&body).is_ok_and(|it| has_versioning_extras(&it)) => {
-                let message = "Star has neither MFA delete nor excluded prefixes, so it keeps versions of all keys. \
-                    Pass --skip versioning-options to accept that";
+                let message = "Star has neither MFA delete nor excluded prefixes, so it keeps versions of all keys";
                 self.report_setting(Setting::VersioningOptions, ProblemKind::Unsupported, message);
             }
-            (Setting::Ownership, Some(Document::Xml(controls))) => {
-                let ownership = controls.child("Rule").and_then(|rule| rule.text_of("ObjectOwnership"));
-                self.may_have_acls.set(self.may_have_acls.get() && ownership != Some("BucketOwnerEnforced"));
-            }
-            (Setting::Policy, Some(Document::Policy(text))) if source.is_minio() && text.contains("\"Deny\"") => {
-                self.warn(
-                    "deny",
-                    "the policy has a Deny. MinIO applies that only to anonymous requests, and Star to all keys",
-                );
-            }
-            (Setting::Acl, None) if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy).is_none()) => {
+            (Setting::Ownership, Some(controls)) if controls.disables_acls() => self.may_have_acls.set(false),
+            (Setting::Policy, Some(Document::Policy(text))) if source.is_minio() => return self.translate_policy(text),
+            (Setting::Acl, None)
+                if Element::parse(&body).is_ok_and(|policy| acl::canned(&policy, source.key_id()).is_none()) =>
+            {
                 self.report_setting(setting, ProblemKind::Unsupported, acl::NOT_CANNED);
             }
             _ => {}
@@ -206,9 +216,28 @@ impl BucketImport<'_> {
         Ok(document)
     }
 
+    /// Returns the policy that gives the access that one of `MinIO` gives.
+    fn translate_policy(&self, text: &str) -> Result<Option<Document>> {
+        let unknown = || Failure::Refused("the policy has a form whose effect in MinIO is unknown".to_owned());
+        let translation = policy::translate(text).ok_or_else(unknown)?;
+        if !translation.allowed_users.is_empty() && !self.is_skipped(Setting::Policy) {
+            let message = format!(
+                "MinIO ignores its Allow for {}. In Star that would give more access, so it is left out. \
+                Remove it at the source, and give rights with `star keys add`",
+                translation.allowed_users.join(", ")
+            );
+            self.emit_setting(Setting::Policy, ProblemKind::Unsupported, self.with_advice(Setting::Policy, &message));
+        }
+        if !translation.denied_users.is_empty() {
+            let users = translation.denied_users.join(", ");
+            self.warn("deny", &format!("MinIO ignores the policy's Deny for {users}, so it is left out"));
+        }
+        Ok(translation.text.map(Document::Policy))
+    }
+
     /// Reports a setting that Star lacks, if the source has it.
     async fn report_if_set(&self, setting: Setting) -> Result<()> {
-        if self.import.options.skipped.contains(&setting) {
+        if self.is_skipped(setting) {
             return Ok(());
         }
         let name = setting.name();
@@ -217,10 +246,12 @@ impl BucketImport<'_> {
             Ok(Some(_)) if setting == Setting::Encryption => {
                 self.report_setting(setting, ProblemKind::Unsupported, NOT_ENCRYPTED);
             }
-            Ok(Some(_)) => {
-                let message = format!("Star has no such setting. Pass --skip {name} to accept that");
-                self.report_setting(setting, ProblemKind::Unsupported, message);
+            Ok(Some(_)) => self.report_setting(setting, ProblemKind::Unsupported, "Star has no such setting"),
+            Err(Failure::Source(error)) if !error.is_fatal() && (error.is_denied() || error.is_transient()) => {
+                let message = format!("cannot check this setting, which Star lacks: {error}");
+                self.report_setting(setting, ProblemKind::Failed, self.with_advice(setting, &message));
             }
+            // The source does not know the request.
             Err(failure) => {
                 let (_, why) = failure.into_problem()?;
                 self.warn(setting.root(), &format!("cannot check the setting {name}, which Star lacks: {why}"));

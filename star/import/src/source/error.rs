@@ -65,7 +65,7 @@ impl SourceError {
             || ["InvalidAccessKeyId", "ExpiredToken", "RequestTimeTooSkewed"].contains(&self.refusal().1)
     }
 
-    pub(super) fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Interrupted(_))
             || matches!(self.refusal(), (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout"))
     }
@@ -83,6 +83,11 @@ impl SourceError {
         self.is_not_implemented() || matches!(self.refusal(), (404, code) if !["", "NoSuchBucket"].contains(&code))
     }
 
+    /// Returns whether the response has status 404 and no body.
+    pub(crate) fn is_empty_404(&self) -> bool {
+        matches!(self, Self::Refused { status: 404, code, message } if code.is_empty() && message.is_empty())
+    }
+
     /// Returns whether S3 itself, and not just a proxy, says that a version does not exist.
     pub(crate) fn is_missing_version(&self) -> bool {
         matches!(self.refusal(), (404, "NoSuchKey" | "NoSuchVersion"))
@@ -92,7 +97,7 @@ impl SourceError {
         matches!(self.refusal(), (404, "NoSuchBucket"))
     }
 
-    pub(super) fn status(&self) -> u16 {
+    pub(crate) fn status(&self) -> u16 {
         self.refusal().0
     }
 }

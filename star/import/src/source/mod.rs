@@ -1,6 +1,7 @@
 //! A read-only client of an S3 server. It retries, and follows a bucket into its region.
 
 mod error;
+mod gaps;
 mod http;
 mod listing;
 mod object;
@@ -21,11 +22,17 @@ use star_s3::import::Element;
 use self::http::{Method, Pool, Response};
 pub use self::{error::SourceError, sign::Credentials};
 pub(crate) use self::{
-    listing::{Listed, Listing, PAGE_ENTRIES},
+    gaps::Gaps,
+    listing::{KEY_VERSIONS_MAX, Listed, Listing},
     object::{Download, SourceObject},
 };
 
 type Result<T, E = SourceError> = std::result::Result<T, E>;
+
+/// The id of a version that was written without versioning.
+pub(crate) const NULL_ID: &str = "null";
+/// The owner of all buckets in `MinIO`.
+const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";
 
 /// How to reach a source.
 #[derive(Clone, Debug)]
@@ -54,7 +61,15 @@ pub struct Source {
     /// The regions that the source has named, by bucket.
     regions: RefCell<BTreeMap<String, String>>,
     pool: Pool,
-    is_minio: Cell<bool>,
+    product: Cell<Product>,
+}
+
+/// The servers that need special treatment. A proxy may replace the header `Server`, so other signs count too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Product {
+    Minio,
+    Seaweedfs,
+    Other,
 }
 
 #[derive(Clone, Debug)]
@@ -65,16 +80,29 @@ struct Request<'a> {
     path: String,
     query: Vec<(&'static str, String)>,
     headers: Vec<(&'static str, String)>,
+    /// Whether status 404 counts as a success.
+    accepts_missing: bool,
 }
 
 impl<'a> Request<'a> {
     fn get(bucket: &'a str) -> Self {
-        Self { method: Method::Get, bucket, path: format!("/{bucket}"), query: Vec::new(), headers: Vec::new() }
+        Self {
+            method: Method::Get,
+            bucket,
+            path: format!("/{bucket}"),
+            query: Vec::new(),
+            headers: Vec::new(),
+            accepts_missing: false,
+        }
     }
 
     fn parameter(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.query.push((name, value.into()));
         self
+    }
+
+    fn has(&self, parameter: &str) -> bool {
+        self.query.iter().any(|(name, _)| *name == parameter)
     }
 
     fn header(mut self, name: &'static str, value: impl Into<String>) -> Self {
@@ -149,7 +177,7 @@ impl Source {
             region: options.region,
             regions: RefCell::default(),
             pool,
-            is_minio: Cell::new(false),
+            product: Cell::new(Product::Other),
         })
     }
 
@@ -157,9 +185,17 @@ impl Source {
         self.host.as_str()
     }
 
-    /// Returns whether a response has named `MinIO` as its server.
+    pub(crate) fn key_id(&self) -> &str {
+        &self.credentials.id
+    }
+
+    /// Returns whether a response has shown that the server is `MinIO`.
     pub(crate) fn is_minio(&self) -> bool {
-        self.is_minio.get()
+        self.product.get() == Product::Minio
+    }
+
+    pub(crate) fn is_seaweedfs(&self) -> bool {
+        self.product.get() == Product::Seaweedfs
     }
 
     /// Returns the names of the buckets, with their creation dates.
@@ -168,6 +204,9 @@ impl Source {
         let mut request = Request::get("");
         loop {
             let page = expect_root(self.document(&request).await?, &["ListAllMyBucketsResult"])?;
+            if page.child("Owner").and_then(|owner| owner.text_of("ID")) == Some(MINIO_OWNER) {
+                self.product.set(Product::Minio);
+            }
             for bucket in page.all("Buckets").flat_map(|list| &list.children) {
                 let text = |name| bucket.text_of(name).map(str::to_owned);
                 buckets.extend(text("Name").map(|name| (name, text("CreationDate"))));
@@ -175,7 +214,8 @@ impl Source {
             let next = page.text_of("ContinuationToken").filter(|token| !token.is_empty());
             match next.map(|token| Request::get("").parameter("continuation-token", token)) {
                 Some(next) if next.query != request.query => request = next,
-                _ => return Ok(buckets),
+                Some(_) => return Err(SourceError::Invalid("the list of buckets repeats its page".to_owned())),
+                None => return Ok(buckets),
             }
         }
     }
@@ -222,13 +262,15 @@ impl Source {
             let region = self.regions.borrow().get(request.bucket).unwrap_or(&self.region).clone();
             let mut response = match Box::pin(self.send_once(request, &region)).await {
                 Ok(response) if response.status.is_success() => return Ok(response),
+                Ok(response) if response.status == 404 && request.accepts_missing => return Ok(response),
                 Ok(response) => response,
                 Err(error) => {
                     retries.wait(self, error).await?;
                     continue;
                 }
             };
-            let body = Element::parse(&response.read_all().await.unwrap_or_default()).unwrap_or_default();
+            let bytes = response.read_all().await;
+            let body = Element::parse(bytes.as_deref().unwrap_or_default()).unwrap_or_default();
             let status = response.status.as_u16();
             let named = [body.text_of("Region").unwrap_or_default(), header(&response.headers, "x-amz-bucket-region")];
             let moved = named.into_iter().find(|name| is_region(name) && *name != region);
@@ -237,8 +279,12 @@ impl Source {
                 may_move = false;
                 continue;
             }
-            let text = |name| body.text_of(name).unwrap_or_default().chars().take(500).collect();
-            retries.wait(self, SourceError::Refused { status, code: text("Code"), message: text("Message") }).await?;
+            let text = |name| body.text_of(name).unwrap_or_default().chars().take(500).collect::<String>();
+            let (code, mut message) = (text("Code"), text("Message"));
+            if code.is_empty() && message.is_empty() && !bytes.is_ok_and(|bytes| bytes.trim_ascii().is_empty()) {
+                message.push_str("the body is no error of S3");
+            }
+            retries.wait(self, SourceError::Refused { status, code, message }).await?;
         }
     }
 
@@ -253,8 +299,12 @@ impl Source {
         self.credentials.sign(request.method, (&path, &query), region, &mut headers);
         let target = if query.is_empty() { path } else { format!("{path}?{query}") };
         let response = self.pool.send(request.method, &host, &target, &headers).await?;
-        if header(&response.headers, "server").starts_with("MinIO") {
-            self.is_minio.set(true);
+        let server = header(&response.headers, "server");
+        let has_header = |start| response.headers.keys().any(|name| name.as_str().starts_with(start));
+        if server.starts_with("MinIO") || has_header("x-minio-") {
+            self.product.set(Product::Minio);
+        } else if server.starts_with("SeaweedFS") || has_header("seaweed-") {
+            self.product.set(Product::Seaweedfs);
         }
         Ok(response)
     }

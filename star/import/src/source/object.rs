@@ -3,17 +3,57 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use chrono::DateTime;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::{HeaderMap, StatusCode};
+use star_core::Clock;
 use star_s3::import::{Element, Version};
 
-use super::{Method, Request, Response, Result, Retries, Source, SourceError, expect_root, header};
-use crate::Failure;
+use super::{Method, NULL_ID, Request, Response, Result, Retries, Source, SourceError, expect_root, header};
+use crate::{Failure, acl};
 
 const PART_REQUESTS_IN_FLIGHT: usize = 4;
 
 pub(super) fn unquote(etag: &str) -> &str {
     etag.trim().trim_start_matches("W/").trim_matches('"')
+}
+
+/// Fails unless the gateway can send a version's id and entity tag in headers.
+pub(super) fn check_texts(version: Version) -> Result<Version> {
+    let is_valid = |text: &str| text.len() <= 1024 && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_valid(&version.id) && is_valid(&version.etag) {
+        return Ok(version);
+    }
+    Err(SourceError::Invalid("it has a version id or an ETag that no header can have".to_owned()))
+}
+
+impl Source {
+    /// Describes a version, or else the current one, by a HEAD. Returns `None` if the source shows neither an object nor a delete marker.
+    pub(crate) async fn stat(&self, bucket: &str, key: &str, id: Option<&str>) -> Result<Option<Version>> {
+        let path = format!("/{bucket}/{key}");
+        let mut request = Request { method: Method::Head, path, accepts_missing: true, ..Request::get(bucket) };
+        request.query.extend(id.map(|id| ("versionId", id.to_owned())));
+        let response = match self.send(&request).await {
+            // The version is a delete marker.
+            Err(error) if error.status() == 405 => return Ok(None),
+            response => response?,
+        };
+        let text = |name| header(&response.headers, name);
+        let mut version = Version::default();
+        version.is_marker = response.status == StatusCode::NOT_FOUND;
+        if version.is_marker && text("x-amz-delete-marker") != "true" {
+            return Ok(None);
+        }
+        Some(text("x-amz-version-id")).filter(|id| !id.is_empty()).unwrap_or(NULL_ID).clone_into(&mut version.id);
+        let time = DateTime::parse_from_rfc2822(text("last-modified"));
+        version.modified_ms = time.map_or_else(|_| Clock.unix_ms(), |time| time.timestamp_millis().max(0) as u64);
+        if !version.is_marker {
+            unquote(text("etag")).clone_into(&mut version.etag);
+            let size = text("content-length").parse();
+            version.size = size.map_err(|_| SourceError::Invalid("an object has no Content-Length".to_owned()))?;
+        }
+        check_texts(version).map(Some)
+    }
 }
 
 /// A version as the source has listed it.
@@ -29,7 +69,7 @@ pub(crate) struct SourceObject<'a> {
 impl SourceObject<'_> {
     fn request(&self, method: Method) -> Request<'_> {
         let request = Request { method, path: format!("/{}/{}", self.bucket, self.key), ..Request::get(self.bucket) };
-        let has_id = self.is_versioned || self.version.id != "null";
+        let has_id = self.is_versioned || self.version.id != NULL_ID;
         if has_id { request.parameter("versionId", &self.version.id) } else { request }
     }
 
@@ -37,7 +77,7 @@ impl SourceObject<'_> {
     async fn fetch(&self, request: &Request<'_>) -> Result<Response, Failure> {
         let response = match self.source.send(request).await {
             // A delete marker has replaced the version `null`.
-            Err(error) if error.status() == 405 && self.version.id == "null" => return Err(Failure::Changed),
+            Err(error) if error.status() == 405 && self.version.id == NULL_ID => return Err(Failure::Changed),
             response => response?,
         };
         let etag = unquote(header(&response.headers, "etag"));
@@ -78,7 +118,12 @@ impl SourceObject<'_> {
         }
     }
 
-    pub(crate) async fn document(&self, subresource: &'static str) -> Result<Element> {
+    /// Returns `None` for an ACL that equals no canned one.
+    pub(crate) async fn canned_acl(&self) -> Result<Option<&'static str>> {
+        Ok(acl::canned(&self.document("acl").await?, self.source.key_id()))
+    }
+
+    async fn document(&self, subresource: &'static str) -> Result<Element> {
         self.source.document(&self.request(Method::Get).parameter(subresource, "")).await
     }
 

@@ -17,7 +17,7 @@ const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Credentials {
-    id: String,
+    pub(super) id: String,
     secret: Secret,
     session_token: Option<Secret>,
 }

@@ -6,17 +6,19 @@ use hyper::Method;
 use star_core::security::Pattern;
 
 use super::{
-    Action, Effect,
+    Action, Attempt, Effect,
     json::Json,
     parse::{malformed, pattern},
 };
 use crate::{
     error::{Result, S3Error},
-    http::{Request, text::decode},
+    http::text::decode,
 };
 
 /// A longer value counts as absent. It is no valid key or ACL, and a client could omit the other headers anyway.
 const VALUE_BYTES_MAX: usize = 2048;
+const ANONYMOUS: &str = "Anonymous";
+const SIGNED: &str = "User";
 
 /// What a condition compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,10 +28,13 @@ enum Key {
     Header(&'static str),
     CopySource,
     SecureTransport,
+    /// Only compared with [`ANONYMOUS`], because Star has no accounts or roles.
+    PrincipalType,
 }
 
 impl Key {
-    const NAMES: [(&str, Self); 9] = [
+    const NAMES: [(&str, Self); 10] = [
+        ("aws:PrincipalType", Self::PrincipalType),
         ("aws:Referer", Self::Header("referer")),
         ("aws:SecureTransport", Self::SecureTransport),
         ("aws:UserAgent", Self::Header("user-agent")),
@@ -46,8 +51,9 @@ impl Key {
         found.map(|(_, key)| key).ok_or_else(|| S3Error::unsupported(format_args!("the condition key {name:?}")))
     }
 
-    fn value(self, request: &Request, action: Action) -> Option<Cow<'_, str>> {
+    fn value(self, Attempt { key_id, action, request, .. }: Attempt<'_>) -> Option<Cow<'_, str>> {
         match self {
+            Self::PrincipalType => Some(if key_id.is_some() { SIGNED } else { ANONYMOUS }.into()),
             Self::Parameter(_) if !action.is_listing() => None,
             // A listing without a prefix equals one with the empty prefix.
             Self::Parameter("prefix") => Some(request.parameter("prefix").unwrap_or_default().into()),
@@ -100,6 +106,9 @@ impl Condition {
     }
 
     fn parse(operator: &str, key: Key, values: Vec<String>) -> Result<Self> {
+        if key == Key::PrincipalType && values != [ANONYMOUS] {
+            return Err(S3Error::unsupported(format_args!("other values of aws:PrincipalType than {ANONYMOUS}")));
+        }
         let (name, is_optional) = operator.strip_suffix("IfExists").map_or((operator, false), |name| (name, true));
         let boolean = || match &values[..] {
             [only] if let Ok(value) = only.to_ascii_lowercase().parse::<bool>() => Ok(value),
@@ -127,13 +136,13 @@ impl Condition {
     }
 
     /// Evaluates it in a statement with this effect.
-    pub(super) fn holds(&self, request: &Request, action: Action, effect: Effect) -> bool {
+    pub(super) fn holds(&self, attempt: Attempt<'_>, effect: Effect) -> bool {
         // Only the start of a multipart upload has these headers, and that was checked.
         let is_of_start = matches!(self.key, Key::Header("x-amz-acl" | "x-amz-storage-class"));
-        if is_of_start && action == Action::PutObject && request.parameter("uploadId").is_some() {
+        if is_of_start && attempt.action == Action::PutObject && attempt.request.parameter("uploadId").is_some() {
             return effect == Effect::Allow;
         }
-        self.holds_for(self.key.value(request, action).as_deref().filter(|value| value.len() <= VALUE_BYTES_MAX))
+        self.holds_for(self.key.value(attempt).as_deref().filter(|value| value.len() <= VALUE_BYTES_MAX))
     }
 
     /// Returns whether it may hold for a request of the native protocol, which has TLS and no headers.
@@ -142,6 +151,7 @@ impl Condition {
             Key::Parameter(_) => true,
             Key::Header(_) | Key::CopySource => self.holds_for(None),
             Key::SecureTransport => self.holds_for(Some("true")),
+            Key::PrincipalType => self.holds_for(Some(SIGNED)),
         }
     }
 

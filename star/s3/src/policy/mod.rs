@@ -55,11 +55,12 @@ impl Statement {
         self.key_ids.selects(|id| Some(id.as_str()) == key_id)
     }
 
-    fn applies(&self, Attempt { key_id, action, resource, request }: Attempt<'_>) -> bool {
+    fn applies(&self, attempt: Attempt<'_>) -> bool {
+        let Attempt { key_id, action, resource, .. } = attempt;
         self.actions.contains(action)
             && self.is_for(key_id)
             && self.resources.selects(|pattern| pattern.matches(resource))
-            && self.conditions.iter().all(|condition| condition.holds(request, action, self.effect))
+            && self.conditions.iter().all(|condition| condition.holds(attempt, self.effect))
     }
 
     /// A client chooses all that conditions compare, so they do not make a statement private.

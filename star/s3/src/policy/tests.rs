@@ -27,6 +27,7 @@ fn a_part_that_is_not_enforced_is_refused_by_name() {
     let condition = |operator: &str, key: &str| json!({"Condition": {operator: {key: "x"}}});
     for (changes, code, name) in [
         (condition("IpAddress", "aws:SourceIp"), Code::NotImplemented, "aws:SourceIp"),
+        (condition("StringEquals", "aws:PrincipalType"), Code::NotImplemented, "aws:PrincipalType"),
         (condition("ForAnyValue:StringLike", "s3:prefix"), Code::NotImplemented, "ForAnyValue:StringLike"),
         (condition("Bool", "aws:SecureTransport"), Code::MalformedPolicy, "Bool"),
         (json!({"Condition": {"DateLessThan": {}}}), Code::MalformedPolicy, "DateLessThan"),

@@ -1,19 +1,25 @@
 //! `star s3 import`: copies buckets from another S3 server.
 
-use std::{cell::RefCell, path::PathBuf, sync::Arc, time::Duration};
+mod key_list;
+mod skip;
 
-use clap::{
-    Args,
-    builder::{PossibleValuesParser, TypedValueParser},
+use std::{
+    cell::RefCell,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
 };
+
+use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::json;
 use star_admin::format::counted;
 use star_core::{Clock, config::units::parse_duration, security::Secret};
-use star_import::{Credentials, Event, Import, Options, Setting, Source, SourceOptions, Summary};
+use star_import::{Credentials, Event, Import, Options, Source, SourceOptions, Summary};
 use star_s3::{AccessKey, Keys, Settings, embedded::Service};
 use tokio::task::LocalSet;
 
+use self::skip::{Skip, SkipParser};
 use super::{args::parse_bucket, cluster::check_admin, deny_rules::DenyRules};
 use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
@@ -31,6 +37,7 @@ Examples:
   star s3 import http://minio:9000 photos logs      import two buckets
   star s3 import http://minio:9000 --dry-run        show what would be copied
   star s3 import http://minio:9000 --delete         also remove what the source has deleted since the last run
+  star s3 import http://minio:9000 --skip logs:acl  accept that the ACLs of one bucket differ
 The source's key comes from --credentials, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
 The source is only read. Run the command again to resume, or to fetch what has changed.
 Nothing that clients have written to Star is replaced or removed. With `star s3 --single`, add --config DATA/config.toml.
@@ -51,6 +58,10 @@ pub(super) struct ImportArgs {
     /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "")]
     prefix: String,
+    /// Also import the keys in this file, which the source may hide from its listings; `-` is stdin. Each line is a key if one bucket is
+    /// named, and otherwise BUCKET/KEY
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
     /// Read the source's key from this file, such as ID:SECRET; `-` is stdin
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
@@ -75,17 +86,12 @@ pub(super) struct ImportArgs {
     /// Verify by a checksum or a second download where an entity tag is not the MD5 of the bytes
     #[arg(long)]
     opaque_etags: bool,
-    /// Neither copy nor list these settings; can be repeated
-    #[arg(long, value_name = "SETTING", value_delimiter = ',', value_parser = setting_parser())]
-    skip: Vec<Setting>,
+    /// Do not copy these settings, and accept the difference: in one bucket, or else in all; can be repeated
+    #[arg(long, value_name = "[BUCKET:]SETTING", value_parser = SkipParser)]
+    skip: Vec<Skip>,
     /// How long the source or the cluster may be silent
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
-}
-
-fn setting_parser() -> impl TypedValueParser<Value = Setting> {
-    let find = |name: String| Setting::OPTIONAL.iter().copied().find(|it| it.name() == name).ok_or("no such setting");
-    PossibleValuesParser::new(Setting::OPTIONAL.iter().map(|setting| setting.name())).try_map(find)
 }
 
 impl ImportArgs {
@@ -109,7 +115,7 @@ impl ImportArgs {
         Source::new(&self.url, key, options).map_err(|error| CliError::from(error).exit(Exit::Usage))
     }
 
-    fn options(&self) -> Options {
+    fn options(&self) -> Result<Options, CliError> {
         let mut options = Options::default();
         options.buckets.clone_from(&self.buckets);
         options.prefix.clone_from(&self.prefix);
@@ -118,18 +124,27 @@ impl ImportArgs {
         options.dry_run = self.dry_run;
         options.quick = self.quick;
         options.opaque_etags = self.opaque_etags;
-        options.skipped.clone_from(&self.skip);
-        options
+        self.skip.iter().for_each(|skip| skip.add_to(&mut options));
+        if let Some(path) = &self.keys {
+            if path == Path::new("-") && self.credentials.as_ref() == Some(path) {
+                return Err(
+                    CliError::usage("--keys and --credentials cannot both read stdin").hint("put one into a file")
+                );
+            }
+            options.keys = key_list::read(path, &self.buckets)?;
+        }
+        Ok(options)
     }
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &ImportArgs) -> CliResult {
+    let options = args.options()?;
     let source = args.source()?;
     let runtime = connection::runtime()?;
-    LocalSet::new().block_on(&runtime, Box::pin(import(global, args, source)))
+    LocalSet::new().block_on(&runtime, Box::pin(import(global, args, source, options)))
 }
 
-async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source) -> CliResult {
+async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source, options: Options) -> CliResult {
     let connect = ConnectArgs { timeout: args.timeout, transport: TransportArg::Auto };
     let client = connection::transfer_client(global, &connect).await?;
     check_admin(&client).await.map_err(|error| error.hint("use the cluster's key folder, or an admin key"))?;
@@ -138,7 +153,7 @@ async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source) -> CliRe
     let began = Clock.now();
     let progress = Progress { bar: value::waiting("connecting", None), bucket: RefCell::default(), json: global.json };
     let on_event = |event: Event<'_>| progress.show(event);
-    let import = Import::new(source, client, service, args.options(), &on_event);
+    let import = Import::new(source, client, service, options, &on_event);
     let result = tokio::select! {
         result = Box::pin(import.run()) => result.map_err(|error| {
             let has_begun = import.summary().buckets > 0;
@@ -259,6 +274,7 @@ fn print_summary(
         (summary.updated, if args.dry_run { "to update" } else { "updated" }),
         (summary.deleted, if args.dry_run { "to delete" } else { "deleted" }),
         (summary.vanished, "gone from the source"),
+        (summary.reported, "listed above"),
     ]);
     let verified = nonzero(&[
         (summary.verified_by_etag, "by ETag"),

@@ -5,7 +5,7 @@ use star_core::Clock;
 use super::{Result, Target};
 use crate::{
     error::{self, Code, ensure},
-    store::{Bucket, Change, Entry, History, NULL_VERSION, Name, Position, listing::PAGE_ENTRIES},
+    store::{Acl, Bucket, Change, Entry, History, NULL_VERSION, Name, Position, listing::PAGE_ENTRIES},
 };
 
 /// A version or a delete marker, as a listing describes it.
@@ -64,6 +64,21 @@ pub struct Slot {
     pub(super) name: Name,
     pub(super) position: Position,
     pub(super) existing: Option<Entry>,
+}
+
+impl Slot {
+    /// Returns the canned ACL of the version in Star, if an import has set it and it is not private.
+    #[doc(hidden)]
+    pub fn imported_public_acl(&self) -> Option<&'static str> {
+        let labels = &self.existing.as_ref()?.labels;
+        let name = match labels.acl {
+            Acl::Private => return None,
+            Acl::AuthenticatedRead => "authenticated-read",
+            Acl::PublicRead => "public-read",
+            Acl::PublicReadWrite => "public-read-write",
+        };
+        labels.origin.filter(|origin| origin.labels == labels.fingerprint()).map(|_| name)
+    }
 }
 
 /// A place in the order of a key's versions.
@@ -128,6 +143,7 @@ impl Target {
             fixed.push(position.filter(|_| state == State::Present));
             slots.push(Slot { version, state, name: name.clone(), position: Position::MIN, existing });
         }
+        keep_place_of_null(&mut slots, &mut fixed);
         let next = Cursor(assign_positions(&mut slots, &fixed, cursor.0));
         Ok(Comparison { slots, next, has_others })
     }
@@ -206,6 +222,20 @@ impl Target {
 
 fn unrecorded_import<'a>(history: &'a History<'_>) -> Option<&'a Entry> {
     history.unrecorded.as_ref().filter(|entry| entry.id == NULL_VERSION && entry.labels.origin.is_some())
+}
+
+/// Leaves the version `null` above the noncurrent ones with the same time, if Star has it there. Some sources list it last in any case.
+fn keep_place_of_null(slots: &mut [Slot], fixed: &mut [Option<Position>]) {
+    let Some(null) = slots.iter().position(|slot| slot.version.id == NULL_VERSION) else { return };
+    let is_below = |index: &usize| {
+        slots[*index].version.modified_ms == slots[null].version.modified_ms
+            && fixed[*index].is_some()
+            && fixed[*index] < fixed[null]
+    };
+    if let Some(first) = (1..null).find(is_below) {
+        slots[first..=null].rotate_right(1);
+        fixed[first..=null].rotate_right(1);
+    }
 }
 
 /// Gives each slot a position near its time, in the source's order. `fixed` has those of existing entries. Returns the lowest.

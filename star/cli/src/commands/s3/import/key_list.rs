@@ -1,0 +1,81 @@
+//! Reads the file of `--keys`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+use crate::error::CliError;
+
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+type Keys = BTreeMap<String, BTreeSet<String>>;
+
+/// Reads a file, or stdin for `-`. `buckets` are those on the command line.
+pub(super) fn read(path: &Path, buckets: &[String]) -> Result<Keys, CliError> {
+    let mut bytes = Vec::new();
+    let mut read = |input: &mut dyn Read| input.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
+    let size =
+        if path == Path::new("-") { read(&mut io::stdin()) } else { File::open(path).and_then(|mut it| read(&mut it)) };
+    let keys = match size {
+        Err(error) => Err(error.to_string()),
+        Ok(size) if size as u64 > FILE_BYTES_MAX => Err("it exceeds 256 MiB. Split it".to_owned()),
+        Ok(_) => parse(&bytes, buckets),
+    };
+    keys.map_err(|why| CliError::usage(format!("cannot read keys from {}: {why}", path.display())))
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark.
+fn decode(bytes: &[u8]) -> Option<String> {
+    let utf16 = |unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
+        (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
+        _ => None,
+    };
+    match bytes {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        _ => str::from_utf8(bytes).ok().map(str::to_owned),
+    }
+}
+
+fn parse(bytes: &[u8], buckets: &[String]) -> Result<Keys, String> {
+    let text = decode(bytes).ok_or("it is neither UTF-8 nor UTF-16")?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    // Spaces belong to a key. With the separator NUL, so do line breaks.
+    let lines: Vec<_> = if text.contains('\0') {
+        text.split('\0').collect()
+    } else {
+        text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line)).collect()
+    };
+    let mut keys = Keys::new();
+    for (line, number) in lines.into_iter().zip(1..).filter(|(line, _)| !line.is_empty()) {
+        let named = if let [bucket] = buckets { Some((bucket.as_str(), line)) } else { line.split_once('/') };
+        let is_valid = |(bucket, key): &(&str, &str)| star_s3::check_bucket_name(bucket).is_ok() && !key.is_empty();
+        let malformed = || format!("line {number} is not BUCKET/KEY. For plain keys, name one bucket after the URL");
+        let (bucket, key) = named.filter(is_valid).ok_or_else(malformed)?;
+        keys.entry(bucket.to_owned()).or_default().insert(key.to_owned());
+    }
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_usual_forms_give_the_same_keys() {
+        let windows = "\u{feff}a/ü \r\n\r\nb\r\n";
+        let little: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<_> = windows.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        let expected = Keys::from([("docs".to_owned(), ["a/ü ", "b"].map(str::to_owned).into())]);
+        for bytes in ["a/ü \nb".as_bytes(), "b\0a/ü \0".as_bytes(), windows.as_bytes(), &little, &big] {
+            assert_eq!(parse(bytes, &["docs".to_owned()]).as_ref(), Ok(&expected));
+        }
+        assert_eq!(parse("docs/a/ü \ndocs/b\n".as_bytes(), &[]), Ok(expected));
+        for bytes in [&b"docs/a\nb"[..], b"docs/", b"./docs/a", b"docs/\xff", &little[..5]] {
+            assert!(parse(bytes, &[]).is_err(), "{bytes:?}");
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Translates the policies of `MinIO`, and compares policies.
+//!
+//! `MinIO` applies a bucket's policy only to anonymous requests. Star applies it to all, as Amazon does.
+
+use serde_json::{Value, json};
+
+use super::document::canonical_json;
+
+/// A policy of `MinIO`, as Star must store it to give the same access.
+#[derive(Debug, Default)]
+pub(super) struct Translation {
+    /// `None` if the policy has no effect.
+    pub(super) text: Option<String>,
+    /// The users of the statements that `MinIO` ignores.
+    pub(super) allowed_users: Vec<String>,
+    pub(super) denied_users: Vec<String>,
+}
+
+fn items(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(items) => items,
+        Value::Null => &[],
+        _ => std::slice::from_ref(value),
+    }
+}
+
+fn texts(value: &Value) -> impl Iterator<Item = &str> {
+    items(value).iter().filter_map(Value::as_str)
+}
+
+fn is_allow(statement: &Value) -> bool {
+    statement["Effect"] == "Allow"
+}
+
+/// Returns `false` only if no request can have an action of both statements.
+fn may_share_an_action(first: &Value, second: &Value) -> bool {
+    // An action may include that on versions.
+    let starts = |statement: &Value| -> Vec<String> {
+        let start =
+            |name: &str| name.split(['*', '?']).next().unwrap_or_default().to_lowercase().replace("version", "");
+        if statement["Action"].is_null() {
+            vec![String::new()]
+        } else {
+            texts(&statement["Action"]).map(start).collect()
+        }
+    };
+    let (first, second) = (starts(first), starts(second));
+    first.iter().any(|one| second.iter().any(|other| one.starts_with(other) || other.starts_with(one)))
+}
+
+fn restrict_to_anonymous(statement: &mut Value) -> Option<()> {
+    let condition = statement.as_object_mut()?.entry("Condition").or_insert_with(|| json!({}));
+    let equals = condition.as_object_mut()?.entry("StringEquals").or_insert_with(|| json!({}));
+    // A value of its own stays, because Star refuses any but this one.
+    equals.as_object_mut()?.entry("aws:PrincipalType").or_insert_with(|| json!("Anonymous"));
+    Some(())
+}
+
+/// Returns `None` if the text is no policy that `MinIO` could have.
+pub(super) fn translate(text: &str) -> Option<Translation> {
+    let mut policy: Value = serde_json::from_str(text).ok()?;
+    let original = items(policy.get("Statement")?).to_vec();
+    let mut translation = Translation::default();
+    let mut kept = Vec::new();
+    for statement in &original {
+        let principal = statement.get("Principal")?;
+        let users: Vec<_> = texts(if principal.is_object() { principal.get("AWS")? } else { principal }).collect();
+        // MinIO matches each pattern against the empty name.
+        let is_everybody =
+            |user: &&str| *user == "*" || !is_allow(statement) && user.trim_matches(['*', '?']).is_empty();
+        if users.iter().any(is_everybody) {
+            let mut statement = statement.clone();
+            if users != ["*"] {
+                statement["Principal"] = json!("*");
+            }
+            kept.push(statement);
+        } else {
+            let named =
+                if is_allow(statement) { &mut translation.allowed_users } else { &mut translation.denied_users };
+            named.extend(users.into_iter().map(str::to_owned));
+        }
+    }
+    let allows: Vec<_> = kept.iter().filter(|statement| is_allow(statement)).cloned().collect();
+    kept.retain(|statement| is_allow(statement) || allows.iter().any(|allow| may_share_an_action(allow, statement)));
+    // The allows need the condition too. Otherwise any key could do what the deny refuses to anonymous callers.
+    if kept.len() > allows.len() || text.to_lowercase().contains("aws:principaltype") {
+        kept.iter_mut().try_for_each(restrict_to_anonymous)?;
+    }
+    translation.text = if kept.is_empty() {
+        None
+    } else if kept == original {
+        Some(text.to_owned())
+    } else {
+        policy["Statement"] = kept.into();
+        Some(policy.to_string())
+    };
+    Some(translation)
+}
+
+/// The statements of a policy, in a form that can be compared.
+#[derive(Default)]
+pub(super) struct Statements {
+    pub(super) allows: Vec<String>,
+    pub(super) denies: Vec<String>,
+}
+
+impl Statements {
+    pub(super) fn parse(text: &str) -> Self {
+        let policy: Value = serde_json::from_str(text).unwrap_or_default();
+        let mut statements = Self::default();
+        for statement in items(&policy["Statement"]) {
+            let list = if is_allow(statement) { &mut statements.allows } else { &mut statements.denies };
+            let mut fields = statement.as_object().cloned().unwrap_or_default();
+            fields.remove("Sid");
+            list.push(canonical_json(&fields.into()));
+        }
+        statements
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn statement(effect: &str, user: &str, action: &str) -> Value {
+        json!({"Effect": effect, "Principal": {"AWS": [user]}, "Action": [action], "Resource": ["arn:aws:s3:::b/*"]})
+    }
+
+    fn translated(statements: &[&Value]) -> (Vec<Value>, Translation) {
+        let translation = translate(&json!({"Statement": statements}).to_string()).unwrap();
+        let policy: Value = translation.text.as_ref().map_or(Value::Null, |text| text.parse().unwrap());
+        (items(&policy["Statement"]).to_vec(), translation)
+    }
+
+    #[test]
+    fn statements_without_effect_are_left_out() {
+        let (read, no_writes) = (statement("Allow", "*", "s3:GetObject"), statement("Deny", "*", "s3:PutObject"));
+        let (ann, bob) = (statement("Allow", "ann", "s3:*"), statement("Deny", "bob", "s3:*"));
+        assert!(translated(&[&no_writes, &ann]).1.text.is_none());
+        let (kept, translation) = translated(&[&ann, &read, &no_writes, &bob]);
+        assert_eq!(kept, [read]);
+        assert!(translation.allowed_users == ["ann"] && translation.denied_users == ["bob"]);
+    }
+
+    #[test]
+    fn a_deny_that_limits_an_allow_makes_both_anonymous() {
+        for (allowed, denied) in [
+            ("s3:GetObject", "s3:*"),
+            ("s3:Get*", "S3:getobject"),
+            ("s3:GetObjectVersionTagging", "s3:GetObjectTagging"),
+        ] {
+            let (kept, _) = translated(&[&statement("Allow", "*", allowed), &statement("Deny", "*", denied)]);
+            let conditions: Vec<_> =
+                kept.iter().map(|it| &it["Condition"]["StringEquals"]["aws:PrincipalType"]).collect();
+            assert_eq!(conditions, ["Anonymous", "Anonymous"]);
+        }
+    }
+}
