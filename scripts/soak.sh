@@ -76,13 +76,20 @@ measured_tests() {
     "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
 }
 
-# Without MinIO, pytest prints that the test is skipped.
+# Fails without MinIO, Garage and SeaweedFS, because pytest would only skip their tests.
 import_tests() {
-    local minio="$target/minio"
-    if ! command -v minio > /dev/null && [ ! -x "$minio/bin/minio" ] && command -v micromamba > /dev/null; then
-        micromamba create --yes --quiet --prefix "$minio" --override-channels --channel conda-forge minio-server || return
-    fi
-    PATH="$PATH:$minio/bin" measured_tests test_import
+    local servers="$target/s3-servers" program
+    local PATH="$PATH:$servers/bin"
+    for program in minio garage weed; do
+        command -v "$program" > /dev/null && continue
+        if ! command -v micromamba > /dev/null; then
+            echo "$program is missing: install it, or micromamba" >&2
+            return 1
+        fi
+        micromamba create --yes --quiet --prefix "$servers" --override-channels --channel conda-forge \
+            minio-server garage seaweedfs || return
+    done
+    measured_tests test_import
 }
 
 disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }

@@ -24,12 +24,12 @@ impl BucketImport<'_> {
     /// Sends jobs for the keys with a prefix that sort behind `after`.
     async fn walk_prefix(&self, jobs: &Sender<Job>, prefix: &str, after: &str) -> Result<()> {
         let source = &self.import.source;
-        let has_gaps = source.is_seaweedfs() && self.is_versioned.get();
         let mut listing = Listing::new(self.name, prefix, self.is_versioned.get());
         let mut open: Option<Job> = None;
         // The keys in Star up to `covered` have a job, and those of the source up to `done`.
         let (mut covered, mut done) = (after.to_owned(), after.to_owned());
         while let Some(mut rows) = listing.next_page(source).await? {
+            let has_gaps = self.is_versioned.get() && source.recognizes_seaweedfs(self.name, &rows).await;
             rows.retain(|row| row.key.starts_with(prefix) && (done.is_empty() || row.key > done));
             let keys: BTreeSet<_> = rows.iter().map(|row| row.key.clone()).collect();
             let Some(last) = keys.last() else { continue };

@@ -8,56 +8,29 @@ import itertools
 import json
 import os
 import shutil
-import socket
 import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 from botocore import UNSIGNED
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import ClientError
 from buckets import Bucket, Upload, tag_set
 from checks import MIB, data, from_now, refused
-from gateway import Gateway, Key, single
+from gateway import single
 from importing import LightClient, differences, finish, start_import
-from times import TIMEOUT, wait_until
+from other_servers import OLD_KEY, minio, succeeds
+from times import wait_until
 
 OBJECTS = int(os.environ.get("IMPORT_OBJECTS", "20000"))
 LARGE_MIB = int(os.environ.get("IMPORT_LARGE_MIB", "2048"))
 PART_MIB = 16
-OLD_KEY = Key("old-application", "secret/of+the-old-server")
 RUN_SECONDS = 1200
-
-
-@contextmanager
-def minio(directory: Path) -> Iterator[Gateway]:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("MINIO_")}
-    environment.update(HOME=str(directory), MINIO_UPDATE="off", MINIO_BROWSER="off")
-    environment.update(MINIO_ROOT_USER=OLD_KEY.id, MINIO_ROOT_PASSWORD=OLD_KEY.secret)
-    command = ["minio", "server", "--quiet", "--address", address, str(directory / "minio")]
-    process = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
-    try:
-        server = Gateway(process.pid, directory, {"endpoint": f"http://{address}"})
-        client = server.client(OLD_KEY)
-
-        def is_ready() -> bool:
-            try:
-                return bool(client.list_buckets())
-            except (BotoCoreError, ClientError):
-                return False
-
-        wait_until(is_ready)
-        yield server
-    finally:
-        process.kill()
-        process.wait(TIMEOUT)
-        shutil.rmtree(directory / "minio", ignore_errors=True)
 
 
 @contextmanager
@@ -215,3 +188,61 @@ def test_the_null_versions_of_a_minio_are_followed(tmp_path: Path) -> None:
         bucket.put("a", b"null again")
         bucket.delete("b")
         check()
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("minio"), reason="minio is not installed")
+def test_callers_keep_the_access_that_a_minio_gives(tmp_path: Path) -> None:
+    def access(bucket: Bucket) -> list[bool]:
+        reads = [succeeds(partial(bucket.read, key)) for key in ("open", "secret/k")]
+        return [*reads, succeeds(partial(bucket.put, "new")), succeeds(bucket.keys)]
+
+    with minio(tmp_path) as source, single(tmp_path, "--data", "data") as target:
+        bucket = Bucket.create(source.client(OLD_KEY), "media")
+        for key in ("open", "secret/k"):
+            bucket.put(key)
+        application, stranger = target.add_key("--write", "media/"), target.add_key("--read", "other/")
+
+        def check(*statements: tuple[str, str, str, str]) -> list[tuple[str, str]]:
+            policy = [
+                {"Effect": effect, "Principal": {"AWS": [who]}, "Action": [what], "Resource": [f"arn:aws:s3:::{where}"]}
+                for effect, who, what, where in statements
+            ]
+            bucket.put_bucket_policy(Policy=json.dumps({"Version": "2012-10-17", "Statement": policy}))
+            done = finish(start_import(target, source.endpoint, "--delete", key=OLD_KEY))
+            old, new = (Bucket(server.client(signature_version=UNSIGNED), "media") for server in (source, target))
+            assert access(old) == access(new) == [True, len(statements) == 2, False, False]
+            assert access(Bucket(target.client(application), "media")) == [True] * 4
+            assert access(Bucket(target.client(stranger), "media")) <= access(new)
+            return done.listed()
+
+        public, no_writes = ("Allow", "*", "s3:GetObject", "media/*"), ("Deny", "*", "s3:PutObject", "media/*")
+        secret = ("Deny", "*", "s3:GetObject", "media/secret/*")
+        assert check(public, no_writes) == check(public, no_writes, secret) == []
+        assert check(public, secret, ("Allow", stranger.id, "s3:*", "media/*")) == [("unsupported", "policy")]
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("minio"), reason="minio is not installed")
+def test_the_manual_finds_the_keys_that_a_minio_hides(tmp_path: Path) -> None:
+    manual = (Path(__file__).parents[3] / "docs/use/s3-import.md").read_text()
+    (search,) = [line for line in manual.splitlines() if line.startswith("find ")]
+    with minio(tmp_path) as source, single(tmp_path, "--data", "data") as target:
+        plain = Bucket.create(source.client(OLD_KEY), "plain")
+        versioned = Bucket.create(source.client(OLD_KEY), "versioned").set_versioning()
+        keys = ["a/b ü", "a/deep/er", "a/folder/", "a"]
+        for bucket in (plain, versioned):
+            for key in keys:
+                bucket.put(key, b"" if key.endswith("/") else key.encode())
+        versioned.delete("a")
+        assert (plain.keys(), versioned.keys()) == (["a"], [])
+        subprocess.run(search, shell=True, cwd=source.directory / "data", check=True)
+        words = [source.endpoint, "--delete", "--keys", str(source.directory / "keys.txt")]
+        done = finish(start_import(target, *words, key=OLD_KEY))
+        assert {(it["kind"], it["bucket"]) for it in done.problems} == {("unsupported", "versioned")}
+        done = finish(start_import(target, *words, "--skip", "versioned:unlisted-versions", key=OLD_KEY))
+        assert (done.code, done.summary["copied"]) == (0, 0)
+        for bucket, present in ((plain, keys), (versioned, keys[:-1])):
+            copy = Bucket(target.client(), bucket.name)
+            assert copy.keys() == sorted(present)
+            assert all(copy.read(key) == bucket.read(key) for key in present)

@@ -115,7 +115,7 @@ impl<'a> Listing<'a> {
         row: &Listed,
         is_versioned: bool,
     ) -> Result<Vec<Listed>> {
-        let mut request = Request { query: row.page.to_vec(), ..Request::get(bucket) };
+        let mut request = Request { query: Vec::clone(&row.page), ..Request::get(bucket) };
         if !request.has("max-keys") {
             request = request.parameter("max-keys", "1000");
         }

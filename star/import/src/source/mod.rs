@@ -70,6 +70,7 @@ enum Product {
     Minio,
     Seaweedfs,
     Other,
+    Unknown,
 }
 
 #[derive(Clone, Debug)]
@@ -177,7 +178,7 @@ impl Source {
             region: options.region,
             regions: RefCell::default(),
             pool,
-            product: Cell::new(Product::Other),
+            product: Cell::new(Product::Unknown),
         })
     }
 
@@ -196,6 +197,18 @@ impl Source {
 
     pub(crate) fn is_seaweedfs(&self) -> bool {
         self.product.get() == Product::Seaweedfs
+    }
+
+    /// Like [`Self::is_seaweedfs`], but asks for one of the listed objects if only that can tell.
+    pub(crate) async fn recognizes_seaweedfs(&self, bucket: &str, rows: &[Listed]) -> bool {
+        let object = rows.iter().find(|row| row.version.size > 0).filter(|_| self.product.get() == Product::Unknown);
+        if let Some(Listed { key, version, .. }) = object
+            && matches!(self.stat(bucket, key, Some(&version.id)).await, Ok(Some(_)))
+            && self.product.get() == Product::Unknown
+        {
+            self.product.set(Product::Other);
+        }
+        self.is_seaweedfs()
     }
 
     /// Returns the names of the buckets, with their creation dates.
