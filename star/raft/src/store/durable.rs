@@ -56,7 +56,9 @@ impl Durable {
 
     /// What is on disk.
     pub fn held(&self) -> Held {
-        Held { store: self.store, vote: self.written.borrow().vote, last: self.upto() }
+        // This borrow must end before that in `upto`. A writer that waits between the two would deadlock both threads.
+        let vote = self.written.borrow().vote;
+        Held { store: self.store, vote, last: self.upto() }
     }
 
     /// Waits until nothing is written any more, and says why.
