@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_control::{Acquired, CasOutcome, ControlPlane, RedisPlane, Renewed, Revision};
+use star_control::{Acquired, CasOutcome, ControlPlane, RedisOptions, RedisPlane, Renewed, Revision};
 use star_core::Incarnation;
 use star_test_support::RedisServer;
 use tokio::{
@@ -30,6 +30,29 @@ async fn where_keys_are_dropped_there_is_no_lease_on_redis() {
     assert!(!refused.retry() && refused.to_string().contains("maxmemory-policy to noeviction"), "{refused}");
     command(&server, &["CONFIG", "SET", "maxmemory-policy", "noeviction"]).await;
     assert_eq!(plane.acquire("s", HOLDER, TTL_MAX).await, Ok(Acquired::Held));
+}
+
+#[tokio::test]
+async fn a_server_with_a_short_lease_waits_for_a_longer_one_that_is_lost_on_redis() {
+    const SHORT: Duration = Duration::from_millis(1);
+    const LONG: Duration = Duration::from_mins(10);
+    let server = RedisServer::start("");
+    let [short, long] = [SHORT, LONG].map(|ttl_max| {
+        let options = RedisOptions { ttl_max, answer: LONG, ..RedisOptions::new(server.url(), "test") };
+        RedisPlane::new(options).expect("a plane")
+    });
+    let evict_after_short_lease = async |key| {
+        // The first write begins the grace period.
+        short.compare_and_set("first", Revision::ABSENT, Bytes::new(), &[]).await.expect("an answer");
+        tokio::time::sleep(20 * SHORT).await;
+        short.compare_and_set(key, Revision::ABSENT, Bytes::new(), &["s".to_owned()]).await.expect("an answer")
+    };
+    assert_eq!(long.acquire("s", HOLDER, LONG).await, Ok(Acquired::Held));
+    command(&server, &["DEL", "{star:test}:lease:s"]).await;
+    assert_eq!(evict_after_short_lease("k").await, CasOutcome::Leased("s".into()));
+    assert_eq!(long.acquire("s", HOLDER, LONG).await, Ok(Acquired::Held));
+    assert_eq!(long.release("s", HOLDER).await, Ok(()));
+    assert_eq!(evict_after_short_lease("k").await, CasOutcome::Done(Revision(1)));
 }
 
 /// The rights that `docs/operate/redis.md` lists.

@@ -1,5 +1,5 @@
 -- Takes a lease that is free, or already this holder's.
--- KEYS: the lease, the set of the names of leases. ARGV: holder, milliseconds, name.
+-- KEYS: the lease, the set of the names of leases, their durations. ARGV: holder, milliseconds, name.
 -- Answers {holder, milliseconds it still runs}.
 -- A Redis that evicts keys when its memory is full may drop a lease that runs.
 local memory = redis.call('INFO', 'memory')
@@ -14,4 +14,5 @@ end
 local runs = math.max(tonumber(ARGV[2]), redis.call('PTTL', KEYS[1]))
 redis.call('SET', KEYS[1], ARGV[1], 'PX', string.format('%d', runs))
 redis.call('SADD', KEYS[2], ARGV[3])
+redis.call('HSET', KEYS[3], ARGV[3], string.format('%d', runs))
 return {ARGV[1], runs}

@@ -1,5 +1,6 @@
 -- Sets a document if it has the expected revision and none of the named leases is held.
--- KEYS[1]: the document. KEYS[2]: which life of Redis keeps it, and since when. KEYS[3..]: the leases.
+-- KEYS[1]: the document. KEYS[2]: which life of Redis keeps it, and since when. KEYS[3]: the durations of leases.
+-- KEYS[4..]: the leases.
 -- ARGV: expected revision, value, milliseconds of the longest lease, channel, what to say on it.
 -- Answers {'done', revision}, {'conflict', 0}, or {'leased', place of the lease, from 1}.
 local found = tonumber(redis.call('HGET', KEYS[1], 'revision') or '0')
@@ -15,13 +16,18 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 if redis.call('HGET', KEYS[2], 'life') ~= life or redis.call('HGET', KEYS[2], 'replid') ~= replid then
   redis.call('HSET', KEYS[2], 'life', life, 'replid', replid, 'since', string.format('%d', now))
 end
-if #KEYS > 2 then
-  if now - tonumber(redis.call('HGET', KEYS[2], 'since')) < tonumber(ARGV[3]) then
+if #KEYS > 3 then
+  -- Another server may have a longer lease than the caller.
+  local longest = tonumber(ARGV[3])
+  for _, duration in ipairs(redis.call('HVALS', KEYS[3])) do
+    longest = math.max(longest, tonumber(duration))
+  end
+  if now - tonumber(redis.call('HGET', KEYS[2], 'since')) < longest then
     return {'leased', 1}
   end
-  for place = 3, #KEYS do
+  for place = 4, #KEYS do
     if redis.call('EXISTS', KEYS[place]) == 1 then
-      return {'leased', place - 2}
+      return {'leased', place - 3}
     end
   end
 end

@@ -117,6 +117,10 @@ impl RedisPlane {
         format!("{}:leases", self.0.prefix)
     }
 
+    fn lease_times_key(&self) -> String {
+        format!("{}:lease_times", self.0.prefix)
+    }
+
     fn channel(&self) -> String {
         format!("{}:changes", self.0.prefix)
     }
@@ -196,7 +200,7 @@ impl ControlPlane for RedisPlane {
     ) -> Result<CasOutcome, PlaneError> {
         check_name(key).and_then(|()| check_value(&value)).map_err(PlaneError::Refused)?;
         let mut script = self.0.scripts.compare_and_set.prepare_invoke();
-        script.key(self.document(key)).key(self.life());
+        script.key(self.document(key)).key(self.life()).key(self.lease_times_key());
         for name in unleased {
             script.key(self.lease(name));
         }
@@ -233,7 +237,8 @@ impl ControlPlane for RedisPlane {
         check_name(name).map_err(PlaneError::Refused)?;
         let ttl_ms = self.check_ttl(ttl)?;
         let mut script = self.0.scripts.acquire.prepare_invoke();
-        script.key(self.lease(name)).key(self.leases_key()).arg(holder.0).arg(ttl_ms).arg(name);
+        script.key(self.lease(name)).key(self.leases_key()).key(self.lease_times_key());
+        script.arg(holder.0).arg(ttl_ms).arg(name);
         let (found, remaining_ms): (String, i64) = self.run(&script).await?;
         let found = self.holder(&found)?;
         if found == holder {
@@ -252,7 +257,7 @@ impl ControlPlane for RedisPlane {
 
     async fn release(&self, name: &str, holder: Incarnation) -> Result<(), PlaneError> {
         let mut script = self.0.scripts.release.prepare_invoke();
-        script.key(self.lease(name)).key(self.leases_key()).arg(holder.0).arg(name);
+        script.key(self.lease(name)).key(self.leases_key()).key(self.lease_times_key()).arg(holder.0).arg(name);
         self.run::<i64>(&script).await.map(|_| ())
     }
 
