@@ -247,6 +247,10 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         None
     }
 
+    /// Sets on how many machines a star must be served before this server drops its former copy. `None`: no number is enough.
+    #[doc(hidden)]
+    fn set_replicas(&mut self, _replicas: Option<usize>) {}
+
     /// The store, to close it in the end.
     fn into_store(self) -> Self::Store;
 }

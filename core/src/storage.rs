@@ -1,5 +1,7 @@
 //! A server's disks and its wait for absent servers: the fields `storage` and `placement` of its status.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::StarId;
@@ -139,6 +141,25 @@ pub struct PlacementStatus {
     pub configured_bytes: u64,
     /// The absent servers that are not replaced yet, and those with announced maintenance.
     pub waits: Vec<Wait>,
+    /// The cluster's settings, once the server has read them from the control plane.
+    pub settings: Option<SettingsStatus>,
+}
+
+/// The settings that have one value in a cluster, compared with the servers' own configurations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SettingsStatus {
+    /// A number that grows with each change of the stored settings.
+    pub generation: u64,
+    /// The cluster's values by their keys, such as `cluster.replicas`.
+    pub values: BTreeMap<String, u64>,
+    /// Whether the cluster has adopted these values. Until then, they follow from the configurations that are known.
+    pub is_adopted: bool,
+    /// For each key, the servers whose configuration has another value, with that value.
+    pub differing: BTreeMap<String, BTreeMap<String, u64>>,
+    /// The servers that have not reported their configuration since they started, as those of releases before 0.3.0 never do.
+    pub unreported: Vec<String>,
 }
 
 impl PlacementStatus {

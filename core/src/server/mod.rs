@@ -123,6 +123,9 @@ impl Default for Limits {
 /// Looks at a protocol from time to time.
 pub type Observer<P> = Box<dyn FnMut(&P)>;
 
+/// A callback that runs after every tick, and may change the protocol.
+type TickHook<P> = Box<dyn FnMut(&mut P)>;
+
 /// A server that listens, and serves once it runs.
 pub struct Server<P: Protocol> {
     listener: TcpListener,
@@ -130,7 +133,7 @@ pub struct Server<P: Protocol> {
     security: Arc<Security>,
     control_door: Option<ControlHandoff>,
     reader_handoff: Option<ReaderHandoff>,
-    observer: Option<Observer<P>>,
+    observer: Option<TickHook<P>>,
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     placement: Option<watch::Receiver<crate::storage::PlacementStatus>>,
@@ -248,8 +251,14 @@ impl<P: Protocol + 'static> Server<P> {
     }
 
     /// Has `observer` look at the protocol after every tick.
-    pub fn observe(&mut self, observer: Observer<P>) {
-        self.observer = Some(observer);
+    pub fn observe(&mut self, mut observer: Observer<P>) {
+        self.observe_mut(move |protocol| observer(protocol));
+    }
+
+    /// Like [`Self::observe`], but `observer` may change the protocol.
+    #[doc(hidden)]
+    pub fn observe_mut(&mut self, observer: impl FnMut(&mut P) + 'static) {
+        self.observer = Some(Box::new(observer));
     }
 
     /// Has `service` answer questions about the server's own store; without one they are refused.

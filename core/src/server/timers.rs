@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::sync::watch;
 use tracing::info;
 
-use super::{Io, Observer, Shared, State, cpu_pressure::SchedTimes};
+use super::{Io, Shared, State, TickHook, cpu_pressure::SchedTimes};
 use crate::{
     ids::ServerId,
     protocol::{Input, Load, Protocol, TICK_MS},
@@ -15,7 +15,7 @@ use crate::{
 /// Ticks the protocol, samples CPU pressure, and reports to the observer and the agent.
 pub(super) async fn tick<P: Protocol + 'static>(
     shared: Rc<Shared<P>>,
-    mut observer: Option<Observer<P>>,
+    mut observer: Option<TickHook<P>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     recalls_reads: bool,
 ) {
@@ -43,7 +43,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
         }
         shared.step(Input::Tick);
         if let Some(observe) = &mut observer {
-            observe(&shared.state.borrow().protocol);
+            observe(&mut shared.state.borrow_mut().protocol);
         }
         if let Some(reporter) = &reporter {
             let cut = shared.state.borrow().reach.cut(shared.clock.now());

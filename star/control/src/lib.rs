@@ -18,6 +18,8 @@ pub mod plan;
 pub mod plane;
 pub mod reach;
 pub mod redis;
+#[doc(hidden)]
+pub mod settings;
 mod task;
 pub mod voters;
 

@@ -143,6 +143,7 @@ pub fn plan_with(
         for star in 0..next.stars.len() {
             // A star whose objects may be in some store waits for that store.
             if next.stars[star].members.is_empty()
+                && (next.stars[star].is_lost() || !placement.adds_no_members)
                 && left::left(&next, star, alive) == left::Left::Nothing
                 && let Some(permit) = Permit::to_reset(&next, &next.stars[star])
             {
@@ -153,11 +154,15 @@ pub fn plan_with(
     if wanted.follow_alive {
         placement::record_former_members(state, &mut next);
         let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state, alive), placement };
-        join::add_learners(&mut next, &goal, alive);
+        if !placement.adds_no_members {
+            join::add_learners(&mut next, &goal, alive);
+        }
         moves::let_go(&mut next, &goal, alive);
-        moves::spread_over_zones(&mut next, &goal, alive);
-        if next == *state {
-            moves::spread_members(&mut next, &goal, alive);
+        if !placement.keeps_surplus {
+            moves::spread_over_zones(&mut next, &goal, alive);
+            if next == *state {
+                moves::spread_members(&mut next, &goal, alive);
+            }
         }
         if next == *state {
             join::spread_leaders(&mut next, alive);

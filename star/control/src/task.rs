@@ -23,6 +23,7 @@ use crate::{
     clock::PlaneClock,
     document::CLUSTER_KEY,
     plane::{Acquired, ControlPlane, Renewed, Versioned},
+    settings::{ClusterSettings, KnownState},
     view::{ClusterState, Offer, ServerRecord},
 };
 
@@ -81,6 +82,9 @@ pub struct AgentTask<P> {
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
+    states: watch::Sender<KnownState>,
+    /// `None` if the agent plans with its own settings.
+    settings: Option<watch::Receiver<Option<ClusterSettings>>>,
 }
 
 impl<P: ControlPlane> AgentTask<P> {
@@ -99,7 +103,21 @@ impl<P: ControlPlane> AgentTask<P> {
         let damaged_copies = watch::channel(Vec::new()).1;
         let policy = watch::channel(PlacementPolicy::default()).1;
         let placement = watch::Sender::default();
-        Self { plane, name, ttl, agent, events, report, stalled_joins, damaged_copies, policy, placement }
+        let states = watch::Sender::default();
+        Self {
+            plane,
+            name,
+            ttl,
+            agent,
+            events,
+            report,
+            stalled_joins,
+            damaged_copies,
+            policy,
+            placement,
+            states,
+            settings: None,
+        }
     }
 
     /// Describes the store of the server, if other servers may rely on it.
@@ -143,6 +161,19 @@ impl<P: ControlPlane> AgentTask<P> {
         self
     }
 
+    /// Makes the agent plan with the cluster's settings, over the channels of [`crate::settings::follow`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_settings(
+        mut self,
+        states: watch::Sender<KnownState>,
+        settings: watch::Receiver<Option<ClusterSettings>>,
+    ) -> Self {
+        self.states = states;
+        self.settings = Some(settings);
+        self
+    }
+
     /// Runs the agent until `stop` completes, or until the server must stop.
     ///
     /// The server must have stopped answering reads and sending acks before `stop` completes: the lease is then released, and from that
@@ -162,6 +193,9 @@ impl<P: ControlPlane> AgentTask<P> {
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
                 self.agent.set_placement(policy.clone());
             }
+            if let Some(settings) = &self.settings {
+                self.agent.set_settings(settings.borrow().clone());
+            }
             for effect in self.agent.step(now, &self.report.latest(), input) {
                 match effect {
                     // A server that has closed the channel is stopping, and will stop its agent shortly.
@@ -173,6 +207,11 @@ impl<P: ControlPlane> AgentTask<P> {
                 }
             }
             self.placement.send_modify(|status| self.agent.waits().clone_into(&mut status.waits));
+            if let Some((revision, state)) = self.agent.known()
+                && self.states.borrow().as_ref().is_none_or(|(sent, _)| *sent != revision)
+            {
+                self.states.send_replace(Some((revision, Arc::clone(state))));
+            }
             let wait = self.agent.next_look().since(now);
             input = tokio::select! {
                 biased;

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use star_control::{Plane, agent::PlacementPolicy, clock::PlaneClock, placement::PlacementDocument};
+use star_control::{
+    Plane, agent::PlacementPolicy, clock::PlaneClock, placement::PlacementDocument, settings::ClusterSettings,
+};
 use star_core::Time;
 use tokio::sync::watch;
 
@@ -17,24 +19,28 @@ const CHANGE_DIVISOR: u64 = 20;
 pub struct PlacementOptions {
     /// How long a member may be absent before it is replaced.
     pub replace_after: Duration,
-    /// How many write threads share the server's size. With 0, sizes and maintenance play no part.
+    /// How many write threads share the server's size. With 0, sizes, maintenance and the cluster's settings play no part.
     pub write_threads: u64,
     /// The server's size; 0 for that of its disks.
     pub capacity_bytes: u64,
 }
 
 impl PlacementOptions {
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.write_threads > 0
+    }
+
     /// Returns one write thread's share of the configured size, or else of `measured_bytes`.
     pub(crate) fn share_of(&self, measured_bytes: u64) -> u64 {
         let bytes = if self.capacity_bytes > 0 { self.capacity_bytes } else { measured_bytes };
         bytes.div_ceil(self.write_threads.max(1))
     }
 
-    /// Returns the policy before the document is read.
-    pub(crate) fn first_policy(&self, uses_document: bool) -> PlacementPolicy {
+    /// Returns the policy before the document is read. `has_replicas`: whether a star is limited to some number of members.
+    pub(crate) fn first_policy(&self, has_replicas: bool) -> PlacementPolicy {
         let mut policy = PlacementPolicy::default();
         policy.replace_after = self.replace_after;
-        policy.capacities = uses_document.then(BTreeMap::new);
+        policy.capacities = (has_replicas && self.is_enabled()).then(BTreeMap::new);
         policy
     }
 }
@@ -45,15 +51,29 @@ pub(crate) async fn follow_document(
     name: String,
     options: PlacementOptions,
     disk_bytes: watch::Receiver<u64>,
+    mut settings: watch::Receiver<Option<ClusterSettings>>,
     policy: watch::Sender<PlacementPolicy>,
 ) {
     let mut shrunk_at: Option<Time> = None;
+    let limited_values = |settings: &Option<ClusterSettings>| {
+        settings.as_ref().map(|settings| settings.values).filter(|values| values.replicas.is_some())
+    };
     loop {
+        let values = limited_values(&settings.borrow());
+        let Some(values) = values else {
+            // Where every server has every star, there is nothing to place.
+            policy.send_replace(options.first_policy(false));
+            if settings.wait_for(|settings| limited_values(settings).is_some()).await.is_err() {
+                return;
+            }
+            policy.send_replace(options.first_policy(true));
+            continue;
+        };
         let now = PlaneClock::now();
         let bytes = options.share_of(*disk_bytes.borrow());
         // A disk may be missing only briefly, like a server.
         let may_shrink =
-            options.capacity_bytes > 0 || shrunk_at.is_some_and(|at| now.since(at) >= options.replace_after);
+            options.capacity_bytes > 0 || shrunk_at.is_some_and(|at| now.since(at) >= values.replace_after);
         let publish = |document: &mut PlacementDocument| {
             let known = document.capacities.entry(name.clone()).or_insert(bytes);
             if known.abs_diff(bytes) > *known / CHANGE_DIVISOR && (bytes > *known || may_shrink) {

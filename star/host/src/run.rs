@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, thread::JoinHandle, time::Duration};
 
-use star_control::{AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing};
+use star_control::{
+    AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing,
+    settings::{self, ClusterSettings, Values},
+};
 use star_core::{
     Clock, Epoch, ServerId, StarId,
     protocol::{Hosted, Protocol, StalledJoin},
@@ -37,6 +40,7 @@ struct Agency {
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     disk_bytes: watch::Receiver<u64>,
     placement: watch::Sender<PlacementStatus>,
+    settings: watch::Sender<Option<ClusterSettings>>,
     stops: oneshot::Receiver<()>,
 }
 
@@ -65,14 +69,21 @@ impl Run {
         let (report_damaged, damaged_copies) = watch::channel(Vec::new());
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
         let placement = self.show_placement(&mut server);
-        let agency = Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, stops: agent_stops };
+        let (settings, cluster_settings) = watch::channel(None);
+        let shares_settings = self.options.placement.is_enabled();
+        let agency =
+            Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, settings, stops: agent_stops };
         let agent = self.start_agent(handle.clone(), agency);
         let mut measured_at = Clock.now();
         server.report_cut(report);
         let mut slow = Vec::new();
         let mut stalled = Vec::new();
         let (report_failure, stops_server) = (self.report_failure.clone(), handle.clone());
-        server.observe(Box::new(move |protocol| {
+        server.observe_mut(move |protocol| {
+            if shares_settings {
+                protocol
+                    .set_replicas(cluster_settings.borrow().as_ref().and_then(ClusterSettings::sufficient_replicas));
+            }
             if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
                 error!(why, "the server must stop");
                 report_failure.send_replace(Some(why));
@@ -100,7 +111,7 @@ impl Run {
             if *stops.borrow() {
                 settle.send_replace(protocol.settled());
             }
-        }));
+        });
         if self.options.allows_faults {
             server.allow_faults();
         }
@@ -156,7 +167,7 @@ impl Run {
         status.replicas = self.options.plan.replicas.unwrap_or_default();
         status.configured_bytes = self.options.placement.share_of(0);
         let (sender, receiver) = watch::channel(status);
-        if self.options.placement.write_threads > 0 {
+        if self.options.placement.is_enabled() {
             server.show_placement(receiver);
         }
         sender
@@ -168,7 +179,7 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, mut stops } = agency;
+        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, settings, mut stops } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let me = ServerRecord {
@@ -189,23 +200,30 @@ impl Run {
             ..ServerRecord::default()
         };
         let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
-        // Where every server has every star, there is nothing to place.
-        let uses_document = options.placement.write_threads > 0 && options.plan.replicas.is_some();
-        let (set_policy, policy) = watch::channel(options.placement.first_policy(uses_document));
-        let document = uses_document.then(|| {
-            follow_document(
-                options.plane.client.clone(),
-                options.name.clone(),
-                options.placement,
-                disk_bytes,
-                set_policy,
-            )
-        });
+        let (set_policy, policy) = watch::channel(options.placement.first_policy(options.plan.replicas.is_some()));
         let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)
             .with_store(options.store)
             .with_stalled_joins(stalled_joins)
             .with_damaged_copies(damaged_copies)
-            .with_placement(policy, placement);
+            .with_placement(policy, placement.clone());
+        let mut documents = None;
+        if options.placement.is_enabled() {
+            let (send_state, states) = watch::channel(None);
+            agent = agent.with_settings(send_state, settings.subscribe());
+            let plane = &options.plane.client;
+            let name = &options.name;
+            let sizes = follow_document(
+                plane.clone(),
+                name.clone(),
+                options.placement,
+                disk_bytes,
+                settings.subscribe(),
+                set_policy,
+            );
+            let file = Values::new(options.plan.replicas, options.placement.replace_after);
+            let settings = settings::follow(plane.clone(), name.clone(), file, states, settings, placement);
+            documents = Some(async { tokio::join!(sizes, settings) });
+        }
         if let Some(journal) = options.journal.clone() {
             agent = agent.with_journal(journal);
         }
@@ -222,7 +240,7 @@ impl Run {
                 _ = &mut stops => return,
             }
             // The task ends with the runtime.
-            drop(document.map(tokio::spawn));
+            drop(documents.map(|documents| tokio::spawn(documents.in_current_span())));
             if let Err(error) = run_agent(agent, stops).await {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())

@@ -461,6 +461,12 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         self.failure()
     }
 
+    fn set_replicas(&mut self, replicas: Option<usize>) {
+        if let Some(policy) = &mut self.config.drop_policy {
+            policy.replicas = replicas;
+        }
+    }
+
     fn into_store(self) -> S {
         self.into_store()
     }

@@ -43,7 +43,8 @@ impl PreparedServer {
         node.incarnation = incarnation;
         node.name.clone_from(&options.name);
         node.listens_at = Some(bound);
-        node.drop_policy.get_or_insert(DropPolicy::new(options.plan.replicas));
+        // The host sets the cluster's number of replicas.
+        node.drop_policy.get_or_insert(DropPolicy::new(None));
         let mut placement = PlacementOptions::default();
         placement.replace_after = options.replace_after;
         placement.write_threads = options.writers.max(1) as u64;

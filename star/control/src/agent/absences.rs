@@ -47,6 +47,10 @@ fn is_absent(state: &ClusterState, server: &ServerRecord, alive: &BTreeSet<Serve
 }
 
 impl Absences {
+    pub(super) fn set_replace_after(&mut self, replace_after: Duration) {
+        self.policy.replace_after = replace_after;
+    }
+
     /// Records who is absent now, and returns the planner's input.
     pub(super) fn update(
         &mut self,

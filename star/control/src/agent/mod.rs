@@ -14,6 +14,7 @@ mod keep;
 mod knowledge;
 mod register;
 mod renewals;
+mod settings;
 mod survivor;
 mod tend;
 
@@ -32,10 +33,11 @@ use star_core::{
 #[doc(hidden)]
 pub use self::{
     ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
+    settings::SettingsBug,
 };
 use self::{
     absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
-    tend::Tending,
+    settings::Settings, tend::Tending,
 };
 pub use self::{
     absences::PlacementPolicy,
@@ -263,6 +265,7 @@ pub struct Agent {
     follows_since: Time,
     tending: Tending,
     absences: Absences,
+    settings: Settings,
     handover: Handover,
 }
 
@@ -288,6 +291,7 @@ impl Agent {
             follows_since: Time::ZERO,
             tending: Tending::new(lease),
             absences: Absences::default(),
+            settings: Settings::default(),
             handover: Handover::NotStarted,
         }
     }

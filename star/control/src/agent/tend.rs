@@ -107,6 +107,11 @@ impl Tending {
         alive.iter().copied().filter(|id| self.reach.has_reported(*id) || has_outlived_link(id)).collect()
     }
 
+    /// Makes the next poll run the planner, because one of its inputs has changed.
+    pub(super) fn plan_again(&mut self) {
+        self.calm = None;
+    }
+
     /// Whether the last look showed that all is well, and nothing has changed here since.
     fn is_calm(&self, now: Time, revision: Revision, report: &ServerReport) -> bool {
         self.calm.as_ref().is_some_and(|calm| {
@@ -191,7 +196,7 @@ impl Agent {
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
-        let placement = self.absences.update(now, self.config.lease.ttl, (&state, self.config.plan.replicas), &alive);
+        let (wanted, placement) = self.planner_inputs(now, (revision, &state), &alive);
         let steps = self.ready_stars(now, report);
         self.tending.renewals.update(asked, leases);
         // A renewal may still be on its way when its server dies.
@@ -222,17 +227,17 @@ impl Agent {
             .or_else(|| {
                 // Until then, a lease may belong to a server that has crashed together with this one.
                 let knows_others = now >= *knows_others_at && !is_patient;
-                replace_damaged(&state, me, damaged_copies, self.config.plan.replicas, &alive).filter(|_| knows_others)
+                replace_damaged(&state, me, damaged_copies, wanted.replicas, &alive).filter(|_| knows_others)
             })
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {
                 let gives_up = self.store.lose_objects && blocked.has_timed_out(now, &self.config.lease);
-                gives_up.then(|| given_up(&state, self.config.plan.replicas, &alive)).flatten()
+                gives_up.then(|| given_up(&state, wanted.replicas, &alive)).flatten()
             })
             .or_else(|| {
                 let spared = newcomers.iter().filter(|_| !self.planted.has_bug(Bug::NewcomerTakenOut));
                 let lives = alive.iter().chain(spared).copied().collect();
-                plan_with(&state, &self.config.plan, &lives, &placement).filter(|_| !is_patient)
+                plan_with(&state, &wanted, &lives, &placement).filter(|_| !is_patient)
             });
         match next {
             Some(next) => {

@@ -45,9 +45,11 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
         let neighbours: Vec<ServerId> = staying.iter().copied().filter(has_neighbour).collect();
         let going = match machines(state, staying.iter().copied()).cmp(&wanted) {
             _ if !neighbours.is_empty() => one_too_many(state, view, &neighbours, goal, &led),
-            Ordering::Greater => one_too_many(state, view, &view.members, goal, &led),
-            Ordering::Equal => view.members.iter().copied().find(drained),
             Ordering::Less => None,
+            // The planner that adds the replacement decides when a drained member leaves.
+            _ if goal.placement.adds_no_members => None,
+            Ordering::Greater if !goal.placement.keeps_surplus => one_too_many(state, view, &view.members, goal, &led),
+            Ordering::Greater | Ordering::Equal => view.members.iter().copied().find(drained),
         };
         if let Some(going) = going {
             ask_to_leave(state, star, &BTreeSet::from([going]), &led);

@@ -17,6 +17,10 @@ pub struct Placement {
     pub capacities: BTreeMap<ServerId, u64>,
     /// Whether some sizes are not known yet. No star moves for balance then.
     pub lacks_capacities: bool,
+    /// Whether the number of replicas may be too low. A member beyond that number then stays, and no star moves without need.
+    pub(crate) keeps_surplus: bool,
+    /// Whether new stars and learners are left to other servers' planners, which may have another number of replicas.
+    pub(crate) adds_no_members: bool,
 }
 
 impl Placement {
