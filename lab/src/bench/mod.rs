@@ -308,7 +308,7 @@ async fn running(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result
         return Err(CliError::new(format!(
             "not every server serves star {star}, but this workload sends every key to every server"
         ))
-        .hint("measure a cluster with [cluster] replicas = 0 and [server] writers = 1, or --read-share 0 --writes-to leader"));
+        .hint("measure a cluster with `star server settings --replicas 0` and [server] writers = 1, or --read-share 0 --writes-to leader"));
     }
     if cluster.servers.iter().any(|server| server.state == status::UP) {
         return Ok(Some(cluster));

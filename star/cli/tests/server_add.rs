@@ -51,6 +51,30 @@ fn a_replacement_keeps_the_zone_and_the_write_threads() {
 }
 
 #[test]
+fn a_file_keeps_its_settings_and_gets_those_of_the_cluster_that_it_lacks() {
+    let place = Place::new(1).with_cluster("replicas = 1\nstars = 4").with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let (_running, peer) = cluster(&place);
+    place.run(&["server", "settings", "--replicas", "3"]).expect(0);
+    let machine = TempDir::new().expect("a directory");
+    let file = machine.path().join("config.toml");
+    let [own, later] = [free_addr(), free_addr()];
+    let servers = [("a", &peer, "west"), ("x", &own, "north"), ("y", &later, "east")]
+        .map(|(name, addr, zone)| format!("{{ name = \"{name}\", addr = \"{addr}\", zone = \"{zone}\" }}"));
+    for (replicas, saved_replicas) in [("", "replicas = 3"), ("replicas = 2", "replicas = 2")] {
+        let settings = ["[server]\nwriters = 2", "[control]\nlease_ttl_ms = \"7 s\""];
+        let cluster = format!("[cluster]\nname = \"test\"\nservers = [{}]\n{replicas}", servers.join(", "));
+        fs::write(&file, format!("{cluster}\n{}\n", settings.join("\n"))).expect("a file");
+        let run = Run::of(&add(&machine, &peer, &["x", "--no-start"]).output().expect("the program runs"));
+        assert!(run.code == Some(0) && run.stderr.contains("keeps server.writers = 2; the cluster has 1"), "{run:?}");
+        let saved = fs::read_to_string(&file).expect("the file");
+        let added = [saved_replicas, "stars = 4", "value_bytes_max = 1048576"];
+        for text in servers.iter().map(String::as_str).chain(settings).chain(added) {
+            assert!(saved.contains(text), "{text} is not in {saved}");
+        }
+    }
+}
+
+#[test]
 fn a_refused_server_leaves_no_file() {
     let place = Place::new(1);
     let (_running, peer) = cluster(&place);

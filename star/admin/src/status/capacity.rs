@@ -70,7 +70,7 @@ impl Capacity {
         let growth = match self.limit {
             None => format!("Another server with {largest} would add up to {added}"),
             Some(Limit::AllHoldEverything) => {
-                "Another server would add none, because every server holds every object: set [cluster] replicas"
+                "Another server would add none, because every server holds every object: limit the copies with `star server settings --replicas 3`"
                     .to_owned()
             }
             Some(Limit::FewServers) => "Another server would add a replica, and no space".to_owned(),

@@ -7,6 +7,8 @@ mod health;
 pub mod memory;
 mod request;
 pub mod security;
+#[doc(hidden)]
+pub mod settings;
 pub mod storage;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};

@@ -6,12 +6,12 @@ use std::{
 };
 
 use serde::Serialize;
-use star_control::placement::unix_time;
+use star_control::{placement::unix_time, settings::Setting};
 use star_core::{
     StarId,
     health::{Assessment, Level, ProblemKind},
     status::field,
-    storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, StorageStatus, Wait},
+    storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, SettingsStatus, StorageStatus, Wait},
 };
 
 use super::{
@@ -46,6 +46,9 @@ pub struct Storage {
     moved: BTreeMap<String, Vec<MovedStar>>,
     /// By the names of the write threads.
     pub key_indexes: BTreeMap<String, KeyIndexStatus>,
+    /// The latest settings of the cluster that any server has read.
+    #[serde(skip)]
+    pub settings: Option<SettingsStatus>,
 }
 
 impl Storage {
@@ -68,6 +71,8 @@ impl Storage {
             if !own.moved.is_empty() {
                 storage.moved.insert(name.clone(), own.moved);
             }
+            let known = storage.settings.take().into_iter().chain(placement.settings);
+            storage.settings = known.max_by_key(|settings| settings.generation);
             // The server whose time ends first starts the copy.
             for wait in placement.waits {
                 if waits.get(&wait.server).is_none_or(|known| rank(known) > rank(&wait)) {
@@ -92,6 +97,9 @@ impl Storage {
         if machines.iter().all(|machine| machine.capacity_bytes > 0)
             && storage.waits.iter().all(|wait| wait.stars.is_empty())
         {
+            let of_cluster =
+                storage.settings.as_ref().and_then(|settings| settings.values.get(Setting::Replicas.key()));
+            let replicas = of_cluster.map_or(replicas, |replicas| *replicas as usize);
             storage.capacity = Capacity::of(&machines, cluster.stars.len() as u64, replicas);
         }
         storage
@@ -149,6 +157,7 @@ impl Storage {
     /// Returns the sentences for `star status` and the console.
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
+        lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().map(wait_line));
         for (name, disks) in &self.disks {
             lines.extend(space_line(name, disks));

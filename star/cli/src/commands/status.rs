@@ -9,6 +9,7 @@ use star::Transport;
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
+    storage::SettingsStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
 };
 
@@ -39,7 +40,8 @@ Server states:
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
-what waits for an absent server, where each server's memory is, and the S3 buckets that are public or have a quota.
+settings that differ from the cluster's, what waits for an absent server,
+where each server's memory is, and the S3 buckets that are public or have a quota.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -67,6 +69,7 @@ struct Report<'a> {
     health: &'a Assessment,
     security: Summary<'a>,
     storage: &'a Storage,
+    settings: Option<&'a SettingsStatus>,
     memory: &'a Memory,
     buckets: Option<&'a Buckets>,
     /// Why `buckets` is `None`.
@@ -115,6 +118,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
             health: &health,
             security: Summary::of(&cluster.servers),
             storage: &storage,
+            settings: storage.settings.as_ref(),
             memory: &memory,
             buckets: buckets.as_ref().ok(),
             buckets_error: buckets.as_ref().err().map(ToString::to_string),

@@ -8,7 +8,11 @@ use std::{
 
 use clap::Args;
 use star::{ControlOptions, ServerOptions};
-use star_control::{ClusterState, ServerRecord, embedded::NOT_A_MEMBER};
+use star_control::{
+    ClusterState, ServerRecord,
+    embedded::NOT_A_MEMBER,
+    settings::{Setting, SettingsDocument},
+};
 use star_core::{
     cluster::ServerInfo,
     config::{Config, system_file, system_key_folder},
@@ -18,7 +22,7 @@ use star_raft::Description;
 use super::{
     discovery::{denied, describe_any, seeds, with_responder_first},
     find_state,
-    joined_settings::JoinedSettings,
+    joined_settings::{JoinedSettings, OwnSettings},
 };
 use crate::{
     args::GlobalArgs,
@@ -64,15 +68,26 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
             .hint("add --no-start, and start the server with systemd; or run this command as that user"));
     }
     let is_unedited = file.is_some() && file == system_file() && is_as_packaged(&config, &global.connect);
+    let own = OwnSettings::read(file.as_deref())?;
     let mut description = None;
     let addr = if (file.is_none() || is_unedited || args.no_start) && !global.connect.is_empty() {
-        let addr = args.addr.clone().map_or_else(|| default_addr(&global.connect), Ok)?;
+        let has_servers = own.get("cluster.servers").is_some() && !is_as_packaged(&config, &global.connect);
+        let mut listed = if has_servers { config.cluster.servers.clone() } else { Vec::new() };
+        let listed_addr = listed.iter().find(|server| server.name == name).map(|server| &server.addr);
+        let addr = args.addr.as_ref().or(listed_addr).cloned().map_or_else(|| default_addr(&global.connect), Ok)?;
         let cluster = description.insert(runtime.block_on(wait_for_description(&global.connect, &config))?);
         if let Some(file) = file.as_ref().filter(|_| args.no_start && config.cluster.name != cluster.cluster) {
             check_no_other_cluster(&config, file, &cluster.cluster)?;
         }
+        // The file may list servers that have not joined yet. Those of another cluster must go.
+        let is_member = |server: &ServerInfo| cluster.servers.iter().any(|(_, addr)| *addr == server.addr);
+        let is_same_cluster = config.cluster.name == cluster.cluster || listed.iter().any(is_member);
+        listed.retain(|server| {
+            is_same_cluster && cluster.servers.iter().all(|(name, addr)| *name != server.name && *addr != server.addr)
+        });
         config.cluster.name.clone_from(&cluster.cluster);
         config.cluster.servers = cluster.servers.iter().map(|(name, addr)| ServerInfo::new(name, addr)).collect();
+        config.cluster.servers.extend(listed);
         // The description may still list a removed server at this address.
         config.cluster.servers.retain(|server| server.addr != addr);
         addr
@@ -86,7 +101,10 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     config.cluster.servers.push(ServerInfo::new(name, &addr));
     config.validate()?;
 
-    let state = runtime.block_on(read_state(others.clone(), name))?;
+    let (state, shared) = runtime.block_on(read_state(others.clone(), name))?.unzip();
+    if let Some((description, shared)) = description.as_mut().zip(shared) {
+        use_cluster_values(description, &shared);
+    }
     if let Some(state) = &state {
         runtime.block_on(check_new_server(&config, state, name, &addr))?;
         inherit_zone(&mut config, state, name);
@@ -98,7 +116,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
         if let ([only], Some((other, _))) = (config.cluster.servers.as_slice(), description.servers.first()) {
             return Err(address_in_use(other, &only.addr));
         }
-        let joined = JoinedSettings::new(&config, description);
+        let joined = JoinedSettings::new(&config, description, &own)?;
         if let Some(file) = file.as_ref().filter(|_| !args.no_start) {
             output::note(format!(
                 "{} stays as it is, so later starts and other commands need --connect too. For systemd, run this command as root \
@@ -175,10 +193,28 @@ fn configured_addr(global: &GlobalArgs, config: &Config, args: &AddArgs) -> Resu
     addr.as_ref().or(listed).cloned().map_or_else(|| default_addr(&global.connect), Ok)
 }
 
-/// Returns the cluster's state; `None` if the control plane has none, or does not respond.
-async fn read_state(others: Config, name: &str) -> Result<Option<ClusterState>, CliError> {
-    match find_state(&star::control_plane(&with_responder_first(others).await?)?).await {
-        Ok(found) => Ok(found.map(|(_, state)| state)),
+/// Replaces the values that the responding server has in its own file by those of the cluster.
+fn use_cluster_values(description: &mut Description, shared: &SettingsDocument) {
+    let defaults = Config::default();
+    for setting in Setting::ALL {
+        let Some(value) = shared.value(setting) else { continue };
+        description.settings.retain(|(key, _)| key != setting.key());
+        if setting != Setting::ReplaceAfter || value != defaults.replication.replace_after_ms {
+            description.settings.push((setting.key().to_owned(), value));
+        }
+    }
+}
+
+/// Returns the cluster's state and settings; `None` if the control plane has none, or does not respond.
+async fn read_state(others: Config, name: &str) -> Result<Option<(ClusterState, SettingsDocument)>, CliError> {
+    let plane = star::control_plane(&with_responder_first(others).await?)?;
+    let read = async {
+        let Some((_, state)) = find_state(&plane).await? else { return Ok(None) };
+        let shared = star_control::settings::read(&plane, &state).await?;
+        Ok::<_, CliError>(Some((state, shared)))
+    };
+    match read.await {
+        Ok(found) => Ok(found),
         Err(error) if error.is_plane_unreachable() => {
             // This server may be one of the voters that the others are waiting for.
             output::note(format!("the control plane does not respond yet; server {name} starts, and waits for it"));

@@ -14,25 +14,63 @@ use star_core::{
 use star_raft::Description;
 use toml_edit::{Array, DocumentMut, InlineTable, Item, Table, Value};
 
-use crate::{atomic_file::AtomicFile, error::CliError};
+use crate::{atomic_file::AtomicFile, error::CliError, output};
+
+/// The setting, apart from the cluster's name, with another value of which a server cannot join.
+const STARS: &str = "cluster.stars";
+
+/// The settings that this machine's configuration file has.
+#[derive(Default)]
+pub(super) struct OwnSettings(DocumentMut);
+
+impl OwnSettings {
+    pub(super) fn read(file: Option<&Path>) -> Result<Self, CliError> {
+        let Some(file) = file else { return Ok(Self::default()) };
+        let failed = |error: &dyn std::fmt::Display| CliError::new(format!("cannot read {}: {error}", file.display()));
+        let text = fs::read_to_string(file).map_err(|error| failed(&error))?;
+        text.trim_start_matches('\u{feff}').parse().map(Self).map_err(|error| failed(&error))
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Item> {
+        let (section, key) = key.split_once('.')?;
+        self.0.get(section)?.get(key)
+    }
+}
 
 /// Each setting with its key, such as `cluster.name`.
 pub(super) struct JoinedSettings(Vec<(String, Value)>);
 
 impl JoinedSettings {
-    /// Combines the cluster's settings with the servers and the zone of `config`.
-    pub(super) fn new(config: &Config, cluster: &Description) -> Self {
-        let entry = |server: &ServerInfo| InlineTable::from_iter([("name", &server.name), ("addr", &server.addr)]);
+    /// Combines the servers and zones of `config` with those settings of the cluster that `own` lacks. Reports where the two differ.
+    pub(super) fn new(config: &Config, cluster: &Description, own: &OwnSettings) -> Result<Self, CliError> {
+        let entry = |server: &ServerInfo| {
+            let zone = config.cluster.zones.get(&server.name).map(|zone| ("zone", zone));
+            [("name", &server.name), ("addr", &server.addr)].into_iter().chain(zone).collect::<InlineTable>()
+        };
         let mut settings = vec![
             ("cluster.name".to_owned(), Value::from(&cluster.cluster)),
             ("cluster.servers".to_owned(), config.cluster.servers.iter().map(entry).collect::<Array>().into()),
         ];
-        let number = |number: &u64| Value::from(i64::try_from(*number).unwrap_or(i64::MAX));
-        settings.extend(cluster.settings.iter().map(|(key, value)| (key.clone(), number(value))));
+        let configured = serde_json::to_value(config)?;
+        for (key, number) in &cluster.settings {
+            let own_value = own.get(key).and_then(|_| configured.pointer(&format!("/{}", key.replace('.', "/"))));
+            match own_value {
+                Some(value) if value == number => continue,
+                Some(value) if key == STARS => {
+                    output::note(format!("{key} changes from {value} to {number}, which the cluster was created with"));
+                }
+                Some(value) => {
+                    output::note(format!("the configuration keeps {key} = {value}; the cluster has {number}"));
+                    continue;
+                }
+                None => {}
+            }
+            settings.push((key.clone(), Value::from(i64::try_from(*number).unwrap_or(i64::MAX))));
+        }
         if !config.server.zone.is_empty() {
             settings.push(("server.zone".to_owned(), Value::from(&config.server.zone)));
         }
-        Self(settings)
+        Ok(Self(settings))
     }
 
     /// Returns the settings in the form of `--set`.

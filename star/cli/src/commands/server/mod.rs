@@ -1,6 +1,7 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
 mod add;
+mod cluster_settings;
 pub(super) mod discovery;
 mod joined_settings;
 mod maintenance;
@@ -40,6 +41,7 @@ Examples:
   star server drain b                    move its stars and its vote to other servers, and wait until that is done
   star server drain b --undo             cancel the drain
   star server maintenance b --for 4h     do not copy its stars to other servers if it is absent in that time
+  star server settings --replicas 3      change the number of copies in the whole cluster
   star server remove b                   remove a server that is drained and stopped
   star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
   star server recover --name a           continue with the stopped server a after most voters are permanently lost
@@ -81,6 +83,8 @@ enum What {
     },
     /// Announce that a server will be absent, so that its stars are not copied meanwhile
     Maintenance(maintenance::MaintenanceArgs),
+    /// Show or change the settings that all servers share, such as the number of replicas
+    Settings(cluster_settings::SettingsArgs),
     /// Remove a server that is drained and stopped, or lost
     Remove {
         /// Server name
@@ -113,6 +117,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
             connection::runtime()?.block_on(drain(global, &config, name, standing, wait))
         }
         What::Maintenance(args) => connection::runtime()?.block_on(maintenance::run(global, &config, args)),
+        What::Settings(args) => connection::runtime()?.block_on(cluster_settings::run(global, &config, args)),
         What::Recover(args) => recover::run(global, &config, args),
         What::Remove { name, lose_objects } => {
             connection::runtime()?.block_on(remove::run(global, &config, name, *lose_objects))
@@ -212,6 +217,8 @@ async fn drain(
     wait: Option<Duration>,
 ) -> CliResult {
     let plane = star::control_plane(config)?;
+    // Read first, because the drain may cause an election in the control plane.
+    let replicas = cluster_settings::replicas(&plane, &state(&plane).await?.1, config).await?;
     let id = change(&plane, name, |state, id| match state.server(id).map(|server| server.standing) {
         Some(Standing::Removed) => Err(CliError::usage(format!("server {name} was removed from the cluster"))),
         _ => {
@@ -251,7 +258,7 @@ async fn drain(
             return done(global, name, standing, true);
         }
         if left == 0 && vote == Vote::None {
-            warn_of_few_copies(config, &state);
+            warn_of_few_copies(replicas.unwrap_or(0), &state);
             return done(global, name, standing, true);
         }
         let role = if left == 0 {
@@ -305,8 +312,7 @@ async fn drain_progress(
 }
 
 /// Warns if a drain has ended although no server took over, because too few can.
-fn warn_of_few_copies(config: &Config, state: &ClusterState) {
-    let replicas = usize::from(config.cluster.replicas);
+fn warn_of_few_copies(replicas: usize, state: &ClusterState) {
     let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
     if copies < replicas {
         output::note(format!(

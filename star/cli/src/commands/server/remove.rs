@@ -9,7 +9,7 @@ use star_control::{
 };
 use star_core::{ServerId, config::Config};
 
-use super::change;
+use super::{change, cluster_settings, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
@@ -31,7 +31,7 @@ struct Fates {
 
 pub(super) async fn run(global: &GlobalArgs, config: &Config, name: &str, loses: bool) -> CliResult {
     let plane = star::control_plane(config)?;
-    let replicas = (config.cluster.replicas > 0).then_some(config.cluster.replicas.into());
+    let replicas = cluster_settings::replicas(&plane, &state(&plane).await?.1, config).await?;
     let leases = plane.leases().await?;
     let mut fates = Fates::default();
     let next = |state: &ClusterState, id| {
