@@ -10,7 +10,7 @@ use crate::{
     star::{SESSIONS_FEW, StarSettings},
     world::{
         Failure, Settings, Summary, Trace, World,
-        settings::{ControlBug, DiskBug},
+        settings::{ControlBug, DiskBug, SettingsBug},
     },
 };
 
@@ -46,6 +46,8 @@ pub struct Campaign {
     pub restart_joins: bool,
     /// Whether a star has fewer replicas than there are servers, often moves, and is dropped by its former members.
     pub moves: bool,
+    /// Whether the servers' files have different values of `replicas`, and an operator changes the cluster's.
+    pub settings: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
@@ -115,6 +117,8 @@ pub enum Bug {
     Drop(DropBug),
     /// In the waits for keys on disk.
     Index(IndexBug),
+    /// In the use of the cluster's settings.
+    Settings(SettingsBug),
 }
 
 impl Bug {
@@ -125,7 +129,8 @@ impl Bug {
         let protocol =
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
-        protocol.chain(ControlBug::ALL.into_iter().map(Self::Control)).chain(DiskBug::ALL.into_iter().map(Self::Disk))
+        let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
+        protocol.chain(agents).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
     /// Whether the bug leaves one holder with a short log. Comparing logs after a full stop repairs that, so it is switched off too.
@@ -151,6 +156,7 @@ impl Bug {
             Self::Ring(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Index(bug) => format!("{bug:?}"),
+            Self::Settings(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -237,7 +243,11 @@ impl Campaign {
             policy.grace = std::time::Duration::from_millis(random.between(100, 600));
             subject.drop_policy = Some(policy);
         }
+        if self.settings {
+            settings = settings.with_differing_files(&mut random);
+        }
         match self.bug {
+            Some(Bug::Settings(bug)) => settings.settings_bug = Some(bug),
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
@@ -298,6 +308,7 @@ impl Campaign {
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),
+            (self.settings, " --settings"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
             (self.cold_keys, " --cold-keys"),

@@ -39,6 +39,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --late          some messages arrive out of order, as after a broken connection
   --restart-joins joins have so short a timeout that they often start again
   --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
+  --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
@@ -151,6 +152,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--cold-keys" => options.campaign.cold_keys = true,
             "--mixed" => options.campaign.mixed = true,
             "--moves" => options.campaign.moves = true,
+            "--settings" => options.campaign.settings = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),

@@ -7,7 +7,7 @@ use star_protocol::{
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
-    world::settings::{ControlBug as Control, DiskBug as Disk},
+    world::settings::{ControlBug as Control, DiskBug as Disk, SettingsBug},
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
@@ -139,6 +139,12 @@ const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Index(Index::PartWithoutKeys), Mode::Churn, "clean means latest", 10),
 ];
 
+/// The bugs of servers whose settings differ.
+const WITH_SETTINGS: [(Bug, Mode, &str, u64); 2] = [
+    (Bug::Settings(SettingsBug::OwnReplicasUsed), Mode::Churn, "no plan lowers the number of copies", 15),
+    (Bug::Settings(SettingsBug::OutdatedReplicasUsed), Mode::Links, "no plan lowers the number of copies", 40),
+];
+
 /// `star_protocol::journal` has a script for each.
 const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::UnconfirmedMemberIgnored,
@@ -234,6 +240,11 @@ fn each_planted_bug_of_keys_on_disk_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_settings_is_found_by_its_check() {
+    are_found(&WITH_SETTINGS, Campaign { settings: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -245,6 +256,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_OBJECTS)
         .chain(&WITH_RING)
         .chain(&WITH_COLD_KEYS)
+        .chain(&WITH_SETTINGS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))

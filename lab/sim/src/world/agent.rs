@@ -12,6 +12,7 @@ use star_core::{ids::ServerId, time::Time};
 use super::{
     Event, World,
     plane::{server_name, server_record},
+    replicas::{Follower, Replicas, SettingsStep},
     server::{Arrival, Stop},
     settings::Settings,
     trace::{recovery_lines, view_line},
@@ -21,7 +22,9 @@ use crate::subject::Subject;
 /// A server's agent, with what this world remembers for it.
 #[derive(Debug)]
 pub(crate) struct Steward {
-    agent: Agent,
+    pub(super) agent: Agent,
+    /// `None` if all servers have the same settings.
+    pub(super) follower: Option<Follower>,
     /// When its server started, by the world's clock.
     began: u64,
     /// When it wants to be asked again, and the number of that plan: only the latest counts.
@@ -43,15 +46,32 @@ pub(crate) enum Occasion {
     News(Revision, Arc<ClusterState>),
     /// Its server may end, as soon as nothing is lost by that.
     End,
+    /// A step in reading the cluster's settings.
+    Settings(SettingsStep),
 }
 
 impl Steward {
     pub(crate) fn new(now: u64, settings: &Settings, me: ServerRecord, store: StoreFacts) -> Self {
-        let config = AgentConfig { cluster: "simulated".into(), plan: settings.plan(), lease: settings.lease };
-        let mut agent = Agent::new(me, config);
+        Self::with_follower(now, settings, me, store, None)
+    }
+
+    fn with_follower(
+        now: u64,
+        settings: &Settings,
+        me: ServerRecord,
+        store: StoreFacts,
+        follower: Option<Follower>,
+    ) -> Self {
+        let mut plan = settings.plan();
+        plan.replicas = follower.as_ref().map_or(plan.replicas, |follower| follower.file.replicas);
+        let mut agent = Agent::new(me, AgentConfig { cluster: "simulated".into(), plan, lease: settings.lease });
+        if follower.is_some() {
+            agent.set_settings(None);
+        }
+        agent.plant_settings_bug(settings.settings_bug);
         agent.know_store(store);
         agent.plant(settings.control_bug);
-        Self { agent, began: now, look: (Time::ZERO, 0), follows: None }
+        Self { agent, follower, began: now, look: (Time::ZERO, 0), follows: None }
     }
 
     /// The latest revision of the document that it has seen; none before it is registered.
@@ -73,7 +93,8 @@ impl<S: Subject> World<S> {
         server.node.iter().for_each(|node| node.objects(&mut |_, _, _| objects += 1));
         let me = ServerRecord { claims, ..server_record(id, server.incarnation, self.settings.sync.is_some()) };
         let store = StoreFacts { was_found: objects > 0, objects, ..self.store_facts() };
-        let mut steward = Steward::new(self.now, &self.settings, me, store);
+        let follower = self.start_follower(id);
+        let mut steward = Steward::with_follower(self.now, &self.settings, me, store, follower);
         if let Some(mut journal) = journal {
             journal.logs.retain(|_, log| log.is_damaged() || !self.settings.hides_log_ends);
             steward.agent.know_journal(journal);
@@ -101,7 +122,7 @@ impl<S: Subject> World<S> {
 
     /// Something happens to the agent of a server that runs.
     pub(super) fn agent(&mut self, id: ServerId, occasion: Occasion) -> Result<(), String> {
-        if self.server(id).begins {
+        if self.server(id).begins && !matches!(occasion, Occasion::Settings(_)) {
             return Ok(());
         }
         let steward = &mut self.server(id).steward;
@@ -117,6 +138,10 @@ impl<S: Subject> World<S> {
                 Some(number) => Input::Answer(number, Ok(Answer::Document(Some(Found { revision, state: Ok(state) })))),
                 None => return Ok(()),
             },
+            Occasion::Settings(step) => {
+                self.on_settings_step(id, step);
+                return Ok(());
+            }
             Occasion::End => {
                 self.end_stop(id);
                 return Ok(());
@@ -170,7 +195,7 @@ impl<S: Subject> World<S> {
         Some(policy)
     }
 
-    fn occasion_in(&mut self, id: ServerId, delay: u64, occasion: Occasion) {
+    pub(super) fn occasion_in(&mut self, id: ServerId, delay: u64, occasion: Occasion) {
         let life = self.server(id).life;
         self.queue.plan(self.now + delay, Event::Agent { server: id, life, occasion });
     }
@@ -188,7 +213,10 @@ impl<S: Subject> World<S> {
 
     fn tell(&mut self, id: ServerId, event: ControlEvent) {
         match event {
-            ControlEvent::Cluster(state) => self.arrive(id, Arrival::Control(S::cluster(state))),
+            ControlEvent::Cluster(state) => {
+                self.arrive(id, Arrival::Control(S::cluster(state)));
+                self.read_settings(id, false);
+            }
             ControlEvent::Lease { until } => self.arrive(id, Arrival::Lease(until)),
             ControlEvent::LeaseLost => self.arrive(id, Arrival::Lease(Time::ZERO)),
             ControlEvent::Left { others_hold_all } => {
@@ -306,6 +334,7 @@ impl<S: Subject> World<S> {
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
         if let CasOutcome::Done(_) = outcome {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
+            self.check_replicas(by, &before.1)?;
             self.check_recovery(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);
         }
@@ -321,6 +350,7 @@ impl<S: Subject> World<S> {
             lost.fold(format!("VIEWS {}", views.join("  ")), |text, line| format!("{text}\n{:>17}{line}", ""))
         });
         self.views += 1;
+        self.replicas.iter_mut().for_each(Replicas::on_views_changed);
         let resumed = self.foundations.note_resumed(self.plane.state());
         self.resumed += resumed;
         let may_lack_writes = self.plane.state().stars.iter().any(|view| view.may_lack_writes);

@@ -19,6 +19,7 @@ mod objects;
 mod parcel;
 mod plane;
 mod queue;
+mod replicas;
 mod server;
 pub mod settings;
 #[cfg(test)]
@@ -47,6 +48,7 @@ use self::{
     parcel::{Outgoing, Parcel},
     plane::Plane,
     queue::Queue,
+    replicas::Replicas,
     server::Arrival,
     settings::ScriptedCut,
     workload::Workload,
@@ -112,6 +114,7 @@ pub struct World<S: Subject> {
     has_failed_machines: bool,
     disasters: Disasters,
     objects: Option<Objects>,
+    replicas: Option<Replicas>,
 }
 
 /// What can happen. `life` is the server's life that it is meant for. Small, because each is moved several times: what
@@ -226,6 +229,7 @@ impl<S: Subject> World<S> {
             has_failed_machines: false,
             disasters: Disasters::default(),
             objects: Objects::new(seed, &settings),
+            replicas: Replicas::new(seed, &settings),
             settings,
             subject,
         };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use star_control::agent::Bug as ControlBug;
+pub use star_control::agent::{Bug as ControlBug, SettingsBug};
 use star_control::{LeaseConfig, PlanConfig};
 use star_core::ids::ServerId;
 
@@ -30,6 +30,8 @@ pub struct Settings {
     pub stars: u16,
     /// How many members a star has; `None`: all servers.
     pub replicas: Option<usize>,
+    /// Whether only the first server has that value in its file, and an operator changes the cluster's.
+    pub files_differ: bool,
     /// Inputs that the protocol takes until everything is healed and the end begins.
     pub steps: u64,
     /// How long the world runs until then at most.
@@ -84,6 +86,8 @@ pub struct Settings {
     pub disk_bug: Option<DiskBug>,
     /// A mistake of the agents, put in on purpose.
     pub control_bug: Option<ControlBug>,
+    /// A planted mistake in the agents' use of the cluster's settings.
+    pub settings_bug: Option<SettingsBug>,
     /// The clients.
     pub workload: Workload,
     /// What breaks.
@@ -215,6 +219,7 @@ impl Settings {
             servers,
             stars,
             replicas,
+            files_differ: false,
             steps: 4_000,
             time_max: 60 * SECOND,
             delay: (random.between(10_000, 100_000), delay_max),
@@ -242,6 +247,7 @@ impl Settings {
             objects: None,
             disk_bug: None,
             control_bug: None,
+            settings_bug: None,
             workload: Workload::random(random, delay_max),
             faults: Faults {
                 every: (10 * MS, random.between(50, 1_000) * MS),
@@ -380,6 +386,16 @@ impl Settings {
             replace_after: *random.pick(&[0, lease]),
         });
         self.steps *= 2;
+        self
+    }
+
+    /// Gives the servers different values of `replicas` for the only star.
+    #[must_use]
+    pub fn with_differing_files(mut self, random: &mut Random) -> Self {
+        self.stars = 1;
+        self.servers = self.servers.max(3);
+        self.replicas = Some(random.between(2, self.servers.into()) as usize);
+        self.files_differ = true;
         self
     }
 
