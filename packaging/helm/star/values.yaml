@@ -15,6 +15,7 @@ config:
     # The name and the number of stars (shards) cannot change later.
     name: star
     stars: 8
+    # A new value takes effect when the last server has restarted with it.
     replicas: 3
 
 keys:
