@@ -148,6 +148,19 @@ mod tests {
     }
 
     #[test]
+    fn a_reader_and_the_disk_thread_do_not_deadlock() {
+        const APPENDS: u64 = 200_000;
+        let written = watch::Sender::new(Written::default());
+        let durable = Durable::new(held(None), written.subscribe());
+        (1..=APPENDS).for_each(|index| durable.handed_on(id(1, index)));
+        let writer = std::thread::spawn(move || (1..=APPENDS).for_each(|appends| wrote(&written, appends)));
+        while !writer.is_finished() {
+            assert!(durable.held().last <= Some(id(1, APPENDS)));
+        }
+        assert_eq!(durable.held().last, Some(id(1, APPENDS)));
+    }
+
+    #[test]
     fn an_entry_counts_when_its_append_is_on_disk() {
         let (written, is_written) = watch::channel(Written::default());
         let durable = Durable::new(held(Some(id(1, 3))), is_written);
