@@ -10,6 +10,7 @@ mod objects;
 mod planted;
 mod rates;
 mod reach;
+mod settings;
 mod star;
 mod toy;
 mod voters;

@@ -5,6 +5,7 @@ mod backup_damage;
 mod backup_objects;
 mod catch_up;
 mod client;
+mod cluster_settings;
 mod commands;
 mod connect;
 mod copy;

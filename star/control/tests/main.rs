@@ -13,5 +13,6 @@ mod late;
 mod leaving;
 mod redis;
 mod sentinel;
+mod settings;
 mod single_agent;
 mod support;
