@@ -84,6 +84,10 @@ pub(crate) trait File: Debug + Send + Sync {
     fn stat(&self) -> io::Result<Stat>;
     /// Returns false if the file is known to be unlinked.
     fn is_linked(&self) -> bool;
+    /// Returns whether the file is known to have several hard links.
+    fn has_other_names(&self) -> bool {
+        false
+    }
     fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError>;
     /// Maps the file with all pages read in. `None` if a page is unreadable, or the kernel cannot tell.
     fn map(&self) -> Option<Mmap>;
@@ -287,6 +291,10 @@ impl File for OsFile {
     fn is_linked(&self) -> bool {
         // Asking for timestamps, as fstat does, would make the kernel update the inode with each later write.
         !statx(&self.0, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK).is_ok_and(|found| found.stx_nlink == 0)
+    }
+
+    fn has_other_names(&self) -> bool {
+        statx(&self.0, c"", AtFlags::EMPTY_PATH, StatxFlags::NLINK).is_ok_and(|found| found.stx_nlink > 1)
     }
 
     fn try_lock(&self, is_shared: bool) -> Result<(), TryLockError> {

@@ -8,7 +8,10 @@ use std::{
 };
 
 use super::ValueLog;
-use crate::{directory::Name, fs::File};
+use crate::{
+    directory::Name,
+    fs::{File, Mode},
+};
 
 /// The most spare files. One round of compaction frees about this many.
 const SPARES_MAX: usize = 8;
@@ -38,6 +41,8 @@ impl ValueLog {
         let is_kept = self.is_in_memory.load(Relaxed)
             && spares.numbers.len() < SPARES_MAX
             && self.has_spare_space()
+            // A preserved journal has hard links to the files, and needs their bytes.
+            && directory.fs.open(&directory.path_of(name), Mode::Read).is_ok_and(|file| !file.has_other_names())
             && directory.fs.rename(&directory.path_of(name), &directory.new_path_of(name)).is_ok();
         spares.numbers.extend(is_kept.then_some(number));
         is_kept
@@ -122,5 +127,13 @@ mod tests {
         files.remove(2).unwrap();
         files.remove_spares().unwrap();
         assert_eq!(directory.fs.list(memory.path()).unwrap(), [directory.path_of(Name::Values(3))]);
+
+        let preserved = memory.path().join("preserved");
+        std::fs::hard_link(directory.path_of(Name::Values(3)), &preserved).unwrap();
+        let before = std::fs::read(&preserved).unwrap();
+        cursor.skip_past(3);
+        files.remove(3).unwrap();
+        write(&mut cursor, &[5; 2_000]);
+        assert!(std::fs::read(&preserved).unwrap() == before, "a file with another name is not reused");
     }
 }
