@@ -63,7 +63,8 @@ pub fn remove(directory: &Path) -> io::Result<()> {
 impl Directory {
     /// Copies the files to an archive. Snapshots and value files are hard links, because a restarted server never writes to them.
     fn copy_to(&self, archive: &Self) -> io::Result<()> {
-        for name in self.list()?.names.into_iter().filter(|name| !matches!(name, Name::DiskList | Name::DiskListCopy)) {
+        let names_disks = |name: &Name| matches!(name, Name::DiskList | Name::DiskListCopy | Name::Generation(_));
+        for name in self.list()?.names.into_iter().filter(|name| !names_disks(name)) {
             let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
             if let Name::Index(..) = name {
                 link_copy(&self.path_of(name), &archive.path_of(name))?;

@@ -52,6 +52,8 @@ pub(crate) enum Name {
     DiskListCopy,
     /// In a data directory: the file that is read to check the disk.
     Probe,
+    /// The generation of a data directory, both there and in the journal.
+    Generation(u64),
     Lock,
 }
 
@@ -74,6 +76,7 @@ impl Name {
             Self::DiskList => "disks".into(),
             Self::DiskListCopy => "log-0".into(),
             Self::Probe => "probe".into(),
+            Self::Generation(number) => format!("generation-{number}"),
             Self::Lock => "lock".into(),
         }
     }
@@ -88,7 +91,7 @@ impl Name {
         if number > number_max {
             return None;
         }
-        let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare].map(|name| name(number));
+        let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare, Self::Generation].map(|name| name(number));
         let narrow = [Self::Snapshot(StarId(number as u16)), Self::Values(number as u32)];
         let plain = [
             Self::Checkpoint,

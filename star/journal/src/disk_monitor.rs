@@ -8,7 +8,7 @@ use crate::{
     DiskEntry, DiskList, DiskRole, JournalError, JournalOptions,
     directory::{Directory, Name},
     fs::Stat,
-    value_log::ValueLog,
+    value_log::{ValueLog, generation_name},
 };
 
 /// The disks are read, and the list's checksums verified, at every tenth check.
@@ -87,12 +87,23 @@ impl DiskMonitor {
                 removed.push(entry.clone());
             }
         }
+        if !removed.is_empty() {
+            // Otherwise a crash could bring files back to a disk that was reported as empty.
+            values.sync_data_directories().map_err(JournalError::io("sync a data disk of", &journal.path))?;
+        }
         list.save().map_err(JournalError::io("write to", &journal.path))?;
         values.use_disks(&list.entries).map_err(JournalError::io("open a disk of", &journal.path))?;
+        let unused = list.entries.iter().filter(|entry| entry.role == DiskRole::Removed);
+        for path in unused.filter_map(|entry| entry.directory.as_ref()) {
+            // A generation that stays is never read.
+            let _ = journal.remove(&journal.path_of(generation_name(path)));
+        }
         for DiskEntry { root, directory, .. } in removed {
             if let Some(path) = directory {
                 // What remains is empty, or was put there by another program.
-                let _ = journal.fs.remove(&path.join(Name::Probe.text()));
+                for name in [Name::Probe, generation_name(&path)] {
+                    let _ = journal.fs.remove(&path.join(name.text()));
+                }
                 let _ = journal.fs.remove_directory(&path);
             }
             info!(disk = %root.display(), "the disk is drained, and no longer takes values");

@@ -15,7 +15,7 @@ use crate::{
     fs::{File, FileSystem, Mode, Os},
     key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
-    value_log::ValueLog,
+    value_log::{FileHold, OLDER_JOURNAL, Rollback, ValueLog},
     wal::recovery::{Evidence, Recovered},
 };
 
@@ -41,6 +41,11 @@ pub struct Journal {
     pub(crate) log: Recovered,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) damage: Vec<Damage>,
+    /// Set if the data disks show that this is an older copy. The log then has a gap where the newer one continued.
+    pub(crate) rollback: Option<Rollback>,
+    /// The generations of the data disks that are older copies.
+    pub(crate) older_disks: Vec<Name>,
+    pub(crate) hold: FileHold,
 }
 
 /// Whether a journal is opened by its server, or by a tool that only reads it.
@@ -86,8 +91,10 @@ impl Journal {
             obsolete.extend(listing.names.extract_if(.., is_obsolete).map(|name| directory.path_of(name)));
         }
         let journal = Self::load(options, directory, Some(file), listing, Access::Write)?;
-        let obsolete_values = if journal.is_incomplete { journal.values.files_on_data_disks() } else { Vec::new() };
-        Ok(Self { obsolete, obsolete_values, ..journal })
+        if journal.is_incomplete && journal.rollback.is_some() {
+            return Err(JournalError::Unusable { path, what: OLDER_JOURNAL.to_owned() });
+        }
+        Ok(Self { obsolete, ..journal })
     }
 
     /// Reads the listed files, and lists those on the data disks.
@@ -126,7 +133,7 @@ impl Journal {
         }
         let referenced = ends.keys().next_back().copied().unwrap_or_default();
         let values = ValueLog::open(directory.clone(), &value_files, referenced).map_err(failed())?;
-        let disk_damage = values.load_disks(&DiskList::load(&directory)?, access == Access::Read)?;
+        let (disk_damage, disks) = values.load_disks(&DiskList::load(&directory)?, access == Access::Read)?;
         let is_incomplete = listing.names.contains(&Name::Incomplete);
         let has_values = !value_files.is_empty() || (values.bytes() > 0 && !is_incomplete);
         let evidence = Evidence {
@@ -139,8 +146,20 @@ impl Journal {
         let lacks_end = listing.names.contains(&Name::Unsynced)
             && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
         log.assemble(&directory, &evidence, lacks_end);
+        // The log of an incomplete journal was not read.
+        let rollback = if disks.has_later_start || disks.batch > log.last && !is_incomplete {
+            Some(Rollback { batch: disks.batch.max(log.last + 1), incarnation: 0 })
+        } else {
+            disks.rollback.filter(|_| !is_incomplete)
+        };
+        let watermark = rollback.unwrap_or_default().batch;
+        log.require_watermark(&directory, &Evidence { watermark, ..evidence });
+        let owns_values = !disks.is_unproven && disks.batch == 0;
 
         let mut damage = std::mem::take(&mut log.damage);
+        if rollback.is_some() && !damage.is_empty() {
+            damage.insert(0, Damage::new(DamageKind::Log, directory.path.clone(), 0, OLDER_JOURNAL));
+        }
         damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
         damage.extend(disk_damage);
         let lengths = values.lengths();
@@ -160,7 +179,7 @@ impl Journal {
             is_on_disk: !directory.fs.volume(&directory.path).map_err(failed())?.is_memory,
             is_incomplete,
             obsolete: Vec::new(),
-            obsolete_values: Vec::new(),
+            obsolete_values: if is_incomplete && owns_values { values.files_on_data_disks() } else { Vec::new() },
             replaced_indexes: if access == Access::Read {
                 open_replaced_indexes(&directory, &listing.names)
             } else {
@@ -176,6 +195,9 @@ impl Journal {
             log,
             checkpoint,
             damage,
+            rollback,
+            older_disks: disks.older_disks,
+            hold: FileHold::default(),
         })
     }
 
@@ -190,6 +212,8 @@ impl Journal {
     /// Makes this journal the source of the server's state. An incomplete journal is emptied.
     pub fn begin(&mut self) -> Result<(), JournalError> {
         if self.is_incomplete {
+            // The log begins again with its first batch, so the data disks must not have a later one.
+            self.values.advance_generations(false);
             self.remove_obsolete()?;
             self.directory.mark_complete().map_err(JournalError::io("write to", &self.directory.path))?;
             self.is_incomplete = false;

@@ -76,7 +76,7 @@ pub use key_index::{
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
 pub use value_log::{
-    Cursor, LentRecord, Spot, Stored, Stripes, VALUE_BYTES_MIN, ValueLog, ValueRange, WHOLE_READ_BYTES_MAX,
+    Cursor, FileHold, LentRecord, Spot, Stored, Stripes, VALUE_BYTES_MIN, ValueLog, ValueRange, WHOLE_READ_BYTES_MAX,
 };
 
 /// The settings of a journal.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use star_core::StarId;
 
-use crate::{JournalOptions, fs::Stat, wal::Extent};
+use crate::{FileHold, JournalOptions, fs::Stat, wal::Extent};
 
 /// The log may reference this many times a snapshot's size in values. So snapshots add at most this fraction to the bytes written.
 const LOGGED_PER_SNAPSHOT: u64 = 16;
@@ -63,6 +63,8 @@ pub(crate) struct Retention {
     slack_bytes: u64,
     /// The last value file that existed at startup.
     last_old_values: u32,
+    /// Keeps those files while a newer journal may exist.
+    pub(crate) hold: FileHold,
     /// The serial of the next snapshot, and of the first one that has not been discarded.
     serial: u64,
     serial_min: u64,
@@ -202,11 +204,12 @@ impl Retention {
         self.saved_checkpoints.extract_if(..=oldest, |_| true).collect()
     }
 
-    /// Returns whether a value file must stay for a star that is not repaired yet. Its lost snapshot may reference any old file.
+    /// Returns whether a value file must stay for a star that is not repaired yet. Its lost snapshot, or a newer copy of the
+    /// journal, may reference any old file.
     pub(crate) fn holds_value_file(&self, number: u32) -> bool {
         let holds =
             |star: &Star| star.is_suspended || star.requested.is_some() || (star.is_damaged && star.snapshot.is_none());
-        number <= self.last_old_values && self.stars.iter().any(holds)
+        number <= self.last_old_values && (self.hold.is_held() || self.stars.iter().any(holds))
     }
 
     pub(crate) fn needs_value_file(&self, number: u32) -> bool {

@@ -217,6 +217,9 @@ pub(crate) fn check_files(shared: &Shared) {
     shared.retention.lock().repairs += saved;
     // This frees damaged files that no star needs, and repeats what failed after a snapshot. The next check tries again.
     let _ = shared.reclaim();
+    let durable = shared.log.lock().durable;
+    shared.values.set_durable_batch(durable);
+    shared.advance_generations();
     if shared.gauges.has_urgent.load(Ordering::Relaxed) {
         (shared.notify)(Event::Kept);
     }

@@ -324,6 +324,14 @@ impl Shared {
         true
     }
 
+    /// Records on the data disks how far the journal has come.
+    pub(crate) fn advance_generations(&self) {
+        if !self.has_failed() {
+            let is_confirmed = !self.retention.lock().holds_value_file(0);
+            self.values.advance_generations(is_confirmed);
+        }
+    }
+
     /// Frees the log files that no star needs, and marks the journal complete once every star has a snapshot.
     pub(crate) fn reclaim(&self) -> io::Result<()> {
         let _reclaiming = self.reclaiming.lock();

@@ -279,6 +279,7 @@ impl SnapshotWriter {
             warn!(%directory, %error, "cannot write a snapshot or free old log files; the log grows until a later attempt succeeds");
         }
         self.shared.indexes.measure(&self.shared);
+        self.shared.advance_generations();
         gauges.snapshots_in_flight.fetch_sub(1, Ordering::AcqRel);
         (self.shared.notify)(Event::Kept);
     }

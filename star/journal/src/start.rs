@@ -44,6 +44,9 @@ impl Journal {
         notify: Box<dyn Fn(Event) + Send + Sync>,
     ) -> io::Result<(Shared, CheckpointFile)> {
         let mut retention = self.retention(stars, referenced);
+        if let Some(rollback) = self.rollback {
+            self.values.record_rollback(rollback)?;
+        }
         let indexes = Registry::new(&self.listing.names, self.indexes().map(|(index, _)| Arc::clone(index)));
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
@@ -69,6 +72,8 @@ impl Journal {
         // This also covers renames that a killed process left unsynced.
         directory.sync()?;
         file.write_watermark(log.durable);
+        values.set_durable_batch(log.durable);
+        values.advance_generations(false);
         let mut shared =
             Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
         *shared.ballast.lock() = ballast;
@@ -85,6 +90,7 @@ impl Journal {
             _ => None,
         });
         retention.saved_checkpoints.extend(saved);
+        retention.hold = self.hold.clone();
         let is_log_complete = !matches!(self.log().next(), Some(None));
         for star in (0..stars).map(StarId) {
             let snapshot = self.snapshots.binary_search_by_key(&star, |snapshot| snapshot.star).ok();

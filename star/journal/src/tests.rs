@@ -5,6 +5,7 @@ mod damage;
 mod disks;
 mod formats;
 mod holes;
+mod rollback;
 mod running;
 mod server;
 mod sim_fs;

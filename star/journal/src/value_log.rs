@@ -6,11 +6,13 @@
 mod disk;
 mod disks;
 mod file_list;
+mod generation;
 mod lent;
 mod location;
 mod ranges;
 mod read;
 mod restore;
+mod rollback;
 mod search;
 mod spare;
 mod stripes;
@@ -21,21 +23,26 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
 
 use parking_lot::{Condvar, Mutex};
 
-pub(crate) use self::location::FILE_NUMBER_MAX;
 use self::{
     disk::{Disk, JOURNAL_DISK},
     file_list::FileList,
+};
+pub(crate) use self::{
+    generation::Rollback,
+    location::FILE_NUMBER_MAX,
+    rollback::{OLDER_JOURNAL, generation_name},
 };
 pub use self::{
     lent::LentRecord,
     location::{Cursor, Spot, Stored, VALUE_BYTES_MIN},
     ranges::{ValueRange, WHOLE_READ_BYTES_MAX},
+    rollback::FileHold,
     stripes::Stripes,
 };
 use crate::{
@@ -59,6 +66,10 @@ pub struct ValueLog {
     is_in_memory: AtomicBool,
     /// Locked before `state`.
     spares: Mutex<spare::Spares>,
+    /// The last durable batch of the log, for the generations of the data directories.
+    durable_batch: AtomicU64,
+    /// Whether the journal was found to be an older copy.
+    is_rolled_back: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +86,8 @@ struct State {
     disks: Vec<Arc<Disk>>,
     /// Whether files may be on a disk that could not be read at the start.
     lacks_disks: bool,
+    /// The lowest of the data disks' last files at the start. An older copy of a disk lacks records only from there on.
+    first_recent_file: Option<u32>,
     files: FileList,
     unsynced: BTreeMap<u32, Unsynced>,
     writes: u64,
@@ -158,6 +171,8 @@ impl ValueLog {
             has_lost: AtomicBool::new(false),
             is_in_memory,
             spares: Mutex::default(),
+            durable_batch: AtomicU64::new(0),
+            is_rolled_back: AtomicBool::new(false),
         })
     }
 

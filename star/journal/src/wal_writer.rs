@@ -59,6 +59,8 @@ pub(crate) struct WalWriter {
     is_settled: bool,
     /// The scrubber found a file missing that this thread has open.
     has_lost_file: bool,
+    /// The last value that the unsynced batches reference.
+    last_value: Option<Spot>,
     /// The length of the log when the free space was last measured.
     measured_at_bytes: u64,
     /// On a nearly full disk, the length from which the next batch goes into a new file.
@@ -97,6 +99,7 @@ impl WalWriter {
             unsynced: None,
             is_settled,
             has_lost_file: false,
+            last_value: None,
             measured_at_bytes,
             seals_at_bytes: u64::MAX,
             is_scarce: false,
@@ -242,6 +245,7 @@ impl WalWriter {
         log.preallocates = !self.is_scarce;
         shared.retry(|| shared.is_over(), || log.add(turns, last))?;
         self.written = last;
+        self.last_value = self.last_value.max(last_value);
         if !log.is_linked() {
             self.restore(log)?;
         }
@@ -320,6 +324,11 @@ impl WalWriter {
             return Err(error);
         }
         self.checkpoint.write_watermark(log.durable);
+        self.shared.values.set_durable_batch(log.durable);
+        // Other batches leave this to the scrubber, so that they never wait for a data disk.
+        if let Some(value) = self.last_value.take().filter(|_| self.shared.values.has_data_disks()) {
+            self.shared.values.record_batch_beside(value.file);
+        }
         let lately = gauges.sync_us.load(Ordering::Relaxed);
         let now = health.end(Clock.now()).as_micros() as u64;
         gauges.sync_us.store((7 * lately + now) / 8, Ordering::Relaxed);
@@ -345,6 +354,8 @@ impl WalWriter {
         // If these fail, the next recovery only detects less damage, or assumes that the log may have lost its end.
         self.checkpoint.write_watermark(log.durable);
         let _ = self.checkpoint.sync();
+        shared.values.set_durable_batch(log.durable);
+        shared.advance_generations();
         if shared.options.sync_within.is_some()
             && !shared.has_failed()
             && !shared.gauges.lacks_end.load(Ordering::Relaxed)

@@ -10,7 +10,9 @@ use star_control::agent::JournalFacts;
 use star_core::{Clock, server::Handle, store::Store};
 use star_objstore::{
     MappedStore, Options,
-    journal::{DiskList, Event, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside},
+    journal::{
+        DiskList, Event, FileHold, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside,
+    },
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -49,6 +51,8 @@ pub(super) struct OpenedNode {
     pub(super) is_durable: bool,
     /// Receives the error if the journal stops accepting writes.
     pub(super) failing: Option<watch::Receiver<Option<String>>>,
+    /// Keeps the files on the data disks until the cluster has confirmed the journal.
+    pub(super) hold: Option<FileHold>,
 }
 
 /// The handle through which other threads wake the server. It is set when the server starts.
@@ -69,7 +73,14 @@ pub(super) fn open_without_journal(
     lose_objects: bool,
 ) -> Result<OpenedNode, StartError> {
     let (store, found) = open_store(store, lose_objects)?;
-    Ok(OpenedNode { node: StarNode::new(config, store), found, facts: None, is_durable: false, failing: None })
+    Ok(OpenedNode {
+        node: StarNode::new(config, store),
+        found,
+        facts: None,
+        is_durable: false,
+        failing: None,
+        hold: None,
+    })
 }
 
 /// Returns the options for the journal in `directory`.
@@ -97,6 +108,7 @@ pub(super) fn open_with_journal(
     config.is_durable = true;
     let mut journal = open_checked(options, config.stars, lose_objects)?;
     let is_durable = journal.is_on_disk();
+    let hold = journal.hold_value_files();
     let (report, failing) = watch::channel(None);
     let on_event = move |event| match event {
         Event::Kept => drop(waker.get().map(Handle::end_turn)),
@@ -113,7 +125,7 @@ pub(super) fn open_with_journal(
         }
         mapped.start_journal(journal, on_event)?;
         let node = StarNode::new(config, mapped);
-        return sync_incarnation(OpenedNode { node, found, facts, is_durable, failing: Some(failing) });
+        return sync_incarnation(OpenedNode { node, found, facts, is_durable, failing: Some(failing), hold });
     }
     journal.begin()?;
     let lacks_end = journal.lacks_end();
@@ -136,11 +148,16 @@ pub(super) fn open_with_journal(
              data only for stars whose replicas all failed"
         );
     }
-    let Recovered { runs, cluster, lineage, logs } = recovered;
+    let Recovered { mut runs, cluster, mut lineage, logs } = recovered;
+    if let Some(void) = journal.void_incarnations(lineage.last().map_or(0, |latest| latest.0)) {
+        // Otherwise the cluster would take this copy for the successor of the newer journal, and reject that one when it is back.
+        runs.retain(|incarnation| incarnation.0 > void);
+        lineage.retain(|incarnation| incarnation.0 > void);
+    }
     let facts = JournalFacts { runs, cluster, lacks_end, lineage, logs };
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
     node.store_mut().start_journal(journal, on_event)?;
-    sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing) })
+    sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing), hold })
 }
 
 fn replay(journal: &Journal, config: &NodeConfig, store: &Options) -> Result<(Node, Recovered), StartError> {
@@ -193,6 +210,7 @@ fn open_checked(options: &JournalOptions, stars: u16, lose_objects: bool) -> Res
                 );
                 Err(JournalError::Unusable { path: directory.to_owned(), what })
             }
+            None if lose_objects => journal.accept_older_disks(),
             None => Ok(journal),
         }
     });

@@ -1,5 +1,6 @@
 //! [`StarServer`]: one server of a cluster, on threads of its own; see [`star_host`].
 
+mod confirmation;
 mod journal;
 mod key_index;
 mod local;
@@ -23,6 +24,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::{
+    confirmation::Confirmation,
     key_index::IndexSwitch,
     ports::Ports,
     prepared::PreparedServer,
@@ -162,6 +164,7 @@ fn companions(
     plane: ControlPlane,
     retirement: Option<Retirement>,
     index_switch: Option<IndexSwitch>,
+    confirmation: Option<Confirmation>,
 ) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
@@ -172,6 +175,7 @@ fn companions(
         if let ControlEvent::Cluster(cluster) = event {
             tell_of_full_stops(known.send_replace(Some(Arc::clone(cluster))).as_deref(), cluster);
             retirement.iter().for_each(|retirement| retirement.on_cluster_change(cluster));
+            confirmation.iter().for_each(|confirmation| confirmation.on_cluster_change(cluster));
         }
     };
     let follow_switch = index_switch.map(|switch| switch.follow(plane.client.clone(), cluster));

@@ -9,8 +9,8 @@ use star_readers::Readers;
 use tracing::info;
 
 use super::{
-    Node, StartError, companions, journal, key_index::IndexSwitch, readers, retirement::Retirement,
-    writers::WriteThread,
+    Node, StartError, companions, confirmation::Confirmation, journal, key_index::IndexSwitch, readers,
+    retirement::Retirement, writers::WriteThread,
 };
 use crate::protocol::DropPolicy;
 
@@ -25,6 +25,7 @@ pub(super) struct PreparedServer {
     has_auto_readers: bool,
     records_metrics: bool,
     index_switch: Option<IndexSwitch>,
+    confirmation: Option<Confirmation>,
 }
 
 impl PreparedServer {
@@ -73,7 +74,7 @@ impl PreparedServer {
                 journal::open_without_journal(node, &store_options, options.lose_objects)?
             }
         };
-        let journal::OpenedNode { node, found, facts, is_durable, failing } = opened;
+        let journal::OpenedNode { node, found, facts, is_durable, failing, hold } = opened;
         let store = node.store();
         let incarnation = node.config().incarnation;
         let mut limits = options.limits;
@@ -123,6 +124,7 @@ impl PreparedServer {
         };
         Ok(Self {
             index_switch: IndexSwitch::configure(&node, options.key_index),
+            confirmation: hold.map(|hold| Confirmation::new(&host, hold)),
             listener,
             host,
             node,
@@ -135,7 +137,17 @@ impl PreparedServer {
 
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self { listener, host, node, waker, readers, has_auto_readers, records_metrics, index_switch } = self;
+        let Self {
+            listener,
+            host,
+            node,
+            waker,
+            readers,
+            has_auto_readers,
+            records_metrics,
+            index_switch,
+            confirmation,
+        } = self;
         let plane = host.plane.clone();
         let retirement = Retirement::for_host(&host);
         let companions = move |server: &mut Server<Node>| {
@@ -150,7 +162,7 @@ impl PreparedServer {
             if records_metrics {
                 server.record_metrics();
             }
-            companions(server, plane, retirement, index_switch)
+            companions(server, plane, retirement, index_switch, confirmation)
         };
         Host::start(listener, host, move || node, companions)
     }

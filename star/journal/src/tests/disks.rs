@@ -33,7 +33,7 @@ fn role(fs: &SimFs, root: &str) -> Option<DiskRole> {
     list(fs).find(root.as_ref()).map(|entry| entry.role)
 }
 
-fn directory(fs: &SimFs, root: &str) -> PathBuf {
+pub(super) fn directory(fs: &SimFs, root: &str) -> PathBuf {
     list(fs).find(root.as_ref()).and_then(|entry| entry.directory.clone()).unwrap()
 }
 
@@ -42,7 +42,7 @@ fn value_files(fs: &SimFs, directory: impl AsRef<Path>) -> usize {
 }
 
 /// Returns a stopped server whose values are all on the disk `/one`.
-fn filled(fs: &SimFs) -> Machine {
+pub(super) fn filled(fs: &SimFs) -> Machine {
     let mut machine = Machine::new(fs.clone());
     run(machine.start_with(with_disk(fs), None), false, |server| {
         server.logging = Logging::ByReference;

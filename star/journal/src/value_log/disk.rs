@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::Spot;
+use super::{Spot, rollback::DiskGeneration};
 use crate::{
     DiskRole,
     contents::Uncached,
@@ -51,6 +51,7 @@ pub(super) struct Disk {
     /// Whether lent values bypass the page cache.
     pub(super) is_direct: AtomicBool,
     pub(super) last_queued: Mutex<Spot>,
+    pub(super) generation: Mutex<DiskGeneration>,
 }
 
 impl Disk {
@@ -89,6 +90,7 @@ impl Disk {
             has_new_file: false.into(),
             is_direct: false.into(),
             last_queued: Mutex::default(),
+            generation: Mutex::default(),
         }
     }
 

@@ -10,7 +10,10 @@ use std::{
 use star_core::storage::{DiskState, DiskStatus, StorageStatus};
 use tracing::{error, info, warn};
 
-use super::{Disk, FILE_NUMBER_MAX, JOURNAL_DISK, State, ValueLog};
+use super::{
+    Disk, FILE_NUMBER_MAX, JOURNAL_DISK, State, ValueLog,
+    rollback::{Comparison, OLDER_DISK},
+};
 use crate::{
     Damage, DamageKind, DiskEntry, DiskList, DiskRole, JournalError,
     directory::Name,
@@ -20,6 +23,9 @@ use crate::{
 
 /// While a disk is missing, new files get numbers this far above the known ones. The log may still reference later files on that disk.
 const NUMBER_GAP: u32 = 1 << 16;
+
+/// The same for every start with data disks. It covers the files that were created after the generations were last written.
+const RECENT_NUMBER_GAP: u32 = 1 << 10;
 
 impl State {
     /// Decides which disks take new values. The journal's own directory does if no other works.
@@ -39,9 +45,16 @@ impl State {
 }
 
 impl ValueLog {
-    /// Takes over the files on the listed disks, without changing any. Returns the damage: one entry for each disk that cannot be read.
-    pub(crate) fn load_disks(&self, list: &DiskList, is_shared: bool) -> Result<Vec<Damage>, JournalError> {
+    /// Takes over the files on the listed disks, without changing any. Returns the damage, with one entry for each disk that cannot be
+    /// used, and what the generations show. `is_shared`: a tool only reads the disks, and so it uses older copies too.
+    pub(crate) fn load_disks(
+        &self,
+        list: &DiskList,
+        is_shared: bool,
+    ) -> Result<(Vec<Damage>, Comparison), JournalError> {
         let mut damage = Vec::new();
+        let mut comparison = Comparison::default();
+        let mut last_files = Vec::new();
         if list.is_unreadable {
             let path = self.directory.path_of(Name::DiskList);
             damage.push(Damage::new(
@@ -57,28 +70,42 @@ impl ValueLog {
                 continue;
             };
             let index = self.state.lock().disks.len();
-            let (disk, files) = match self.read_disk(index, (root, path), is_shared) {
-                Ok(found) => found,
+            let own = comparison.read_own(&self.directory, path)?;
+            let found = self.read_disk(index, (root, path), is_shared).and_then(|(disk, files)| {
+                let is_usable = comparison.compare(&own, &disk, !files.is_empty())? || is_shared;
+                Ok(is_usable.then_some((disk, files)))
+            });
+            let mut close = |cause: String| {
+                damage.push(Damage::new(DamageKind::Values, path.clone(), 0, cause.clone()));
+                (Disk::closed(index, root, path, cause), Vec::new())
+            };
+            let (disk, files) = match found {
+                Ok(Some(found)) => found,
+                Ok(None) => close(OLDER_DISK.to_owned()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(JournalError::InUse { path: path.clone() });
                 }
                 Err(error) if is_shortage(&error) => return Err(JournalError::io("read", path)(error)),
-                Err(error) => {
-                    let cause = format!("its directory cannot be read, so it may not be mounted: {error}");
-                    damage.push(Damage::new(DamageKind::Values, path.clone(), 0, cause.clone()));
-                    (Disk::closed(index, root, path, cause), Vec::new())
-                }
+                Err(error) => close(format!("its directory cannot be read, so it may not be mounted: {error}")),
             };
+            last_files.push(files.last().map_or(0, |(number, _)| *number));
             *disk.role.lock() = *role;
             self.adopt(disk, files);
         }
         let mut state = self.state.lock();
         state.choose_disks();
         state.lacks_disks = !damage.is_empty();
-        let reserved = state.last.saturating_add(if state.lacks_disks { NUMBER_GAP } else { 0 }).min(FILE_NUMBER_MAX);
+        state.first_recent_file = last_files.into_iter().min();
+        let gap = if state.lacks_disks || comparison.is_unproven {
+            NUMBER_GAP
+        } else {
+            state.first_recent_file.map_or(0, |_| RECENT_NUMBER_GAP)
+        };
+        let reserved = state.last.max(comparison.last_file).saturating_add(gap).min(FILE_NUMBER_MAX);
         drop(state);
         self.reserve(reserved);
-        Ok(damage)
+        damage.append(&mut comparison.damage);
+        Ok((damage, comparison))
     }
 
     fn read_disk(&self, index: usize, paths: (&Path, &Path), is_shared: bool) -> io::Result<(Disk, Vec<(u32, Stat)>)> {
@@ -142,7 +169,7 @@ impl ValueLog {
         Ok(())
     }
 
-    fn disks(&self) -> Vec<Arc<Disk>> {
+    pub(super) fn disks(&self) -> Vec<Arc<Disk>> {
         self.state.lock().disks.clone()
     }
 
@@ -198,6 +225,13 @@ impl ValueLog {
     /// Returns whether a disk could not be read at the start. A missing file may then be back at the next one.
     pub fn lacks_disks(&self) -> bool {
         self.state.lock().lacks_disks
+    }
+
+    /// Returns whether the missing records of a file may be back at the next start, because a disk is missing or may be an older copy.
+    #[doc(hidden)]
+    pub fn may_return(&self, file: u32) -> bool {
+        let state = self.state.lock();
+        state.lacks_disks || state.first_recent_file.is_some_and(|first| file >= first)
     }
 
     /// Returns whether a data disk was ever in use since the start.

@@ -35,6 +35,11 @@ impl FileList {
         self.disks.get(disk).into_iter().flat_map(|disk| disk.files.keys().copied())
     }
 
+    /// Returns the highest number; 0 if there is no file.
+    pub(super) fn last(&self) -> u32 {
+        self.disks.iter().filter_map(|disk| disk.files.keys().next_back()).copied().max().unwrap_or_default()
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.disks.iter().map(|disk| disk.bytes).sum()
     }

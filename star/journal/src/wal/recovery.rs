@@ -268,6 +268,14 @@ impl Recovered {
         self.skip_to(proven, place, directory, evidence);
     }
 
+    /// Ends the assembled log with a gap, if it does not reach the watermark of this evidence.
+    pub(crate) fn require_watermark(&mut self, directory: &Directory, evidence: &Evidence) {
+        if evidence.watermark > self.last {
+            let end = self.segments.last().map(|last| (last.number, last.end));
+            self.check_end(directory, evidence, end);
+        }
+    }
+
     /// Records a gap up to and including batch `last`, if batches are missing. `place` is where they should be.
     fn skip_to(&mut self, last: u64, place: Option<(u64, usize)>, directory: &Directory, evidence: &Evidence) {
         let first = self.last + 1;

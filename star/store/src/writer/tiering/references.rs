@@ -9,7 +9,7 @@ use super::Disk;
 use crate::{
     block::{Block, CHANGING},
     index::{Index, Slot},
-    journal::{Stored, ValueLog},
+    journal::Stored,
     writer::{MappedStore, snapshots::COPIED_PER_WRITTEN},
 };
 
@@ -45,8 +45,10 @@ impl MappedStore {
             self.tiering.stripes.skip_past(stored.spot.file);
             self.referenced_files[usize::from(key.star(self.geometry.stars).0)].insert(stored.spot.file);
         }
-        // The file may be on a missing disk, whose numbers are not used again.
-        if !self.has_record(key, stored) && !self.tiering.files().is_some_and(ValueLog::lacks_disks) {
+        // The file may be on a missing disk, or on the newer copy of a disk. Its number is then not used again.
+        if !self.has_record(key, stored)
+            && !self.tiering.files().is_some_and(|files| files.may_return(stored.spot.file))
+        {
             // Compaction may have moved the value, and only a lost snapshot knew where. Without a location, the search looks for it.
             // The number of a missing file may also be in use again, and a read would wait for a record that is never written.
             stored = Stored::without_bytes(stored.value_bytes, stored.digest);

@@ -1,0 +1,256 @@
+//! Keeps an older copy of a journal from changing the files that a newer one needs on the data disks, and the reverse.
+//!
+//! A start compares the [generations](super::generation) of the journal and of each data directory. The running journal advances them.
+//! Because they cannot prove that no newer journal exists, a [`FileHold`] also keeps all old files until the cluster has confirmed it.
+
+use std::{
+    io,
+    os::unix::ffi::OsStrExt,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use star_core::planted::is_planted;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Disk, ValueLog,
+    generation::{Found, Generation, Order, Progress, Rollback},
+};
+use crate::{
+    Damage, DamageKind, Journal, JournalError,
+    batch::NUMBER_MAX,
+    directory::{Directory, Name},
+    fs::{File, Mode},
+};
+
+/// Why a data directory is not used.
+pub(super) const OLDER_DISK: &str = "it is an older copy, or another copy of the journal has written to it. Mount the right disk and \
+     restart the server. If that is gone, other servers repair its values, or one start with --lose-objects uses this copy";
+
+/// What an operator is told about an older copy of a journal.
+pub(crate) const OLDER_JOURNAL: &str = "it is an older copy: a newer journal has written to its data disks. Their files are kept. \
+     Mount the newest journal and restart the server. If that is gone, other servers repair this one, or one start with \
+     --lose-objects continues from this copy";
+
+/// Keeps all value files from before a start, until it is released.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct FileHold(Arc<AtomicBool>);
+
+impl FileHold {
+    /// Lets the journal remove the files that it does not need.
+    pub fn release(&self) {
+        self.0.store(false, Relaxed);
+    }
+
+    /// Returns whether the files are kept.
+    pub fn is_held(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+}
+
+/// The state of one data directory's generation.
+#[derive(Debug, Default)]
+pub(super) struct DiskGeneration {
+    /// The generation that this start continues, if there is a readable one.
+    base: Option<Generation>,
+    /// Whether its files may belong to a newer journal, although nothing shows that.
+    is_unproven: bool,
+    /// Once both files name this start: the batch in the directory's file, and the one that is durable there.
+    batches: Option<(u64, u64)>,
+}
+
+/// What the generations of all data directories show at a start.
+#[derive(Debug, Default)]
+pub(crate) struct Comparison {
+    /// What an earlier start has found.
+    pub(crate) rollback: Option<Rollback>,
+    /// Whether a directory has a start that the journal lacks.
+    pub(crate) has_later_start: bool,
+    /// The highest batch that a directory has beyond the journal's own record. The log must reach it.
+    pub(crate) batch: u64,
+    /// Whether a directory has files that may belong to a newer journal, although nothing shows that.
+    pub(crate) is_unproven: bool,
+    /// The highest file number that any generation has.
+    pub(super) last_file: u32,
+    /// The generations in the journal whose directories are older.
+    pub(crate) older_disks: Vec<Name>,
+    pub(super) damage: Vec<Damage>,
+}
+
+/// Returns the name of a data directory's generation, both there and in the journal.
+pub(crate) fn generation_name(directory: &Path) -> Name {
+    Name::Generation(xxh3_64(directory.file_name().unwrap_or_default().as_bytes()) % NUMBER_MAX)
+}
+
+impl Comparison {
+    /// Reads the journal's generation of a data directory, which may be missing.
+    pub(super) fn read_own(&mut self, journal: &Directory, path: &Path) -> Result<Found, JournalError> {
+        let name = generation_name(path);
+        let own = self.read(journal, name).map_err(JournalError::io("read", &journal.path_of(name)))?;
+        self.rollback = self.rollback.max(own.intact().and_then(|own| own.rollback));
+        Ok(own)
+    }
+
+    fn read(&mut self, directory: &Directory, name: Name) -> io::Result<Found> {
+        let found = if is_planted("generation-ignored") { Found::Missing } else { Found::read(directory, name)? };
+        if matches!(found, Found::Damaged) {
+            let what = "the generation is unreadable, and is written again";
+            self.damage.push(Damage::new(DamageKind::Corrected, directory.path_of(name), 0, what));
+        }
+        self.last_file = self.last_file.max(found.progress().unwrap_or_default().last_file);
+        Ok(found)
+    }
+
+    /// Compares a data directory with the journal's generation of it. Returns false if the directory is older.
+    pub(super) fn compare(&mut self, own: &Found, disk: &Disk, has_values: bool) -> io::Result<bool> {
+        let name = generation_name(&disk.path);
+        let other = self.read(&*disk.directory()?, name)?;
+        let order = Order::of(own, &other, has_values);
+        if order == Order::DiskIsOlder {
+            self.older_disks.push(name);
+            return Ok(false);
+        }
+        let [own_batch, batch] = [own, &other].map(|found| found.progress().unwrap_or_default().batch);
+        if batch > own_batch {
+            self.batch = self.batch.max(batch);
+        }
+        self.has_later_start |= order == Order::JournalIsOlder;
+        let is_unproven = order == Order::Unknown && has_values;
+        self.is_unproven |= is_unproven;
+        let base = other.intact().or(own.intact()).cloned();
+        *disk.generation.lock() = DiskGeneration { base, is_unproven, batches: None };
+        Ok(true)
+    }
+}
+
+fn write_progress(directory: &Directory, name: Name, progress: Progress) -> io::Result<Arc<dyn File>> {
+    let file = directory.fs.open(&directory.path_of(name), Mode::Write)?;
+    file.write_all_at(&progress.encode(), 0)?;
+    Ok(file)
+}
+
+impl ValueLog {
+    fn data_disks(&self) -> impl Iterator<Item = Arc<Disk>> {
+        self.disks().into_iter().filter(|disk| !disk.is_journal() && disk.is_open())
+    }
+
+    fn progress(&self) -> Progress {
+        let last_file = self.state.lock().files.last();
+        Progress { batch: self.durable_batch.load(Relaxed), last_file, is_pending: false }
+    }
+
+    /// Records durably that the journal is an older copy. It takes the generations of its directories, which stay unchanged.
+    pub(crate) fn record_rollback(&self, rollback: Rollback) -> io::Result<()> {
+        self.is_rolled_back.store(true, Relaxed);
+        for disk in self.data_disks() {
+            let Some(mut generation) = disk.generation.lock().base.clone() else { continue };
+            generation.rollback = Some(rollback);
+            generation.write(&self.directory, generation_name(&disk.path))?;
+        }
+        Ok(())
+    }
+
+    /// Sets the last durable batch of the log.
+    pub(crate) fn set_durable_batch(&self, batch: u64) {
+        self.durable_batch.fetch_max(batch, Relaxed);
+    }
+
+    /// Records the last durable batch on the disk of a value file, without a sync. A failure only leaves the record stale.
+    pub(crate) fn record_batch_beside(&self, file: u32) {
+        let _ = self.record_batch(&self.disk_of(file), self.progress());
+    }
+
+    fn record_batch(&self, disk: &Disk, progress: Progress) -> io::Result<Option<Arc<dyn File>>> {
+        let mut generation = disk.generation.lock();
+        let is_due = |(written, synced): &&mut (u64, u64)| *written <= progress.batch && *synced < progress.batch;
+        let Some((written, _)) = generation.batches.as_mut().filter(is_due) else { return Ok(None) };
+        let file = write_progress(&*disk.directory()?, generation_name(&disk.path), progress)?;
+        *written = progress.batch;
+        Ok(Some(file))
+    }
+
+    /// Brings all generations up to date. `is_confirmed`: no star needs the old files, so this journal may take all directories over.
+    ///
+    /// After an error the generations still match, and the next call tries again.
+    pub(crate) fn advance_generations(&self, is_confirmed: bool) {
+        for disk in self.data_disks() {
+            let progress = self.progress();
+            let _ = self.record_start(&disk, progress, is_confirmed).and_then(|()| self.sync_batch(&disk, progress));
+        }
+    }
+
+    /// Adds this start to a generation: first in the journal, so that a crash never makes the journal look older.
+    fn record_start(&self, disk: &Disk, progress: Progress, is_confirmed: bool) -> io::Result<()> {
+        let mut state = disk.generation.lock();
+        if state.batches.is_some() || !is_confirmed && (state.is_unproven || self.is_rolled_back.load(Relaxed)) {
+            return Ok(());
+        }
+        let name = generation_name(&disk.path);
+        let directory = disk.directory()?;
+        // An attempt that has failed may still have replaced the file.
+        let current = Found::read(&directory, name)?;
+        let mut next = current.intact().or(state.base.as_ref()).cloned().unwrap_or_default().next();
+        next.progress = Some(Progress { is_pending: true, ..next.progress.unwrap_or_default() });
+        next.write(&self.directory, name)?;
+        next.progress = Some(progress);
+        next.write(&directory, name)?;
+        write_progress(&self.directory, name, progress)?;
+        state.batches = Some((progress.batch, progress.batch));
+        Ok(())
+    }
+
+    /// Makes a batch durable in a directory's generation, and then records in the journal that it is.
+    fn sync_batch(&self, disk: &Disk, progress: Progress) -> io::Result<()> {
+        let Some(file) = self.record_batch(disk, progress)? else { return Ok(()) };
+        file.sync_data()?;
+        let mut generation = disk.generation.lock();
+        if let Some((_, synced)) = generation.batches.as_mut().filter(|(_, synced)| *synced < progress.batch) {
+            write_progress(&self.directory, generation_name(&disk.path), progress)?;
+            *synced = progress.batch;
+        }
+        Ok(())
+    }
+}
+
+impl Journal {
+    /// Keeps all value files from being removed until the result is released. `None` if no data disk has any.
+    ///
+    /// Release it once the cluster has shown that no star needs a newer copy of this journal.
+    #[doc(hidden)]
+    pub fn hold_value_files(&self) -> Option<FileHold> {
+        let is_needed = !self.values.files_on_data_disks().is_empty() && !is_planted("old-values-not-held");
+        self.hold.0.store(is_needed, Relaxed);
+        is_needed.then(|| self.hold.clone())
+    }
+
+    /// If the journal is an older copy, returns the last incarnation of its server whose writes it may lack.
+    ///
+    /// `latest` is the last one that the journal has. Later starts return the same, until the journal has taken its disks over.
+    #[doc(hidden)]
+    pub fn void_incarnations(&mut self, latest: u64) -> Option<u64> {
+        let rollback = self.rollback.as_mut()?;
+        if rollback.incarnation == 0 {
+            rollback.incarnation = latest;
+        }
+        Some(rollback.incarnation)
+    }
+
+    /// Opens the journal again, with the data disks that are older copies. What they lack counts as damaged.
+    #[doc(hidden)]
+    pub fn accept_older_disks(self) -> Result<Self, JournalError> {
+        if self.older_disks.is_empty() {
+            return Ok(self);
+        }
+        for path in self.older_disks.iter().map(|name| self.directory.path_of(*name)) {
+            self.directory.remove(&path).map_err(JournalError::io("remove", &path))?;
+        }
+        let (fs, options) = (Arc::clone(&self.directory.fs), self.options.clone());
+        drop(self);
+        Self::open_on(fs, options)
+    }
+}
