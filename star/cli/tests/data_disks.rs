@@ -191,3 +191,36 @@ fn a_disk_that_has_failed_for_one_write_thread_is_drained_for_the_others() {
     running.restart("a");
     check(&place.addrs[0], OBJECTS);
 }
+
+#[test]
+fn older_and_empty_journals_of_several_write_threads_leave_the_data_disks_to_the_newest() {
+    let place = small_place(1).with("[server]\nwriters = 2");
+    let [journals, older, newest] = [".star/journal", "older", "newest"].map(|name| place.path().join(name));
+    let mut running = Cluster::serve(&place);
+    wait_until("both threads lead stars", || {
+        place.status()["stars"].as_array().is_some_and(|stars| stars.iter().any(|star| star["leader"] == "a.1"))
+    });
+    fill(&place, 10);
+    running.stop_all(Signal::TERM);
+    place.shell("cp -a .star/journal older");
+    running.start("a", &[]);
+    running.wait_until_up();
+    fill(&place, 40);
+    running.stop_all(Signal::TERM);
+    fs::rename(&journals, &newest).unwrap();
+    fs::rename(&older, &journals).unwrap();
+    running.start("a", &[]);
+    wait_until("the stars wait", || place.run(&["status"]).stdout.contains("older than the last run"));
+    assert_eq!(place.log("a").matches("a newer journal has written to its data disks").count(), 2);
+    running.stop_all(Signal::TERM);
+    fs::rename(&journals, &older).unwrap();
+    // An empty journal gets directories of its own on the disks.
+    running.start("a", &[]);
+    wait_until("the stars wait", || place.run(&["status"]).stdout.contains("older than the last run"));
+    running.stop_all(Signal::TERM);
+    fs::remove_dir_all(&journals).unwrap();
+    fs::rename(&newest, &journals).unwrap();
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], 40);
+}

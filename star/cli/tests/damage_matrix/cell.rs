@@ -160,7 +160,7 @@ impl Cell {
     }
 
     pub(crate) fn random(self, seed: u64) -> u64 {
-        mix(Key::new(self.to_string().as_str()).hash() ^ mix(seed))
+        random(&self.to_string(), seed)
     }
 }
 
@@ -169,6 +169,11 @@ impl fmt::Display for Cell {
         let labels = [self.sync.label(), self.when.label(), self.file.label(), self.fault.label(), self.extent.label()];
         write!(f, "{}/{}", self.servers, labels.join("/"))
     }
+}
+
+/// Returns the random number of the cell with this name.
+pub(crate) fn random(name: &str, seed: u64) -> u64 {
+    mix(Key::new(name).hash() ^ mix(seed))
 }
 
 /// The output function of `SplitMix64`.

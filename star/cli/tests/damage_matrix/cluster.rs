@@ -55,14 +55,15 @@ impl CellCluster {
     }
 
     pub(crate) fn start(&mut self, server: usize) {
-        self.start_with(server, &[]);
+        self.start_with(server, &[], None);
     }
 
-    fn start_with(&mut self, server: usize, flags: &[&str]) {
+    fn start_with(&mut self, server: usize, flags: &[&str], bug: Option<&str>) {
         let name = self.0.names[server].clone();
         let segment_bytes = self.1.to_string();
         self.0.start_with(&name, |command| {
             command.args(flags).env("TEST_STAR_SEGMENT_BYTES", segment_bytes);
+            command.envs(bug.map(|bug| ("STAR_PLANTED_BUG", bug)));
         });
     }
 
@@ -70,9 +71,17 @@ impl CellCluster {
         self.servers().for_each(|server| self.start(server));
     }
 
+    pub(crate) fn start_all_with_bug(&mut self, bug: Option<&str>) {
+        self.servers().for_each(|server| self.start_with(server, &[], bug));
+    }
+
+    pub(crate) fn start_accepting_loss_everywhere(&mut self) {
+        self.servers().for_each(|server| self.start_with(server, &["--lose-objects"], None));
+    }
+
     /// Starts all servers, the first with `--lose-objects`.
     pub(crate) fn start_all_accepting_loss(&mut self) {
-        self.start_with(0, &["--lose-objects"]);
+        self.start_with(0, &["--lose-objects"], None);
         self.servers().skip(1).for_each(|server| self.start(server));
     }
 

@@ -7,6 +7,7 @@ mod cluster;
 mod damage;
 mod full_store;
 mod holes;
+mod older_copies;
 mod template;
 mod verdict;
 
@@ -19,7 +20,8 @@ use std::{
     time::Instant,
 };
 
-use cell::{Cell, File, mix};
+use cell::{Cell, File, mix, random};
+use older_copies::OlderCell;
 use template::Template;
 
 fn number_from(variable: &str, default: u64) -> u64 {
@@ -28,7 +30,6 @@ fn number_from(variable: &str, default: u64) -> u64 {
 
 /// Runs cells on several threads. Cells that begin with the same stopped cluster share its preparation.
 fn run(cells: &[Cell], seed: u64) {
-    assert!(!cells.is_empty(), "no cell matches");
     let mut groups: BTreeMap<_, Vec<Cell>> = BTreeMap::new();
     cells.iter().for_each(|cell| groups.entry(cell.template()).or_default().push(*cell));
     let queue = Mutex::new(groups.values().flat_map(|group| group.chunks(24)));
@@ -57,6 +58,24 @@ fn run(cells: &[Cell], seed: u64) {
         ))
     };
     let failed: Vec<String> = results.into_inner().unwrap().into_iter().filter_map(repeat).collect();
+    assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));
+}
+
+/// Runs cells with older directories on several threads.
+fn run_older_cells(cells: &[OlderCell]) {
+    let queue = Mutex::new(cells.iter());
+    let failed = Mutex::new(Vec::new());
+    let work = || {
+        while let Some(cell) = { queue.lock().unwrap().next() } {
+            let begin = Instant::now();
+            let outcome = catch_unwind(|| cell.run(None)).unwrap_or_else(|_| Err("the test panicked".to_owned()));
+            let text = outcome.as_ref().map_or_else(|why| format!("FAILED: {why}"), |()| "passed".to_owned());
+            println!("{cell} ({:.1?}): {text}", begin.elapsed());
+            failed.lock().unwrap().extend(outcome.is_err().then(|| format!("make damage CELLS={cell}")));
+        }
+    };
+    thread::scope(|scope| (0..number_from("DAMAGE_JOBS", 3)).for_each(|_| drop(scope.spawn(work))));
+    let failed = failed.into_inner().unwrap();
     assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));
 }
 
@@ -90,11 +109,14 @@ fn holes_at_different_places_on_all_servers() {
 fn every_cell_of_the_matrix() {
     let seed = number_from("DAMAGE_SEED", 1);
     let filter = env::var("DAMAGE_CELLS").unwrap_or_default();
-    let matches = |cell: &Cell| {
-        let name = cell.to_string();
-        filter.split_terminator('/').all(|wanted| name.split('/').any(|part| part == wanted))
-    };
     let one_in = number_from("DAMAGE_ONE_IN", 1);
-    let cells = Cell::all().into_iter().filter(|cell| matches(cell) && cell.random(seed).is_multiple_of(one_in));
-    run(&cells.collect::<Vec<_>>(), seed);
+    let is_selected = |name: String| {
+        filter.split_terminator('/').all(|wanted| name.split('/').any(|part| part == wanted))
+            && random(&name, seed).is_multiple_of(one_in)
+    };
+    let cells: Vec<_> = Cell::all().into_iter().filter(|cell| is_selected(cell.to_string())).collect();
+    let older: Vec<_> = OlderCell::all().into_iter().filter(|cell| is_selected(cell.to_string())).collect();
+    assert!(!cells.is_empty() || !older.is_empty(), "no cell matches");
+    run(&cells, seed);
+    run_older_cells(&older);
 }
