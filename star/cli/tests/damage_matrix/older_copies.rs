@@ -197,9 +197,12 @@ impl OlderCell {
             is_same.then_some(()).ok_or_else(|| format!("{} was removed or changed", path.display()))
         };
         let (mut outcome, mut settled_at) = (Ok(()), None::<Instant>);
-        wait_until("the servers have registered or exited, and a planted bug has shown", || {
-            let has_registered = place.names.iter().all(|name| place.log(name).contains("serving addr="));
-            if has_registered || run.cluster.servers().any(|server| run.cluster.take_exit(server).is_some()) {
+        wait_until("the servers have registered or given up, and a planted bug has shown", || {
+            let has_settled =
+                |log: String| log.contains("serving addr=") || log.contains("the control plane lost its state");
+            if place.names.iter().map(|name| place.log(name)).all(has_settled)
+                || run.cluster.servers().any(|server| run.cluster.take_exit(server).is_some())
+            {
                 settled_at.get_or_insert_with(Instant::now);
             }
             let answers = run.cluster.servers().try_for_each(|server| run.read(server, |_| true).map(drop));
