@@ -57,18 +57,18 @@ pub async fn update<T>(
     }
 }
 
-/// Reports the `file` of server `name`, and keeps `settings` and `status` current, until the agent that sends `states` ends.
+/// Reports the `file` of server `name`, and keeps `settings` and `status` current, until the agent that sends `cluster` ends.
 pub async fn follow(
     plane: impl ControlPlane,
     name: String,
     file: Values,
-    mut states: watch::Receiver<KnownState>,
+    mut cluster: watch::Receiver<KnownState>,
     settings: watch::Sender<Option<ClusterSettings>>,
     status: watch::Sender<PlacementStatus>,
 ) {
     let mut known = SettingsDocument::default();
     loop {
-        let latest = states.borrow_and_update().clone();
+        let latest = cluster.borrow_and_update().clone();
         if let Some((revision, state)) = latest {
             match update(&plane, &state, &known, |document| document.reconcile(&state, &name, &file)).await {
                 Ok((document, ())) => {
@@ -86,7 +86,7 @@ pub async fn follow(
                 Err(error) => warn!(%error, "cannot update the cluster's settings in the control plane"),
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, states.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, cluster.changed()).await {
             return;
         }
     }

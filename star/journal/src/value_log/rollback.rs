@@ -162,10 +162,10 @@ impl ValueLog {
 
     /// Records the last durable batch on the disk of a value file, without a sync. A failure only leaves the record stale.
     pub(crate) fn record_batch_beside(&self, file: u32) {
-        let _ = self.record_batch(&self.disk_of(file), self.progress());
+        let _ = Self::record_batch(&self.disk_of(file), self.progress());
     }
 
-    fn record_batch(&self, disk: &Disk, progress: Progress) -> io::Result<Option<Arc<dyn File>>> {
+    fn record_batch(disk: &Disk, progress: Progress) -> io::Result<Option<Arc<dyn File>>> {
         let mut generation = disk.generation.lock();
         let is_due = |(written, synced): &&mut (u64, u64)| *written <= progress.batch && *synced < progress.batch;
         let Some((written, _)) = generation.batches.as_mut().filter(is_due) else { return Ok(None) };
@@ -206,7 +206,7 @@ impl ValueLog {
 
     /// Makes a batch durable in a directory's generation, and then records in the journal that it is.
     fn sync_batch(&self, disk: &Disk, progress: Progress) -> io::Result<()> {
-        let Some(file) = self.record_batch(disk, progress)? else { return Ok(()) };
+        let Some(file) = Self::record_batch(disk, progress)? else { return Ok(()) };
         file.sync_data()?;
         let mut generation = disk.generation.lock();
         if let Some((_, synced)) = generation.batches.as_mut().filter(|(_, synced)| *synced < progress.batch) {
