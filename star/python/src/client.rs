@@ -14,12 +14,13 @@ use pyo3::{
     prelude::*,
     types::{PyDict, PyMapping},
 };
-use star_client::{BlockingClient, ClientError, Credentials, ObjectRef, Options, StarClient, Transport};
+use star_client::{ClientError, Credentials, ObjectRef, Options, StarClient, Transport};
 use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
     closed::{ClosedFlag, closed_error},
     completions::Completions,
+    connection::Connection,
     errors::{Raised, conflict, raise, written_version},
     info::ObjectInfo,
     object::{Object, lock},
@@ -28,7 +29,7 @@ use crate::{
     room::Room,
     set_many::set_many,
     value::Part,
-    wait::{connect, wait},
+    wait::wait,
     watch::{Event, Watch},
     writer::Writer,
 };
@@ -42,7 +43,7 @@ const PAGE_KEYS: u32 = 1000;
 #[pyclass(frozen, subclass, module = "starstore._native")]
 pub(crate) struct Client {
     /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
-    inner: Mutex<Option<Arc<BlockingClient>>>,
+    inner: Mutex<Option<Arc<Connection>>>,
     closed: ClosedFlag,
     /// With this, operations return a number at once, and deliver their results there.
     completions: Option<Py<Completions>>,
@@ -65,8 +66,22 @@ async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, Clien
 }
 
 impl Client {
-    pub(crate) fn open(&self) -> PyResult<Arc<BlockingClient>> {
-        lock(&self.inner).clone().filter(|_| !self.closed.is_set()).ok_or_else(closed_error)
+    /// Returns the connection. It makes a new one after a fork, and after the program has closed its descriptors.
+    pub(crate) fn open(&self, py: Python<'_>) -> PyResult<Arc<Connection>> {
+        loop {
+            let found = lock(&self.inner).clone().filter(|_| !self.closed.is_set()).ok_or_else(closed_error)?;
+            if self.completions.is_some() {
+                return found.check("this event loop").map(|()| found);
+            }
+            if found.is_usable() {
+                return Ok(found);
+            }
+            let new = Arc::new(Arc::clone(&found).reconnect(py)?);
+            // Another thread may have been faster, or have closed the client.
+            if let Some(current) = lock(&self.inner).as_mut().filter(|current| Arc::ptr_eq(current, &found)) {
+                *current = new;
+            }
+        }
     }
 
     /// Returns the result of an operation, or for an event loop its number.
@@ -75,7 +90,7 @@ impl Client {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T, Raised>> + Send + 'static,
     {
-        let client = self.open()?;
+        let client = self.open(py)?;
         let Some(completions) = &self.completions else { return wait(py, &client, work)?.into_py_any(py) };
         completions.get().spawn(work(client.client().map_err(|error| raise(&error))?.clone())).into_py_any(py)
     }
@@ -124,13 +139,13 @@ impl Client {
         let mut options = Options { give_up_after, transport, in_place_from_bytes, ..Options::default() };
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
-        let inner = Mutex::new(Some(Arc::new(connect(py, addresses, options)?)));
+        let inner = Mutex::new(Some(Arc::new(Connection::new(py, addresses, options)?)));
         Ok(Self { inner, closed: ClosedFlag::default(), completions: None })
     }
 
     /// Returns a client with the same connections whose operations do not block, and the source of their results.
     fn _for_event_loop(&self, py: Python<'_>) -> PyResult<(Self, Py<Completions>)> {
-        let client = self.open()?;
+        let client = self.open(py)?;
         let completions = Py::new(py, py.detach(|| Completions::new(Arc::clone(&client)))?)?;
         let inner = Mutex::new(Some(client));
         Ok((Self { inner, closed: self.closed.child(), completions: Some(completions.clone_ref(py)) }, completions))
@@ -138,7 +153,7 @@ impl Client {
 
     /// Returns the addresses of the servers that the client knows by now.
     fn _addresses(&self, py: Python<'_>) -> Vec<String> {
-        let Ok(client) = self.open() else { return Vec::new() };
+        let Ok(client) = self.open(py) else { return Vec::new() };
         py.detach(|| client.client().map(StarClient::addresses).unwrap_or_default())
     }
 
@@ -233,10 +248,10 @@ impl Client {
     /// Starts a stream into `key`. The key does not change until the writer is committed.
     #[pyo3(signature = (key, **options))]
     fn writer(&self, py: Python<'_>, key: String, options: Option<&Bound<'_, PyDict>>) -> PyResult<Writer> {
-        let client = self.open()?;
+        let client = self.open(py)?;
         let (options, condition) = write_options(options)?;
         let writer = py.detach(|| client.writer(&key, options)).map_err(|error| raise(&error))?;
-        Ok(Writer::new(key, writer, condition))
+        Ok(Writer::new(client, key, writer, condition))
     }
 
     /// Deletes the object of `key`, and returns whether there was one. Raises `ConflictError` if `if_version` does not match.
@@ -297,7 +312,7 @@ impl Client {
 
     /// Allocates a write buffer of `size` bytes for `key`. Fill it, then seal it.
     fn create(&self, py: Python<'_>, key: &str, size: usize) -> PyResult<Room> {
-        let client = self.open()?;
+        let client = self.open(py)?;
         let room = wait(py, &client, async |client| client.create(key, size).await)?;
         Room::new(client, key, room)
     }
@@ -305,7 +320,7 @@ impl Client {
     /// Starts watching the keys that start with `prefix`.
     #[pyo3(signature = (prefix=String::new()))]
     fn watch(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
-        let blocking = self.open()?;
+        let blocking = self.open(py)?;
         let closed = self.closed.clone();
         self.run(py, async move |client| {
             let subscription = closed.interrupt(client.subscribe(&prefix)).await??;
@@ -338,7 +353,7 @@ impl Client {
     }
 
     fn __contains__(&self, py: Python<'_>, key: &str) -> PyResult<bool> {
-        wait(py, &*self.open()?, async |client| client.contains(key).await)
+        wait(py, &*self.open(py)?, async |client| client.contains(key).await)
     }
 
     fn __getitem__(&self, py: Python<'_>, key: &str) -> PyResult<Py<PyAny>> {

@@ -13,11 +13,10 @@ use std::{
 };
 
 use pyo3::{IntoPyObjectExt, prelude::*};
-use star_client::BlockingClient;
-use star_objstore::OwnerProcess;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle};
 
 use crate::{
+    connection::Connection,
     errors::{Raised, raise},
     object::lock,
 };
@@ -31,7 +30,7 @@ pub(crate) struct Completions {
     shared: Arc<Shared>,
     /// The thread ends when the sender is dropped.
     driver: Option<(Handle, oneshot::Sender<()>)>,
-    process: OwnerProcess,
+    connection: Arc<Connection>,
 }
 
 struct Shared {
@@ -48,14 +47,15 @@ struct State {
 }
 
 impl Completions {
-    pub(crate) fn new(client: Arc<BlockingClient>) -> PyResult<Self> {
+    pub(crate) fn new(client: Arc<Connection>) -> PyResult<Self> {
         let (sender, receiver) = UnixStream::pair()?;
         sender.set_nonblocking(true).and_then(|()| receiver.set_nonblocking(true))?;
         let runtime = client.wait(async { Handle::current() }).map_err(|error| raise(&error))?;
+        let connection = Arc::clone(&client);
         let (stop, stopped) = oneshot::channel();
         thread::Builder::new().name("star-asyncio".into()).spawn(move || drop(client.wait(stopped)))?;
         let shared = Arc::new(Shared { state: Mutex::default(), sender, receiver });
-        Ok(Self { shared, driver: Some((runtime, stop)), process: OwnerProcess::current() })
+        Ok(Self { shared, driver: Some((runtime, stop)), connection })
     }
 
     /// Starts an operation, and returns its number.
@@ -88,11 +88,11 @@ impl Completions {
 
 impl Drop for Completions {
     fn drop(&mut self) {
-        if self.process.is_current() {
+        if self.connection.is_usable() {
             let running = mem::take(&mut lock(&self.shared.state).running);
             running.values().for_each(AbortHandle::abort);
         } else {
-            // The tasks and the thread are the parent's. The child may have closed the sockets, and reused their numbers.
+            // The tasks and the thread are the parent's, or the numbers of the sockets may be those of other files.
             mem::forget((self.driver.take(), Arc::clone(&self.shared)));
         }
     }
@@ -107,7 +107,9 @@ impl Completions {
 
     /// Returns the finished operations: the number, whether it succeeded, and the result or the exception.
     fn take(&self, py: Python<'_>) -> Vec<(u64, bool, Py<PyAny>)> {
-        let _ = (&self.shared.receiver).read(&mut [0; 64]);
+        if self.connection.is_usable() {
+            let _ = (&self.shared.receiver).read(&mut [0; 64]);
+        }
         let finished = mem::take(&mut lock(&self.shared.state).finished);
         let convert = |(number, outcome): (u64, Outcome)| match outcome(py) {
             Ok(value) => (number, true, value),
@@ -118,7 +120,7 @@ impl Completions {
 
     /// Stops an operation. A request that it has sent already may still take effect.
     fn cancel(&self, number: u64) {
-        if self.process.is_current() {
+        if self.connection.is_usable() {
             let task = lock(&self.shared.state).running.remove(&number);
             task.inspect(AbortHandle::abort);
         }

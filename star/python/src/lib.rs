@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 mod client;
 mod closed;
 mod completions;
+mod connection;
 mod draft;
 mod errors;
 mod info;

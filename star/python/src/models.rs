@@ -25,7 +25,7 @@ impl From<star_models::ModelError> for Raised {
 
 #[pyfunction]
 pub(crate) fn push_model(py: Python<'_>, client: &Client, name: &str, path: PathBuf) -> PyResult<u64> {
-    wait(py, &*client.open()?, async move |client| {
+    wait(py, &*client.open(py)?, async move |client| {
         Models::new(client).push(name, &Source::open(&path)?, |_| {}).await.map(|pushed| pushed.version)
     })
 }
@@ -33,13 +33,13 @@ pub(crate) fn push_model(py: Python<'_>, client: &Client, name: &str, path: Path
 #[pyfunction]
 pub(crate) fn load_model(py: Python<'_>, client: &Client, name: &str, triton: &str) -> PyResult<()> {
     let triton = Triton::new(&parse_address(triton)?);
-    wait(py, &*client.open()?, async |client| triton.load(&Models::new(client).load_request(name).await?).await)
+    wait(py, &*client.open(py)?, async |client| triton.load(&Models::new(client).load_request(name).await?).await)
 }
 
 #[pyfunction]
 pub(crate) fn unload_model(py: Python<'_>, client: &Client, name: &str, triton: &str) -> PyResult<()> {
     let triton = Triton::new(&parse_address(triton)?);
-    wait(py, &*client.open()?, async |_| triton.unload(name).await)
+    wait(py, &*client.open(py)?, async |_| triton.unload(name).await)
 }
 
 /// Runs a model on `.npy` files and on the keys of stored arrays, and returns its outputs.
@@ -53,7 +53,7 @@ pub(crate) fn infer(
     keys: Vec<(String, String)>,
 ) -> PyResult<Vec<(String, Vec<u8>)>> {
     let triton = Triton::new(&parse_address(triton)?);
-    wait(py, &*client.open()?, async move |client| {
+    wait(py, &*client.open(py)?, async move |client| {
         let mut inputs: Vec<_> =
             files.into_iter().map(|(input, file)| (input, Input::Npy("the array".into(), file))).collect();
         for (input, key) in keys {

@@ -16,11 +16,11 @@ use pyo3::{
     ffi,
     prelude::*,
 };
-use star_client::BlockingClient;
-use star_objstore::{OwnerProcess, forks_begun};
+use star_objstore::forks_begun;
 
 use crate::{
-    errors::{used_after_fork, written_version},
+    connection::Connection,
+    errors::written_version,
     object::{fill_buffer_view, lock},
     options::condition,
     wait::wait,
@@ -30,33 +30,29 @@ use crate::{
 /// A write buffer for one value. Fill it through `memoryview(room)` or `numpy.frombuffer(room)`, then call `seal()`.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Room {
-    client: Arc<BlockingClient>,
+    client: Arc<Connection>,
     key: String,
     window: Window,
     bytes: usize,
     open: Mutex<Option<star_client::Room>>,
     /// The number of exported buffer views.
     views: AtomicUsize,
-    process: OwnerProcess,
     /// The value of [`forks_begun`] when the room was created.
     forks: u32,
 }
 
 impl Room {
-    pub(crate) fn new(client: Arc<BlockingClient>, key: &str, mut room: star_client::Room) -> PyResult<Self> {
+    pub(crate) fn new(client: Arc<Connection>, key: &str, mut room: star_client::Room) -> PyResult<Self> {
         let window = Window::new(&mut room)?;
         let bytes = room.len();
         let open = Mutex::new(Some(room));
         let views = AtomicUsize::new(0);
-        let (process, forks) = (OwnerProcess::current(), forks_begun());
-        Ok(Self { client, key: key.to_owned(), window, bytes, open, views, process, forks })
+        Ok(Self { client, key: key.to_owned(), window, bytes, open, views, forks: forks_begun() })
     }
 
     /// Takes the room for sealing or aborting. Fails while a buffer view of it exists.
     fn take(&self) -> PyResult<star_client::Room> {
-        if !self.process.is_current() {
-            return Err(used_after_fork("this room"));
-        }
+        self.client.check("this room")?;
         // The lock prevents new views.
         let mut room = lock(&self.open);
         if self.views.load(SeqCst) > 0 {
@@ -74,8 +70,8 @@ fn closed_error() -> PyErr {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        if !self.process.is_current() {
-            // Dropping the room in a forked child could close the parent's connections.
+        if !self.client.is_usable() {
+            // Dropping the room could close the parent's connections, or files of the program.
             mem::forget(lock(&self.open).take());
         }
     }

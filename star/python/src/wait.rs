@@ -8,7 +8,7 @@ use std::{
 };
 
 use pyo3::prelude::*;
-use star_client::{BlockingClient, ClientError, Options, StarClient};
+use star_client::{BlockingClient, StarClient};
 
 use crate::errors::{Raised, raise};
 
@@ -51,14 +51,17 @@ fn finish<T, E: Into<Raised>>(client: &BlockingClient, work: impl Future<Output 
 }
 
 /// Connects on a thread of its own, which finishes alone if a signal ends the wait.
-pub(crate) fn connect(py: Python<'_>, addresses: Vec<String>, options: Options) -> PyResult<BlockingClient> {
-    let (sender, receiver) = mpsc::channel::<Result<_, ClientError>>();
-    let work = move || drop(sender.send(BlockingClient::connect(&addresses, options)));
+pub(crate) fn on_thread<T: Send + 'static>(
+    py: Python<'_>,
+    connect: impl FnOnce() -> PyResult<T> + Send + 'static,
+) -> PyResult<T> {
+    let (sender, receiver) = mpsc::channel();
+    let work = move || drop(sender.send(connect()));
     thread::Builder::new().name("star-connect".into()).spawn(work)?;
     let result = py.detach(move || {
         loop {
             match receiver.recv_timeout(SIGNAL_CHECK_INTERVAL) {
-                Ok(connected) => return connected.map_err(|error| raise(&error)),
+                Ok(connected) => return connected,
                 Err(RecvTimeoutError::Timeout) => check_signals()?,
                 Err(error) => return Err(std::io::Error::other(error).into()),
             }

@@ -3,16 +3,10 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use pyo3::{exceptions::PyValueError, prelude::*};
-use star_client::{BlockingClient, Subscription};
-use star_objstore::OwnerProcess;
+use star_client::Subscription;
 use tokio::sync::Mutex;
 
-use crate::{
-    closed::ClosedFlag,
-    errors::{Raised, used_after_fork},
-    options::duration,
-    wait::wait,
-};
+use crate::{closed::ClosedFlag, connection::Connection, errors::Raised, options::duration, wait::wait};
 
 /// A write or delete of a key. If `missed` is true, some events may have been lost: read the keys again.
 #[pyclass(frozen, get_all, eq, module = "starstore")]
@@ -75,26 +69,25 @@ impl From<star_client::Event> for Event {
 /// A blocking iterator over the changes of the keys with a prefix. It ends when its client is closed.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Watch {
-    client: Arc<BlockingClient>,
+    client: Arc<Connection>,
     subscription: Arc<Mutex<Subscription>>,
     closed: ClosedFlag,
-    process: OwnerProcess,
 }
 
 impl Watch {
-    pub(crate) fn new(client: Arc<BlockingClient>, subscription: Subscription, closed: ClosedFlag) -> Self {
-        Self { client, subscription: Arc::new(Mutex::new(subscription)), closed, process: OwnerProcess::current() }
+    pub(crate) fn new(client: Arc<Connection>, subscription: Subscription, closed: ClosedFlag) -> Self {
+        Self { client, subscription: Arc::new(Mutex::new(subscription)), closed }
     }
 
     pub(crate) fn subscription(&self) -> PyResult<Arc<Mutex<Subscription>>> {
-        if self.process.is_current() { Ok(Arc::clone(&self.subscription)) } else { Err(used_after_fork("this watch")) }
+        self.client.check("this watch").map(|()| Arc::clone(&self.subscription))
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if !self.process.is_current() {
-            // The in-flight requests belong to the parent, so a forked child must not cancel them.
+        if !self.client.is_usable() {
+            // Cancelling the requests in flight would use the descriptors.
             mem::forget(Arc::clone(&self.subscription));
         }
     }

@@ -1,17 +1,20 @@
 //! The Python class `starstore.Writer`: stores a stream of any length as one object.
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    mem,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use pyo3::{exceptions::PyValueError, prelude::*};
 use star_client::BlockingWriter;
 use star_core::{message::Condition, object::CHUNK_BYTES};
-use star_objstore::OwnerProcess;
 
 use crate::{
-    errors::{raise, used_after_fork, written_version},
+    connection::Connection,
+    errors::{raise, written_version},
     object::lock,
     value::Part,
 };
@@ -25,18 +28,12 @@ pub(crate) struct Writer {
     open: Mutex<Option<BlockingWriter>>,
     /// The program has called `commit()` or `abort()`.
     is_finished: AtomicBool,
-    process: OwnerProcess,
+    connection: Arc<Connection>,
 }
 
 impl Writer {
-    pub(crate) fn new(key: String, writer: BlockingWriter, condition: Condition) -> Self {
-        Self {
-            key,
-            condition,
-            open: Mutex::new(Some(writer)),
-            is_finished: AtomicBool::new(false),
-            process: OwnerProcess::current(),
-        }
+    pub(crate) fn new(connection: Arc<Connection>, key: String, writer: BlockingWriter, condition: Condition) -> Self {
+        Self { key, condition, open: Mutex::new(Some(writer)), is_finished: AtomicBool::new(false), connection }
     }
 
     fn with_open<T: Send>(
@@ -44,10 +41,17 @@ impl Writer {
         py: Python<'_>,
         work: impl FnOnce(&mut Option<BlockingWriter>) -> PyResult<T> + Send,
     ) -> PyResult<T> {
-        if !self.process.is_current() {
-            return Err(used_after_fork("this writer"));
-        }
+        self.connection.check("this writer")?;
         py.detach(|| work(&mut lock(&self.open)))
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if !self.connection.is_usable() {
+            // Aborting the stream would use the descriptors.
+            mem::forget(mem::take(&mut self.open));
+        }
     }
 }
 

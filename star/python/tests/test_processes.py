@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import multiprocessing.context
 import os
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -187,6 +189,43 @@ def test_a_worker_keeps_its_arrays_after_setuid_and_without_descriptors() -> Non
 
     with running(1) as cluster:
         assert forked(lambda: parent(cluster))
+
+
+def descriptors() -> set[int]:
+    return {int(link.name) for link in list(Path("/proc/self/fd").iterdir()) if link.is_symlink()}
+
+
+@pytest.mark.parametrize("reuses", [False, True])
+@pytest.mark.parametrize("continues", [False, True])
+def test_descriptors_that_the_program_has_closed_are_left_alone(
+    store: starstore.Client, tmp_path: Path, reuses: bool, continues: bool
+) -> None:
+    def child() -> bool:
+        own = os.open(tmp_path / "own", os.O_CREAT | os.O_WRONLY)
+        inherited = descriptors()
+        store["d/k"] = b"1"
+        room, watch, writer = store.create("d/room", 1 << 20), store.watch("d/"), store.writer("d/stream")
+        closed = descriptors() - inherited
+        for number in closed:
+            if reuses:
+                os.dup2(own, number)
+            else:
+                os.close(number)
+        for call in (room.seal, watch.next, writer.commit):
+            with pytest.raises(RuntimeError, match="has closed its descriptors"):
+                call()
+        if continues:
+            store["d/k"] = b"2"
+        del room, watch, writer, call
+        gc.collect()
+        if continues:
+            store["d/k"] = b"3"
+            assert store["d/k"] == b"3"
+        store.close()
+        assert not reuses or all(os.path.sameopenfile(own, number) for number in closed)
+        return bool(closed) and os.fstat(own).st_size == 0
+
+    assert forked(child)
 
 
 def sample(addresses: list[str], worker: int, results: multiprocessing.Queue[tuple[int, int, int]]) -> None:
