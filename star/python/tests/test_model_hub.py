@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import threading
 import uuid
+import warnings
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 from test_huggingface import SHARDS, number_of, save
+from test_model_parts import add, weights
 
 import starstore
 from starstore import huggingface
@@ -31,6 +34,8 @@ class Hub(ThreadingHTTPServer):
         self.main = OLD
         #: Requests whose paths begin with this fail.
         self.broken: str | None = None
+        #: The download of this file is forbidden.
+        self.forbidden: str | None = None
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -44,11 +49,15 @@ class Handler(BaseHTTPRequestHandler):
             # The client would retry most other codes for many seconds.
             self.send_error(501)
             return
+        if path.endswith(f"/{self.server.forbidden}"):
+            self.send_error(403)
+            return
         if path.startswith("/api/"):
-            siblings = [{"rfilename": file.name, "size": file.stat().st_size} for file in folder.iterdir()]
+            files = filter(Path.is_file, folder.rglob("*"))
+            siblings = [{"rfilename": str(file.relative_to(folder)), "size": file.stat().st_size} for file in files]
             body = json.dumps({"id": "any/model", "sha": commit, "siblings": siblings}).encode()
         else:
-            body = (folder / path.rpartition("/")[2]).read_bytes()
+            body = (folder / path.partition(f"/{commit}/")[2]).read_bytes()
         self.send_response(200)
         self.send_header("X-Repo-Commit", commit)
         self.send_header("ETag", f'"{hashlib.sha1(body).hexdigest()}"')
@@ -152,6 +161,48 @@ def test_only_a_named_commit_replaces_a_revision_without_the_hub(
     next(tmp_path.glob(f"cache/*/snapshots/{NEW}/tokenizer.json")).unlink()
     with pytest.raises(starstore.ModelError, match="cache lacks"):
         huggingface.push(store, name, revision=NEW)
+    assert number_of(huggingface.get(store, name)) == 1
+
+
+@pytest.mark.parametrize("path", ["2_Dense/model.safetensors", "head.pt", "labels.csv"])
+def test_a_partial_cache_replaces_no_whole_revision(
+    store: starstore.Client, hub: Hub, name: str, tmp_path: Path, path: str
+) -> None:
+    for folder in hub.commits.values():
+        add(folder, {path: weights(1)})
+    huggingface.push(store, f"{name}-elsewhere", name, revision=NEW)
+    huggingface.push(store, name)
+    next(tmp_path.glob(f"cache/*/snapshots/{NEW}/{path}")).unlink()
+    hub.broken = "/"
+    with pytest.raises(starstore.ModelError, match=f"cache lacks its '{path}'"):
+        huggingface.push(store, name, revision=NEW)
+    assert huggingface.get(store, name).id == OLD
+
+
+@pytest.mark.parametrize("has_the_rest", [False, True])
+def test_a_forbidden_download_is_named(
+    store: starstore.Client, hub: Hub, name: str, tmp_path: Path, has_the_rest: bool
+) -> None:
+    if has_the_rest:
+        huggingface.push(store, f"{name}-elsewhere", name)
+        next(tmp_path.glob(f"cache/*/snapshots/{OLD}/tokenizer.json")).unlink()
+    hub.forbidden = "tokenizer.json"
+    with pytest.raises(starstore.ModelError, match=r"(?s)^cannot download tokenizer\.json.*403 Forbidden"):
+        huggingface.push(store, name, revision=OLD)
+
+
+def test_a_folder_that_shadows_the_hub_gives_a_warning(
+    store: starstore.Client, hub: Hub, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub.main = NEW
+    huggingface.push(store, name)
+    shutil.copytree(hub.commits[OLD], tmp_path / name)
+    monkeypatch.chdir(tmp_path)
+    with warnings.catch_warnings(action="error", category=RuntimeWarning):
+        with pytest.raises(RuntimeWarning, match=f"local folder.*replaces commit {NEW}"):
+            huggingface.push(store, name)
+        assert huggingface.get(store, name).id == NEW
+        huggingface.push(store, name, f"./{name}")
     assert number_of(huggingface.get(store, name)) == 1
 
 

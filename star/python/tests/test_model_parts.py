@@ -64,11 +64,14 @@ def test_further_weights_are_stored(
         "3_Router/query/pytorch_model.bin": weights(3),
         "french/adapter_config.json": b"{}",
         "french/adapter_model.safetensors": weights(4),
+        "runs/adapter_config.json": b"{}",
+        "runs/adapter_model.safetensors": b"small",
         "codec/model.safetensors": b"small",
         "sparse_linear.pt": b"small",
         "model.head.safetensors": b"small",
     }
     unused = {"2_Dense/pytorch_model.bin": b"", "checkpoint-1/adapter_config.json": b"{}", "onnx/model.onnx": b""}
+    unused |= {"runs/checkpoint-1/adapter_config.json": b"{}", "runs/state.json": b"{}"}
     add(save(tmp_path, 1), parts | unused)
     if is_copied:
         files = [file for file in tmp_path.rglob("*") if file.is_file()]
@@ -89,6 +92,8 @@ def test_further_weights_are_stored(
         ("vocabulary.txt", bytes(1001), "left out.*vocabulary.txt"),
         ("codec/model.safetensors", bytes(1001), "left out.*codec/model.safetensors"),
         ("a/b/c/d/e.json", b"{}", "left out.*a/b/c/d/e.json"),
+        ("logs/adapter_model.safetensors", bytes(1001), "left out.*logs/adapter_model"),
+        ("runs/first/adapter_config.json", b"{}", "left out.*runs/first/adapter_config"),
         ("voices/anna.npy", b"", "left out.*voices/anna.npy"),
         ("modules.json", b'[{"path": "2_Dense"}]', "lacks the folder '2_Dense'"),
         (SHARDS[0], weights(1), "no file holds"),

@@ -272,6 +272,69 @@ def test_an_adapter_is_applied(
         huggingface.load(store, "tuned")
 
 
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("use_dora", [False, True])
+def test_an_adapter_in_a_subfolder_gives_the_trained_results(
+    store: starstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, use_dora: bool
+) -> None:
+    import peft
+    import transformers
+
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL))
+    base.save_pretrained(tmp_path)
+    config = peft.LoraConfig(target_modules=["q_proj", "v_proj"], use_dora=use_dora)
+    tuned = peft.get_peft_model(base, config, adapter_name="fr").eval()
+    for parameter in tuned.parameters():
+        if parameter.requires_grad:
+            parameter.data.normal_()
+    tuned.save_pretrained(tmp_path)
+    huggingface.push(store, "french", tmp_path)
+    monkeypatch.setattr("starstore.huggingface.revision.OTHER_FILE_BYTES_MAX", 1000)
+    for name in ("default", "other"):
+        model = huggingface.load(store, "french", adapter_kwargs={"subfolder": "fr"}, adapter_name=name)
+        assert_same(outputs(model), outputs(tuned))
+    with pytest.raises(starstore.ModelError, match=r"no adapter in 'de'.*'fr'"):
+        huggingface.load(store, "french", adapter_kwargs={"subfolder": "de"})
+    with pytest.raises(starstore.ModelError, match="no adapter at its top"):
+        huggingface.load(store, "french", adapter_name="fr")
+    with pytest.raises(TypeError, match="revision in adapter_kwargs"):
+        huggingface.load(store, "french", adapter_kwargs={"subfolder": "fr", "revision": "old"})
+
+
+def test_options_reach_the_settings_of_generate(store: starstore.Client, tmp_path: Path) -> None:
+    import transformers
+
+    original = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL))
+    original.generation_config.repetition_penalty = 1.5
+    original.save_pretrained(tmp_path)
+    huggingface.push(store, "settings", tmp_path)
+    options: dict[str, Any] = {"eos_token_id": 7, "generation_config": None}
+    found = huggingface.load(store, "settings", **options).generation_config
+    wanted = transformers.LlamaForCausalLM.from_pretrained(tmp_path, **options).generation_config
+    assert (
+        (found.eos_token_id, found.repetition_penalty) == (wanted.eos_token_id, wanted.repetition_penalty) == (7, 1.5)
+    )
+
+
+def test_custom_code_replaces_a_built_in_architecture(store: starstore.Client, tmp_path: Path) -> None:
+    import transformers
+
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=100, **SMALL)).save_pretrained(tmp_path)
+    (tmp_path / "mine.py").write_text("import transformers\nclass Mine(transformers.LlamaForCausalLM): pass\n")
+    config = json.loads((tmp_path / "config.json").read_text())
+
+    def push(auto: str) -> None:
+        (tmp_path / "config.json").write_text(json.dumps(config | {"auto_map": {auto: "mine.Mine"}}))
+        huggingface.push(store, "mine", tmp_path)
+
+    push("AutoModelForCausalLM")
+    assert type(huggingface.load(store, "mine", trust_remote_code=True)).__name__ == "Mine"
+    assert type(huggingface.load(store, "mine")) is transformers.LlamaForCausalLM
+    push("AutoModelForSequenceClassification")
+    with pytest.warns(RuntimeWarning, match="pass the class AutoModelForSequenceClassification"):
+        huggingface.load(store, "mine", trust_remote_code=True)
+
+
 def test_an_adapter_that_does_not_fit_is_refused(store: starstore.Client, tmp_path: Path) -> None:
     import peft
     import transformers

@@ -22,6 +22,9 @@ _log = logging.getLogger("starstore")
 class HubUnavailableError(ModelError):
     """The hub gave no answer, or this process is offline."""
 
+    #: The commit and the path of a file whose download has failed.
+    file: tuple[str, str] | None = None
+
 
 class Hub(Source):
     """One commit of a repository on the hub. A file is downloaded into the hub's cache when it is first read."""
@@ -66,8 +69,14 @@ class Hub(Source):
             except Exception as error:
                 status = getattr(getattr(error, "response", None), "status_code", None)
                 is_lasting = status in (401, 403, 404) or getattr(error, "errno", None) in LOCAL_ERRORS
-                kind = ModelError if is_lasting else HubUnavailableError
-                raise kind(f"cannot download {path} of {self.origin}: {error}") from error
+                # The hub's client reports some refusals as a missing connection, with the answer as the cause.
+                cause = f" The cause: {error.__cause__}" if error.__cause__ else ""
+                message = f"cannot download {path} of {self.origin}: {error}{cause}"
+                if is_lasting:
+                    raise ModelError(message) from error
+                outage = HubUnavailableError(message)
+                outage.file = self.id, path
+                raise outage from error
             self._downloads[path] = Path(file)
         return self._downloads[path]
 

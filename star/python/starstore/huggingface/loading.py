@@ -36,14 +36,6 @@ def require(*libraries: str) -> None:
             raise ImportError(f"loading a model needs {library}: pip install torch transformers") from error
 
 
-def require_peft(name: str) -> None:
-    """Raises `ImportError` unless peft is installed. transformers would ignore the adapter."""
-    try:
-        importlib.import_module("peft")
-    except ModuleNotFoundError as error:
-        raise ImportError(f"{name!r} has an adapter, which needs peft: pip install peft") from error
-
-
 def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
     """Calls `from_pretrained` of a class such as `AutoConfig`, and reports its errors with the model's name."""
     require("transformers")
@@ -134,22 +126,22 @@ def build_model(
     # Unlike `load_state_dict` on the meta device, this also creates the buffers that no file holds.
     model = chosen.from_pretrained(None, config=config, state_dict=dict(state), **model_options, **others)
     model.name_or_path = model.config.name_or_path = name
-    if model.can_generate() and "generation_config" not in options:
-        configure_generation(model, folder, trust_remote_code)
+    if model.can_generate():
+        if options.get("generation_config") is None:
+            configure_generation(model, folder, options)
+        if trust_remote_code and (folder / "custom_generate" / "generate.py").exists():
+            model.generate = partial(model.load_custom_generate(str(folder), trust_remote_code=True), model=model)
     return model
 
 
-def apply_adapter(model: PreTrainedModel, folder: Path, name: str, options: dict[str, Any]) -> None:
-    """Loads the adapter in `folder`, which `from_pretrained` does only if it is given a path."""
-    adapter = options.get("adapter_name", "default")
-    loaded = model.load_adapter(str(folder), adapter_name=adapter, adapter_kwargs=options.get("adapter_kwargs"))
-    # transformers only logs these, and the model then computes as if it had not been tuned.
-    if missing := set(getattr(loaded, "missing_keys", ())):
-        problem = f"the adapter of {name!r} has no weights for {min(missing)!r} and {len(missing) - 1} more parameters"
-        remedy = f"load it with the class that it was trained with, which may not be {type(model).__name__}"
-        if missing >= {key for key, _ in model.named_parameters() if adapter in key.split(".")}:
-            raise ModelError(f"{problem}: {remedy}")
-        warn(f"{problem}: {remedy}")
+def builds(auto: str, architecture: str) -> bool:
+    """Returns whether a class such as `AutoModelForCausalLM` is the one for a built-in architecture."""
+    import transformers
+
+    # Unlike the public mapping, this table of names imports no model.
+    mapping = getattr(getattr(transformers, auto, None), "_model_mapping", None)
+    table = getattr(mapping, "_model_mapping", {})
+    return any(architecture in ([names] if isinstance(names, str) else names) for names in table.values())
 
 
 def choose_class(
@@ -164,8 +156,12 @@ def choose_class(
     if model_class is not None:
         reference = custom.get(getattr(model_class, "__name__", ""))
     else:
-        references = [reference for auto, reference in custom.items() if auto.startswith("AutoModel")]
-        reference = next((one for one in references if one.endswith(f".{architecture}")), custom.get("AutoModel"))
+        autos = [auto for auto in custom if auto.startswith("AutoModel")]
+        fitting = [auto for auto in autos if custom[auto].endswith(f".{architecture}")]
+        fitting += [auto for auto in autos if builds(auto, architecture)]
+        reference = custom.get(next(iter(fitting), "AutoModel"))
+        if autos and trust_remote_code and not reference:
+            warn(f"the code of {name!r} is not used, because it is not for {architecture!r}: pass the class {autos[0]}")
     if reference and trust_remote_code:
         return get_class_from_dynamic_module(reference, str(folder))
     found = model_class or (getattr(transformers, architecture, None) if architecture else transformers.AutoModel)
@@ -185,7 +181,7 @@ def choose_class(
     )
 
 
-def configure_generation(model: PreTrainedModel, folder: Path, trust_remote_code: bool) -> None:
+def configure_generation(model: PreTrainedModel, folder: Path, options: dict[str, Any]) -> None:
     """Applies the stored settings of `generate`, which `from_pretrained` reads only if it is given a path."""
     from transformers import GenerationConfig
 
@@ -197,5 +193,6 @@ def configure_generation(model: PreTrainedModel, folder: Path, trust_remote_code
         model.generation_config = GenerationConfig.from_pretrained(
             str(folder), config_file_name=CONFIG, _from_model_config=True
         )
-    if trust_remote_code and (folder / "custom_generate" / "generate.py").exists():
-        model.generate = partial(model.load_custom_generate(str(folder), trust_remote_code=True), model=model)
+    # An option such as `eos_token_id` changes both configurations.
+    if changed := {option: value for option, value in options.items() if hasattr(model.generation_config, option)}:
+        model.generation_config.update(**changed)

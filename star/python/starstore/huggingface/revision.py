@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from .. import tensors
 from ..buffers import aligned_view
 from ..errors import ModelError
-from . import loading
+from . import adapters, loading
 from .caller import warn
-from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, CONFIG, OTHER_FILE_BYTES_MAX, WEIGHT_FILE
+from .selection import CONFIG, OTHER_FILE_BYTES_MAX, WEIGHT_FILE
 
 if TYPE_CHECKING:
     import torch
@@ -77,17 +78,13 @@ class Revision:
         among them is applied, which needs peft.
         """
         loading.require("torch", "transformers")
-        has_adapter = ADAPTER_CONFIG in self.files
-        if has_adapter:
-            if ADAPTER_WEIGHTS not in self.files:
-                raise ModelError(f"an earlier release stored {self.name!r} without its adapter: push the model again")
-            loading.require_peft(self.name)
+        adapter = adapters.choose(self.name, self.files, options)
         state, shared = self._state_dict()
-        with self._folder(with_large_weights=True) as folder:
+        with self._folder(large_weights_in=("", adapter or "")) as folder:
             model = loading.build_model(folder, self.name, state, model_class, trust_remote_code, options)
             self._warn_if_private(model, state, shared)
-            if has_adapter:
-                loading.apply_adapter(model, folder, self.name, options)
+            if adapter is not None:
+                adapters.apply(model, folder / adapter, self.name, options.get("adapter_name") or "default")
         return model
 
     def tokenizer(self, kind: type[Any] | None = None, *, trust_remote_code: bool = False, **options: Any) -> Any:  # noqa: ANN401
@@ -123,14 +120,15 @@ class Revision:
             (folder / path).write_bytes(memoryview(self.files[path]))
 
     @contextmanager
-    def _folder(self, with_large_weights: bool = False) -> Iterator[Path]:
+    def _folder(self, large_weights_in: tuple[str, ...] = ()) -> Iterator[Path]:
         """Writes all files but the main weights into a temporary folder: transformers reads them only by path."""
         with tempfile.TemporaryDirectory(prefix="starstore-model-") as temporary:
             # transformers names the module of custom code after the folder.
             folder = Path(temporary, f"starstore_{self.id}" if self.id.isalnum() else "starstore")
             large = [path for path, file in self.files.items() if len(file) > OTHER_FILE_BYTES_MAX]
-            # Of further weights, transformers reads only those beside the configuration.
-            unused = [path for path in large if WEIGHT_FILE.search(path) and ("/" in path or not with_large_weights)]
+            unused = [
+                path for path in large if WEIGHT_FILE.search(path) and posixpath.dirname(path) not in large_weights_in
+            ]
             self._write(folder, [path for path in self.files if path not in self._weights and path not in unused])
             yield folder
 

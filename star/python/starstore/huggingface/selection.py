@@ -33,7 +33,8 @@ UNUSED_FILE = re.compile(
     r"\.(onnx|onnx_data|gguf|tflite|mlmodel|nemo)$|\.tfevents\."
     r"|^(optimizer|scheduler|scaler|rng_state(_\d+)?|training_args)\.(bin|pt|pth)$"
 )
-UNUSED_FOLDER = re.compile(r"checkpoint-\d+|global_step\d+|onnx|openvino|coreml|original|runs|logs|wandb|__pycache__")
+CHECKPOINT_FOLDER = re.compile(r"checkpoint-\d+|global_step\d+")
+UNUSED_FOLDER = re.compile(rf"{CHECKPOINT_FOLDER.pattern}|onnx|openvino|coreml|original|runs|logs|wandb|__pycache__")
 DOCUMENTATION = re.compile(r"\.(md|pdf|html|ipynb|log|png|jpe?g|gif|svg|webp|mp[34]|wav|flac)$", re.IGNORECASE)
 #: What processors and custom code keep in subfolders, besides weights.
 SUBFOLDER_FILE = re.compile(r"\.(json|txt|model|spm|tiktoken|jinja|py|ya?ml)$")
@@ -105,7 +106,8 @@ def select_others(origin: str, sizes: Mapping[str, int], required: set[str], mod
         folder, name = posixpath.split(path)
         if UNUSED_FILE.search(name) or (folder and DOCUMENTATION.search(name)):
             return True
-        if folder and not path.startswith(modules) and UNUSED_FOLDER.fullmatch(path.partition("/")[0]):
+        is_adapter = name.startswith("adapter_") and not any(map(CHECKPOINT_FOLDER.fullmatch, folder.split("/")))
+        if not is_adapter and not path.startswith(modules) and UNUSED_FOLDER.fullmatch(folder.partition("/")[0]):
             return True
         if not MAIN_WEIGHTS.fullmatch(name):
             return False

@@ -17,8 +17,8 @@ from .lock import locked
 from .manifest import Manifest, Published, checked_name, key_of
 from .plan import Plan, plan_files
 from .read import get, weights_in_folder
-from .selection import LOADED_FILE, WEIGHT_FILE
-from .sources import Source, open_local
+from .selection import DOCUMENTATION
+from .sources import Folder, Source, open_local
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -47,6 +47,8 @@ def push(
     name = checked_name(store, name)
     source = name if source is None else source
     if (local := open_local(source, revision)) is not None:
+        if isinstance(local, Folder) and isinstance(source, str):
+            _warn_if_shadowed(store, name, source)
         _store(store, name, local, None)
         return local.id
     while True:
@@ -70,6 +72,15 @@ def delete(store: Client, name: str | os.PathLike[str]) -> bool:
                 manifest.replace(store, name, old, None, None)
             manifest.delete_unused_uploads(store, name)
             return old.current is not None
+
+
+def _warn_if_shadowed(store: Client, name: str, folder: str) -> None:
+    current = manifest.read(store, name).current
+    if current is not None and current.repository == folder:
+        warn(
+            f"the local folder {folder!r} replaces commit {current.id} of the hub's model of that name, and may be "
+            f"older. To use the hub, rename the folder. To use the folder without this warning, pass './{folder}'"
+        )
 
 
 def _push_from_hub(store: Client, name: str, files: Hub, revision: str | None, before: Manifest) -> str | None:
@@ -103,16 +114,25 @@ def _push_without_hub(
             return None
         # Files of the revision were deleted. Only the same commit may repair it.
         revision = current.id
-    files = open_cache(repository, revision)
-    if files is None:
+    try:
+        files = open_cache(repository, revision)
+    except ModelError as error:
+        raise ModelError(f"{outage}\nThe hub's cache does not have the whole model either.") from error
+    if files is None or (outage.file and outage.file[0] == files.id and outage.file[1] not in files.sizes):
         raise ModelError(str(outage)) from outage.__cause__
-    for path in current.sizes if current else ():
-        if LOADED_FILE.search(path) and not WEIGHT_FILE.search(path) and path not in files.sizes:
-            raise ModelError(f"{name!r} was not replaced, because the hub's cache lacks its {path!r}. {outage}")
+    if current is not None and (missing := _needed_files(current) - files.sizes.keys()):
+        raise ModelError(f"{name!r} was not replaced, because the hub's cache lacks its {min(missing)!r}. {outage}")
     if not _store(store, name, files, before):
         return None
     warn(f"{name!r} was stored from the hub's cache, which may be out of date or lack files, as {files.id}. {outage}")
     return files.id
+
+
+def _needed_files(current: Published) -> set[str]:
+    """Returns the files that a whole successor has too. It may divide the main weights in another way."""
+    paths = current.sizes.keys() - set(current.weights)
+    optional = {path for path in paths if "." not in path or path.endswith(".index.json") or DOCUMENTATION.search(path)}
+    return {path for path in paths if "/" in path or path not in optional}
 
 
 def _store(store: Client, name: str, files: Source, before: Manifest | None) -> bool:
