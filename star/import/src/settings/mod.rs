@@ -228,6 +228,14 @@ impl BucketImport<'_> {
             );
             self.emit_setting(Setting::Policy, ProblemKind::Unsupported, self.with_advice(Setting::Policy, &message));
         }
+        if !translation.ignored_actions.is_empty() && !self.is_skipped(Setting::Policy) {
+            let message = format!(
+                "MinIO ignores its Allow of {} without the same action on objects. In Star that would give more access, \
+                so it is left out. Remove it at the source, or allow both actions in one statement",
+                translation.ignored_actions.join(", ")
+            );
+            self.emit_setting(Setting::Policy, ProblemKind::Unsupported, self.with_advice(Setting::Policy, &message));
+        }
         if !translation.denied_users.is_empty() {
             let users = translation.denied_users.join(", ");
             self.warn("deny", &format!("MinIO ignores the policy's Deny for {users}, so it is left out"));

@@ -3,8 +3,20 @@
 //! `MinIO` applies a bucket's policy only to anonymous requests. Star applies it to all, as Amazon does.
 
 use serde_json::{Value, json};
+use star_core::security::Pattern;
 
 use super::document::canonical_json;
+
+const GET: &str = "s3:GetObject";
+const GET_VERSION: &str = "s3:GetObjectVersion";
+/// Actions on versions, each with the action that `MinIO` checks in its place.
+const CHECKED_INSTEAD: [(&str, &str); 5] = [
+    (GET_VERSION, GET),
+    ("s3:DeleteObjectVersion", "s3:DeleteObject"),
+    ("s3:DeleteObjectVersionTagging", "s3:DeleteObjectTagging"),
+    ("s3:GetObjectVersionTagging", "s3:GetObjectTagging"),
+    ("s3:PutObjectVersionTagging", "s3:PutObjectTagging"),
+];
 
 /// A policy of `MinIO`, as Star must store it to give the same access.
 #[derive(Debug, Default)]
@@ -14,6 +26,8 @@ pub(super) struct Translation {
     /// The users of the statements that `MinIO` ignores.
     pub(super) allowed_users: Vec<String>,
     pub(super) denied_users: Vec<String>,
+    /// The allowed actions that have an effect only in Star.
+    pub(super) ignored_actions: Vec<String>,
 }
 
 fn items(value: &Value) -> &[Value] {
@@ -48,6 +62,42 @@ fn may_share_an_action(first: &Value, second: &Value) -> bool {
     first.iter().any(|one| second.iter().any(|other| one.starts_with(other) || other.starts_with(one)))
 }
 
+/// Returns whether a statement applies to an action in `MinIO`, where the name `s3:GetObjectVersion` includes `s3:GetObject`.
+fn applies_to(statement: &Value, action: &str) -> bool {
+    texts(&statement["Action"]).any(|name| Pattern::new(name).matches(action) || name == GET_VERSION && action == GET)
+}
+
+/// Makes the actions of the statements mean in Star what they mean in `MinIO`. Returns the allowed ones that it has removed.
+fn translate_actions(statements: &mut Vec<Value>) -> Vec<String> {
+    let allows: Vec<_> = statements.iter().filter(|statement| is_allow(statement)).cloned().collect();
+    let mut removed = Vec::new();
+    statements.retain_mut(|statement| {
+        let mut names: Vec<_> = texts(&statement["Action"]).map(str::to_owned).collect();
+        let count = names.len();
+        if is_allow(statement) {
+            let has_same_scope = |other: &&Value| {
+                ["Resource", "NotResource", "Condition"]
+                    .iter()
+                    .all(|field| canonical_json(&other[field]) == canonical_json(&statement[field]))
+            };
+            let is_allowed = |action| allows.iter().filter(has_same_scope).any(|allow| applies_to(allow, action));
+            removed.extend(names.extract_if(.., |name| {
+                CHECKED_INSTEAD
+                    .iter()
+                    .any(|(action, checked)| Pattern::new(name).matches(action) && !is_allowed(checked))
+            }));
+        } else if applies_to(statement, GET) && !names.iter().any(|name| Pattern::new(name).matches(GET)) {
+            names.push(GET.to_owned());
+        }
+        if names.len() == count {
+            return true;
+        }
+        statement["Action"] = json!(names);
+        !names.is_empty()
+    });
+    removed
+}
+
 fn restrict_to_anonymous(statement: &mut Value) -> Option<()> {
     let condition = statement.as_object_mut()?.entry("Condition").or_insert_with(|| json!({}));
     let equals = condition.as_object_mut()?.entry("StringEquals").or_insert_with(|| json!({}));
@@ -80,6 +130,7 @@ pub(super) fn translate(text: &str) -> Option<Translation> {
             named.extend(users.into_iter().map(str::to_owned));
         }
     }
+    translation.ignored_actions = translate_actions(&mut kept);
     let allows: Vec<_> = kept.iter().filter(|statement| is_allow(statement)).cloned().collect();
     kept.retain(|statement| is_allow(statement) || allows.iter().any(|allow| may_share_an_action(allow, statement)));
     // The allows need the condition too. Otherwise any key could do what the deny refuses to anonymous callers.
@@ -144,11 +195,9 @@ mod tests {
 
     #[test]
     fn a_deny_that_limits_an_allow_makes_both_anonymous() {
-        for (allowed, denied) in [
-            ("s3:GetObject", "s3:*"),
-            ("s3:Get*", "S3:getobject"),
-            ("s3:GetObjectVersionTagging", "s3:GetObjectTagging"),
-        ] {
+        for (allowed, denied) in
+            [("s3:GetObject", "s3:*"), ("s3:Get*", "S3:getobject"), ("s3:GetObjectVersion", "s3:GetObject")]
+        {
             let (kept, _) = translated(&[&statement("Allow", "*", allowed), &statement("Deny", "*", denied)]);
             let conditions: Vec<_> =
                 kept.iter().map(|it| &it["Condition"]["StringEquals"]["aws:PrincipalType"]).collect();
