@@ -4,11 +4,10 @@ use futures_util::future::join_all;
 use star_s3::import::{Cursor, Prepared, Refreshed, Slot, State, Version};
 
 use crate::{
-    Failure, ProblemKind, Result, Setting,
+    Failure, Result, Setting,
     bucket::BucketImport,
     job::{Job, Reason},
     source::Listing,
-    unlisted::KEPT,
 };
 
 /// The most versions that are compared with Star at once.
@@ -67,15 +66,17 @@ impl BucketImport<'_> {
     /// Returns where older versions continue.
     async fn import_key(&self, job: &mut Job, start: Cursor) -> Result<Cursor> {
         match job.reason {
-            Reason::Directory => return Box::pin(self.check_directory(&job.key)).await.map(|()| start),
+            Reason::Directory => Box::pin(self.check_directory(job)).await?,
             Reason::Named | Reason::Gap => Box::pin(self.look_up(job)).await?,
-            Reason::Listed if self.is_versioned.get() && job.newer.is_none() && !job.begins_with_current() => {
-                let served = Box::pin(self.import.source.stat(self.name, &job.key, None)).await?;
-                if !job.make_current(served.as_ref()) {
-                    return Err(Failure::NoCurrent);
-                }
+            Reason::InStar => Box::pin(self.look_up_imported(job)).await?,
+            Reason::Listed => {}
+        }
+        if job.reason == Reason::Listed && self.is_versioned.get() && job.newer.is_none() && !job.begins_with_current()
+        {
+            let served = Box::pin(self.import.source.stat(self.name, &job.key, None)).await?;
+            if !job.make_current(served.as_ref()) {
+                return Err(Failure::NoCurrent);
             }
-            Reason::Listed | Reason::InStar => {}
         }
         let mut next = start;
         for first in (0..job.rows.len()).step_by(COMPARED_VERSIONS_MAX) {
@@ -111,7 +112,7 @@ impl BucketImport<'_> {
             // Only a listing has the time in milliseconds.
             let current = match self.list_key(&job.key).await?.pop() {
                 Some(row) => Some(row.version),
-                None => Box::pin(self.import.source.stat(self.name, &job.key, None)).await?,
+                None => self.served(&job.key, None).await?,
             };
             let Some(current) = current else {
                 self.settle(job, &comparison.slots[0].version, &Outcome::Vanished);
@@ -159,6 +160,10 @@ impl BucketImport<'_> {
     /// Returns the versions that the source lists for a key now. `missing` is one that it has not served.
     async fn list_again(&self, job: &Job, missing: &Version) -> Result<Vec<Version>> {
         let mut rows = self.list_key(&job.key).await?;
+        if rows.is_empty() && job.rows.iter().all(|row| row.page.is_empty()) {
+            // No listing has shown this key.
+            return Ok(Vec::from_iter(self.served(&job.key, None).await?));
+        }
         // A key that the source cannot read may match no prefix either.
         let row = job.rows.iter().find(|row| row.version.id == missing.id && !row.page.is_empty());
         if let Some(row) = row.filter(|_| rows.iter().all(|it| it.version.id != missing.id)) {
@@ -194,8 +199,9 @@ impl BucketImport<'_> {
         let _permit = self.import.transfers.acquire().await;
         match &slot.state {
             State::Conflict(why) => return Err(Failure::Conflict(why.clone())),
+            State::Deleted if self.is_skipped(Setting::DeletedVersions) => return Ok(Outcome::Unchanged),
             State::Deleted if !options.delete => {
-                self.report(Some(key), Some(&version.id), ProblemKind::DeletedAtSource, KEPT.to_owned());
+                self.report_kept(key, &version.id);
                 return Ok(Outcome::Reported);
             }
             State::Present => {

@@ -113,10 +113,13 @@ impl<'a> Import<'a> {
             let created = |name: &String| buckets.iter().find(|(listed, _)| listed == name).and_then(|it| it.1.clone());
             buckets = wanted.iter().map(|name| (name.clone(), created(name))).collect();
         }
-        for name in self.options.keys.keys() {
-            if buckets.iter().all(|(other, _)| other != name) {
-                let message = "the list of keys names this bucket, but the run has no such bucket. Correct the list";
-                BucketImport::new(self, name, None).report(None, None, ProblemKind::Failed, message.to_owned());
+        for name in self.options.keys.keys().filter(|name| buckets.iter().all(|(other, _)| other != *name)) {
+            let bucket = BucketImport::new(self, name, None);
+            if wanted.is_empty() {
+                let message = "the list of keys names this bucket, but the source does not. Correct the list";
+                bucket.report(None, None, ProblemKind::Failed, message.to_owned());
+            } else {
+                bucket.warn("keys", "the run does not name this bucket, so its lines in the list of keys are not used");
             }
         }
         for (name, created) in &buckets {

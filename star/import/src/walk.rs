@@ -14,6 +14,7 @@ use crate::{
 
 impl BucketImport<'_> {
     pub(crate) async fn walk(&self, jobs: Sender<Job>) -> Result<()> {
+        Box::pin(self.check_key_list()).await;
         self.walk_prefix(&jobs, &self.import.options.prefix, "").await?;
         for key in self.named.take() {
             self.send_key(&jobs, key, Reason::Named).await?;
@@ -28,13 +29,21 @@ impl BucketImport<'_> {
         let mut open: Option<Job> = None;
         // The keys in Star up to `covered` have a job, and those of the source up to `done`.
         let (mut covered, mut done) = (after.to_owned(), after.to_owned());
+        // The directories of this key have a job.
+        let mut previous = after.to_owned();
         while let Some(mut rows) = listing.next_page(source).await? {
-            let has_gaps = self.is_versioned.get() && source.recognizes_seaweedfs(self.name, &rows).await;
+            let may_hide = self.is_versioned.get() || rows.iter().any(|row| row.key.contains('/'));
+            let is_seaweedfs = may_hide && source.recognizes_seaweedfs(self.name, &rows).await;
+            let has_gaps = is_seaweedfs && self.is_versioned.get();
             rows.retain(|row| row.key.starts_with(prefix) && (done.is_empty() || row.key > done));
             let keys: BTreeSet<_> = rows.iter().map(|row| row.key.clone()).collect();
             let Some(last) = keys.last() else { continue };
             let gaps = if has_gaps && listing.has_more() { Gaps::new(prefix, &done, last) } else { Gaps::default() };
             rows.retain(|row| !gaps.contains(&row.key));
+            let end = rows.last().filter(|_| !has_gaps).map_or(last, |row| &row.key).clone();
+            if is_seaweedfs && !has_gaps {
+                Box::pin(self.drop_misnamed(&mut rows)).await?;
+            }
             self.count_listed(rows.len());
             if is_planted("import-drops-a-version") {
                 rows.pop();
@@ -62,10 +71,16 @@ impl BucketImport<'_> {
                 self.send_unlisted(jobs, prefix, &covered, Some(last), is_listed).await?;
                 covered.clone_from(last);
             }
-            if has_gaps {
-                for directory in directories(&done, &keys) {
-                    jobs.send(Job::new(directory.to_owned(), Reason::Directory)).await.ok();
+            if is_seaweedfs {
+                for directory in directories(&previous, &keys) {
+                    let has_job = !has_gaps && self.named.borrow().contains(directory);
+                    if !has_job && directory.starts_with(&self.import.options.prefix) {
+                        jobs.send(Job::new(directory.to_owned(), Reason::Directory)).await.ok();
+                    }
                 }
+            }
+            previous = end;
+            if has_gaps {
                 self.fill(jobs, gaps, &done).await?;
                 done.clone_from(last);
             }
@@ -108,7 +123,7 @@ impl BucketImport<'_> {
         self.import.count(|summary| summary.listed += versions as u64);
     }
 
-    fn add_row(&self, job: &mut Job, row: Listed) {
+    pub(crate) fn add_row(&self, job: &mut Job, row: Listed) {
         match job.add(row) {
             Added::New => {}
             Added::Repeated => self.import.count(|summary| summary.listed -= 1),

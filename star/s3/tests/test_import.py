@@ -183,7 +183,9 @@ def test_an_incomplete_listing_deletes_nothing(importer: Importer, bucket: Bucke
     bucket.put("k")
     importer.exactly(bucket)
     importer.proxy.change = lambda it: it.replace(200, b"<ListBucketResult/>") if "list-type" in it.target else None
-    assert importer.exactly(bucket, "--delete")["listed"] == 0
+    summary = importer.exactly(bucket, "--delete")
+    assert (summary["unchanged"], summary["deleted"]) == (1, 0)
+    assert "does not list" in importer(bucket).errors
 
 
 def test_refused_and_risky_settings_are_listed(importer: Importer, gateway: Gateway, s3: S3) -> None:
@@ -297,10 +299,11 @@ def test_hidden_keys_are_imported_from_a_list(importer: Importer, any_bucket: Bu
     assert done.listed() == [("failed", "typo"), *[("unsupported", "a/b ü")] * is_versioned]
     assert (done.summary["listed"], done.summary["copied"], copy.read("a/b ü")) == (2, 2, b"data")
     bucket.put("a/b ü", b"new")
-    assert importer(bucket, "--delete").listed() == [("changed", "a/b ü")]
-    keys.write_text("a/b ü")
-    assert importer(bucket, "--keys", str(keys), "--skip", f"{bucket.name}:unlisted-versions").code == 0
+    assert importer(bucket, "--delete").listed() == [("unsupported", "a/b ü")] * is_versioned
     assert copy.read("a/b ü") == b"new"
+    bucket.put_object_tagging(Key="a/b ü", Tagging=tag_set(a="1"))
+    done = importer(bucket, "--skip", f"{bucket.name}:unlisted-versions")
+    assert (done.code, done.summary["updated"]) == (0, 1)
 
 
 def test_the_empty_settings_of_other_servers_are_no_difference(importer: Importer, bucket: Bucket) -> None:

@@ -220,6 +220,13 @@ def test_callers_keep_the_access_that_a_minio_gives(tmp_path: Path) -> None:
         secret = ("Deny", "*", "s3:GetObject", "media/secret/*")
         assert check(public, no_writes) == check(public, no_writes, secret) == []
         assert check(public, secret, ("Allow", stranger.id, "s3:*", "media/*")) == [("unsupported", "policy")]
+        assert check(public, no_writes) == check(public, secret, ("Allow", "*", "s3:GetObjectVersion", "media/*")) == []
+        assert check(public, no_writes) == []
+        assert check(public, no_writes, ("Deny", "*", "s3:GetObjectVersion", "media/secret/*")) == []
+        assert check(public, ("Allow", "*", "s3:DeleteObjectVersion", "media/*")) == [("unsupported", "policy")]
+        for server in (source, target):
+            with refused(403):
+                Bucket(server.client(signature_version=UNSIGNED), "media").delete("open", VersionId="null")
 
 
 @pytest.mark.soak
@@ -230,7 +237,7 @@ def test_the_manual_finds_the_keys_that_a_minio_hides(tmp_path: Path) -> None:
     with minio(tmp_path) as source, single(tmp_path, "--data", "data") as target:
         plain = Bucket.create(source.client(OLD_KEY), "plain")
         versioned = Bucket.create(source.client(OLD_KEY), "versioned").set_versioning()
-        keys = ["a/b ü", "a/deep/er", "a/folder/", "a"]
+        keys = ["a/b ü", "a/line\nbreak", "a/deep/er", "a/folder/", "a"]
         for bucket in (plain, versioned):
             for key in keys:
                 bucket.put(key, b"" if key.endswith("/") else key.encode())
@@ -246,3 +253,8 @@ def test_the_manual_finds_the_keys_that_a_minio_hides(tmp_path: Path) -> None:
             copy = Bucket(target.client(), bucket.name)
             assert copy.keys() == sorted(present)
             assert all(copy.read(key) == bucket.read(key) for key in present)
+        for bucket in (plain, versioned):
+            for key in keys[:3]:
+                bucket.put_object_tagging(Key=key, Tagging=tag_set(a="1"))
+        done = finish(start_import(target, source.endpoint, "--skip", "unlisted-versions", key=OLD_KEY))
+        assert (done.code, done.summary["updated"]) == (0, 6), done.problems

@@ -130,6 +130,39 @@ def test_the_null_versions_and_locks_of_a_seaweedfs_arrive(target: Gateway, tmp_
 
 
 @needs_seaweedfs
+def test_objects_that_are_directories_of_a_seaweedfs_arrive(target: Gateway, tmp_path: Path) -> None:
+    objects = {"a": b"hello", "big": data(300_000), "empty": b"", "typed": b""}
+    with seaweedfs(tmp_path) as source:
+        for name in ("fresh", "imported", "versioned"):
+            bucket, copy = Bucket.create(source.client(OLD_KEY), name), Bucket(target.client(), name)
+            for key, body in objects.items():
+                bucket.put(key, body, Tagging="a=b", **({"ContentType": "text/plain"} if key == "typed" else {}))
+            bucket.put("gone")
+            if name != "fresh":
+                check(source, target, name, objects)
+            bucket.delete("gone")
+            bucket.put("folder/", b"")
+            flags, folders = [], ["folder/"]
+            if name == "versioned":
+                bucket.set_versioning()
+                flags = ["--skip", "unlisted-versions"]
+            else:
+                bucket.put("untyped/", b"", ContentType="application/octet-stream")
+                folders.append("untyped/")
+            children = [f"{key}/child" for key in [*objects, "gone", "folder", "untyped"]]
+            write(bucket, children)
+            for is_repeated in (False, True):
+                done = run_import(source, target, name, *flags)
+                assert (done.code, done.problems) == (0, []), done.errors
+                assert not (is_repeated and done.summary["copied"])
+                assert set(copy.keys()) - {"typed/"} == {*objects, *children, *folders}, name
+                assert all(describe(bucket, key) == describe(copy, key) for key in objects)
+        (tmp_path / "keys.txt").write_text("a\nempty\n")
+        assert run_import(source, target, "fresh", "--keys", str(tmp_path / "keys.txt")).code == 0
+        assert run_import(source, target, "versioned").listed() == [("unsupported", key) for key in objects]
+
+
+@needs_seaweedfs
 def test_no_version_is_lost_between_the_pages_of_a_seaweedfs(target: Gateway, tmp_path: Path) -> None:
     with seaweedfs(tmp_path) as source:
         bucket = Bucket.create(source.client(OLD_KEY), "pages")

@@ -40,6 +40,8 @@ pub enum Setting {
     VersioningOptions,
     /// The versions of keys that the source serves, but does not list.
     UnlistedVersions,
+    /// The deletion of versions at the source. If it is skipped, Star keeps them.
+    DeletedVersions,
 }
 
 impl Setting {
@@ -61,6 +63,7 @@ impl Setting {
         Self::StorageClass,
         Self::VersioningOptions,
         Self::UnlistedVersions,
+        Self::DeletedVersions,
     ];
 
     /// Returns its name in flags, reports and the bucket's record.
@@ -108,6 +111,7 @@ impl Setting {
             Self::StorageClass => ("storage-class", "", ""),
             Self::VersioningOptions => ("versioning-options", "", ""),
             Self::UnlistedVersions => ("unlisted-versions", "", ""),
+            Self::DeletedVersions => ("deleted-versions", "", ""),
         }
     }
 }

@@ -201,7 +201,10 @@ impl Source {
 
     /// Like [`Self::is_seaweedfs`], but asks for one of the listed objects if only that can tell.
     pub(crate) async fn recognizes_seaweedfs(&self, bucket: &str, rows: &[Listed]) -> bool {
-        let object = rows.iter().find(|row| row.version.size > 0).filter(|_| self.product.get() == Product::Unknown);
+        let object = rows
+            .iter()
+            .find(|row| row.version.size > 0 && !row.key.ends_with('/'))
+            .filter(|_| self.product.get() == Product::Unknown);
         if let Some(Listed { key, version, .. }) = object
             && matches!(self.stat(bucket, key, Some(&version.id)).await, Ok(Some(_)))
             && self.product.get() == Product::Unknown

@@ -13,6 +13,8 @@ use super::{Method, NULL_ID, Request, Response, Result, Retries, Source, SourceE
 use crate::{Failure, acl};
 
 const PART_REQUESTS_IN_FLIGHT: usize = 4;
+/// The content types with which clients mark a folder.
+const FOLDER_TYPES: [&str; 2] = ["httpd/unix-directory", "application/x-directory"];
 
 pub(super) fn unquote(etag: &str) -> &str {
     etag.trim().trim_start_matches("W/").trim_matches('"')
@@ -28,16 +30,52 @@ pub(super) fn check_texts(version: Version) -> Result<Version> {
 }
 
 impl Source {
-    /// Describes a version, or else the current one, by a HEAD. Returns `None` if the source shows neither an object nor a delete marker.
+    /// Describes a version, or else the current one. Returns `None` if the source shows neither an object nor a delete marker.
     pub(crate) async fn stat(&self, bucket: &str, key: &str, id: Option<&str>) -> Result<Option<Version>> {
-        let path = format!("/{bucket}/{key}");
-        let mut request = Request { method: Method::Head, path, accepts_missing: true, ..Request::get(bucket) };
+        Ok(self.stat_with_headers(bucket, key, id).await?.map(|(version, _)| version))
+    }
+
+    pub(crate) async fn stat_with_headers(
+        &self,
+        bucket: &str,
+        key: &str,
+        id: Option<&str>,
+    ) -> Result<Option<(Version, HeaderMap)>> {
+        let mut request = Request { path: format!("/{bucket}/{key}"), accepts_missing: true, ..Request::get(bucket) };
         request.query.extend(id.map(|id| ("versionId", id.to_owned())));
-        let response = match self.send(&request).await {
+        match self.describe(&Request { method: Method::Head, ..request.clone() }).await? {
+            // SeaweedFS shows an object that is also a directory only to a GET.
+            None => self.describe(&request).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Returns whether the body of an object begins to arrive.
+    pub(crate) async fn sends_bytes(&self, bucket: &str, key: &str) -> Result<bool> {
+        let request = Request { path: format!("/{bucket}/{key}"), ..Request::get(bucket) };
+        Ok(matches!(self.send(&request).await?.next().await, Ok(Some(_))))
+    }
+
+    /// Returns whether a response is about a directory of `SeaweedFS`, which it serves like an empty object.
+    pub(crate) fn is_directory(&self, key: &str, headers: &HeaderMap) -> bool {
+        let etag = unquote(header(headers, "etag"));
+        let has_folder_type = FOLDER_TYPES.iter().any(|name| header(headers, "content-type").starts_with(name));
+        self.is_seaweedfs()
+            && header(headers, "content-length") == "0"
+            && ["", NULL_ID].contains(&header(headers, "x-amz-version-id"))
+            && (etag.is_empty() || etag.ends_with("-0") || has_folder_type && !key.ends_with('/'))
+    }
+
+    async fn describe(&self, request: &Request<'_>) -> Result<Option<(Version, HeaderMap)>> {
+        let mut response = match self.send(request).await {
             // The version is a delete marker.
             Err(error) if error.status() == 405 => return Ok(None),
             response => response?,
         };
+        if response.status == StatusCode::NOT_FOUND {
+            // The connection can be used again once the error is read.
+            response.read_all().await.ok();
+        }
         let text = |name| header(&response.headers, name);
         let mut version = Version::default();
         version.is_marker = response.status == StatusCode::NOT_FOUND;
@@ -52,7 +90,7 @@ impl Source {
             let size = text("content-length").parse();
             version.size = size.map_err(|_| SourceError::Invalid("an object has no Content-Length".to_owned()))?;
         }
-        check_texts(version).map(Some)
+        Ok(Some((check_texts(version)?, std::mem::take(&mut response.headers))))
     }
 }
 
@@ -109,11 +147,13 @@ impl SourceObject<'_> {
 
     /// Returns `false` only if the source says that it lacks the version.
     pub(crate) async fn exists(&self) -> Result<bool> {
-        match self.source.send(&self.request(Method::Get).header("range", "bytes=0-0")).await {
-            Ok(_) => Ok(true),
+        // SeaweedFS answers NoSuchKey to a HEAD or a range of an object that is also a directory.
+        match self.source.send(&self.request(Method::Get)).await {
+            Ok(response) => Ok(unquote(header(&response.headers, "etag")) == self.version.etag
+                || !self.source.is_directory(self.key, &response.headers)),
             Err(error) if error.is_missing_version() => Ok(false),
-            // It is a delete marker, or empty.
-            Err(error) if [405, 416].contains(&error.status()) => Ok(true),
+            // It is a delete marker.
+            Err(error) if error.status() == 405 => Ok(true),
             Err(error) => Err(error),
         }
     }
