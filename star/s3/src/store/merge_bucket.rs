@@ -83,7 +83,19 @@ fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> Merge
 fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -> MergedBucket {
     let mut bucket = saved.clone();
     let kept = kept.filter(|_| !(options.overwrite && options.all_settings));
-    let withheld = kept.map(|kept| bucket.restrict(kept)).unwrap_or_default();
+    let mut withheld = kept.map(|kept| bucket.restrict(kept)).unwrap_or_default();
+    // The backup's grants predate a deny, and a key could avoid that by sending its requests unsigned.
+    if withheld.contains(&"policy") {
+        let mut denies = statements::split(bucket.access.policy_text());
+        if denies.iter().any(|statement| !statement.is_deny) {
+            denies.retain(|statement| statement.is_deny);
+            bucket.access.set_policy(statements::join(&denies));
+        }
+        if bucket.access.acl != Acl::Private {
+            bucket.access.acl = Acl::Private;
+            withheld.push("ACL");
+        }
+    }
     MergedBucket { outcome: if withheld.is_empty() { Merged::Restored } else { Merged::Conflict }, bucket, withheld }
 }
 
