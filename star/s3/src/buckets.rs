@@ -105,6 +105,11 @@ pub async fn names_with_records(client: &StarClient) -> Result<Vec<String>, S3Er
     Store::new(client.clone()).bucket_names().await
 }
 
+/// Returns whether a bucket exists.
+pub async fn exists(client: &StarClient, name: &str) -> Result<bool, S3Error> {
+    Ok(Store::new(client.clone()).find_bucket(name).await?.is_some())
+}
+
 /// Returns the ids of the client keys that the denies in a bucket's policy name. A deleted bucket may have left such denies.
 pub async fn denied_keys(client: &StarClient, name: &str) -> Result<Vec<String>, S3Error> {
     let Some(bucket) = Store::new(client.clone()).bucket_or_restrictions(name).await? else { return Ok(Vec::new()) };

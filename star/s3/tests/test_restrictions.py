@@ -218,12 +218,32 @@ def test_a_restore_widens_no_access_unless_it_is_told_to(gateway: Gateway, bucke
 
 def test_a_restored_bucket_gets_the_restrictions_under_its_name(gateway: Gateway, bucket: Bucket) -> None:
     key, team = writer_of(gateway, bucket)
+    set_policy(bucket, public(bucket))
+    set_ownership(bucket)
+    bucket.put_bucket_acl(ACL="public-read")
+    bucket.put("k")
     gateway.star("backup", f"{bucket.name}.bak", "--bucket", bucket.name)
     set_policy(bucket, deny_deletes(bucket, key))
+    team.delete("k")
     team.delete_bucket()
     done = attempt(gateway, "restore", f"{bucket.name}.bak")
     assert done.returncode == 1 and ": policy" in done.stderr, done
     assert outcome(lambda: team.delete("audit/k")) == outcome(team.delete_bucket_policy) == "AccessDenied"
+    assert [fetch(gateway, f"/{bucket.name}{path}").status for path in ("", "/k")] == [403, 403]
+    gateway.star("restore", f"{bucket.name}.bak", "--overwrite", "--all-settings")
+    assert [fetch(gateway, f"/{bucket.name}{path}").status for path in ("", "/k")] == [200, 200]
+
+
+def test_the_deny_of_a_deleted_bucket_is_named_as_such(gateway: Gateway, bucket: Bucket) -> None:
+    key, team = writer_of(gateway, bucket)
+    set_policy(bucket, deny_deletes(bucket, key))
+    team.delete_bucket()
+    assert "create the bucket again" in gateway.star("keys", "denies", key.id)
+    done = attempt(gateway, "keys", "revoke", key.id, "--json")
+    assert "create the bucket again" in done.stderr and json.loads(done.stdout)["deleted_buckets"] == [bucket.name]
+    bucket.create_bucket()
+    assert key.id in bucket.get_bucket_policy()["Policy"]
+    assert json.loads(gateway.star("keys", "denies", key.id, "--json"))["deleted_buckets"] == []
 
 
 def test_a_restore_says_whom_a_restored_deny_does_not_bind(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:

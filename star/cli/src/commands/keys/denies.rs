@@ -15,6 +15,8 @@ const READ_WITHIN: Duration = Duration::from_secs(10);
 /// The buckets whose denies name some keys.
 pub(super) struct Denies {
     buckets: BTreeSet<String>,
+    /// Those of them that are deleted, and have left their denies to the next bucket of that name.
+    deleted: BTreeSet<String>,
     /// Why other buckets may have such denies too.
     failures: Vec<String>,
 }
@@ -22,7 +24,7 @@ pub(super) struct Denies {
 impl Denies {
     /// Reads the policies of all buckets. For those that it cannot read, it uses the servers' copy of the denies in `keyring`.
     pub(super) async fn find(admin: &Admin<'_>, keyring: &Keyring, is_wanted: impl Fn(&String) -> bool) -> Self {
-        let mut found = Self { buckets: BTreeSet::new(), failures: Vec::new() };
+        let mut found = Self { buckets: BTreeSet::new(), deleted: BTreeSet::new(), failures: Vec::new() };
         if let Err(error) = Box::pin(found.read_policies(admin, &is_wanted)).await {
             found.failures.push(format!("cannot read the buckets: {}", error.message()));
         }
@@ -43,7 +45,13 @@ impl Denies {
                 return Err(CliError::new(format!("gave up before the bucket {name}")));
             }
             match buckets::denied_keys(&client, &name).await {
-                Ok(ids) => self.buckets.extend(ids.iter().any(is_wanted).then_some(name)),
+                Ok(ids) if ids.iter().any(is_wanted) => {
+                    if matches!(buckets::exists(&client, &name).await, Ok(false)) {
+                        self.deleted.insert(name.clone());
+                    }
+                    self.buckets.insert(name);
+                }
+                Ok(_) => {}
                 Err(error) => {
                     self.failures.push(format!("cannot read the bucket {name}: {}", error.message()));
                     deadline.get_or_insert(star_core::Clock.now() + READ_WITHIN);
@@ -53,9 +61,19 @@ impl Denies {
         Ok(())
     }
 
+    /// Returns what a line about a bucket ends with.
+    fn remark(&self, bucket: &str) -> &'static str {
+        if self.deleted.contains(bucket) {
+            ". The bucket is deleted, but the Deny remains. To change it, create the bucket again with an admin key"
+        } else {
+            ""
+        }
+    }
+
     /// Adds the buckets to the fields of a JSON line.
     pub(super) fn extend_json(&self, mut fields: Value) -> Value {
         fields["denied_in"] = json!(self.buckets);
+        fields["deleted_buckets"] = json!(self.deleted);
         fields["unread_buckets"] = json!(self.failures);
         fields
     }
@@ -66,7 +84,8 @@ impl Denies {
         for bucket in &self.buckets {
             output::note(format!(
                 "warning: the policy of the bucket {bucket} has a Deny for {key}. It does not bind a replacement until you add \
-                 that one's id to the Deny"
+                 that one's id to the Deny{}",
+                self.remark(bucket)
             ));
         }
         for why in &self.failures {
@@ -91,8 +110,11 @@ pub(super) async fn list(admin: &Admin<'_>, name: &str) -> Result<(), CliError> 
         let error = CliError::new(format!("there is no key {name:?}, and no Deny names that id"));
         return Err(error.hint("`star keys list` shows the keys"));
     }
-    let lines: Vec<_> =
-        denies.buckets.iter().map(|bucket| format!("the bucket {bucket} has a Deny for {id}")).collect();
+    let lines: Vec<_> = denies
+        .buckets
+        .iter()
+        .map(|bucket| format!("the bucket {bucket} has a Deny for {id}{}", denies.remark(bucket)))
+        .collect();
     let text = if lines.is_empty() { format!("no Deny names {id}") } else { lines.join("\n") };
-    report(admin.global, json!({"id": id, "denied_in": denies.buckets}), &text)
+    report(admin.global, json!({"id": id, "denied_in": denies.buckets, "deleted_buckets": denies.deleted}), &text)
 }
