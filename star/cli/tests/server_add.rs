@@ -64,8 +64,10 @@ fn a_file_keeps_its_settings_and_gets_those_of_the_cluster_that_it_lacks() {
         let settings = ["[server]\nwriters = 2", "[control]\nlease_ttl_ms = \"7 s\""];
         let cluster = format!("[cluster]\nname = \"test\"\nservers = [{}]\n{replicas}", servers.join(", "));
         fs::write(&file, format!("{cluster}\n{}\n", settings.join("\n"))).expect("a file");
-        let run = Run::of(&add(&machine, &peer, &["x", "--no-start"]).output().expect("the program runs"));
+        let words = ["x", "--no-start", "--set", "server.readers=1"];
+        let run = Run::of(&add(&machine, &peer, &words).output().expect("the program runs"));
         assert!(run.code == Some(0) && run.stderr.contains("keeps server.writers = 2; the cluster has 1"), "{run:?}");
+        assert!(run.stderr.contains("--set server.readers holds only for this command"), "{run:?}");
         let saved = fs::read_to_string(&file).expect("the file");
         let added = [saved_replicas, "stars = 4", "value_bytes_max = 1048576"];
         for text in servers.iter().map(String::as_str).chain(settings).chain(added) {

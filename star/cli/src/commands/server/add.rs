@@ -133,12 +133,15 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
             } else {
                 format!("`star serve --name {name}` starts the server{}", if args.no_start { "" } else { " again" })
             };
-            let data = std::path::absolute(&config.service.directory)?;
+            let journal = std::path::absolute(config.journal_directory())?;
             output::note(format!(
-                "saved the cluster's settings as {}, and keeps the data in {}; {start}",
+                "saved the cluster's settings as {}, and keeps the journal in {}; {start}",
                 saved.display(),
-                data.display()
+                journal.display()
             ));
+            for (key, _) in &global.overrides {
+                output::note(format!("warning: --set {key} holds only for this command; put it into that file too"));
+            }
         }
     }
     if args.no_start {

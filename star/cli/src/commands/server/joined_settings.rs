@@ -3,7 +3,6 @@
 use std::{
     fs,
     io::{self, Write},
-    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -116,9 +115,6 @@ impl JoinedSettings {
 /// Writes a file atomically. An existing one keeps its permissions and, if this user may set that, its owner.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let mut output = AtomicFile::create_with_mode(path, 0o644)?;
-    if let Ok(existing) = fs::metadata(path) {
-        let _ = fchown(output.file(), Some(existing.uid()), Some(existing.gid()));
-    }
     output.write_all(text.as_bytes())?;
     output.finish()
 }
