@@ -224,3 +224,26 @@ fn older_and_empty_journals_of_several_write_threads_leave_the_data_disks_to_the
     running.wait_until_up();
     check(&place.addrs[0], 40);
 }
+
+#[test]
+fn a_journal_and_control_directory_from_before_the_data_disks_are_refused() {
+    let place = Place::new(1).with_capacity("16 MiB").with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let mut running = Cluster::serve(&place);
+    fill(&place, 5);
+    running.stop_all(Signal::TERM);
+    drop(running);
+    place.shell("cp -a .star older && mkdir one");
+    let roots = [place.path().join("one")];
+    let place = place.with(&format!("[journal]\ndata_directories = {roots:?}"));
+    let mut running = Cluster::serve(&place);
+    fill(&place, 10);
+    running.stop_all(Signal::TERM);
+    place.shell("mv .star newest && mv older .star");
+    let run = place.run(&["serve", "--name", "a"]);
+    assert!(run.code != Some(0) && run.stderr.contains("from before a newer journal created"), "{run:#?}");
+    assert_eq!(fs::read_dir(place.path().join("one/test/a")).unwrap().count(), 1);
+    place.shell("mv .star older && mv newest .star");
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], 10);
+}

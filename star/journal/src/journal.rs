@@ -15,7 +15,7 @@ use crate::{
     fs::{File, FileSystem, Mode, Os},
     key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
-    value_log::{FileHold, OLDER_JOURNAL, Rollback, ValueLog},
+    value_log::{DIVERGED_JOURNAL, FileHold, OLDER_JOURNAL, Rollback, ValueLog},
     wal::recovery::{Evidence, Recovered},
 };
 
@@ -148,7 +148,10 @@ impl Journal {
         log.assemble(&directory, &evidence, lacks_end);
         // The log of an incomplete journal was not read.
         let rollback = if disks.has_later_start || disks.batch > log.last && !is_incomplete {
-            Some(Rollback { batch: disks.batch.max(log.last + 1), incarnation: 0 })
+            // The batches since an earlier finding are no writes of clients.
+            let has_own_batches = disks.continued_after.is_some_and(|batch| log.last > batch);
+            let has_diverged = disks.rollback.map_or(has_own_batches, |earlier| earlier.has_diverged);
+            Some(Rollback { batch: disks.batch.max(log.last + 1), incarnation: 0, has_diverged })
         } else {
             disks.rollback.filter(|_| !is_incomplete)
         };
@@ -157,8 +160,9 @@ impl Journal {
         let owns_values = !disks.is_unproven && disks.batch == 0;
 
         let mut damage = std::mem::take(&mut log.damage);
-        if rollback.is_some() && !damage.is_empty() {
-            damage.insert(0, Damage::new(DamageKind::Log, directory.path.clone(), 0, OLDER_JOURNAL));
+        if let Some(rollback) = rollback.filter(|_| !damage.is_empty()) {
+            let what = if rollback.has_diverged { DIVERGED_JOURNAL } else { OLDER_JOURNAL };
+            damage.insert(0, Damage::new(DamageKind::Log, directory.path.clone(), 0, what));
         }
         damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
         damage.extend(disk_damage);

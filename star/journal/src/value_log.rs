@@ -36,7 +36,7 @@ use self::{
 pub(crate) use self::{
     generation::Rollback,
     location::FILE_NUMBER_MAX,
-    rollback::{OLDER_JOURNAL, generation_name},
+    rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, generation_name},
 };
 pub use self::{
     lent::LentRecord,
@@ -68,6 +68,8 @@ pub struct ValueLog {
     spares: Mutex<spare::Spares>,
     /// The last durable batch of the log, for the generations of the data directories.
     durable_batch: AtomicU64,
+    /// The last incarnation that had used the journal before this start, or 0.
+    last_incarnation: AtomicU64,
     /// Whether the journal was found to be an older copy.
     is_rolled_back: AtomicBool,
 }
@@ -172,6 +174,7 @@ impl ValueLog {
             is_in_memory,
             spares: Mutex::default(),
             durable_batch: AtomicU64::new(0),
+            last_incarnation: AtomicU64::new(0),
             is_rolled_back: AtomicBool::new(false),
         })
     }

@@ -149,7 +149,12 @@ pub(super) fn open_with_journal(
         );
     }
     let Recovered { mut runs, cluster, mut lineage, logs } = recovered;
-    if let Some(void) = journal.void_incarnations(lineage.last().map_or(0, |latest| latest.0)) {
+    let latest = lineage.last().map_or(0, |latest| latest.0);
+    journal.set_last_incarnation(latest);
+    if !lose_objects {
+        journal.check_unlisted_disks()?;
+    }
+    if let Some(void) = journal.void_incarnations(latest) {
         // Otherwise the cluster would take this copy for the successor of the newer journal, and reject that one when it is back.
         runs.retain(|incarnation| incarnation.0 > void);
         lineage.retain(|incarnation| incarnation.0 > void);

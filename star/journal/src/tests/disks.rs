@@ -20,7 +20,7 @@ use crate::{
 
 const LIST_FILES: [&str; 2] = ["disks", "log-0"];
 
-fn with_disk(fs: &SimFs) -> JournalOptions {
+pub(super) fn with_disk(fs: &SimFs) -> JournalOptions {
     ["/one", "/two"].iter().for_each(|root| fs.create_directory(root.as_ref()).unwrap());
     JournalOptions { data_directories: vec!["/one".into()], ..options() }
 }

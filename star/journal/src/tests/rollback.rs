@@ -1,19 +1,19 @@
 //! Tests of starts with an older copy of the journal or of a data disk.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use star_core::StarId;
 
 use super::{
     DIRECTORY, TIMEOUT,
     crashes::run,
-    disks::{directory, filled},
+    disks::{directory, filled, with_disk},
     open,
     server::{Logging, Machine, STARS},
-    sim_fs::SimFs,
+    sim_fs::{Crash, SimFs},
 };
 use crate::{
-    DamageKind,
+    DamageKind, Journal,
     fs::{FileSystem, Mode},
 };
 
@@ -115,6 +115,53 @@ fn an_older_journal_that_starts_without_its_disk_never_catches_up_with_it() {
     (1..5).for_each(|incarnation| assert_eq!(start_without_confirmation(&fs, incarnation), None));
     fs.rename("/unmounted".as_ref(), "/one".as_ref()).unwrap();
     assert_eq!(start_without_confirmation(&fs, 5), Some(5));
+}
+
+#[test]
+fn a_journal_from_before_its_data_disk_is_told_from_other_journals() {
+    let fs = SimFs::new();
+    let open_after = |incarnation| {
+        let journal = Journal::open_on(Arc::new(fs.clone()), with_disk(&fs)).unwrap();
+        journal.set_last_incarnation(incarnation);
+        journal
+    };
+    start_without_confirmation(&fs, 1);
+    let older = fs.files(DIRECTORY);
+    for incarnation in [2, 3] {
+        let journal = open_after(incarnation);
+        journal.check_unlisted_disks().unwrap();
+        drop(journal.start(STARS, Vec::new(), |_| {}).unwrap());
+    }
+    put_back(&fs, DIRECTORY, &older);
+    for incarnation in [1, 2] {
+        let error = open_after(incarnation).check_unlisted_disks().unwrap_err();
+        assert!(error.to_string().contains("older copy"), "{error}");
+    }
+    // An empty journal, one that has used the directory and given it up, and that of a replacement.
+    for incarnation in [0, 3, 9] {
+        open_after(incarnation).check_unlisted_disks().unwrap();
+    }
+}
+
+#[test]
+fn a_journal_with_batches_that_the_other_copy_lacks_is_not_called_older() {
+    let fs = SimFs::new();
+    filled(&fs);
+    let disk = directory(&fs, "/one");
+    let journal = open(&fs).unwrap();
+    let engine = journal.start(STARS, Vec::new(), |_| {}).unwrap();
+    let fs_before = fs.crash(Crash::Kill);
+    engine.write(1, &mut b"records".to_vec(), 1);
+    assert!(engine.wait_for(1, TIMEOUT));
+    drop(engine);
+    // The other copy continues from before the last batch, which the disk has not recorded.
+    assert_eq!(start_without_confirmation(&fs_before, 7), None);
+    put_back(&fs, &disk, &fs_before.files(&disk));
+    for _ in 0..2 {
+        let what = open(&fs).unwrap().damage()[0].what.clone();
+        assert!(what.contains("have each had writes"), "{what}");
+        assert_eq!(start_without_confirmation(&fs, 7), Some(7));
+    }
 }
 
 #[test]

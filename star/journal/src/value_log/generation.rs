@@ -44,14 +44,18 @@ pub(crate) struct Rollback {
     pub(crate) batch: u64,
     /// The journal may lack writes of the server's incarnations up to this one.
     pub(crate) incarnation: u64,
+    /// Whether the journal has batches that the newer one lacks.
+    pub(crate) has_diverged: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Generation {
     /// The number of starts that have used the directory.
     count: u64,
-    /// The ids of the latest ones, oldest first.
-    starts: Vec<u64>,
+    /// The id of each of the latest ones and the batch after which it began, oldest first.
+    starts: Vec<[u64; 2]>,
+    /// The last incarnation that had used the journal before the directory's first start; 0 if none had.
+    pub(super) predecessor: u64,
     /// `None` if it is unreadable.
     pub(super) progress: Option<Progress>,
     pub(super) rollback: Option<Rollback>,
@@ -117,18 +121,20 @@ impl Found {
 impl Generation {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let words = checked_words(bytes.get(BLOCK..)?)?;
-        let (&[magic, count, batch, incarnation], starts) = words.split_first_chunk()?;
+        let (&[magic, count, batch, incarnation, has_diverged, predecessor], starts) = words.split_first_chunk()?;
+        let starts: Vec<[u64; 2]> = starts.as_chunks().0.to_vec();
         let is_valid = magic == MAGIC && count.max(batch) <= NUMBER_MAX && (1..=count).contains(&(starts.len() as u64));
-        let rollback = (batch > 0).then_some(Rollback { batch, incarnation });
-        is_valid.then(|| Self { count, starts: starts.to_vec(), progress: Progress::decode(bytes), rollback })
+        let rollback = (batch > 0).then_some(Rollback { batch, incarnation, has_diverged: has_diverged != 0 });
+        is_valid.then(|| Self { count, starts, predecessor, progress: Progress::decode(bytes), rollback })
     }
 
     /// Replaces a directory's file, durably.
     pub(super) fn write(&self, directory: &Directory, name: Name) -> io::Result<()> {
-        let Rollback { batch, incarnation } = self.rollback.unwrap_or_default();
+        let Rollback { batch, incarnation, has_diverged } = self.rollback.unwrap_or_default();
         let mut bytes = self.progress.map(Progress::encode).unwrap_or_default();
         bytes.resize(BLOCK, 0);
-        bytes.extend(with_checksum([MAGIC, self.count, batch, incarnation].into_iter().chain(self.starts.clone())));
+        let header = [MAGIC, self.count, batch, incarnation, has_diverged.into(), self.predecessor];
+        bytes.extend(with_checksum([&header[..], self.starts.as_flattened()].concat()));
         let file = directory.create_new(name)?;
         file.write_all_at(&bytes, 0)?;
         file.sync_all()?;
@@ -136,16 +142,29 @@ impl Generation {
         directory.sync()
     }
 
-    /// Returns the generation of a further start.
-    pub(super) fn next(&self) -> Self {
+    /// Returns the generation of a further start, which begins after this batch.
+    pub(super) fn next(self, batch: u64) -> Self {
         let mut starts = self.starts[self.starts.len().saturating_sub(STARTS_MAX - 1)..].to_vec();
         // The standard library seeds this key from the kernel's random source.
-        starts.push(RandomState::new().hash_one(self.count));
-        Self { count: self.count + 1, starts, progress: self.progress, rollback: None }
+        starts.push([RandomState::new().hash_one(self.count), batch]);
+        Self { count: self.count + 1, starts, rollback: None, ..self }
     }
 
-    /// Returns the id of the start with this number, if it is remembered.
-    fn start(&self, number: u64) -> Option<u64> {
+    /// Returns the generation of a directory that no start has used.
+    pub(super) fn unused(predecessor: u64) -> Self {
+        Self { predecessor, ..Self::default() }
+    }
+
+    /// Returns the batch after which the first start began that `older` lacks, if that is known.
+    pub(super) fn continued_after(&self, older: &Self) -> Option<u64> {
+        let has_last = self.start(older.count) == older.start(older.count);
+        let [_, batch] = self.start(older.count + u64::from(has_last))?;
+        // An emptied journal begins again, and continues nothing.
+        (batch > 0).then_some(batch)
+    }
+
+    /// Returns the start with this number, if it is remembered.
+    fn start(&self, number: u64) -> Option<[u64; 2]> {
         self.starts.iter().rev().nth(self.count.checked_sub(number)? as usize).copied()
     }
 }
@@ -182,7 +201,7 @@ mod tests {
     use super::*;
 
     fn after(starts: usize, first: &Generation) -> Generation {
-        let last = (0..starts).fold(first.clone(), |generation, _| generation.next());
+        let last = (0..starts).fold(first.clone(), |generation, _| generation.next(0));
         Generation { progress: Some(Progress::default()), ..last }
     }
 

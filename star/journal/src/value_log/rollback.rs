@@ -21,7 +21,7 @@ use super::{
     generation::{Found, Generation, Order, Progress, Rollback},
 };
 use crate::{
-    Damage, DamageKind, Journal, JournalError,
+    Damage, DamageKind, DiskList, Journal, JournalError,
     batch::NUMBER_MAX,
     directory::{Directory, Name},
     fs::{File, Mode},
@@ -35,6 +35,11 @@ pub(super) const OLDER_DISK: &str = "it is an older copy, or another copy of the
 pub(crate) const OLDER_JOURNAL: &str = "it is an older copy: a newer journal has written to its data disks. Their files are kept. \
      Mount the newest journal and restart the server. If that is gone, other servers repair this one, or one start with \
      --lose-objects continues from this copy";
+
+/// The same, if it has batches that the other copy lacks.
+pub(crate) const DIVERGED_JOURNAL: &str = "two copies of the journal have each had writes: this one, and another that has used the data \
+     disks since. Keep both, because neither has all writes. To continue with this one, start the server once with --lose-objects. To \
+     continue with the other, mount it and restart the server. Stars that other servers hold are repaired from those";
 
 /// Keeps all value files from before a start, until it is released.
 #[doc(hidden)]
@@ -71,6 +76,8 @@ pub(crate) struct Comparison {
     pub(crate) rollback: Option<Rollback>,
     /// Whether a directory has a start that the journal lacks.
     pub(crate) has_later_start: bool,
+    /// The batch after which the first such start began.
+    pub(crate) continued_after: Option<u64>,
     /// The highest batch that a directory has beyond the journal's own record. The log must reach it.
     pub(crate) batch: u64,
     /// Whether a directory has files that may belong to a newer journal, although nothing shows that.
@@ -120,6 +127,9 @@ impl Comparison {
             self.batch = self.batch.max(batch);
         }
         self.has_later_start |= order == Order::JournalIsOlder;
+        if let (Order::JournalIsOlder, Some(older), Some(newer)) = (order, own.intact(), other.intact()) {
+            self.continued_after = self.continued_after.into_iter().chain(newer.continued_after(older)).min();
+        }
         let is_unproven = order == Order::Unknown && has_values;
         self.is_unproven |= is_unproven;
         let base = other.intact().or(own.intact()).cloned();
@@ -194,7 +204,8 @@ impl ValueLog {
         let directory = disk.directory()?;
         // An attempt that has failed may still have replaced the file.
         let current = Found::read(&directory, name)?;
-        let mut next = current.intact().or(state.base.as_ref()).cloned().unwrap_or_default().next();
+        let unused = || Generation::unused(self.last_incarnation.load(Relaxed));
+        let mut next = current.intact().or(state.base.as_ref()).cloned().unwrap_or_else(unused).next(progress.batch);
         next.progress = Some(Progress { is_pending: true, ..next.progress.unwrap_or_default() });
         next.write(&self.directory, name)?;
         next.progress = Some(progress);
@@ -238,6 +249,40 @@ impl Journal {
             rollback.incarnation = latest;
         }
         Some(rollback.incarnation)
+    }
+
+    /// Tells the journal the last incarnation that has used it, or 0. New data directories record it.
+    #[doc(hidden)]
+    pub fn set_last_incarnation(&self, incarnation: u64) {
+        self.values.last_incarnation.store(incarnation, Relaxed);
+    }
+
+    /// Fails if a later start of the server has created a directory on a configured disk that this copy does not list.
+    ///
+    /// Call it after [`Journal::set_last_incarnation`], and before the start creates a directory of its own there.
+    #[doc(hidden)]
+    pub fn check_unlisted_disks(&self) -> Result<(), JournalError> {
+        let latest = self.values.last_incarnation.load(Relaxed);
+        if latest == 0 {
+            return Ok(());
+        }
+        let (list, fs) = (DiskList::load(&self.directory)?, &self.directory.fs);
+        let is_successor = |path: &Path| {
+            let name = generation_name(path);
+            let found = Directory::open(Arc::clone(fs), path).and_then(|directory| Found::read(&directory, name));
+            !self.listing.names.contains(&name)
+                && found.is_ok_and(|found| found.intact().is_some_and(|other| other.predecessor >= latest))
+        };
+        // What is unreadable proves nothing. The start reports a disk that it cannot add.
+        let unlisted = self.options.data_directories.iter().filter(|root| list.find(root).is_none());
+        let mut paths = unlisted.flat_map(|root| fs.list(&list.parent_under(root)).unwrap_or_default());
+        let Some(path) = paths.find(|path| is_successor(path)) else { return Ok(()) };
+        let what = format!(
+            "it is an older copy, from before a newer journal created {}. Mount the newest journal and restart the server. If that \
+             is gone, one start with --lose-objects continues from this copy",
+            path.display()
+        );
+        Err(JournalError::Unusable { path: self.directory.path.clone(), what })
     }
 
     /// Opens the journal again, with the data disks that are older copies. What they lack counts as damaged.
