@@ -73,7 +73,6 @@ fn translate_actions(statements: &mut Vec<Value>) -> Vec<String> {
     let mut removed = Vec::new();
     statements.retain_mut(|statement| {
         let mut names: Vec<_> = texts(&statement["Action"]).map(str::to_owned).collect();
-        let count = names.len();
         if is_allow(statement) {
             let has_same_scope = |other: &&Value| {
                 ["Resource", "NotResource", "Condition"]
@@ -86,10 +85,11 @@ fn translate_actions(statements: &mut Vec<Value>) -> Vec<String> {
                     .iter()
                     .any(|(action, checked)| Pattern::new(name).matches(action) && !is_allowed(checked))
             }));
-        } else if applies_to(statement, GET) && !names.iter().any(|name| Pattern::new(name).matches(GET)) {
+        }
+        if names.iter().any(|name| name == GET_VERSION) && !names.iter().any(|name| Pattern::new(name).matches(GET)) {
             names.push(GET.to_owned());
         }
-        if names.len() == count {
+        if texts(&statement["Action"]).eq(&names) {
             return true;
         }
         statement["Action"] = json!(names);
@@ -191,6 +191,12 @@ mod tests {
         let (kept, translation) = translated(&[&ann, &read, &no_writes, &bob]);
         assert_eq!(kept, [read]);
         assert!(translation.allowed_users == ["ann"] && translation.denied_users == ["bob"]);
+    }
+
+    #[test]
+    fn an_allow_to_read_versions_includes_the_current_one() {
+        let (kept, _) = translated(&[&statement("Allow", "*", GET_VERSION)]);
+        assert_eq!(kept[0]["Action"], json!([GET_VERSION, GET]));
     }
 
     #[test]
