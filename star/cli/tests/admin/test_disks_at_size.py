@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 import starstore
-from deployment import Deployment, eventually, metric, program
+from deployment import Deployment, eventually, metric
+from loop_disks import mount_disk
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800)]
 
@@ -26,19 +27,6 @@ NOISE = random.Random(0).randbytes(8 * MIB)
 EXT4_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSH = struct.pack("I", 2)
 SETTINGS = '[store]\ncapacity_bytes = "256 MiB"\n'
-
-
-def mount_disk(star: Deployment, name: str, size: int) -> Path:
-    path = star.directory / name
-    image = path.with_suffix(".image")
-    path.mkdir()
-    with image.open("wb") as file:
-        file.truncate(size)
-    star.callback(image.unlink)
-    subprocess.run([program("mkfs.ext4"), "-q", "-m0", "-N", "8192", "-J", "size=16", image], check=True)
-    subprocess.run(["mount", "-o", "loop,noinit_itable", image, path], check=True)
-    star.callback(lambda: subprocess.run(["umount", "--lazy", "--quiet", path]))
-    return path
 
 
 def unplug(disk: Path) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import uuid
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-
-from gateway import unique_name
 
 
 class MemoryLimit:
@@ -30,7 +29,7 @@ def create_group(limit_bytes: int) -> Path:
         own, limit, swap = f"/sys/fs/cgroup/memory{paths['memory']}", "memory.limit_in_bytes", "memory.swappiness"
     else:
         own, limit, swap = f"/sys/fs/cgroup{paths['']}", "memory.max", "memory.swap.max"
-    group = Path(own, unique_name())
+    group = Path(own, f"test-{uuid.uuid4().hex[:12]}")
     group.mkdir()
     try:
         (group / limit).write_text(str(limit_bytes))
