@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are rust, docs, sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; all by default.
+# The parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, python and dist; all by default.
 # `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
@@ -94,6 +94,14 @@ import_tests() {
 
 disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }
 
+# DESIGN/benchmarks/ageing.md has its variables.
+ageing_test() {
+    scripts/need.sh mkfs.ext4 && rm -f "$logs/ageing.server" || return
+    [ -n "${AGEING_PROGRAM:-}" ] || "$cargo" build --quiet --release || return
+    AGEING_LOG="$logs/ageing.server" AGEING_MINUTES="${AGEING_MINUTES:-$((60 * scale))}" \
+        scripts/python.sh test "${AGEING_PROGRAM:-$target/release/star}" -m soak -k test_ageing --capture=no
+}
+
 alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
@@ -155,6 +163,7 @@ END
     done
     cat << END
 disks disk_tests
+ageing ageing_test
 fuzz submake fuzz FUZZ_SECONDS=$((15 * scale))
 sanitize submake sanitize
 s3/model s3_tests -k agrees_with_the_model
@@ -190,7 +199,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 
