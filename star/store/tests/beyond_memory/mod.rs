@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "waits for the disk, on a thread of the test")]
 
 mod cold_keys;
+mod compaction;
 mod damage;
 mod disks;
 mod eviction;

@@ -25,6 +25,12 @@ const REMOVALS_MAX: usize = 1024;
 const DRAIN_ROUNDS: u64 = 32;
 const DRAINED_BYTES_MIN: u64 = 256 << 20;
 
+/// A round frees space only at its end, and takes more until then. So it moves about this fraction of the live values at most.
+const COMPACTION_ROUNDS: u64 = 8;
+
+/// A round may always move one byte for this many of the snapshots and indexes.
+const KEY_BYTES_PER_MOVED: u64 = 4;
+
 /// The pause between two selections, for each candidate. A selection may visit them all.
 const SELECTION_PAUSE: Duration = Duration::from_micros(100);
 
@@ -199,6 +205,13 @@ impl MappedStore {
         self.tiering.disk_free_bytes.saturating_sub(reserved)
     }
 
+    /// Returns how many moved bytes make a round long enough. Many keys make it longer, because each round visits them all.
+    fn bytes_per_round(&self) -> u64 {
+        let key_bytes = self.journaling.as_ref().map_or(0, |journaling| journaling.engine.usage().snapshot_bytes);
+        let bytes_min = self.tiering.compaction.slack_bytes.max(key_bytes / KEY_BYTES_PER_MOVED);
+        bytes_min.max(self.tiering.live_total_bytes() / COMPACTION_ROUNDS)
+    }
+
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
     fn shrink_round(&mut self) {
         let mut sources: Vec<_> =
@@ -269,6 +282,7 @@ impl MappedStore {
             return sources;
         }
         let space = self.space_for_round();
+        let enough = self.bytes_per_round();
         let mut moved = 0;
         for file in files.candidates().filter(is_free) {
             // Only a single file may take all of it, because writes continue meanwhile.
@@ -279,7 +293,7 @@ impl MappedStore {
             sources.insert(file);
             garbage -= files.garbage_of(file);
             // Each round costs a snapshot of every star, so it goes well below the limit.
-            if garbage <= allowed - allowed / 4 || sources.len() == SOURCES_MAX {
+            if garbage <= allowed - allowed / 4 || moved > enough || sources.len() == SOURCES_MAX {
                 break;
             }
         }
