@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 
 import pytest
@@ -37,8 +37,7 @@ OPEN_FILES_MAX = 256
 START_CPU_SECONDS_MAX = 30
 PAGE_CPU_SECONDS_MAX = 0.05
 
-#: The requests in flight: those with many keys or a long value, and deletes.
-REQUESTS = 12
+#: The deletes in flight.
 DELETES = 512
 
 
@@ -50,6 +49,8 @@ class Size:
     disk_bytes: int
     settings: str
     index_levels: int
+    #: The requests in flight, each with many keys or a long value.
+    writes: int
     #: Rounds of overwrites and deletes continue until the test has run this long.
     seconds: float
     #: The longest wait for the server's background work.
@@ -69,13 +70,20 @@ class Ageing:
         self.live_bytes: deque[int] = deque(maxlen=TEN_MINUTES)
         self.free_bytes: deque[int] = deque(maxlen=30)
         self.counts: Counter[str] = Counter()
+        #: The exceeded bounds. They fail the test only at its end, so that a long run yields all its figures.
+        self.failures: dict[str, BaseException] = {}
 
     def say(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:6.0f} s  {text}", flush=True)
 
     def observe(self, name: str, value: float, bound: float = math.inf) -> None:
         self.highest[name] = max(value, self.highest.get(name, value))
-        assert value <= bound, f"{name}: {value:.2f} exceeds {bound:.2f}"
+        if value > bound:
+            self.fail_later(name, AssertionError(f"{name}: {value:.2f} exceeds {bound:.2f}"))
+
+    def fail_later(self, name: str, error: BaseException) -> None:
+        if self.failures.setdefault(name, error) is error:
+            self.say(f"FAILED: {error}")
 
     def describe(self) -> str:
         parts = ", ".join(f"{kind} {used / GB:.2f} GB" for kind, used in sorted(self.server.journal_bytes().items()))
@@ -139,6 +147,12 @@ class Ageing:
             await asyncio.sleep(1)
         self.observe(f"seconds until {what}", time.monotonic() - began)
 
+    async def wait_for_bound(self, what: str, is_kept: Callable[[], Awaitable[bool]]) -> None:
+        try:
+            await self.wait_for(what, is_kept)
+        except OutOfTime as error:
+            self.fail_later(what, error)
+
     @asynccontextmanager
     async def phase(self, name: str, kill: Coroutine[None, None, None] | None = None) -> AsyncIterator[None]:
         """Reads and lists random keys beside a step that changes each key at most once."""
@@ -183,7 +197,7 @@ class Ageing:
             if not await self.try_write(batch):
                 await self.wait_for("writes are accepted again", write_rest)
 
-        await in_parallel(write_batch, self.client.requests(numbers, self.client.generation), REQUESTS)
+        await in_parallel(write_batch, self.client.requests(numbers, self.client.generation), self.size.writes)
 
     def some_keys(self, percent: int) -> list[int]:
         return self.random.sample(range(self.size.keys), self.size.keys * percent // 100)
@@ -194,8 +208,14 @@ class Ageing:
         assert self.client.live_keys == self.size.keys and self.client.live_bytes >= self.size.value_bytes
         kill = self.kill_in_compaction("index-merges", 20 * self.size.keys, "in a compaction of the index")
         async with self.phase("overwriting 30 %", kill):
-            await self.write(self.some_keys(30))
-        assert self.highest["levels of an index"] >= self.size.index_levels
+            numbers = self.some_keys(100)
+            least = self.size.keys * 3 // 10
+            kills = self.counts["kills"]
+            # It continues until a compaction has begun.
+            further = takewhile(lambda _: self.counts["kills"] == kills, numbers[least:])
+            await self.write(chain(numbers[:least], further))
+        if self.highest["levels of an index"] < self.size.index_levels:
+            self.fail_later("levels", AssertionError(f"no index has had {self.size.index_levels} levels"))
 
     async def fill_and_free(self) -> None:
         fillers = range(self.size.keys, len(self.client.generations) - 1)
@@ -227,7 +247,7 @@ class Ageing:
             await in_parallel(self.client.delete, self.some_keys(50), DELETES)
             deleted_at = time.monotonic()
             self.say(f"    the deletes are done; index and values take {self.space_ratio():.2f} times the live bytes")
-            await self.wait_for("the space is back", has_shrunk)
+            await self.wait_for_bound("the space is back", has_shrunk)
         # A short run has no ten minutes.
         seconds = TEN_MINUTES if self.size.seconds >= TEN_MINUTES else 0
         async with asyncio.TaskGroup() as tasks:
@@ -258,7 +278,7 @@ class Ageing:
         self.observe("CPU ms of a page", await self.page_seconds(0) * 1000, PAGE_CPU_SECONDS_MAX * 1000)
         async with self.phase("deleting the first 40 % by their prefixes"):
             await in_parallel(self.client.delete_group, range(self.size.keys * 2 // 5 // GROUP_KEYS), 8)
-        await self.wait_for("a page behind the deleted keys is cheap", is_cheap)
+        await self.wait_for_bound("a page behind the deleted keys is cheap", is_cheap)
 
     async def churn(self) -> None:
         numbers = self.some_keys(6)
@@ -271,7 +291,7 @@ class Ageing:
         began = time.monotonic()
         async with self.phase("listing all keys, and reading all values"):
             await in_parallel(self.client.list_group, range(self.client.groups), 2)
-            await in_parallel(self.client.read, self.client.requests(self.client.live()), 4)
+            await in_parallel(self.client.read, self.client.requests(self.client.live()), 8)
         self.observe("seconds of a check of everything", time.monotonic() - began)
 
     async def run(self) -> None:
@@ -304,6 +324,10 @@ def create_server(star: Deployment, size: Size) -> ObservedServer:
     return ObservedServer(star, size.memory_bytes, size.disk_bytes, size.settings, os.environ.get("AGEING_LOG"))
 
 
+def first_cause(error: BaseException) -> BaseException:
+    return first_cause(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+
+
 async def age(size: Size, server: ObservedServer) -> None:
     server.start(size.wait_seconds)
     # A client that maps the store would keep that of a killed server in the limit.
@@ -311,8 +335,17 @@ async def age(size: Size, server: ObservedServer) -> None:
         ageing = Ageing(size, server, CheckedClient(store, size.keys, size.value_bytes, size.disk_bytes // MIB))
         try:
             await ageing.run()
+        except BaseExceptionGroup as group:
+            cause = first_cause(group)
+            # A timeout must not hide an exceeded bound.
+            if not isinstance(cause, OutOfTime):
+                raise cause from None
+            ageing.fail_later("a step", cause)
         finally:
             ageing.report()
+    # Only a timeout is run again, so any other failure comes first.
+    if ageing.failures:
+        raise min(ageing.failures.values(), key=lambda error: isinstance(error, OutOfTime))
 
 
 def test_a_small_server_stays_within_its_bounds(star: Deployment) -> None:
@@ -321,8 +354,9 @@ def test_a_small_server_stays_within_its_bounds(star: Deployment) -> None:
         value_bytes=400 * 10**6,
         memory_bytes=256 * MIB,
         disk_bytes=GB,
-        settings="[store]\nentries_max = 2048",
+        settings="stars = 4\n[store]\nentries_max = 4096",
         index_levels=1,
+        writes=3,
         seconds=0,
         wait_seconds=WAIT_SECONDS,
     )
@@ -332,6 +366,7 @@ def test_a_small_server_stays_within_its_bounds(star: Deployment) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(3 * 3600 + 60 * MINUTES)
 def test_a_server_stays_within_its_bounds_for_an_hour(star: Deployment) -> None:
+    assert PERCENT >= 10, "below AGEING_PERCENT=10 the index has only one level"
     size = Size(
         keys=5_000_000 * PERCENT // 100,
         value_bytes=20 * GB * PERCENT // 100,
@@ -339,7 +374,8 @@ def test_a_server_stays_within_its_bounds_for_an_hour(star: Deployment) -> None:
         disk_bytes=GB + 31 * GB * PERCENT // 100,
         # With fewer stars, each index of a smaller run is as large, and has as many levels.
         settings="" if PERCENT >= 100 else f"stars = {max(1, 8 * PERCENT // 100)}",
-        index_levels=2 if PERCENT >= 10 else 1,
+        index_levels=2,
+        writes=12,
         seconds=60 * MINUTES,
         wait_seconds=TEN_MINUTES,
     )
