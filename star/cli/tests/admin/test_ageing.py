@@ -10,6 +10,7 @@ import math
 import os
 import random
 import time
+from builtins import BaseExceptionGroup
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
