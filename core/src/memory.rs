@@ -1,5 +1,6 @@
 //! The memory budget of this process, and each consumer's share of it. `DESIGN/memory.md` describes how the shares are enforced.
 
+mod large_response;
 mod limits;
 mod reservation;
 mod usage;
@@ -9,6 +10,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
+#[doc(hidden)]
+pub use self::large_response::LargeResponse;
 pub use self::{
     limits::{Resource, cgroup_memory, machine_memory},
     reservation::Reservation,
@@ -117,9 +120,15 @@ impl Budget {
 
     /// Returns the bytes that a server may copy together into responses at a time: from chunks, or for a request with many keys.
     ///
-    /// They pass through the heap up to three times, beside the shares. From 512 MiB on, a value of the default limit fits.
+    /// They are on the heap, beside the shares. One response at a time may exceed this, if the machine has the memory.
     pub fn assembly_bytes(self) -> u64 {
         (self.bytes.saturating_sub(192 << 20) / 5).max(8 << 20)
+    }
+
+    /// Returns the bytes that keys may take on the heap if they cannot move to disk: all that the store leaves, less a reserve.
+    #[doc(hidden)]
+    pub fn resident_key_bytes(self) -> u64 {
+        self.heap_bytes() - (self.bytes / 16).min(GIB)
     }
 
     /// Returns the bytes that a consumer may take.

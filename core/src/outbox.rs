@@ -8,6 +8,8 @@ use std::{
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
+use crate::{memory::LargeResponse, message::json::Piece};
+
 /// Tails of at least this many bytes are queued by reference instead of being copied.
 pub(crate) const SHARED_TAIL_BYTES_MIN: usize = 16 << 10;
 
@@ -21,12 +23,33 @@ const KEPT_BYTES_MAX: usize = 1 << 20;
 /// The most slices in one write.
 const SLICES_MAX: usize = 16;
 
+/// An entry of the queue.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "server"), allow(dead_code))]
+enum Queued {
+    /// Never empty.
+    Bytes(Bytes),
+    /// A long response. It is encoded when it reaches the front, and its values stay in memory until then.
+    Response(Box<Response>),
+}
+
+#[derive(Debug)]
+#[cfg_attr(not(feature = "server"), allow(dead_code))]
+struct Response {
+    pieces: VecDeque<Piece>,
+    value_bytes: usize,
+    permit: Option<LargeResponse>,
+}
+
 /// Bytes on their way out of one connection, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// What comes first.
-    queue: VecDeque<Bytes>,
+    /// What comes first. Its first entry is never a response.
+    queue: VecDeque<Queued>,
+    /// The encoded length of the queue.
     queue_bytes: usize,
+    /// The values of the responses in the queue, including their parts that are sent.
+    response_bytes: usize,
     /// What comes after the queue, still growing.
     open: Vec<u8>,
     /// How much of `open` is written already (only while the queue is empty).
@@ -41,7 +64,14 @@ impl Outbox {
     /// The memory that waits, or of which a part still waits. What was queued by reference counts in full.
     #[cfg(feature = "server")]
     pub(crate) fn held_bytes(&self) -> usize {
-        self.queue_bytes + self.open.len()
+        self.queue_bytes.max(self.response_bytes) + self.open.len()
+    }
+
+    /// Returns whether a response waits that keeps other large ones from being built.
+    #[cfg(feature = "server")]
+    pub(crate) fn has_permit(&self) -> bool {
+        let has_permit = |entry: &Queued| matches!(entry, Queued::Response(response) if response.permit.is_some());
+        self.response_bytes > 0 && self.queue.iter().any(has_permit)
     }
 
     /// Gives back the room for later bytes if none wait.
@@ -63,12 +93,47 @@ impl Outbox {
             self.open.extend_from_slice(tail);
             return;
         }
+        self.close_open();
+        self.queue_bytes += tail.len();
+        self.queue.push_back(Queued::Bytes(tail.clone()));
+    }
+
+    /// Appends a long response by reference.
+    #[cfg(feature = "server")]
+    pub(crate) fn push_response(
+        &mut self,
+        pieces: Vec<Piece>,
+        encoded_bytes: usize,
+        value_bytes: usize,
+        permit: Option<LargeResponse>,
+    ) {
+        self.close_open();
+        self.queue_bytes += encoded_bytes;
+        self.response_bytes += value_bytes;
+        self.queue.push_back(Queued::Response(Box::new(Response { pieces: pieces.into(), value_bytes, permit })));
+        self.encode_front();
+    }
+
+    /// Moves the small messages to the queue.
+    fn close_open(&mut self) {
         let mut open = Bytes::from(std::mem::take(&mut self.open));
         open.advance(std::mem::take(&mut self.written));
-        for bytes in [open, tail.clone()] {
-            if !bytes.is_empty() {
-                self.queue_bytes += bytes.len();
-                self.queue.push_back(bytes);
+        if !open.is_empty() {
+            self.queue_bytes += open.len();
+            self.queue.push_back(Queued::Bytes(open));
+        }
+    }
+
+    /// Puts the next bytes of a response in front of it, or removes one that is sent.
+    fn encode_front(&mut self) {
+        while let Some(Queued::Response(response)) = self.queue.front_mut() {
+            match response.pieces.front_mut().map(Piece::encode_next) {
+                Some(Some(bytes)) => self.queue.push_front(Queued::Bytes(bytes)),
+                Some(None) => drop(response.pieces.pop_front()),
+                None => {
+                    self.response_bytes -= response.value_bytes;
+                    self.queue.pop_front();
+                }
             }
         }
     }
@@ -91,7 +156,10 @@ impl Outbox {
 
     /// The next bytes to write.
     pub(crate) fn slices<'a>(&'a self, out: &mut Vec<IoSlice<'a>>) {
-        out.extend(self.queue.iter().take(SLICES_MAX).map(|bytes| IoSlice::new(bytes)));
+        for entry in self.queue.iter().take(SLICES_MAX) {
+            let Queued::Bytes(bytes) = entry else { return };
+            out.push(IoSlice::new(bytes));
+        }
         if self.queue.len() < SLICES_MAX && self.written < self.open.len() {
             out.push(IoSlice::new(&self.open[self.written..]));
         }
@@ -122,7 +190,7 @@ impl Outbox {
 
     /// `count` bytes were written.
     pub(crate) fn advance(&mut self, mut count: usize) {
-        while let Some(front) = self.queue.front_mut() {
+        while let Some(Queued::Bytes(front)) = self.queue.front_mut() {
             if count < front.len() {
                 front.advance(count);
                 self.queue_bytes -= count;
@@ -131,6 +199,7 @@ impl Outbox {
             count -= front.len();
             self.queue_bytes -= front.len();
             self.queue.pop_front();
+            self.encode_front();
         }
         self.written += count;
         if self.written == self.open.len() {
@@ -176,6 +245,22 @@ mod tests {
             }
             assert_eq!(outbox.len(), all.len());
             assert!(drain(&mut outbox, step) == all, "writes of {step} bytes");
+        }
+    }
+
+    #[cfg(feature = "server")]
+    #[test]
+    fn a_long_response_keeps_its_place_and_counts_until_its_last_byte() {
+        for step in [1, 1000] {
+            let mut outbox = Outbox::default();
+            let pieces = || vec![Piece::Text("a\n".into()), Piece::Ready(Bytes::new()), Piece::Binary("abc".into())];
+            outbox.push_response(pieces(), 7, 500, None);
+            outbox.open().push(b'-');
+            outbox.push_response(pieces(), 7, 500, None);
+            outbox.open().push(b'.');
+            assert_eq!(outbox.held_bytes(), 1001);
+            assert_eq!(drain(&mut outbox, step), br"a\nYWJj-a\nYWJj.");
+            assert_eq!(outbox.held_bytes(), 0);
         }
     }
 

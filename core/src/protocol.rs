@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::{
     ids::{Epoch, Incarnation, ServerId, StarId},
+    memory::LargeResponse,
     message::{Request, ResponseBody, Wire},
     time::Time,
     view::{ClusterState, Offer},
@@ -157,6 +158,18 @@ pub trait Effects<M> {
 
     /// Answers a client; `value` is the answer's tail (see [`crate::message::Response`]).
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]);
+
+    /// Replies with long values that need no further copy, one for each result. The permit ends once they are sent.
+    #[doc(hidden)]
+    fn reply_owned(&mut self, token: Token, body: &ResponseBody, values: Vec<Vec<u8>>, _permit: Option<LargeResponse>) {
+        self.reply(token, body, &values.concat());
+    }
+
+    /// Asks for the permit to build a response that exceeds the memory budget.
+    #[doc(hidden)]
+    fn permit_large_response(&mut self) -> Option<LargeResponse> {
+        None
+    }
 }
 
 /// An effect as data, for tests and the simulator.

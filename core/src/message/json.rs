@@ -8,6 +8,9 @@ mod request;
 mod response;
 
 pub use request::{LIST_LIMIT_DEFAULT, asked};
+pub(crate) use response::pieces::Piece;
+#[cfg(feature = "server")]
+pub(crate) use response::pieces::response_pieces;
 pub use response::response;
 use serde_json::{Map, Value};
 

@@ -1,11 +1,12 @@
 //! Requests with many parts: the answers to the parts are gathered until all are there.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use crate::{
     error::ErrorCode,
+    memory::LargeResponse,
     message::{ManyEntry, ObjectResponse, ResponseBody},
-    protocol::Token,
+    protocol::{Effects, Token},
 };
 
 /// The most parts of all requests under way: what is kept of each is much longer than a short key.
@@ -13,6 +14,9 @@ const PARTS_UNDER_WAY_MAX: usize = 1 << 20;
 
 /// So many full answers may be kept together until the last part of each is there.
 const ANSWERS_KEPT_MAX: usize = 4;
+
+/// From this size on, values that were copied together are sent without a further copy.
+pub(super) const OWNED_BYTES_MIN: usize = 1 << 20;
 
 /// The requests with many parts that are under way at a server.
 #[derive(Debug, Default)]
@@ -25,6 +29,8 @@ pub struct Gathers {
     value_bytes: usize,
     /// What the memory budget allows of those. One value may always exceed it.
     memory_bytes_max: Option<usize>,
+    /// The most bytes by which one request may exceed that.
+    permitted_bytes_max: usize,
 }
 
 #[derive(Debug)]
@@ -36,6 +42,8 @@ struct Gather {
     value_bytes_max: usize,
     /// Set for a delete by prefix: whether more keys follow.
     more_to_delete: Option<bool>,
+    /// Set once its values exceed the memory budget, with the bytes that the permit covers so far.
+    permit: Option<(LargeResponse, usize)>,
 }
 
 impl Gathers {
@@ -44,13 +52,20 @@ impl Gathers {
         self.memory_bytes_max = Some(bytes_max);
     }
 
+    /// Lets one request at a time exceed [`Self::limit_memory`] by up to this many bytes, if they are free.
+    #[doc(hidden)]
+    pub fn limit_excess(&mut self, bytes_max: usize) {
+        self.permitted_bytes_max = bytes_max;
+    }
+
     /// Begins a request with `parts` parts, at least one. Its answer has room for `value_bytes_max` bytes of values; a part
     /// whose value does not fit is refused as `OVERLOADED`, which has clients ask for that part again.
     pub fn open(&mut self, token: Token, parts: usize, value_bytes_max: usize) -> u64 {
         self.last += 1;
         self.parts += parts;
         let (missing, parts) = (parts, vec![None; parts]);
-        let gather = Gather { token, missing, parts, value_bytes: 0, value_bytes_max, more_to_delete: None };
+        let gather =
+            Gather { token, missing, parts, value_bytes: 0, value_bytes_max, more_to_delete: None, permit: None };
         self.open.insert(self.last, gather);
         self.last
     }
@@ -87,16 +102,74 @@ impl Gathers {
         body: &ResponseBody,
         value: &[u8],
     ) -> Option<(Token, ResponseBody, Vec<u8>)> {
+        self.insert(gather, index, body, Cow::Borrowed(value), false).map(Gather::into_response)
+    }
+
+    /// Adds the answer to a part, and replies once it was the last one missing. `is_permitted`: [`Self::permit`] covers the value.
+    pub(super) fn answer<M>(
+        &mut self,
+        effects: &mut impl Effects<M>,
+        (gather, index): (u64, u32),
+        body: &ResponseBody,
+        value: Cow<'_, [u8]>,
+        is_permitted: bool,
+    ) {
+        let is_permitted = is_permitted
+            || self.exceeded_by(value.len()).is_some() && self.permit(effects, gather, value.len()).is_some();
+        let Some(complete) = self.insert(gather, index, body, value, is_permitted) else { return };
+        if complete.value_bytes < OWNED_BYTES_MIN {
+            let (token, body, values) = complete.into_response();
+            return effects.reply(token, &body, &values);
+        }
+        let entry = |(body, value): (_, Vec<u8>)| (ManyEntry { body, value_bytes: value.len() as u32 }, value);
+        let (entries, values) = complete.parts.into_iter().flatten().map(entry).unzip();
+        let permit = complete.permit.map(|(permit, _)| permit);
+        effects.reply_owned(complete.token, &ResponseBody::Many(entries), values, permit);
+    }
+
+    /// Lets a request exceed the memory budget by `bytes` more, if it has or gets the permit, and the memory is free.
+    #[cold]
+    pub(super) fn permit<M>(
+        &mut self,
+        effects: &mut impl Effects<M>,
+        gather: u64,
+        bytes: usize,
+    ) -> Option<LargeResponse> {
+        let open = self.open.get_mut(&gather)?;
+        if open.permit.is_none() {
+            open.permit = effects.permit_large_response().map(|permit| (permit, 0));
+        }
+        let (permit, covered_bytes) = open.permit.as_mut()?;
+        if *covered_bytes + bytes > permit.bytes_max().min(self.permitted_bytes_max) {
+            return None;
+        }
+        *covered_bytes += bytes;
+        Some(permit.clone())
+    }
+
+    /// Returns the memory budget, if a further value of this size exceeds it.
+    fn exceeded_by(&self, bytes: usize) -> Option<usize> {
+        self.memory_bytes_max.filter(|max| bytes > 0 && self.value_bytes > 0 && self.value_bytes + bytes > *max)
+    }
+
+    /// Stores the answer to a part. Returns the request once it is complete.
+    fn insert(
+        &mut self,
+        gather: u64,
+        index: u32,
+        body: &ResponseBody,
+        value: Cow<'_, [u8]>,
+        is_permitted: bool,
+    ) -> Option<Gather> {
+        let exceeded = self.exceeded_by(value.len()).filter(|_| !is_permitted);
         let open = self.open.get_mut(&gather)?;
         let part = open.parts.get_mut(index as usize)?;
         let is_full = open.value_bytes + value.len() > open.value_bytes_max
             || self.value_bytes + value.len() > open.value_bytes_max.saturating_mul(ANSWERS_KEPT_MAX);
-        let exceeded =
-            self.memory_bytes_max.filter(|max| self.value_bytes > 0 && self.value_bytes + value.len() > *max);
         let answer = if (is_full || exceeded.is_some()) && !value.is_empty() {
             (refuse_part(exceeded.unwrap_or(open.value_bytes_max)), Vec::new())
         } else {
-            (body.clone(), value.to_vec())
+            (body.clone(), value.into_owned())
         };
         open.value_bytes += answer.1.len();
         self.value_bytes += answer.1.len();
@@ -106,11 +179,18 @@ impl Gathers {
         if open.missing > 0 {
             return None;
         }
-        let Gather { token, parts, value_bytes, more_to_delete, .. } = self.open.remove(&gather)?;
-        self.parts -= parts.len();
-        self.value_bytes -= value_bytes;
+        let complete = self.open.remove(&gather)?;
+        self.parts -= complete.parts.len();
+        self.value_bytes -= complete.value_bytes;
+        Some(complete)
+    }
+}
+
+impl Gather {
+    fn into_response(self) -> (Token, ResponseBody, Vec<u8>) {
+        let Self { token, parts, value_bytes, more_to_delete, .. } = self;
         if let Some(more) = more_to_delete {
-            return Some((token, count_deletes(parts.into_iter().flatten().map(|(body, _)| body), more), Vec::new()));
+            return (token, count_deletes(parts.into_iter().flatten().map(|(body, _)| body), more), Vec::new());
         }
         let mut entries = Vec::with_capacity(parts.len());
         let mut values = Vec::with_capacity(value_bytes);
@@ -118,7 +198,7 @@ impl Gathers {
             entries.push(ManyEntry { body, value_bytes: value.len() as u32 });
             values.extend_from_slice(&value);
         }
-        Some((token, ResponseBody::Many(entries), values))
+        (token, ResponseBody::Many(entries), values)
     }
 }
 

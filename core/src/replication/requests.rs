@@ -9,9 +9,13 @@ use crate::{
     error::ErrorCode,
     ids::RequestId,
     key::Key,
+    memory::LargeResponse,
     message::{Condition, ObjectRequest, Request, RequestBody, ResponseBody, SetEntry},
     protocol::{Effects, Token},
-    replication::{gather::Gathers, lists::List},
+    replication::{
+        gather::{Gathers, OWNED_BYTES_MIN},
+        lists::List,
+    },
     store::StoredEncoding,
 };
 
@@ -49,11 +53,40 @@ impl Asker {
     pub fn answer<M>(self, effects: &mut impl Effects<M>, gathers: &mut Gathers, body: &ResponseBody, value: &[u8]) {
         match self {
             Self::Client(token) => effects.reply(token, body, value),
+            Self::Part { gather, index } => gathers.answer(effects, (gather, index), body, value.into(), false),
+        }
+    }
+
+    /// Answers with a value that was copied together. `permit` is from [`Self::permit`].
+    #[doc(hidden)]
+    pub fn answer_owned<M>(
+        self,
+        effects: &mut impl Effects<M>,
+        gathers: &mut Gathers,
+        body: &ResponseBody,
+        value: Vec<u8>,
+        permit: Option<LargeResponse>,
+    ) {
+        match self {
+            Self::Client(token) if value.len() < OWNED_BYTES_MIN => effects.reply(token, body, &value),
+            Self::Client(token) => effects.reply_owned(token, body, vec![value], permit),
             Self::Part { gather, index } => {
-                if let Some((token, body, value)) = gathers.add(gather, index, body, value) {
-                    effects.reply(token, &body, &value);
-                }
+                gathers.answer(effects, (gather, index), body, value.into(), permit.is_some())
             }
+        }
+    }
+
+    /// Returns the permit for a value that exceeds the memory budget, unless another response has it or the memory is not free.
+    #[doc(hidden)]
+    pub fn permit<M>(
+        self,
+        effects: &mut impl Effects<M>,
+        gathers: &mut Gathers,
+        bytes: usize,
+    ) -> Option<LargeResponse> {
+        match self {
+            Self::Client(_) => effects.permit_large_response().filter(|permit| bytes <= permit.bytes_max()),
+            Self::Part { gather, .. } => gathers.permit(effects, gather, bytes),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod backpressure;
 mod expiry;
+mod long_responses;
 mod metrics;
 mod sending;
 

@@ -91,7 +91,8 @@ impl Io {
             connection.tls.iter_mut().for_each(|tls| tls.trim());
             connection.unread_age_s = if connection.has_output() { connection.unread_age_s + 1 } else { 0 };
         }
-        if !self.is_crowded() {
+        let holds_permit = |io: &mut Self, id| io.get(id).is_some_and(|one| one.outbox.has_permit());
+        if !self.is_crowded() && !self.connections.iter().flatten().any(|one| one.outbox.has_permit()) {
             return;
         }
         let ids = self.ids().into_iter();
@@ -99,7 +100,11 @@ impl Io {
         let mut stalled: Vec<_> = with_bytes.filter(|(bytes, age_s, _)| *bytes > 0 && *age_s > STALLED_S).collect();
         stalled.sort_unstable_by_key(|(bytes, ..)| *bytes);
         let mut closed = (0, 0);
-        while let Some((bytes, _, id)) = stalled.pop_if(|_| self.is_crowded()) {
+        while let Some((bytes, _, id)) = stalled.pop() {
+            // Other large responses wait for the permit.
+            if !self.is_crowded() && !holds_permit(self, id) {
+                continue;
+            }
             self.abort(id);
             closed = (closed.0 + 1, closed.1 + bytes);
         }
@@ -108,7 +113,7 @@ impl Io {
                 connections = closed.0,
                 bytes = closed.1,
                 "closed clients that have read nothing for {STALLED_S} s: unread responses exceed half of [limits] \
-                 unread_bytes_max"
+                 unread_bytes_max, or the memory budget"
             );
         }
     }

@@ -82,6 +82,7 @@ impl<S: Store> StarNode<S> {
         let replicas = (0..config.stars).map(|star| recalled(StarId(star))).collect();
         let mut shared = Shared { last_write: config.incarnation.first_number(), ..Shared::default() };
         shared.gathers.limit_memory(config.assembly_bytes_max);
+        shared.gathers.limit_excess(config.value_bytes_max);
         shared.slow.last_sounding = config.incarnation.first_number();
         let mut node = Self { config, shared, store, replicas, plane: None };
         node.begin_journal(&[]);

@@ -1,6 +1,7 @@
 //! Answers in JSON.
 
 mod object;
+pub(super) mod pieces;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Serialize;
@@ -20,11 +21,21 @@ pub fn response(body: &ResponseBody, value: &[u8], out: &mut Vec<u8>) {
 }
 
 fn write_body(body: &ResponseBody, value: &[u8], out: &mut Vec<u8>) {
+    write_body_with(body, value, out, |encoding, out| write_value(encoding, value, out));
+}
+
+/// `write_own_value` appends the field of a single value.
+fn write_body_with(
+    body: &ResponseBody,
+    value: &[u8],
+    out: &mut Vec<u8>,
+    write_own_value: impl FnOnce(Encoding, &mut Vec<u8>),
+) {
     match body {
         ResponseBody::Written { version } => write_text(out, &format!(r#"{{"status":"OK","version":{version}}}"#)),
         ResponseBody::Value { version, encoding } => {
             write_text(out, r#"{"status":"OK","#);
-            write_value(*encoding, value, out);
+            write_own_value(*encoding, out);
             write_text(out, &format!(r#","version":{version}}}"#));
         }
         ResponseBody::NotFound => write_text(out, r#"{"status":"NOT_FOUND"}"#),
@@ -50,7 +61,7 @@ fn write_body(body: &ResponseBody, value: &[u8], out: &mut Vec<u8>) {
         ResponseBody::Room(place) => write_fields(out, place),
         ResponseBody::Capacity(capacity) => write_fields(out, capacity),
         ResponseBody::Notices { notices, missed, next } => write_notices(notices, *missed, *next, out),
-        ResponseBody::Object(response) => object::write(response, value, out),
+        ResponseBody::Object(response) => object::write(response, value, out, write_own_value),
     }
 }
 

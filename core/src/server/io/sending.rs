@@ -11,7 +11,7 @@ use tracing::debug;
 use super::{Connection, ConnectionId, Io, JSON_REQUEST};
 use crate::{
     ids::ServerId,
-    memory::MemoryUsage,
+    memory::{LargeResponse, MemoryUsage},
     message::{
         ResponseBody, Wire,
         frame::{self, FrameKind},
@@ -244,6 +244,14 @@ impl<M: Wire> Effects<M> for Io {
             return self.respond(token, &adjusted, &[]);
         }
         self.respond(token, body, value);
+    }
+
+    fn reply_owned(&mut self, token: Token, body: &ResponseBody, values: Vec<Vec<u8>>, permit: Option<LargeResponse>) {
+        self.respond_owned(token, body, values, permit);
+    }
+
+    fn permit_large_response(&mut self) -> Option<LargeResponse> {
+        LargeResponse::try_acquire()
     }
 }
 

@@ -6,6 +6,7 @@ use std::iter::Peekable;
 
 use star_core::{
     error::{ASSEMBLY_REFUSED, ErrorCode},
+    memory::LargeResponse,
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ChunkRanges, ObjectInfo, Run, Trailer},
     protocol::Effects,
@@ -34,6 +35,8 @@ pub(crate) struct Assembly {
     bytes: Vec<u8>,
     /// The final length of `bytes`, which counts against the server's limit.
     pub(crate) wanted_bytes: usize,
+    /// Set if the read exceeds the memory budget.
+    permit: Option<LargeResponse>,
 }
 
 fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
@@ -95,25 +98,30 @@ impl Replica {
     ) {
         let wanted_bytes = (range.end - range.start) as usize;
         let NodeConfig { value_bytes_max, assembly_bytes_max, .. } = *cx.config;
-        let limit = value_bytes_max.min(assembly_bytes_max);
-        if wanted_bytes > limit {
-            let origin =
-                if limit == value_bytes_max { "[limits] value_bytes_max" } else { "the server's memory budget" };
+        if wanted_bytes > value_bytes_max {
             let text = format!(
-                "the response would have {wanted_bytes} bytes; the limit is {limit} ({origin}). Read the object in \
-                 ranges with READ, or with a client of release 0.1.2 or later"
+                "the response would have {wanted_bytes} bytes; the limit is {value_bytes_max} ([limits] value_bytes_max). Read the \
+                 object in ranges with READ, or with a client of release 0.1.2 or later"
             );
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
         }
-        if cx.shared.assembling_bytes + wanted_bytes > (BUFFERS_MAX * limit).min(assembly_bytes_max) {
-            let text = format!("server {} {ASSEMBLY_REFUSED}. Retry later", cx.config.name);
+        let total_bytes = cx.shared.assembling_bytes + wanted_bytes;
+        let fits_buffers = total_bytes <= BUFFERS_MAX * value_bytes_max;
+        let needs_permit = fits_buffers && total_bytes > assembly_bytes_max;
+        let permit =
+            needs_permit.then(|| read.asker.permit(cx.effects, &mut cx.shared.gathers, wanted_bytes)).flatten();
+        if !fits_buffers || needs_permit && permit.is_none() {
+            let text = format!(
+                "server {} {ASSEMBLY_REFUSED} for its free memory. Retry later, or read the object in ranges",
+                cx.config.name
+            );
             return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
         }
         cx.shared.assembling_bytes += wanted_bytes;
         let offset = range.start;
         let bytes = Vec::with_capacity(wanted_bytes);
         let left = ChunkRanges::new(runs, range).peekable();
-        self.assemble(cx, Assembly { read, info, offset, left, bytes, wanted_bytes });
+        self.assemble(cx, Assembly { read, info, offset, left, bytes, wanted_bytes, permit });
     }
 
     /// Copies the chunks that are in memory, and responds after the last one.
@@ -144,11 +152,14 @@ impl Replica {
             assembly.bytes.extend_from_slice(bytes);
             assembly.left.next();
         }
-        let Assembly { read, info, offset, bytes, wanted_bytes, .. } = assembly;
+        let Assembly { read, info, offset, bytes, wanted_bytes, permit, .. } = assembly;
         cx.shared.assembling_bytes -= wanted_bytes;
         if bytes.len() == wanted_bytes {
-            cx.answer(read.asker, &response(read.kind, info, offset), &bytes);
-        } else if is_current(cx.store, &read, &info) && self.serves(cx.me()) {
+            let body = response(read.kind, info, offset);
+            return read.asker.answer_owned(cx.effects, &mut cx.shared.gathers, &body, bytes, permit);
+        }
+        drop((bytes, permit));
+        if is_current(cx.store, &read, &info) && self.serves(cx.me()) {
             let text = format!("a chunk of {:?} is lost. Write the object again, or delete it", read.key);
             cx.answer(read.asker, &ResponseBody::error(ErrorCode::Damaged, text), &[]);
         } else {

@@ -1,19 +1,24 @@
 //! Encodes the JSON responses that describe objects.
 
-use super::{write_json, write_text, write_value};
+use super::{write_json, write_text};
 use crate::{
     message::ObjectResponse,
     object::{ListEntry, ObjectInfo},
     store::Encoding,
 };
 
-pub(super) fn write(response: &ObjectResponse, value: &[u8], out: &mut Vec<u8>) {
+pub(super) fn write(
+    response: &ObjectResponse,
+    value: &[u8],
+    out: &mut Vec<u8>,
+    write_value: impl FnOnce(Encoding, &mut Vec<u8>),
+) {
     write_text(out, r#"{"status":"OK","#);
     match response {
         ObjectResponse::Info(info) | ObjectResponse::Runs(info, _) => write_info(info, out),
         ObjectResponse::Bytes(info, offset) => {
             // A part of a JSON text may be another valid one.
-            write_value(if value.len() as u64 == info.size { info.encoding } else { Encoding::Raw }, value, out);
+            write_value(if value.len() as u64 == info.size { info.encoding } else { Encoding::Raw }, out);
             write_text(out, &format!(r#","offset":{offset},"length":{},"#, value.len()));
             write_info(info, out);
         }

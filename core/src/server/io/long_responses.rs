@@ -1,0 +1,49 @@
+//! Queues responses whose values the server has copied together, without a further copy.
+
+use bytes::Bytes;
+
+use super::{ConnectionId, Io, JSON_REQUEST};
+use crate::{
+    memory::LargeResponse,
+    message::{
+        ResponseBody,
+        frame::{self, FrameKind},
+        json::{self, Piece},
+        to_postcard,
+    },
+    protocol::Token,
+};
+
+impl Io {
+    /// Implements [`crate::protocol::Effects::reply_owned`].
+    pub(super) fn respond_owned(
+        &mut self,
+        token: Token,
+        body: &ResponseBody,
+        values: Vec<Vec<u8>>,
+        permit: Option<LargeResponse>,
+    ) {
+        let id = ConnectionId::from_token(token);
+        let value_bytes = values.iter().map(Vec::len).sum();
+        if let Some(refusal) = self.refuse_answer(body, value_bytes).filter(|_| permit.is_none()) {
+            return self.respond(token, &refusal, &[]);
+        }
+        self.record_response(token, body, value_bytes);
+        let Some(connection) = self.get(id) else { return };
+        connection.access.end_request(token.request);
+        let under_way = connection.under_way.min(1);
+        connection.under_way -= under_way;
+        let values: Vec<Bytes> = values.into_iter().map(Bytes::from).collect();
+        let (pieces, encoded_bytes) = if token.request == JSON_REQUEST {
+            json::response_pieces(body, &values)
+        } else {
+            let out = connection.outbox.open();
+            frame::encode_with(FrameKind::Response, token.request, value_bytes, out, |out| to_postcard(body, out));
+            (values.into_iter().map(Piece::Ready).collect(), value_bytes)
+        };
+        connection.outbox.push_response(pieces, encoded_bytes, value_bytes, permit);
+        self.under_way -= under_way;
+        self.count_unread(id);
+        self.mark_dirty(id);
+    }
+}
