@@ -137,29 +137,36 @@ pub(crate) struct Share {
     directory: PathBuf,
     /// The most stores that were there at once. A server that restarts must find its share unused.
     stores: u64,
+    /// The bytes that the store needs for what it cannot evict. 0 if a key index can move its keys to disk.
+    resident_bytes: Arc<AtomicU64>,
 }
 
 impl Share {
-    pub(crate) fn new(directory: PathBuf) -> Self {
+    pub(crate) fn new(directory: PathBuf, resident_bytes: Arc<AtomicU64>) -> Self {
         OWN_STORES.fetch_add(1, Relaxed);
-        Self { directory, stores: 1 }
+        Self { directory, stores: 1, resident_bytes }
     }
 
-    fn bytes(&mut self, machine: &Machine) -> u64 {
+    /// Returns how far the area may grow. It has `reserved_bytes`, and the whole file takes `file_bytes`.
+    fn limit(&mut self, machine: &Machine, reserved_bytes: u64, file_bytes: u64) -> u64 {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let files = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
         self.stores = self.stores.max(files.count() as u64);
-        (machine.budget() / self.stores).min(Budget::current().own_store_bytes() / self.own_stores())
+        let budget = Budget::current();
+        let limit = |store_bytes: u64, key_bytes: u64| {
+            let share_bytes = (machine.budget() / self.stores).min(store_bytes / self.own_stores());
+            let key_excess_bytes = Consumer::Keys.used_bytes().saturating_sub(key_bytes) / self.own_stores();
+            (reserved_bytes + share_bytes.saturating_sub(file_bytes)).saturating_sub(key_excess_bytes)
+        };
+        let by_share = limit(budget.own_store_bytes(), budget.share(Consumer::Keys));
+        // A smaller limit would free none of these bytes, and only refuse writes. So they go before the other shares.
+        let for_resident = limit(budget.share(Consumer::Store), budget.resident_key_bytes());
+        by_share.max(for_resident.min(self.resident_bytes.load(Relaxed)))
     }
 
     /// Returns how many stores share the process's budget.
     fn own_stores(&self) -> u64 {
         OWN_STORES.load(Relaxed).clamp(1, self.stores)
-    }
-
-    /// Returns this store's part of what the keys on the heap take beyond their own share.
-    fn key_excess_bytes(&self) -> u64 {
-        Consumer::Keys.used_bytes().saturating_sub(Budget::current().share(Consumer::Keys)) / self.own_stores()
     }
 }
 
@@ -191,8 +198,7 @@ impl Backing for Region {
         let Some(machine) = self.file.machine() else { return reserved_bytes };
         let limit = match (&mut self.share, need) {
             (Some(share), Need::Values) => {
-                let unused_bytes = share.bytes(&machine).saturating_sub(allocated_bytes(&self.file.file));
-                let by_share = (reserved_bytes + unused_bytes).saturating_sub(share.key_excess_bytes());
+                let by_share = share.limit(&machine, reserved_bytes, allocated_bytes(&self.file.file));
                 by_share.min(reserved_bytes.saturating_add(machine.available(need)))
             }
             _ => reserved_bytes.saturating_add(machine.available(Need::Essential)),

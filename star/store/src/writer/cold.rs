@@ -129,6 +129,11 @@ impl ColdKeys {
         !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()
     }
 
+    /// Returns whether keys move to disk when memory is short.
+    pub(super) fn may_evict_keys(&self) -> bool {
+        self.is_enabled.load(Relaxed) || !self.is_unused()
+    }
+
     pub(super) fn has_index(&self, star: StarId) -> bool {
         self.stars.get(&star).is_some_and(|index| index.tree.is_some())
     }

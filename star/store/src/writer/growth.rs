@@ -1,6 +1,14 @@
 //! A store of automatic size: its file is sparse, and its area, index and marks take memory as they fill.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use star_core::{Time, store::NoSpace};
 use tracing::info;
@@ -29,6 +37,9 @@ const HOMES_STEP_MAX: u64 = 1 << 16;
 const AHEAD_BYTES: u64 = 8 << 20;
 const AHEAD_ENTRIES: u64 = 1024;
 
+/// The space that a store without a key index needs beside its keys and small values: a value of the default limit, and the reserves.
+const HEADROOM_BYTES: u64 = 80 << 20;
+
 /// The time between two measurements of the machine, unless the store grows.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 
@@ -42,6 +53,8 @@ pub(super) struct Growth {
     is_index_stuck: bool,
     /// Whether the area could not grow at the last review.
     was_at_limit: bool,
+    /// Shared with the area's [`Share`].
+    resident_bytes: Arc<AtomicU64>,
 }
 
 /// Returns the geometry of a new store. An automatic one spans all that the machine has, so that it never needs another file.
@@ -122,7 +135,8 @@ impl MappedStore {
             self.index.table.at_least(Buckets { homes: 2 * self.index.reserved().homes, overflow: 0 });
         let tables_bytes = Table::bytes_of(0..homes + overflow).end + marks_at - self.geometry.pins_at;
         let inherited_bytes = self.reserved_bytes().saturating_sub(tables_bytes as u64 + self.marks.area_bytes());
-        let share = Some(Share::new(directory_of(&self.path).to_owned()));
+        let resident_bytes = Arc::<AtomicU64>::default();
+        let share = Some(Share::new(directory_of(&self.path).to_owned(), Arc::clone(&resident_bytes)));
         let area = Region { file: file.clone(), range: area_at..file_bytes, share, inherited_bytes };
         self.allocator.grow_from(Box::new(area), AREA_BYTES_MIN)?;
         self.growth = Some(Growth {
@@ -131,6 +145,7 @@ impl MappedStore {
             release: Release::Unscheduled,
             is_index_stuck: false,
             was_at_limit: false,
+            resident_bytes,
         });
         Ok(())
     }
@@ -194,8 +209,26 @@ impl MappedStore {
         free_bytes + self.evictable_bytes()
     }
 
+    /// Tells the store's share how much space the objects need that cannot be evicted.
+    #[cold]
+    fn publish_resident_bytes(&self) {
+        let Some(growth) = &self.growth else { return };
+        let bytes = if self.cold.may_evict_keys() || self.rebuild.is_some() {
+            0
+        } else if self.journaling.is_none() {
+            u64::MAX
+        } else {
+            // Pages of small blocks are partly empty.
+            self.tiering.key_bytes + self.tiering.key_bytes / 4 + HEADROOM_BYTES
+        };
+        growth.resident_bytes.store(bytes, Relaxed);
+    }
+
     /// Implements [`star_core::store::Store::reserve_ahead`] for a sparse file.
     pub(super) fn grow_ahead(&mut self, now: Time) -> bool {
+        if self.growth.as_ref().is_some_and(|growth| now >= growth.next_review) {
+            self.publish_resident_bytes();
+        }
         if let Some(growth) = self.growth.as_mut().filter(|growth| now >= growth.next_review) {
             growth.next_review = now + REVIEW_EVERY;
             growth.is_index_stuck = false;
