@@ -23,6 +23,8 @@ pub struct StorageStatus {
     pub moved: Vec<MovedStar>,
     /// The keys that are only on disk.
     pub key_index: KeyIndexStatus,
+    /// Whether the store is nearly full of keys and small values, which cannot move to disk while the key index is off.
+    pub is_memory_full: bool,
 }
 
 /// The key index of one write thread.

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod faults;
+mod full_store;
 mod outages;
 mod quorum;
 #[cfg(test)]
@@ -98,6 +99,8 @@ pub enum ProblemKind {
     Keys,
     /// A server's name resolves to another server.
     Address,
+    /// A server's memory is full, and writes have been refused.
+    StoreFull,
 }
 
 impl ProblemKind {

@@ -4,6 +4,9 @@ use serde::Serialize;
 
 use crate::format;
 
+/// The most that `[cluster] stars` allows.
+const STARS_MAX: u64 = 1024;
+
 /// The disks of one machine, and the stars that it holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Machine {
@@ -19,6 +22,12 @@ pub(crate) struct Capacity {
     free_bytes: u64,
     /// What a further server of the largest size would add at most. Zones may allow less.
     added_by_server_bytes: u64,
+    /// The space of the disks, all replicas counted, that no placement of so few stars can use.
+    unused_disk_bytes: u64,
+    #[serde(skip)]
+    disk_bytes: u64,
+    #[serde(skip)]
+    stars: u64,
     #[serde(skip)]
     largest_bytes: u64,
     #[serde(skip)]
@@ -46,6 +55,8 @@ impl Capacity {
         let mut sizes: Vec<u64> = machines.iter().map(|machine| machine.capacity_bytes).collect();
         let largest_bytes = sizes.iter().copied().max()?;
         let before = best_star_bytes(&sizes, stars, replicas);
+        let disk_bytes = sizes.iter().sum();
+        let unused_disk_bytes = unused_disk_bytes(&sizes, stars, replicas);
         sizes.push(largest_bytes);
         let added_by_server_bytes =
             best_star_bytes(&sizes, stars, replicas).saturating_sub(before).saturating_mul(stars);
@@ -59,6 +70,9 @@ impl Capacity {
             usable_bytes: least(|machine| machine.capacity_bytes)?,
             free_bytes: least(|machine| machine.free_bytes)?,
             added_by_server_bytes,
+            unused_disk_bytes,
+            disk_bytes,
+            stars,
             largest_bytes,
             limit,
         })
@@ -80,6 +94,27 @@ impl Capacity {
         };
         format!("usable space: {usable}, of which {free} is free. {growth}")
     }
+
+    /// Says so if more stars would use a tenth of the disks or more that these cannot.
+    pub(crate) fn few_stars_sentence(&self) -> Option<String> {
+        (self.unused_disk_bytes > 0 && self.unused_disk_bytes >= self.disk_bytes / 10).then(|| {
+            let [unused, all] = [self.unused_disk_bytes, self.disk_bytes].map(format::bytes);
+            format!(
+                "too few stars to use the disks: with {}, {unused} of {all} stay unused. Only a new cluster can have more: see \
+                 \"Move to more stars\" in docs/operate/deploy.md",
+                self.stars
+            )
+        })
+    }
+}
+
+/// Returns how much more of the disks the largest number of stars would use. Disks that are too unequal for the replicas do not count.
+fn unused_disk_bytes(sizes: &[u64], stars: u64, replicas: usize) -> u64 {
+    if replicas == 0 || sizes.len() <= replicas {
+        return 0;
+    }
+    let used_bytes = |stars: u64| best_star_bytes(sizes, stars, replicas).saturating_mul(stars * replicas as u64);
+    used_bytes(STARS_MAX).saturating_sub(used_bytes(stars))
 }
 
 /// Returns how large each star can get if the stars are placed as well as possible.
@@ -102,6 +137,22 @@ mod tests {
         };
         let capacity = Capacity::of(&machines.iter().map(machine).collect::<Vec<_>>(), stars, replicas).unwrap();
         (capacity.usable_bytes, capacity.added_by_server_bytes, capacity.limit)
+    }
+
+    #[test]
+    fn too_few_stars_are_named_with_the_space_that_more_would_use() {
+        const GIB: u64 = 1 << 30;
+        let sentence = |sizes: &[u64], stars, replicas| {
+            let machine = |gib: &u64| Machine { capacity_bytes: gib * GIB, free_bytes: 0, stars: 1 };
+            Capacity::of(&sizes.iter().map(machine).collect::<Vec<_>>(), stars, replicas).unwrap().few_stars_sentence()
+        };
+        let text = sentence(&[10; 16], 8, 3).unwrap();
+        assert!(text.contains("with 8, 40.0 GiB of 160.0 GiB stay unused"), "{text}");
+        assert_eq!(sentence(&[10; 20], 64, 3), None);
+        assert_eq!(sentence(&[10; 6], 8, 3), None);
+        assert_eq!(sentence(&[10; 20], 8, 0), None);
+        assert_eq!(sentence(&[10, 10, 100], 8, 3), None);
+        assert_eq!(sentence(&[10, 10, 100, 100], 8, 3), None);
     }
 
     #[test]

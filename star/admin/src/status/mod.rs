@@ -3,6 +3,7 @@
 mod arrivals;
 pub mod buckets;
 mod capacity;
+mod full_stores;
 mod health;
 pub mod memory;
 mod request;

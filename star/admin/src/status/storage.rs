@@ -17,6 +17,7 @@ use star_core::{
 use super::{
     ClusterStatus,
     capacity::{Capacity, Machine},
+    full_stores::FullStores,
     newest,
 };
 use crate::format;
@@ -49,12 +50,14 @@ pub struct Storage {
     /// The latest settings of the cluster that any server has read.
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
+    #[serde(skip)]
+    full_stores: FullStores,
 }
 
 impl Storage {
     /// Combines the statuses, which are the result of [`super::status_texts`].
     pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let mut storage = Self::default();
+        let mut storage = Self { full_stores: FullStores::of(cluster, texts), ..Self::default() };
         let mut machines = BTreeMap::<&str, Machine>::new();
         let mut waits = BTreeMap::<String, Wait>::new();
         let mut replicas = 0;
@@ -126,6 +129,7 @@ impl Storage {
 
     /// Replaces the advice for problems whose cause is a data disk, a key index, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
+        self.full_stores.report(health);
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
         let has_damaged_index =
             |name: &String| self.key_indexes.get(name).is_some_and(|index| !index.damaged_stars.is_empty());
@@ -157,6 +161,7 @@ impl Storage {
     /// Returns the sentences for `star status` and the console.
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
+        lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().map(wait_line));
         for (name, disks) in &self.disks {

@@ -1,0 +1,81 @@
+//! Tests a real server whose memory budget is small: stores that are mostly keys, and responses that exceed the budget.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use star_test_support::{Cluster, Place, Wire, wait_until};
+
+const BUDGET: &str = "[limits]\nmemory_bytes_max = \"128 MiB\"";
+
+/// That budget lets a server copy 8 MiB together.
+const OBJECT_BYTES: usize = 9 << 20;
+
+fn ask_until_final(wire: &mut Wire, request: &Value) -> Value {
+    let mut response = Value::Null;
+    wait_until("the response is final", || {
+        response = wire.ask(request);
+        let results = response["results"].as_array().into_iter().flatten();
+        results.chain([&response]).all(|result| result["retry"] != true)
+    });
+    response
+}
+
+/// Writes keys of 1,000 bytes, and returns whether all were accepted.
+fn write_keys(wire: &mut Wire, batch: usize) -> bool {
+    let entry = |number| json!({"key": format!("{batch:04}/{number:03}/{}", "k".repeat(991)), "value": "v"});
+    let response = ask_until_final(wire, &json!({"type": "SET", "entries": Vec::from_iter((0..500).map(entry))}));
+    response["results"].as_array().is_some_and(|results| results.iter().all(|result| result["status"] == "OK"))
+}
+
+#[test]
+fn keys_that_cannot_move_to_disk_do_not_shrink_the_store() {
+    let place = Place::new(1).with_capacity("0").with(BUDGET);
+    place.edit_config("[store]\n", "[store]\nkey_index = \"off\"\n");
+    let mut running = Cluster::serve(&place);
+    let mut wire = Wire::connect(&place.addrs[0]);
+    // They take 37 MiB of the heap, and more than that of the store's 64 MiB.
+    (0..74).for_each(|batch| assert!(write_keys(&mut wire, batch), "batch {batch} is refused"));
+    running.restart("a");
+    assert!(write_keys(&mut Wire::connect(&place.addrs[0]), 74));
+}
+
+#[test]
+fn the_status_reports_a_store_that_refuses_writes() {
+    for (sync, advice) in [("always", "run `star index on`, delete objects"), ("off", "; delete objects")] {
+        let settings = format!("[limits]\nvalue_bytes_max = \"64 KiB\"\n[journal]\nsync = \"{sync}\"");
+        let place = Place::new(1).with_capacity("2 MiB").with(&settings);
+        place.edit_config("[store]\n", "[store]\nkey_index = \"off\"\n");
+        let _running = Cluster::serve(&place);
+        let mut wire = Wire::connect(&place.addrs[0]);
+        assert!(!(0..10).all(|batch| write_keys(&mut wire, batch)));
+        let text = place.run(&["status", "--check"]).expect(5).stdout;
+        assert!(text.starts_with("Degraded: the memory of a is full") && text.contains(advice), "{text}");
+        place.run(&["delete", "--prefix", "000"]).expect(0);
+        wait_until("all is well", || place.run(&["status", "--check"]).code == Some(0));
+    }
+}
+
+#[test]
+fn json_clients_read_objects_that_exceed_the_budget_one_at_a_time() {
+    let place = Place::new(1).with(BUDGET);
+    let _running = Cluster::serve(&place);
+    let text = format!("\"\n\0{}", "x".repeat(OBJECT_BYTES));
+    fs::write(place.path().join("file"), &text).unwrap();
+    place.run(&["cp", "file", "star://long"]).expect(0);
+    place.run(&["set", "short", "value"]).expect(0);
+    let get = json!({"type": "GET", "key": "long"});
+
+    let mut first = Wire::connect(&place.addrs[0]);
+    first.send(&get).unwrap();
+    first.0.peek(&mut [0]).unwrap();
+    let mut second = Wire::connect(&place.addrs[0]);
+    assert_eq!(second.ask(&get)["code"], "OVERLOADED");
+    assert!(first.answer().unwrap()["value"] == text);
+
+    let read = ask_until_final(&mut second, &json!({"type": "READ", "key": "long", "offset": 1}));
+    assert!(read["value"] == text[1..]);
+    let many = ask_until_final(&mut second, &json!({"type": "GET", "keys": ["short", "long", "none", "long"]}));
+    let results = &many["results"];
+    assert!(results[0]["value"] == "value" && results[2]["status"] == "NOT_FOUND");
+    assert!(results[1]["value"] == text && results[3]["value"] == text);
+}
