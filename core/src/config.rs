@@ -14,6 +14,7 @@ mod level;
 mod paths;
 mod sections;
 mod security;
+mod stars;
 mod text;
 pub mod units;
 mod warnings;
@@ -35,6 +36,8 @@ pub use sections::{
     LogConfig, LogFormat, ReaderIo, ReplicationConfig, Route, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
 };
 use serde::{Deserialize, Serialize};
+#[doc(hidden)]
+pub use stars::StarsSetting;
 
 use crate::security::KEY_FILE_VARIABLE;
 
@@ -49,6 +52,7 @@ pub const ENV_PREFIX: &str = "STAR_";
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// The cluster and its servers.
+    #[serde(default = "cluster_section::absent")]
     pub cluster: ClusterConfig,
     /// How much a server takes.
     pub limits: LimitsConfig,

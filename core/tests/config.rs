@@ -30,7 +30,8 @@ fn the_sample_is_the_defaults_and_names_every_key() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config.toml");
     assert_eq!(Config::load(Some(&path), std::iter::empty(), &[]).unwrap(), Config::default());
 
-    let sample: toml::Table = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
+    let text = std::fs::read_to_string(path).unwrap().replace("\n# stars = ", "\nstars = ");
+    let sample: toml::Table = toml::from_str(&text).unwrap();
     let keys = |table: &toml::Table| -> Vec<String> {
         let sections = table.iter().map(|(section, content)| (section, content.as_table().unwrap()));
         sections.flat_map(|(section, content)| content.keys().map(move |key| format!("{section}.{key}"))).collect()
@@ -46,6 +47,21 @@ fn no_file_and_an_empty_file_mean_the_defaults() {
     assert_eq!(load("", &[], &[]).unwrap(), Config::default());
     assert_eq!(load("[limits]\n[log]\n", &[], &[]).unwrap(), Config::default());
     Config::default().validate().unwrap();
+}
+
+#[test]
+fn only_a_number_of_stars_that_is_given_is_fixed() {
+    let stars = |config: Config| (config.cluster.fixed_stars(), config.cluster.stars_of_new_cluster());
+    assert_eq!(stars(load("", &[], &[]).unwrap()), (None, 8));
+    let mut config = load("cluster.replicas = 3", &[], &[]).unwrap();
+    assert_eq!(stars(config.clone()), (None, 64));
+    config.cluster.stars = 4;
+    assert_eq!(stars(config), (Some(4), 4));
+    assert_eq!(stars(load("cluster.replicas = 3", &[], &[("cluster.stars", "8")]).unwrap()), (Some(8), 8));
+    let mut config = Config::default();
+    assert_eq!(load("cluster.stars = 8", &[], &[]).unwrap(), config);
+    config.cluster.replicas = 3;
+    assert_eq!(stars(config), (Some(8), 8));
 }
 
 #[test]

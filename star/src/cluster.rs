@@ -233,6 +233,7 @@ fn options(
         allows_faults: false,
         records_metrics: true,
         memory_bytes_max: 0,
+        adopts_stars: false,
     }
 }
 

@@ -105,7 +105,7 @@ impl Config {
         range("server.writers", writers, 1..=64)?;
         let servers = cluster.servers.len();
         let members = if cluster.replicas == 0 { servers } else { servers.min(cluster.replicas.into()) };
-        let places = usize::from(cluster.stars) * members;
+        let places = usize::from(cluster.stars_of_new_cluster()) * members;
         ensure("server.writers", writers == 1 || writers * servers <= places, || {
             format!(
                 "{writers} write threads on each of {servers} servers need one replica each, but there are only \

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::ClusterConfig;
+use super::{ClusterConfig, StarsSetting, stars::DEFAULT_STARS};
 use crate::cluster::ServerInfo;
 
 #[derive(Serialize, Deserialize)]
@@ -14,7 +14,7 @@ pub(super) struct ClusterSection {
     name: String,
     servers: Vec<ServerEntry>,
     listen: String,
-    stars: u16,
+    stars: Option<u16>,
     replicas: u16,
     keys_directory: PathBuf,
 }
@@ -30,18 +30,25 @@ struct ServerEntry {
 
 impl Default for ClusterSection {
     fn default() -> Self {
-        ClusterConfig::default().into()
+        Self { stars: None, ..ClusterConfig::default().into() }
     }
 }
 
 impl From<ClusterConfig> for ClusterSection {
     fn from(config: ClusterConfig) -> Self {
-        let ClusterConfig { name, servers, zones, listen, stars, replicas, keys_directory } = config;
+        let ClusterConfig { name, servers, zones, listen, stars, replicas, keys_directory, stars_setting: _ } = config;
         let entry = |ServerInfo { name, addr }| {
             let zone = zones.get(&name).cloned().unwrap_or_default();
             ServerEntry { name, addr, zone }
         };
-        Self { name, servers: servers.into_iter().map(entry).collect(), listen, stars, replicas, keys_directory }
+        Self {
+            name,
+            servers: servers.into_iter().map(entry).collect(),
+            listen,
+            stars: Some(stars),
+            replicas,
+            keys_directory,
+        }
     }
 }
 
@@ -51,6 +58,13 @@ impl From<ClusterSection> for ClusterConfig {
         let with_zone = servers.iter().filter(|entry| !entry.zone.is_empty());
         let zones = with_zone.map(|entry| (entry.name.clone(), entry.zone.clone())).collect();
         let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
-        Self { name, servers, zones, listen, stars, replicas, keys_directory }
+        let stars_setting = StarsSetting { is_unset: stars.is_none() };
+        let stars = stars.unwrap_or(DEFAULT_STARS);
+        Self { name, servers, zones, listen, stars, replicas, keys_directory, stars_setting }
     }
+}
+
+/// Returns the settings of a configuration that lacks the section.
+pub(super) fn absent() -> ClusterConfig {
+    ClusterSection::default().into()
 }

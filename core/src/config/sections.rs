@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyIndexMode, cluster_section::ClusterSection, units};
+use super::{KeyIndexMode, StarsSetting, cluster_section::ClusterSection, stars::DEFAULT_STARS, units};
 pub use crate::store::{GroupAccess, ReaderIo};
 use crate::{
     cluster::ServerInfo,
@@ -26,12 +26,15 @@ pub struct ClusterConfig {
     /// Where a server listens, if not at its address: a host, or `host:port` where one server runs with this configuration.
     /// Empty: at its address.
     pub listen: String,
-    /// Replication groups, 1 to 1024; fixed when the cluster is made.
+    /// Replication groups, 1 to 1024; fixed when the cluster is made. If a loaded configuration does not set it, this is 8, and servers
+    /// use their cluster's number.
     pub stars: u16,
     /// Members of each star; 0 for all servers. With fewer servers, all are members.
     pub replicas: u16,
     /// The key folder, which need not exist: see [`super::Config::key_folder`].
     pub keys_directory: PathBuf,
+    #[doc(hidden)]
+    pub stars_setting: StarsSetting,
 }
 
 impl Default for ClusterConfig {
@@ -43,9 +46,10 @@ impl Default for ClusterConfig {
             servers,
             zones: BTreeMap::new(),
             listen: String::new(),
-            stars: 8,
+            stars: DEFAULT_STARS,
             replicas: 0,
             keys_directory: PathBuf::new(),
+            stars_setting: StarsSetting::default(),
         }
     }
 }

@@ -12,9 +12,8 @@ servers: 3
 # Sections of config.toml. The chart sets the servers, the addresses and the directories.
 config:
   cluster:
-    # The name and the number of stars (shards) cannot change later.
+    # The name cannot change later. Nor can `stars`: a new cluster gets 64 unless you set it, and an existing one keeps its number.
     name: star
-    stars: 8
     # A new value takes effect when the last server has restarted with it.
     replicas: 3
 

@@ -131,7 +131,7 @@ fn a_server_that_would_not_wait_for_an_absent_one_uses_the_clusters_time() {
 #[test]
 fn a_running_server_restores_lost_settings_on_redis() {
     let redis = RedisServer::start("");
-    let place = with_redis(Place::new(1), &redis).with_cluster("replicas = 1");
+    let place = with_redis(Place::new(1), &redis).with_cluster("replicas = 1\nstars = 8");
     let _running = Cluster::serve(&place);
     place.run(&["server", "settings", "--replicas", "3"]).expect(0);
     wait_until("the server has the value", || settings(&place)["values"][REPLICAS] == 3);

@@ -111,13 +111,15 @@ fn configuration_reference(config: &str) -> String {
     let mut parts = vec![REFERENCE_HEADING.to_owned()];
     let mut section = "";
     let is_list = |line: &str| line.starts_with("#   ");
+    let is_unset_key = |line: &str| line.starts_with("# stars = ");
     for paragraph in config.trim_end().split("\n\n") {
-        let (comment, mut setting): (Vec<_>, Vec<_>) = paragraph.lines().partition(|line| line.starts_with('#'));
+        let (comment, mut setting): (Vec<_>, Vec<_>) =
+            paragraph.lines().partition(|line| line.starts_with('#') && !is_unset_key(line));
         if setting.first().is_some_and(|line| line.starts_with('[')) {
             section = setting.remove(0).trim_matches(['[', ']']);
             parts.push(format!("## {section}"));
         }
-        if let Some((key, _)) = setting.first().and_then(|line| line.split_once(" = ")) {
+        if let Some((key, _)) = setting.first().and_then(|line| line.trim_start_matches("# ").split_once(" = ")) {
             parts.push(format!("### `{section}.{key}`\n\n```toml\n{}\n```", setting.join("\n")));
         }
         for lines in comment.chunk_by(|one, next| is_list(one) == is_list(next)) {

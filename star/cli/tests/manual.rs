@@ -78,7 +78,8 @@ fn the_zones_examples_work() {
         })
     };
     let store = "[store]\ndirectory = \"stores\"\ncapacity_bytes = \"64 MiB\"\n";
-    fs::write(place.path().join("config.toml"), localized("toml") + store).expect("a file");
+    // An eighth of the page's stars move in less time.
+    fs::write(place.path().join("config.toml"), localized("toml") + "stars = 8\n" + store).expect("a file");
     let program = star_program();
     let command_of = |command: &str| {
         let mut server = Command::new("env");
@@ -97,7 +98,7 @@ fn the_zones_examples_work() {
     running.spawn("e", command_of(serve));
     wait_until("the cluster serves", || place.run(&["set", "key", "value"]).code == Some(0));
     running.spawn("f", command_of(add));
-    let example = localized("console");
+    let example = localized("console").replace("... 32 ...", "... 4 ...");
     let (command, expected) = example.trim_start_matches("$ ").split_once('\n').expect("a command and its output");
     wait_until("the list is as on the page", || {
         let output = place.shell(command);

@@ -163,7 +163,7 @@ fn a_later_survivor_that_an_old_control_file_lacks_supplies_the_objects() {
 
 #[test]
 fn a_recovery_needs_stopped_servers_and_consent_to_lose_a_star() {
-    let place = Place::new(3).with_cluster("replicas = 1");
+    let place = Place::new(3).with_cluster("replicas = 1\nstars = 8");
     let mut cluster = start(&place);
     let seen = set_all(&cluster, "before");
     let refusal = |cluster: &Cluster| recover(cluster, &["--others-stopped"]).expect(1).stderr;

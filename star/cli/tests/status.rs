@@ -98,7 +98,7 @@ fn a_server_is_asked_at_its_registered_address_if_the_configured_one_is_out_of_d
 fn waiting_stars_are_still_reported_after_an_outage_of_the_control_plane() {
     let place = Place::new(3);
     let mut servers = Cluster::serve_with(&place, |_, command| {
-        command.args(["--set", "cluster.replicas=1"]);
+        command.args(["--set", "cluster.replicas=1", "--set", "cluster.stars=8"]);
     });
     let is_reported = || {
         let status = status(&place);

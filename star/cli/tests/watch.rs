@@ -55,7 +55,7 @@ fn changes_are_printed_and_large_files_stored_in_place() {
 
 #[test]
 fn changes_of_all_servers_are_printed_also_while_one_is_drained() {
-    let place = Place::new(3).with_cluster("replicas = 1");
+    let place = Place::new(3).with_cluster("replicas = 1\nstars = 8");
     let _servers = Cluster::serve(&place);
     let mut watcher = Process::spawn(star(place.path(), &["watch", "k/", "--json"]));
     let mut notes = BufReader::new(watcher.stderr.take().expect("its notes"));

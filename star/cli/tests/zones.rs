@@ -62,8 +62,9 @@ fn replicas_are_spread_over_hosts_and_return_to_a_host_that_failed() {
 
 #[test]
 fn write_threads_are_in_the_zone_of_their_server() {
-    let place =
-        Place::new(4).with_cluster("replicas = 2").with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let place = Place::new(4)
+        .with_cluster("replicas = 2\nstars = 8")
+        .with("[server]\nwriters = 2\n[limits]\nvalue_bytes_max = \"1 MiB\"");
     let zone = |name: &str| ["east", "west"][number(name) / 2];
     for name in &place.names {
         let entry = format!("name = \"{name}\"");

@@ -9,6 +9,7 @@ mod follow;
 mod placement;
 mod plane;
 mod run;
+mod star_count;
 mod start_timeout;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,8 @@ use star_core::{
     security::Security,
     server::{Handle, Limits, Server},
 };
+#[doc(hidden)]
+pub use star_count::{OnOtherStars, read_star_count};
 use star_objstore::MappedStore;
 #[doc(hidden)]
 pub use start_timeout::StartTimeout;
@@ -169,13 +172,27 @@ impl<P: Hosted<Store = MappedStore>> Host<P> {
         protocol: impl FnOnce() -> P + Send + 'static,
         companions: impl FnOnce(&mut Server<P>) -> Companions + Send + 'static,
     ) -> Result<Self, HostError> {
+        Self::start_with_assumed_stars(listener, options, protocol, companions, None)
+    }
+
+    /// Like [`Self::start`]. With `on_other_stars`, a wrong number of stars is no failure: the server stops, and its replica of the
+    /// control plane continues.
+    #[doc(hidden)]
+    pub fn start_with_assumed_stars(
+        listener: TcpListener,
+        options: HostOptions,
+        protocol: impl FnOnce() -> P + Send + 'static,
+        companions: impl FnOnce(&mut Server<P>) -> Companions + Send + 'static,
+        on_other_stars: Option<OnOtherStars>,
+    ) -> Result<Self, HostError> {
         let name = options.name.clone();
         let addr = options.addr.clone().map_or_else(|| listener.local_addr().map(|addr| addr.to_string()), Ok)?;
         let (stop, report_failure) = (options.company.stop.clone(), options.company.failure.clone());
         let (stops, failure) = (stop.subscribe(), report_failure.subscribe());
         let limits = options.limits;
         let sudden_end = SuddenEnd(stops.clone(), report_failure.clone());
-        let run = Run { addr: addr.clone(), options, stops, report_failure };
+        let run =
+            Run { addr: addr.clone(), options, stops, report_failure, on_other_stars, has_other_stars: Arc::default() };
         let (handle, thread) = spawn_server(&name, listener, limits, async move |mut server| {
             let _sudden_end = sudden_end;
             let companions = companions(&mut server);

@@ -1,6 +1,15 @@
 //! One run of a server: the protocol's thread and the agent's thread, from their start to the removal of files.
 
-use std::{collections::BTreeMap, rc::Rc, sync::Arc, thread::JoinHandle, time::Duration};
+use std::{
+    collections::BTreeMap,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread::JoinHandle,
+    time::Duration,
+};
 
 use star_control::{
     AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing,
@@ -17,10 +26,11 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tracing::{Instrument, error, info, info_span, warn};
 
 use crate::{
-    Companions, HostOptions,
+    Companions, HostOptions, OnOtherStars,
     cleanup::{FileId, remove_journal, remove_store},
     follow::{Ending, Follow},
     placement::follow_document,
+    read_star_count,
 };
 
 /// What the server's threads work with.
@@ -30,6 +40,9 @@ pub(crate) struct Run {
     /// Whether the server is about to end.
     pub(crate) stops: watch::Receiver<bool>,
     pub(crate) report_failure: watch::Sender<Option<String>>,
+    pub(crate) on_other_stars: Option<OnOtherStars>,
+    /// Whether that was called.
+    pub(crate) has_other_stars: Arc<AtomicBool>,
 }
 
 /// What ties the agent to the server.
@@ -47,9 +60,12 @@ struct Agency {
 /// How often the size of the disks is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a server that cannot register tries to read the cluster's number of stars.
+const STAR_COUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
 impl Run {
     pub(crate) async fn serve<P: Hosted<Store = MappedStore>>(
-        self,
+        mut self,
         mut server: Server<P>,
         protocol: P,
         companions: Companions,
@@ -157,6 +173,9 @@ impl Run {
         let _ = stop_agent.send(());
         join_agent(agent);
         // Last, for the agent gives the lease back through it.
+        if self.has_other_stars.load(Relaxed) {
+            return;
+        }
         plane.stop();
         info!("stopped");
     }
@@ -175,7 +194,7 @@ impl Run {
 
     /// The agent's thread: registration, lease, views.
     fn start_agent<P: Hosted<Store = MappedStore>>(
-        &self,
+        &mut self,
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
@@ -231,6 +250,11 @@ impl Run {
         let (report_failure, journal) = (self.report_failure.clone(), options.journal_directory.clone());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let span = info_span!("agent", name = %options.name);
+        let on_other_stars = self.on_other_stars.take();
+        let has_other_stars = Arc::clone(&self.has_other_stars);
+        let plane = options.plane.client.clone();
+        let own_stars = options.plan.stars;
+        let stop = options.company.stop.clone();
         let work = async move {
             // A cluster that is founded with keys must require them before it has a document of its own.
             tokio::select! {
@@ -241,7 +265,15 @@ impl Run {
             }
             // The task ends with the runtime.
             drop(documents.map(|documents| tokio::spawn(documents.in_current_span())));
-            if let Err(error) = run_agent(agent, stops).await {
+            let outcome = run_agent(agent, stops).await;
+            if let (Err(AgentError::Mismatch(_)), Some(report)) = (&outcome, on_other_stars)
+                && let Some(stars) = read_star_count(&plane, STAR_COUNT_TIMEOUT).await
+                && stars != own_stars
+            {
+                has_other_stars.store(true, Relaxed);
+                stop.send_replace(true);
+                report(stars);
+            } else if let Err(error) = outcome {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())
                     && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())

@@ -99,14 +99,14 @@ pub(super) fn options(directory: &Path, syncs_soon: bool) -> JournalOptions {
 
 /// Rebuilds the node from its journal. A new journal imports the objects of an existing mapped store.
 pub(super) fn open_with_journal(
-    options: &JournalOptions,
+    mut journal: Journal,
     mut config: NodeConfig,
     store: &Options,
     lose_objects: bool,
     waker: Waker,
 ) -> Result<OpenedNode, StartError> {
     config.is_durable = true;
-    let mut journal = open_checked(options, config.stars, lose_objects)?;
+    let options = &journal.options().clone();
     let is_durable = journal.is_on_disk();
     let hold = journal.hold_value_files();
     let (report, failing) = watch::channel(None);
@@ -202,13 +202,16 @@ fn sync_incarnation(mut opened: OpenedNode) -> Result<OpenedNode, StartError> {
     })))
 }
 
-/// Opens a journal, and checks its number of stars. An unusable journal is set aside only if the operator has given up its objects.
-fn open_checked(options: &JournalOptions, stars: u16, lose_objects: bool) -> Result<Journal, JournalError> {
+/// Opens a journal, and checks a configured number of stars. An unusable journal is set aside only if the operator has given up its objects.
+pub(super) fn open_checked(
+    options: &JournalOptions,
+    stars: Option<u16>,
+    lose_objects: bool,
+) -> Result<Journal, JournalError> {
     let directory = options.directory.as_path();
     let opened = Journal::open(options.clone()).and_then(|journal| {
-        let stored = Recovered::first_cluster(journal.states().chain(journal.batches())).map(|state| state.stars.len());
-        match stored.filter(|stored| *stored != usize::from(stars)) {
-            Some(stored) => {
+        match super::stars::of_journal(&journal).zip(stars).filter(|(stored, stars)| stored != stars) {
+            Some((stored, stars)) => {
                 let what = format!(
                     "its cluster was created with {stored} stars, but {stars} are configured. The number cannot be changed: set \
                      [cluster] stars = {stored}"

@@ -1,6 +1,7 @@
 //! [`StarServer`]: one server of a cluster, on threads of its own; see [`star_host`].
 
 mod confirmation;
+mod hosts;
 mod journal;
 mod key_index;
 mod local;
@@ -11,26 +12,29 @@ mod prepared;
 mod readers;
 mod retirement;
 mod security;
+mod stars;
 mod trouble;
 mod writers;
 
-use std::{net::TcpListener, sync::Arc};
+use std::{
+    net::TcpListener,
+    sync::{Arc, mpsc},
+};
 
 use star_control::{ClusterState, ControlEvent};
 use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::Store};
-use star_host::{Companions, Company, ControlPlane, Host, HostError, PlaneAccess};
+use star_host::{Companions, ControlPlane, HostError, PlaneAccess};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::{
     confirmation::Confirmation,
+    hosts::{Finding, Hosts, Launcher},
     key_index::IndexSwitch,
     ports::Ports,
-    prepared::PreparedServer,
     retirement::Retirement,
     security::{KeyThread, ServerKeys},
-    writers::WriteThread,
 };
 pub use self::{
     options::{ServerOptions, StartError},
@@ -44,7 +48,7 @@ type Node = StarNode<MappedStore>;
 #[derive(Debug)]
 pub struct StarServer {
     /// One for each thread that writes, and those that hand over what an earlier start left. The first has the server's name.
-    hosts: Vec<Host<Node>>,
+    hosts: Hosts,
     failure: watch::Receiver<Option<String>>,
     /// After `hosts`, which serve clients while they stop.
     _keys: KeyThread,
@@ -87,47 +91,30 @@ impl StarServer {
         let mut ports = Ports::read(&options);
         let mut writers = writers::plan(options)?;
         let first = writers.remove(0);
-        let listeners = ports.bind(&mut writers, bound)?;
+        let mut listeners = ports.bind(&mut writers, bound)?;
         let mut plane = plane::join(&first.options, bound, &access, shared_settings)?;
         plane.is_shared = !writers.is_empty();
-        let mut all = Vec::new();
-        for (listener, writer) in listeners.into_iter().zip(writers) {
-            all.push((listener, writer, plane.beside_with(&control, &cluster, ttl, &access)?));
-        }
-        let keys_plane = plane.beside_with(&control, &cluster, ttl, &access)?.client;
-        all.insert(0, (listener, first, plane));
+        writers.insert(0, first);
+        listeners.insert(0, listener);
         let failure = watch::Sender::new(None);
-        // All are ready before one of them starts: a store that cannot be used keeps them all from it.
-        let prepare = |(listener, writer, plane): (_, WriteThread, _)| {
-            let WriteThread { machine, retires, .. } = &writer;
-            let (machine, retires, failure) = (machine.clone(), *retires, failure.clone());
-            let security = Arc::clone(&security);
-            PreparedServer::new(
-                listener,
-                writer,
-                plane,
-                Company { machine, retires, failure, security, ..Company::default() },
-            )
-        };
-        let prepared = all.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()?;
+        let launcher =
+            Launcher { writers, plane, control, cluster, lease_ttl: ttl, access, security, failure: failure.clone() };
+        let keys_plane = launcher.plane_client()?.client;
+        let prepared = launcher.prepare(listeners)?;
         // Only now is it certain that no other process runs as this server.
         ports.save();
         let keys = keys.start(keys_plane, failure.clone()).map_err(HostError::from)?;
-        let mut server = Self { hosts: Vec::new(), failure: failure.subscribe(), _keys: keys };
-        for one in prepared {
-            server.hosts.push(one.start()?);
-        }
-        Ok(server)
+        Ok(Self { failure: failure.subscribe(), hosts: Hosts::start(launcher, prepared)?, _keys: keys })
     }
 
     /// Returns the server's name.
     pub fn name(&self) -> &str {
-        self.hosts[0].name()
+        &self.hosts.name
     }
 
     /// Returns the address (`host:port`) at which clients and other servers reach this server.
     pub fn addr(&self) -> &str {
-        self.hosts[0].addr()
+        &self.hosts.addr
     }
 
     /// Returns a channel that receives the reason if the server stops because of a failure.
@@ -137,12 +124,12 @@ impl StarServer {
 
     /// Cuts the link to another server, in both directions. For tests only.
     pub fn fail_link(&self, to: ServerId) {
-        self.hosts.iter().for_each(|host| host.fail_link(to));
+        self.hosts.for_each(|host| host.fail_link(to));
     }
 
     /// Restores a link that [`Self::fail_link`] has cut.
     pub fn fix_link(&self, to: ServerId) {
-        self.hosts.iter().for_each(|host| host.fix_link(to));
+        self.hosts.for_each(|host| host.fix_link(to));
     }
 
     /// Hands the server's stars over to other servers where possible, releases its lease, and blocks until it has stopped.
@@ -153,8 +140,7 @@ impl StarServer {
 
 impl Drop for StarServer {
     fn drop(&mut self) {
-        // All of them at once, before the first is waited for.
-        self.hosts.iter().for_each(Host::ask_to_stop);
+        self.hosts.stop();
     }
 }
 
@@ -165,6 +151,7 @@ fn companions(
     retirement: Option<Retirement>,
     index_switch: Option<IndexSwitch>,
     confirmation: Option<Confirmation>,
+    mut findings: Option<mpsc::Sender<Finding>>,
 ) -> Companions {
     server.serve_local(Box::<local::StoreService>::default());
     let (report_trouble, trouble) = watch::channel(None);
@@ -174,6 +161,7 @@ fn companions(
         report_trouble.send_replace(warnings.update(event));
         if let ControlEvent::Cluster(cluster) = event {
             tell_of_full_stops(known.send_replace(Some(Arc::clone(cluster))).as_deref(), cluster);
+            findings.take().iter().for_each(|findings| Finding::Confirmed.report(findings));
             retirement.iter().for_each(|retirement| retirement.on_cluster_change(cluster));
             confirmation.iter().for_each(|confirmation| confirmation.on_cluster_change(cluster));
         }

@@ -102,6 +102,8 @@ pub struct ServerOptions {
     pub records_metrics: bool,
     /// The memory budget of the whole process. 0 leaves it as it is.
     pub memory_bytes_max: u64,
+    /// Whether the server takes the number of stars from its data or its cluster. That in `node` and `plan` is then for a new cluster.
+    pub adopts_stars: bool,
 }
 
 impl ServerOptions {
@@ -114,6 +116,7 @@ impl ServerOptions {
         };
         let (cluster, limits, replication) = (&config.cluster, &config.limits, &config.replication);
         let journal = Some(config.journal_directory().join(&cluster.name).join(name));
+        let stars = cluster.stars_of_new_cluster();
         Ok(Self {
             name: name.to_owned(),
             addr: servers[index].addr.clone(),
@@ -133,13 +136,13 @@ impl ServerOptions {
                 dirty_reads: replication.dirty_reads,
                 sessions_max: replication.sessions_max,
                 recent_bytes_max: limits.budget().share(star_core::memory::Consumer::Keys) as usize
-                    / usize::from(cluster.stars.max(1)),
+                    / usize::from(stars.max(1)),
                 session_age_max: Duration::from_millis(replication.session_age_ms_max),
                 copy_bytes_per_second: replication.copy_bytes_per_second,
                 catch_up_bytes_max: limits.budget().share(star_core::memory::Consumer::CatchUp),
                 assembly_bytes_max: limits.budget().assembly_bytes() as usize,
                 repair_after: Duration::from_millis(replication.repair_after_ms),
-                ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), cluster.stars)
+                ..NodeConfig::new(ServerId::default(), name, Incarnation::default(), stars)
             },
             limits: limits.server(),
             writers: config.server.writers,
@@ -175,7 +178,7 @@ impl ServerOptions {
             key_mode_file: Some(ServerMode::path(&config.control_directory().join(&cluster.name), name)),
             seeds: servers.clone(),
             plan: PlanConfig {
-                stars: cluster.stars,
+                stars,
                 initial_servers: servers.len(),
                 replicas: (cluster.replicas > 0).then_some(cluster.replicas.into()),
                 follow_alive: true,
@@ -188,6 +191,7 @@ impl ServerOptions {
             allows_faults: config.faults.allow,
             records_metrics: config.admin.request_metrics,
             memory_bytes_max: limits.memory_bytes_max,
+            adopts_stars: cluster.fixed_stars().is_none(),
         })
     }
 }

@@ -1,16 +1,19 @@
 //! The two phases of starting a server: open its store, journal and reader threads, then run it and register it with the cluster.
 
-use std::{net::TcpListener, sync::Arc};
+use std::{
+    net::TcpListener,
+    sync::{Arc, mpsc},
+};
 
-use star_control::{Claim, StoreFacts};
+use star_control::{Claim, Plane, StoreFacts};
 use star_core::server::{Server, make_room};
-use star_host::{Company, ControlPlane, Host, HostError, HostOptions, PlacementOptions, new_incarnation};
+use star_host::{Company, ControlPlane, Host, HostError, HostOptions, OnOtherStars, PlacementOptions, new_incarnation};
 use star_readers::Readers;
 use tracing::info;
 
 use super::{
-    Node, StartError, companions, confirmation::Confirmation, journal, key_index::IndexSwitch, readers,
-    retirement::Retirement, writers::WriteThread,
+    Node, StartError, companions, confirmation::Confirmation, hosts::Finding, journal, key_index::IndexSwitch, readers,
+    retirement::Retirement, stars, writers::WriteThread,
 };
 use crate::protocol::DropPolicy;
 
@@ -26,6 +29,8 @@ pub(super) struct PreparedServer {
     records_metrics: bool,
     index_switch: Option<IndexSwitch>,
     confirmation: Option<Confirmation>,
+    /// Set if the server has nothing that depends on its number of stars, and may take another.
+    findings: Option<mpsc::Sender<Finding>>,
 }
 
 impl PreparedServer {
@@ -35,8 +40,25 @@ impl PreparedServer {
         writer: WriteThread,
         plane: ControlPlane,
         company: Company,
+        plane_client: impl FnOnce() -> Result<Plane, HostError>,
+        findings: mpsc::Sender<Finding>,
     ) -> Result<Self, StartError> {
-        let options = writer.options;
+        let mut options = writer.options;
+        let journal = options.journal.as_ref().map(|directory| {
+            let mut journal = journal::options(directory, options.syncs_soon);
+            journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
+            journal.data_directories.clone_from(&options.data_directories);
+            journal.scrub_period = options.scrub_period;
+            journal::open_checked(&journal, (!options.adopts_stars).then_some(options.node.stars), options.lose_objects)
+        });
+        let journal = journal.transpose()?;
+        let mut has_bound_journal = false;
+        if options.adopts_stars
+            && let Some(stars) = stars::of_data(&options, journal.as_ref(), plane_client)?
+        {
+            options.set_stars(stars);
+            has_bound_journal = journal.is_some();
+        }
         let bound = listener.local_addr().map_err(HostError::from)?;
         let addr = options.told_addr(bound);
         let incarnation = new_incarnation();
@@ -61,13 +83,9 @@ impl PreparedServer {
             huge_pages: options.store_huge_pages,
         };
         let waker = journal::Waker::default();
-        let opened = match &options.journal {
-            Some(directory) => {
-                let mut journal = journal::options(directory, options.syncs_soon);
-                journal.scrub_bytes_per_second = options.scrub_bytes_per_second;
-                journal.data_directories = options.data_directories;
-                journal.scrub_period = options.scrub_period;
-                journal::open_with_journal(&journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
+        let opened = match journal {
+            Some(journal) => {
+                journal::open_with_journal(journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
             None => {
                 journal::check_unused(options.unused_journal.filter(|_| !options.lose_objects))?;
@@ -122,7 +140,9 @@ impl PreparedServer {
             allows_faults: options.allows_faults,
             company,
         };
+        let has_objects = host.store.objects > 0 && !options.lose_objects;
         Ok(Self {
+            findings: (options.adopts_stars && !has_bound_journal && !has_objects).then_some(findings),
             index_switch: IndexSwitch::configure(&node, options.key_index),
             confirmation: hold.map(|hold| Confirmation::new(&host, hold)),
             listener,
@@ -133,6 +153,18 @@ impl PreparedServer {
             has_auto_readers: options.readers == 0,
             records_metrics: options.records_metrics,
         })
+    }
+
+    pub(super) fn stars(&self) -> u16 {
+        self.host.plan.stars
+    }
+
+    pub(super) fn may_change_stars(&self) -> bool {
+        self.findings.is_some()
+    }
+
+    pub(super) fn copy_listener(&self) -> std::io::Result<TcpListener> {
+        self.listener.try_clone()
     }
 
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
@@ -147,7 +179,11 @@ impl PreparedServer {
             records_metrics,
             index_switch,
             confirmation,
+            findings,
         } = self;
+        let on_other_stars = findings
+            .clone()
+            .map(|findings| -> OnOtherStars { Box::new(move |stars| Finding::Other(stars).report(&findings)) });
         let plane = host.plane.clone();
         let retirement = Retirement::for_host(&host);
         let companions = move |server: &mut Server<Node>| {
@@ -162,8 +198,8 @@ impl PreparedServer {
             if records_metrics {
                 server.record_metrics();
             }
-            companions(server, plane, retirement, index_switch, confirmation)
+            companions(server, plane, retirement, index_switch, confirmation, findings)
         };
-        Host::start(listener, host, move || node, companions)
+        Host::start_with_assumed_stars(listener, host, move || node, companions, on_other_stars)
     }
 }

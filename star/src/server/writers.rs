@@ -19,7 +19,7 @@ use super::options::{ServerOptions, StartError};
 const COPY_BYTES_MIN: u64 = 64 << 10;
 
 /// The settings of one write thread.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct WriteThread {
     pub(super) options: ServerOptions,
     /// The thread's number; 0 for the first.

@@ -170,6 +170,12 @@ impl StoreFile {
         &self.path
     }
 
+    /// Returns the number of stars. Unlike [`Self::stat`], it reads only the header.
+    #[doc(hidden)]
+    pub fn stars(&self) -> u16 {
+        self.geometry.stars
+    }
+
     /// What the file says of itself. Of a live one, not all numbers are of one moment.
     pub fn stat(&self) -> Stat {
         let (header, in_use) = (Header(&self.memory), self.in_use());

@@ -149,7 +149,7 @@ fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
         let is_up = active().filter(|line| split(&line.name).0 == *server).all(|line| line.own.is_some());
         out.add_with("star_cluster_server_up", "Whether a server responds.", &[("server", server)], u8::from(is_up));
     }
-    let stars = config.cluster.stars;
+    let stars = state.map_or_else(|| config.cluster.stars_of_new_cluster(), |state| state.stars.len() as u16);
     let voters = &health.voters;
     let unserved = (0..stars).filter(|star| !cluster.is_served(*star)).count();
     out.add("star_cluster_servers", "Servers that are not drained.", servers.len());

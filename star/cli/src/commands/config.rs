@@ -52,12 +52,18 @@ fn documented(config: &Config) -> String {
     let sections = |value: &Value| value.as_inline_table().cloned().unwrap_or_default();
     for ((section, value), (_, default)) in sections(&values).iter().zip(sections(&defaults).iter()) {
         for ((key, value), (_, default)) in sections(value).iter().zip(sections(default).iter()) {
-            if value.to_string() != default.to_string() {
+            if value.to_string() != default.to_string() && (section, key) != ("cluster", "stars") {
                 document[section][key] = toml_edit::value(value.clone());
             }
         }
     }
-    document.to_string()
+    // The file has only a comment for this key, because a number in it would bind the server.
+    let unset = format!("# stars = {}\n", Config::default().cluster.stars);
+    let line = match config.cluster.fixed_stars() {
+        Some(stars) => format!("stars = {stars}\n"),
+        None => format!("# stars = {}\n", config.cluster.stars_of_new_cluster()),
+    };
+    document.to_string().replacen(&unset, &line, 1)
 }
 
 #[cfg(test)]
@@ -68,8 +74,10 @@ mod tests {
 
     #[test]
     fn what_is_printed_is_the_configuration_again() {
-        assert_eq!(documented(&Config::default()), DOCUMENTED);
-        let mut config = Config::default();
+        let mut config = Config::load(None, std::iter::empty(), &[]).expect("the defaults");
+        assert_eq!(documented(&config), DOCUMENTED);
+        assert!(documented(&Config::default()).contains("\nstars = 8\n"));
+        config.cluster.stars = 4;
         config.cluster.servers.truncate(1);
         config.cluster.servers[0].addr = "node1:7000".to_owned();
         config.store.capacity_bytes = 1 << 30;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use star_control::{clock::PlaneClock, embedded::CarryError};
+use star_control::{ClusterState, clock::PlaneClock, document::CLUSTER_KEY, embedded::CarryError};
 use star_core::{Clock, Time};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::warn;
@@ -120,9 +120,21 @@ fn description(service: &Service) -> Description {
     Description {
         servers: sites.collect::<BTreeMap<_, _>>().into_iter().collect(),
         voters: service.voters().into_iter().map(|voter| voter.name).collect(),
-        settings: service.options.shared_settings.clone(),
+        settings: shared_settings(service),
         cluster: service.options.cluster.clone(),
     }
+}
+
+/// Returns the settings for a new server. The number of stars is the cluster's, which this server's configuration need not have.
+fn shared_settings(service: &Service) -> Vec<(String, u64)> {
+    let mut settings = service.options.shared_settings.clone();
+    let document = service.replica.lock().document(CLUSTER_KEY).cloned();
+    if let Some(Ok(state)) = document.map(|found| ClusterState::decode(&found.value))
+        && let Some((_, stars)) = settings.iter_mut().find(|(key, _)| key == "cluster.stars")
+    {
+        *stars = state.stars.len() as u64;
+    }
+    settings
 }
 
 /// `is_expected`: this server has called the sender, or the sender's log has this server's name at this address.

@@ -70,7 +70,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let lose_objects = consent == Consent::LoseObjects;
-    let options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
+    let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
+    options.set_stars(config::stars(&config));
     let server = StarServer::start_on(server_listener, options).map_err(|error| with_settings_hint(error.into()))?;
 
     let start = async {

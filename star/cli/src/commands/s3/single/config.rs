@@ -8,10 +8,11 @@ use crate::{args::GlobalArgs, error::CliError, settings};
 
 pub(super) const SERVER_NAME: &str = "a";
 
+/// The stars of a new data directory.
+const STARS: u16 = 2;
+
 /// Defaults that the user's variables and `--set` override.
-const DEFAULTS: [(&str, &str); 6] = [
-    // Existing data directories depend on this number.
-    ("STAR_CLUSTER__STARS", "2"),
+const DEFAULTS: [(&str, &str); 5] = [
     // The gateway reads the mapped store.
     ("STAR_SERVER__READER_IO", "off"),
     ("STAR_CLIENT__CONNECT_TIMEOUT_MS", "60 s"),
@@ -49,11 +50,20 @@ pub(super) fn load(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Resul
     let variables = DEFAULTS.into_iter().chain([sync, lease]).map(owned).chain(settings::variables());
     let overrides: Vec<_> = global.overrides.iter().cloned().chain(fixed.map(owned)).collect();
     let located = Config::locate(None, variables, &overrides)?;
+    // The number of stars limits the write threads.
+    let mut with_stars = located.config.clone();
+    with_stars.cluster.stars = stars(&with_stars);
+    with_stars.validate()?;
     if !is_temporary && located.config.journal.sync != SyncMode::Always {
         return Err(CliError::usage("--data syncs every write, but journal.sync is not \"always\"")
             .hint("omit `--set journal.sync`, and unset STAR_JOURNAL__SYNC"));
     }
     Ok(located)
+}
+
+/// Returns the number of stars, unless the data directory has another.
+pub(super) fn stars(config: &Config) -> u16 {
+    config.cluster.fixed_stars().unwrap_or(STARS)
 }
 
 /// Returns the file with which other commands find the server, its key folder and its journal.
@@ -64,13 +74,12 @@ pub(super) fn for_commands(config: &Config) -> String {
     let quoted = |path: &Path| serde_json::Value::from(path.to_string_lossy());
     format!(
         "# For `star --config FILE status` and other commands. `star s3 --single` rewrites this file at each start, and never reads it.\n\n\
-         [cluster]\nname = {:?}\nservers = {}\nstars = {}\nkeys_directory = {}\n\n\
+         [cluster]\nname = {:?}\nservers = {}\nkeys_directory = {}\n\n\
          [limits]\nkey_bytes_max = {}\nvalue_bytes_max = {}\n\n\
          [control]\nlease_ttl_ms = {}\nlease_drift_margin_ms = {}\n\n\
          [service]\ndirectory = {}\n",
         cluster.name,
         servers(&cluster.servers[0].addr),
-        cluster.stars,
         quoted(&directory.join(super::directory::KEY_FOLDER)),
         limits.key_bytes_max,
         limits.value_bytes_max,
