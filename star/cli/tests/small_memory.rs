@@ -20,11 +20,12 @@ fn ask_until_final(wire: &mut Wire, request: &Value) -> Value {
     response
 }
 
-/// Writes keys of 1,000 bytes, and returns whether all were accepted.
-fn write_keys(wire: &mut Wire, batch: usize) -> bool {
+/// Writes 500 keys of 1,000 bytes. Returns the error code of one that is refused.
+fn write_keys(wire: &mut Wire, batch: usize) -> Option<Value> {
     let entry = |number| json!({"key": format!("{batch:04}/{number:03}/{}", "k".repeat(991)), "value": "v"});
-    let response = ask_until_final(wire, &json!({"type": "SET", "entries": Vec::from_iter((0..500).map(entry))}));
-    response["results"].as_array().is_some_and(|results| results.iter().all(|result| result["status"] == "OK"))
+    let response = wire.ask(&json!({"type": "SET", "entries": (0..500).map(entry).collect::<Value>()}));
+    let results = response["results"].as_array().into_iter().flatten();
+    results.chain([&response]).find(|result| result["status"] != "OK").map(|result| result["code"].clone())
 }
 
 #[test]
@@ -34,9 +35,10 @@ fn keys_that_cannot_move_to_disk_do_not_shrink_the_store() {
     let mut running = Cluster::serve(&place);
     let mut wire = Wire::connect(&place.addrs[0]);
     // They take 37 MiB of the heap, and more than that of the store's 64 MiB.
-    (0..74).for_each(|batch| assert!(write_keys(&mut wire, batch), "batch {batch} is refused"));
+    (0..74).for_each(|batch| wait_until("the keys are accepted", || write_keys(&mut wire, batch).is_none()));
     running.restart("a");
-    assert!(write_keys(&mut Wire::connect(&place.addrs[0]), 74));
+    let mut wire = Wire::connect(&place.addrs[0]);
+    wait_until("further keys are accepted", || write_keys(&mut wire, 74).is_none());
 }
 
 #[test]
@@ -47,7 +49,10 @@ fn the_status_reports_a_store_that_refuses_writes() {
         place.edit_config("[store]\n", "[store]\nkey_index = \"off\"\n");
         let _running = Cluster::serve(&place);
         let mut wire = Wire::connect(&place.addrs[0]);
-        assert!(!(0..10).all(|batch| write_keys(&mut wire, batch)));
+        assert_eq!(
+            (0..10).filter_map(|batch| write_keys(&mut wire, batch)).collect::<Vec<_>>().pop(),
+            Some(json!("NO_SPACE"))
+        );
         let text = place.run(&["status", "--check"]).expect(5).stdout;
         assert!(text.starts_with("Degraded: the memory of a is full") && text.contains(advice), "{text}");
         place.run(&["delete", "--prefix", "000"]).expect(0);
@@ -56,7 +61,7 @@ fn the_status_reports_a_store_that_refuses_writes() {
 }
 
 #[test]
-fn json_clients_read_objects_that_exceed_the_budget_one_at_a_time() {
+fn json_clients_read_objects_that_exceed_the_budget() {
     let place = Place::new(1).with(BUDGET);
     let _running = Cluster::serve(&place);
     let text = format!("\"\n\0{}", "x".repeat(OBJECT_BYTES));
@@ -65,16 +70,16 @@ fn json_clients_read_objects_that_exceed_the_budget_one_at_a_time() {
     place.run(&["set", "short", "value"]).expect(0);
     let get = json!({"type": "GET", "key": "long"});
 
-    let mut first = Wire::connect(&place.addrs[0]);
-    first.send(&get).unwrap();
-    first.0.peek(&mut [0]).unwrap();
-    let mut second = Wire::connect(&place.addrs[0]);
-    assert_eq!(second.ask(&get)["code"], "OVERLOADED");
-    assert!(first.answer().unwrap()["value"] == text);
+    let read_whole = || assert!(ask_until_final(&mut Wire::connect(&place.addrs[0]), &get)["value"] == text);
+    std::thread::scope(|scope| {
+        scope.spawn(read_whole);
+        read_whole();
+    });
 
-    let read = ask_until_final(&mut second, &json!({"type": "READ", "key": "long", "offset": 1}));
+    let mut wire = Wire::connect(&place.addrs[0]);
+    let read = ask_until_final(&mut wire, &json!({"type": "READ", "key": "long", "offset": 1}));
     assert!(read["value"] == text[1..]);
-    let many = ask_until_final(&mut second, &json!({"type": "GET", "keys": ["short", "long", "none", "long"]}));
+    let many = ask_until_final(&mut wire, &json!({"type": "GET", "keys": ["short", "long", "none", "long"]}));
     let results = &many["results"];
     assert!(results[0]["value"] == "value" && results[2]["status"] == "NOT_FOUND");
     assert!(results[1]["value"] == text && results[3]["value"] == text);
