@@ -43,3 +43,18 @@ impl Drop for Permit {
         IS_TAKEN.store(false, Ordering::Release);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_one_permit_until_its_last_clone_is_dropped() {
+        let permit = LargeResponse::try_acquire().unwrap();
+        let clone = permit.clone();
+        drop(permit);
+        assert!(LargeResponse::try_acquire().is_none());
+        drop(clone);
+        assert!(LargeResponse::try_acquire().is_some());
+    }
+}
