@@ -246,6 +246,7 @@ impl Manager {
             for (process, health) in record.processes.iter().zip(&healths) {
                 if health.is_err() && statuses.iter().all(|status| status.name != process.name) {
                     stall.record_process(Clock.now(), process.identity.pid);
+                    stall.record_log(Clock.now(), &process.log);
                     all_answer = false;
                 }
             }

@@ -1,11 +1,21 @@
 //! The timeout of a program that waits for servers to start. It expires after a time without progress, however long the start takes.
 
-use std::{collections::BTreeMap, fs, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Read, Seek, SeekFrom},
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use star_core::{
     Time,
     status::{Readiness, ServerStatus},
 };
+use star_objstore::journal::Progress;
+
+/// The end of a log that is searched for a line of progress.
+const TAIL_BYTES: u64 = 8 << 10;
 
 /// A process has made progress once it has touched this many new pages. One that only waits touches a few now and then.
 const PAGE_FAULTS_MIN: u64 = 64;
@@ -20,12 +30,20 @@ pub struct StartTimeout {
     highest: BTreeMap<String, [u64; 5]>,
     /// The page faults of each process at its last progress.
     page_faults: BTreeMap<u32, u64>,
+    /// The last line of progress in each log.
+    lines: BTreeMap<PathBuf, String>,
 }
 
 impl StartTimeout {
     /// Returns a timeout that begins `now`.
     pub fn new(now: Time, timeout: Duration) -> Self {
-        Self { timeout, last_progress: now, highest: BTreeMap::new(), page_faults: BTreeMap::new() }
+        Self {
+            timeout,
+            last_progress: now,
+            highest: BTreeMap::new(),
+            page_faults: BTreeMap::new(),
+            lines: BTreeMap::new(),
+        }
     }
 
     /// Records a server's status. Progress is a first answer, a later stage, a further star, or more data while the server joins.
@@ -65,10 +83,29 @@ impl StartTimeout {
         }
     }
 
+    /// Records the log of a server that does not answer yet. A replay into a full store touches no new pages, but logs its progress.
+    #[doc(hidden)]
+    pub fn record_log(&mut self, now: Time, log: &Path) {
+        // An unreadable log shows no progress.
+        let Ok(Some(line)) = last_progress_line(log) else { return };
+        if self.lines.get(log) != Some(&line) {
+            self.lines.insert(log.to_owned(), line);
+            self.last_progress = now;
+        }
+    }
+
     /// Returns whether the timeout has passed since the last progress.
     pub fn has_expired(&self, now: Time) -> bool {
         now.since(self.last_progress) >= self.timeout
     }
+}
+
+fn last_progress_line(log: &Path) -> io::Result<Option<String>> {
+    let mut file = File::open(log)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+    let mut tail = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| line.contains(Progress::PREFIX)).map(str::to_owned))
 }
 
 /// Returns the sum of the minor and major page faults.
@@ -124,6 +161,20 @@ mod tests {
         timeout.record_process(at(100), shell.id());
         assert!(timeout.has_expired(at(117)));
         shell.wait().unwrap();
+    }
+
+    #[test]
+    fn only_new_lines_of_progress_count_in_a_log() {
+        let mut log = tempfile::NamedTempFile::new().unwrap();
+        let mut timeout = StartTimeout::new(at(0), TIMEOUT);
+        for step in 1..=300 {
+            assert!(!timeout.has_expired(at(29 * step)));
+            writeln!(log, "INFO {} replaying the log, {step} of 300 bytes", Progress::PREFIX).unwrap();
+            timeout.record_log(at(29 * step), log.path());
+        }
+        writeln!(log, "WARN something else").unwrap();
+        timeout.record_log(at(8_729), log.path());
+        assert!(timeout.has_expired(at(8_730)));
     }
 
     #[test]

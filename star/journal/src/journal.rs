@@ -110,6 +110,7 @@ impl Journal {
         let mut value_files = Vec::new();
         let mut checkpoint = Checkpoint::default();
         let mut checkpoints = Vec::new();
+        let mut progress = crate::Progress::new("verifying the snapshots", listing.names.len() as u64, "files");
         for name in &listing.names {
             let path = directory.path_of(*name);
             let failed = JournalError::io("read", &path);
@@ -121,6 +122,7 @@ impl Journal {
                 Name::SavedCheckpoint(file) => checkpoints.extend(Records::load(&directory, file).map_err(failed)?),
                 _ => {}
             }
+            progress.advance(1);
         }
         attach_indexes(&directory, &listing.names, access, &mut snapshots)?;
         checkpoints.extend(checkpoint.records.clone());

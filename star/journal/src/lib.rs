@@ -42,6 +42,8 @@ mod key_index;
 mod locate;
 #[doc(hidden)]
 pub mod pause;
+mod progress;
+mod replay_files;
 mod retention;
 mod scrub_position;
 mod scrubber;
@@ -73,6 +75,10 @@ pub use key_index::{
     CheckpointResult, INDEXED_KEY_BYTES_MAX, IndexChange, IndexJob, IndexReader, IndexResult, IndexTree, Interval,
     KeyRange, Record, RemovedKeys, ScanSource, Totals,
 };
+#[doc(hidden)]
+pub use progress::Progress;
+#[doc(hidden)]
+pub use replay_files::ReplayFiles;
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;
 pub use value_log::{

@@ -11,7 +11,8 @@ use star_core::{Clock, server::Handle, store::Store};
 use star_objstore::{
     MappedStore, Options,
     journal::{
-        DiskList, Event, FileHold, Journal, JournalError, JournalOptions, has_recoverable_data, is_given_up, put_aside,
+        DiskList, Event, FileHold, Journal, JournalError, JournalOptions, ReplayFiles, has_recoverable_data,
+        is_given_up, put_aside,
     },
 };
 use tokio::sync::watch;
@@ -130,11 +131,12 @@ pub(super) fn open_with_journal(
     journal.begin()?;
     let lacks_end = journal.lacks_end();
     // An existing mapped store is derived from the journal and may predate a reboot, so it is replaced.
-    let (mut node, recovered) = loop {
+    let (mut node, recovered, files) = loop {
+        let files = ReplayFiles::new(&journal);
         let (node, recovered) = replay(&journal, &config, store)?;
         let rejected = node.store().rejected_indexes();
         if rejected.is_empty() {
-            break (node, recovered);
+            break (node, recovered, files);
         }
         rejected.into_iter().for_each(|star| journal.reject_index(star));
     };
@@ -161,6 +163,7 @@ pub(super) fn open_with_journal(
     }
     let facts = JournalFacts { runs, cluster, lacks_end, lineage, logs };
     report_damage(&journal, &options.directory, &facts, lose_objects)?;
+    files.keep();
     node.store_mut().start_journal(journal, on_event)?;
     sync_incarnation(OpenedNode { node, found: None, facts: Some(facts), is_durable, failing: Some(failing), hold })
 }
@@ -168,7 +171,9 @@ pub(super) fn open_with_journal(
 fn replay(journal: &Journal, config: &NodeConfig, store: &Options) -> Result<(Node, Recovered), StartError> {
     MappedStore::rebuild(store, journal, |mapped| {
         let capacity_bytes = mapped.usage().capacity_bytes;
-        let recover = || StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log());
+        let recover = || {
+            StarNode::try_recover(Clock.now(), config.clone(), mapped, journal.states(), journal.log_with_progress())
+        };
         journal
             .with_read_ahead(Recovered::replayed_keys(journal.states(), journal.batches()), recover)
             .and_then(|(mut node, recovered)| add_damaged_snapshots(&mut node, journal).map(|()| (node, recovered)))

@@ -243,7 +243,7 @@ fn open_store(
             Ok((store, Some(found)))
         }
         Err(error) => match error.at_path() {
-            AtPath::Nothing => Ok((MappedStore::create(options)?, None)),
+            AtPath::Nothing => Ok((MappedStore::create_after_release(options)?, None)),
             AtPath::Refused if lose_objects => {
                 warn!(%path, %error, "the store is replaced by an empty one, because --lose-objects was given");
                 Ok((MappedStore::replace(options)?, None))

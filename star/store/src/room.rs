@@ -29,13 +29,17 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
             mib(left)
         )));
     }
-    match allocate(file, bytes) {
+    // A failing allocation would first fill the file system, at each attempt of a start that waits.
+    let is_short = is_in_memory
+        && fstatvfs(file).is_ok_and(|found| found.f_blocks > 0 && found.f_bavail * found.f_frsize < bytes as u64);
+    let allocated = if is_short { Err(ErrorKind::StorageFull.into()) } else { allocate(file, bytes) };
+    match allocated {
         Err(error) if error.kind() == ErrorKind::StorageFull => {
             let free = fstatvfs(file).map_or(0, |found| found.f_bavail * found.f_frsize);
             Err(full(&format!(
                 "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes (0 takes memory only as needed), or \
-                 use a larger file system for [store] directory (in a container, raise --shm-size). After a restart, \
-                 local clients and S3 gateways may still hold the previous store: restart them to free its space",
+                 use a larger file system for [store] directory (in a container, raise --shm-size). A local client keeps the \
+                 previous store while it holds one of its objects, or if it is older than 0.3.0: restart such clients",
                 mib(free),
                 mib(bytes as u64)
             )))

@@ -164,6 +164,7 @@ mod keys;
 mod moving;
 mod mutate;
 mod opening;
+mod previous_store;
 mod rebuild;
 mod release;
 mod reserve;

@@ -15,6 +15,18 @@ fn the_tests_of_memory_find_their_planted_bugs() {
 }
 
 #[test]
+fn the_tests_of_replays_find_their_planted_bugs() {
+    for (bug, test) in [
+        ("stubs-stay-displaced", "replay_cost::a_replay_of_several_stores"),
+        ("sweeps-unbounded", "replay_cost::refused_writes"),
+        ("replay-files-kept", "replay_cost::a_discarded_replay"),
+        ("replay-removes-old-files", "replay_cost::a_discarded_replay"),
+    ] {
+        assert_found(bug, test);
+    }
+}
+
+#[test]
 fn the_tests_of_the_key_index_find_their_planted_bugs() {
     let bugs = [
         ("index-damage-reads-as-absent", "cold_keys::damage::a_damaged_table_reads_as_damage"),

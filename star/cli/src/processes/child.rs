@@ -79,6 +79,10 @@ impl Child {
         if is_taken { Some((addr.port(), machine::holder(addr.port())?)) } else { None }
     }
 
+    pub(super) fn log(&self) -> &std::path::Path {
+        self.program.log()
+    }
+
     /// The last lines of the log, indented.
     pub(super) fn log_tail(&self) -> String {
         self.program.log_tail(TAIL_LINES)

@@ -88,6 +88,7 @@ impl Processes {
                 statuses.iter().for_each(|status| timeout.record_status(clock.now(), status));
                 if statuses.is_empty() {
                     timeout.record_process(clock.now(), child.pid());
+                    timeout.record_log(clock.now(), child.log());
                 }
             }
             if timeout.has_expired(clock.now()) {

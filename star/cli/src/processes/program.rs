@@ -62,6 +62,10 @@ impl Program {
         self.ended();
     }
 
+    pub(super) fn log(&self) -> &Path {
+        &self.log
+    }
+
     /// Returns the last lines of the log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
         tail(&self.log, lines)

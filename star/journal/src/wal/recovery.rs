@@ -143,10 +143,12 @@ impl Recovered {
     /// Loads the files of these numbers, which are in order. [`Recovered::assemble`] must follow.
     pub(crate) fn load(directory: &Directory, numbers: &[u64]) -> Result<Self, JournalError> {
         let mut log = Self::default();
+        let mut progress = crate::Progress::new("verifying the log", numbers.len() as u64, "files");
         for number in numbers {
             let known = log.damage.len();
             log.segments.push(Segment::load(directory, *number, &mut log.damage)?);
             log.damaged.extend((log.damage.len() > known).then_some(*number));
+            progress.advance(1);
         }
         Ok(log)
     }

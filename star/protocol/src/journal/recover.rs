@@ -114,9 +114,7 @@ impl<S: Store> StarNode<S> {
             let (replica, mut cx) = node.parts(star, &mut no_effects);
             replay.load_uncommitted(replica, &mut cx)?;
         }
-        if node.shared.counters.no_space > 0 {
-            return Err(RecoverError::StoreTooSmall);
-        }
+        node.check_space()?;
         let last = recovered.runs.iter().copied().max().filter(|last| *last >= node.config.incarnation);
         if let Some(last) = last {
             node.set_incarnation(last.after()); // The wall clock went backwards.
@@ -171,9 +169,17 @@ impl<S: Store> StarNode<S> {
                 records.push(next_record(&mut batch)?);
             }
             self.store.expect(records.iter().filter_map(|(record, _)| key_of(record)));
-            records.into_iter().try_for_each(|(record, value)| self.redo_record(record, value, recovered, replays))?;
+            for (record, value) in records {
+                self.redo_record(record, value, recovered, replays)?;
+                self.check_space()?;
+            }
         }
         Ok(())
+    }
+
+    /// Fails once the store has refused anything, because the replay's result is then useless.
+    fn check_space(&self) -> Result<(), RecoverError> {
+        if self.shared.counters.no_space > 0 { Err(RecoverError::StoreTooSmall) } else { Ok(()) }
     }
 
     fn redo_record<'b>(

@@ -134,6 +134,10 @@ fn recovery_tells_damage_from_a_store_that_is_too_small() {
     };
     assert_eq!(recover(1 << 20, &batches), None);
     assert_eq!(recover(1, &batches), Some(RecoverError::StoreTooSmall));
+    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
+    let log = [Some(&batches[..]), Some(&b"damaged"[..])].into_iter();
+    let error = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1), [].into_iter(), log).err();
+    assert_eq!(error, Some(RecoverError::StoreTooSmall), "nothing is read after the first refusal");
     assert!(matches!(recover(1 << 20, &batches[..batches.len() - 1]), Some(RecoverError::Damaged(_))));
 }
 

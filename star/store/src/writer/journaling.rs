@@ -14,7 +14,7 @@ use super::{
     MappedStore,
     snapshots::{ActiveSnapshot, COPIED_PER_WRITTEN},
 };
-use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Spot};
+use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Progress, Spot};
 use crate::{
     block::Block,
     checksum,
@@ -64,12 +64,13 @@ impl MappedStore {
         self.index.make_ready_for(&*self.memory, journal.count());
         let mut files = vec![BTreeSet::new(); self.keys.len()];
         let mut keys = vec![BTreeSet::new(); self.keys.len()];
+        let mut progress = journal.snapshot_progress();
         thread::scope(|scope| {
             let mut sorting = Vec::new();
             for (star, entries) in journal.objects_outside_indexes() {
                 // More stars than the cluster has are refused with the log.
                 let Some(files) = files.get_mut(usize::from(star.0)) else { break };
-                let names = self.restore_star(journal, entries, files)?;
+                let names = self.restore_star(journal, entries, files, &mut progress)?;
                 self.objects += names.len() as u64;
                 // Building the set in bulk from nearly sorted keys is much faster than inserting them one by one.
                 sorting.push((star, scope.spawn(|| BTreeSet::from_iter(names))));
@@ -96,6 +97,7 @@ impl MappedStore {
         journal: &Journal,
         mut entries: impl Iterator<Item = Result<Entry<'j>, JournalError>>,
         files: &mut BTreeSet<u32>,
+        progress: &mut Progress,
     ) -> Result<Vec<CompactString>, JournalError> {
         let mut names = Vec::new();
         let lengths = journal.values().lengths();
@@ -104,6 +106,7 @@ impl MappedStore {
             if chunk.is_empty() {
                 return Ok(names);
             }
+            progress.advance(chunk.len() as u64);
             // For a small object, the cache miss on its bucket costs more than all other work.
             chunk.iter().for_each(|entry| self.index.table.prefetch(&self.memory, entry.key.hash()));
             for Entry { key, encoding, version, body, trailer } in chunk {

@@ -61,14 +61,14 @@ impl MappedStore {
     /// the new one is made; where there is no room for both, it goes first.
     pub fn replace(options: &Options) -> Result<Self, OpenError> {
         match Self::create(options) {
-            Err(OpenError::Io { source, .. }) if is_for_want_of_room(&source) => {}
+            Err(error) if is_out_of_space(&error) => {}
             result => return result,
         }
         if let Some(old) = OldFile::claim(&options.path)? {
             old.supersede();
             fs::remove_file(&options.path).map_err(failed("remove", &options.path))?;
         }
-        Self::create(options)
+        Self::create_after_release(options)
     }
 
     /// An empty store whose file is in no place yet.
@@ -304,6 +304,10 @@ fn agree<T: PartialEq + ToString>(path: &Path, what: &'static str, wanted: &T, f
         return Ok(());
     }
     Err(OpenError::Mismatch { path: path.to_path_buf(), what, wanted: wanted.to_string(), found: found.to_string() })
+}
+
+pub(super) fn is_out_of_space(error: &OpenError) -> bool {
+    matches!(error, OpenError::Io { source, .. } if is_for_want_of_room(source))
 }
 
 fn is_for_want_of_room(error: &io::Error) -> bool {

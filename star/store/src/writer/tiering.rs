@@ -131,6 +131,10 @@ pub(super) struct Tiering {
     /// The number of pages that each clock hand has passed.
     front_hand: u64,
     back_hand: u64,
+    /// The pages that allocations have swept since the last review, less those that evictions have paid for.
+    sweep_debt: u64,
+    /// The keys whose stubs may be in the space for dirty marks, because the area was full.
+    displaced_stubs: Vec<Key>,
     /// Values that were fetched from disk, but not loaded into the store.
     fetch_cache: FetchCache,
     in_flight: RefCell<InFlight>,
@@ -315,6 +319,7 @@ impl MappedStore {
         let is_due = now >= self.tiering.next_review;
         if is_due {
             self.tiering.next_review = now + REVIEW_EVERY;
+            self.tiering.sweep_debt = 0;
             self.tiering.faults.expire(now);
             self.tiering.fetch_cache.review();
             self.tiering.measure_disk();

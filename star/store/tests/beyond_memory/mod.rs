@@ -8,6 +8,7 @@ mod disks;
 mod eviction;
 mod full_disk;
 mod references;
+mod replay_cost;
 mod restart;
 mod scans;
 mod server;

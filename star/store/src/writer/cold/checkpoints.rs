@@ -181,6 +181,7 @@ impl MappedStore {
                 self.cold.loads_fail_since = None;
                 self.cold.hand.idle_pages = 0;
                 self.cold.hand.paused_until = Time::ZERO;
+                self.cold.hand.exhausted_until = Time::ZERO;
                 if is_first {
                     self.announce_index(star);
                     info!(%star, "memory is short, so keys of this star move to an index on disk");

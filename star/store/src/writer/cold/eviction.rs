@@ -45,6 +45,8 @@ pub(super) struct Hand {
     /// The pages since the last eviction.
     pub(super) idle_pages: u64,
     pub(super) paused_until: Time,
+    /// Until then an allocation visits few blocks, because an earlier one has swept in vain.
+    pub(super) exhausted_until: Time,
 }
 
 impl MappedStore {
@@ -122,10 +124,14 @@ impl MappedStore {
         let mut result = None;
         if self.cold.trees().next().is_some() {
             self.cold.hand.idle_pages = 0;
-            self.sweep_keys(Some(kept), BLOCKS_PER_ALLOCATION, |store| {
+            let is_exhausted = Clock.now() < self.cold.hand.exhausted_until;
+            self.sweep_keys(Some(kept), if is_exhausted { BLOCKS_PER_TURN } else { BLOCKS_PER_ALLOCATION }, |store| {
                 result = attempt(store);
                 result.is_some()
             });
+            if result.is_none() && !is_exhausted {
+                self.cold.hand.exhausted_until = Clock.now() + PAUSE;
+            }
         }
         if result.is_none() && self.cold.is_enabled.load(Relaxed) {
             self.cold.is_out_of_memory = !self.fits_all_keys();

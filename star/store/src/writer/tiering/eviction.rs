@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::{Key, store::Store};
+use star_core::{Key, planted::is_planted, store::Store};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -29,7 +29,22 @@ const PAGE_COST: usize = 1024;
 /// The longest time that an allocation waits for evicted values to reach the disk. The server's thread is blocked meanwhile.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Allocations may sweep the area this often without evicting anything, until the next review. One allocation takes up to two rotations.
+const UNPAID_ROTATIONS: u64 = 4;
+
+/// The pages that an allocation may still sweep after that.
+const SWEPT_PAGES_MIN: u64 = 128;
+
+/// The most stubs that are remembered for a move into the area. Further ones stay among the dirty marks.
+const DISPLACED_STUBS_MAX: usize = 4096;
+
 impl MappedStore {
+    /// Returns how many pages the clock hands have passed, for tests of the cost of eviction.
+    #[doc(hidden)]
+    pub fn swept_pages(&self) -> u64 {
+        self.tiering.back_hand
+    }
+
     /// Returns the free bytes below which background eviction runs.
     pub(super) fn low_watermark(&self) -> u64 {
         self.allocator.limit_bytes() / FREE_DIVISOR
@@ -54,19 +69,22 @@ impl MappedStore {
     ) -> Option<usize> {
         self.handle_lost_files();
         let bytes = bytes as u64;
-        let area = self.allocator.area_bytes();
         if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
         }
         while self.allocator.free_bytes() < free_bytes && self.evict_on_probation(self.allocator.free_bytes() + bytes) {
+            self.move_displaced_stubs();
             if let Some(offset) = allocate(&mut self.allocator) {
                 return Some(offset);
             }
         }
-        let end = self.tiering.back_hand + 2 * area / PAGE_BYTES as u64;
+        let pages = self.allocator.area_bytes() / PAGE_BYTES as u64;
+        let debt = if is_planted("sweeps-unbounded") { 0 } else { self.tiering.sweep_debt };
+        let allowed = (UNPAID_ROTATIONS * pages).saturating_sub(debt).max(SWEPT_PAGES_MIN);
+        let end = self.tiering.back_hand + allowed.min(2 * pages);
         let mut time_left = if self.disk_trouble().is_some() { Duration::ZERO } else { EVICTION_TIMEOUT };
         let mut tried_with = 0;
-        while self.tiering.back_hand < end && self.allocator.free_bytes() < free_bytes {
+        while self.tiering.back_hand < end && self.allocator.free_bytes() < free_bytes && self.tiering.large_bytes > 0 {
             // Retry only after enough was freed, not after every small block.
             if self.allocator.free_bytes() >= bytes.max(tried_with + bytes / 4) {
                 tried_with = self.allocator.free_bytes();
@@ -74,7 +92,11 @@ impl MappedStore {
                     return Some(offset);
                 }
             }
-            if let Err(spot) = self.sweep(1) {
+            let before = self.tiering.back_hand;
+            let swept = self.sweep(1);
+            self.tiering.sweep_debt =
+                (self.tiering.sweep_debt + self.tiering.back_hand - before).min(UNPAID_ROTATIONS * pages);
+            if let Err(spot) = swept {
                 if time_left.is_zero() {
                     break;
                 }
@@ -97,6 +119,7 @@ impl MappedStore {
             } else {
                 spent += self.evict_page((self.tiering.back_hand % pages) as usize)?;
                 self.tiering.back_hand += 1;
+                self.move_displaced_stubs();
             }
             spent += PAGE_COST;
         }
@@ -194,11 +217,36 @@ impl MappedStore {
         let stub = Block::create(&self.memory, at, &key, block.told_encoding(), shape);
         self.fill_stub(stub, &key, written, (stored, &trailer), if block.is_changing() { CHANGING } else { 0 });
         Index::replace(&*self.memory, position, Slot::new(key.hash(), stub.at, false, true));
+        if in_area.is_none() && self.tiering.displaced_stubs.len() < DISPLACED_STUBS_MAX {
+            self.tiering.displaced_stubs.push(key);
+        }
+        self.tiering.sweep_debt = self.tiering.sweep_debt.saturating_sub((block.shape.total() / PAGE_COST) as u64);
         self.tiering.take_copy(block);
         self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
         self.tiering.evicted += 1;
         self.tiering.key_bytes += shape.total() as u64;
         self.free_block(block);
         Ok(stored.value_bytes as usize)
+    }
+
+    /// Moves stubs from the space for dirty marks into the area, before new values take what eviction has freed there.
+    ///
+    /// Otherwise they would fill that space, and no further value could be evicted from a full area.
+    fn move_displaced_stubs(&mut self) {
+        if is_planted("stubs-stay-displaced") {
+            return;
+        }
+        while let Some(key) = self.tiering.displaced_stubs.last() {
+            let found = self.find(key).filter(|(.., block)| block.is_evicted() && block.at < self.geometry.area_at);
+            if let Some((position, slot, stub)) = found {
+                let hash = key.hash();
+                let Some(offset) = self.allocator.allocate_beyond_limit(stub.shape.total()) else { return };
+                let at = self.geometry.area_at + offset;
+                self.memory.copy_within(stub.at, at, stub.shape.total());
+                Index::replace(&*self.memory, position, Slot::new(hash, at, slot.has_object(), slot.is_dirty()));
+                self.free_block(stub);
+            }
+            self.tiering.displaced_stubs.pop();
+        }
     }
 }

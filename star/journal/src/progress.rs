@@ -1,0 +1,61 @@
+//! Logs how far the reading or the replay of a journal has come.
+
+use std::time::Duration;
+
+use star_core::{Clock, Time, planted::test_variable};
+use tracing::info;
+
+use crate::Journal;
+
+/// The time between two lines.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The progress of one stage of a start. It logs only when work was done, so each line proves progress.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Progress {
+    stage: &'static str,
+    unit: &'static str,
+    done: u64,
+    total: u64,
+    interval: Duration,
+    logged_at: Time,
+}
+
+impl Progress {
+    /// The beginning of each line. Programs that wait for a server look for it in the log.
+    pub const PREFIX: &'static str = "loading the journal:";
+
+    /// Begins a stage that has `total` units of work.
+    pub fn new(stage: &'static str, total: u64, unit: &'static str) -> Self {
+        let interval = if test_variable("TEST_STAR_LOG_EACH_STEP").is_some() { Duration::ZERO } else { INTERVAL };
+        Self { stage, unit, done: 0, total, interval, logged_at: Clock.now() }
+    }
+
+    /// Records further work, and logs a line if one is due.
+    pub fn advance(&mut self, units: u64) {
+        self.done = (self.done + units).min(self.total);
+        let now = Clock.now();
+        if now.since(self.logged_at) >= self.interval {
+            self.logged_at = now;
+            info!("{} {}, {} of {} {}", Self::PREFIX, self.stage, self.done, self.total, self.unit);
+        }
+    }
+}
+
+impl Journal {
+    /// Returns [`Journal::log`], and logs the progress as it is consumed.
+    #[doc(hidden)]
+    pub fn log_with_progress(&self) -> impl Iterator<Item = Option<&[u8]>> {
+        let total = self.batches().map(|batch| batch.len() as u64).sum();
+        let mut progress = Progress::new("replaying the log", total, "bytes");
+        self.log().inspect(move |batch| progress.advance(batch.map_or(0, <[u8]>::len) as u64))
+    }
+
+    /// Begins the stage that loads [`Journal::objects_outside_indexes`].
+    #[doc(hidden)]
+    pub fn snapshot_progress(&self) -> Progress {
+        let plain = self.usable_snapshots().filter(|snapshot| snapshot.index.is_none());
+        Progress::new("restoring the snapshots", plain.map(|snapshot| snapshot.count).sum(), "objects")
+    }
+}
