@@ -402,6 +402,7 @@ impl Mapped {
         if readers.is_empty() {
             return Err(why.unwrap_or_else(|| "no server of the cluster reports a store file".to_owned()));
         }
+        readers.iter().for_each(Reader::unmap_when_retired);
         let store_set = (readers.len() > 1).then(|| Arc::new(StoreSet::new(readers.clone())));
         let reader = readers.pop().filter(|_| store_set.is_none());
         let mut opened = self.opened.lock();
@@ -456,7 +457,7 @@ fn copied(answer: Answer, value: Vec<u8>) -> Result<MappedRead<Object>, Reason> 
 
 impl Drop for Mapped {
     fn drop(&mut self) {
-        // Other threads let go of the file when they next read through a client, or end.
+        // Other threads unmap the file when they next read through a client, when they end, or when it is retired.
         let _ = HELD.try_with(|held| {
             let held = &mut *held.borrow_mut();
             if held.id == self.id {

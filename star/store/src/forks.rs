@@ -14,7 +14,10 @@ use std::{
     },
 };
 
-use crate::{pins::InheritedPins, reader::Left};
+use crate::{
+    pins::InheritedPins,
+    reader::{Left, Watcher},
+};
 
 /// The number of forks between this process and the ancestor that registered the fork handlers.
 static FORKS: AtomicU32 = AtomicU32::new(0);
@@ -70,12 +73,12 @@ thread_local! {
     /// The state that lasts across a fork: all three handlers run in the forking thread. The list of dropped readers is locked only
     /// so that no other thread holds its lock during the fork, which would block the child forever.
     /// It has no destructor, so it is also available while the thread or the process exits.
-    static FORK_STATE: Cell<Option<ManuallyDrop<(Left, InheritedPins)>>> = const { Cell::new(None) };
+    static FORK_STATE: Cell<Option<ManuallyDrop<(Watcher, Left, InheritedPins)>>> = const { Cell::new(None) };
 }
 
 extern "C" fn before() {
     FORKS_BEGUN.fetch_add(1, Relaxed);
-    FORK_STATE.set(Some(ManuallyDrop::new((Left::lock(), InheritedPins::prepare()))));
+    FORK_STATE.set(Some(ManuallyDrop::new((Watcher::lock(), Left::lock(), InheritedPins::prepare()))));
 }
 
 extern "C" fn in_parent() {
@@ -85,7 +88,8 @@ extern "C" fn in_parent() {
 
 extern "C" fn in_child() {
     FORKS.fetch_add(1, Relaxed);
-    if let Some((_left, inherited)) = FORK_STATE.take().map(ManuallyDrop::into_inner) {
+    if let Some((watcher, _left, inherited)) = FORK_STATE.take().map(ManuallyDrop::into_inner) {
         inherited.accept();
+        watcher.restart();
     }
 }

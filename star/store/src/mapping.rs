@@ -80,6 +80,16 @@ impl Mapping {
         assert!(new.is_ok(), "cannot map memory for the pins of a forked process");
     }
 
+    /// Replaces whole pages of the mapping by private zeros. Other threads may be reading them.
+    pub(crate) fn detach_range(&self, range: Range<usize>, writable: bool) -> io::Result<()> {
+        assert!(range.end <= self.bytes, "the range is in the mapping");
+        let flags = MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE;
+        let rights = if writable { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
+        // SAFETY: the addresses are this mapping's, and stay readable. To an atomic load this is like a store by the file's writer.
+        unsafe { mmap_anonymous(self.address.as_ptr().wrapping_add(range.start).cast(), range.len(), rights, flags)? };
+        Ok(())
+    }
+
     /// No part of any file: what is left in the place of a mapping that was moved elsewhere.
     pub(crate) fn none() -> Self {
         Self { address: NonNull::<u64>::dangling().cast(), bytes: 0, taken: (NonNull::dangling(), 0) }

@@ -15,7 +15,7 @@ use std::{
 
 use crate::{
     layout::{HEADER_BYTES, WORD},
-    mapping::Mapping,
+    mapping::{Mapping, page_bytes},
 };
 
 #[cfg(target_arch = "x86_64")]
@@ -61,6 +61,18 @@ impl Memory {
     /// See [`Mapping::detach`].
     pub(crate) fn detach(&self) {
         self.map.detach();
+    }
+
+    /// Replaces the first page by private zeros, and passes this memory to `write`, which may store to that page.
+    pub(crate) fn detach_header(&self, write: impl FnOnce(&Self)) -> io::Result<()> {
+        self.map.detach_range(0..page_bytes(), true)?;
+        write(&Self { map: self.map.alias(), writable: true });
+        Ok(())
+    }
+
+    /// Replaces all other pages by private zeros. No object in them may be pinned.
+    pub(crate) fn detach_body(&self) -> io::Result<()> {
+        self.map.detach_range(page_bytes()..self.map.bytes(), false)
     }
 
     /// Memory without a word, whose address may still be one that words are aligned to.

@@ -31,8 +31,10 @@ mod list;
 mod look;
 mod mapping_cache;
 mod reference;
+mod retired;
 mod shared;
 mod slow_path;
+mod watcher;
 
 pub use batch::Batch;
 pub use candidate::Candidate;
@@ -44,6 +46,7 @@ use look::{Live, Surroundings};
 pub(crate) use reference::Left;
 pub use reference::{Place, Ref, let_go};
 pub(crate) use shared::SharedPins;
+pub(crate) use watcher::Watcher;
 
 /// Keys whose memory is worth asking for at a time, before they are read: of 8, 16 and 32, what was fastest.
 pub const AHEAD: usize = 16;

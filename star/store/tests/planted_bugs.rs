@@ -7,6 +7,7 @@ fn the_tests_of_memory_find_their_planted_bugs() {
     for (bug, test) in [
         ("release-under-stopped-reader", "release::no_memory_is_released_while_a_reader_is_stopped"),
         ("chunk-epoch-never-advances", "in_place::a_cached_mapping_is_not_used_after_its_chunks_have_moved"),
+        ("unmap-ignores-pins", "retired::held_objects_stay_valid"),
         ("no-probation", "scans::scans_of_three_times_the_store"),
         ("unchecked-value-range", "scans::a_range_is_not_served_from_a_block_that_was_damaged"),
     ] {

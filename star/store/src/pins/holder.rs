@@ -7,7 +7,7 @@ use std::{
     path::Path,
     ptr::{self, NonNull},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, PoisonError, Weak,
         atomic::{
             AtomicPtr, AtomicU64, AtomicUsize,
             Ordering::{Acquire, Relaxed, Release},
@@ -73,6 +73,17 @@ impl Holder {
 
     pub(crate) fn records(&self) -> &Records {
         &self.records
+    }
+
+    pub(crate) fn weak_records(&self) -> Weak<Records> {
+        Arc::downgrade(&self.records)
+    }
+
+    /// Calls [`Records::close`] while no record is being claimed.
+    pub(crate) fn close(&self) -> bool {
+        // A forked child claims none, and may have inherited the lock from another thread.
+        let _claiming = self.owner.is_current().then(|| self.claiming.lock().unwrap_or_else(PoisonError::into_inner));
+        self.records.close()
     }
 
     /// Whether a pin of this reader stands. Nobody may be about to pin more.

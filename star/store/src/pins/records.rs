@@ -179,6 +179,13 @@ impl Records {
         self.anchor.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
+    /// Gives up the file. No pin may stand, and no read may succeed any more. Returns false if cached mappings remain.
+    pub(super) fn close(&self) -> bool {
+        drop(self.detach(&[]));
+        self.source.close();
+        self.shared.clear_mappings()
+    }
+
     fn byte_of(&self, record: usize) -> usize {
         self.pins_at + record * PIN_RECORD_WORDS * WORD
     }

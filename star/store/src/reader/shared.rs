@@ -77,6 +77,11 @@ impl SharedPins {
         self.owner.is_current().then(|| self.mappings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Empties the cache of mappings, also in a forked child. Returns false if the cache is locked.
+    pub(crate) fn clear_mappings(&self) -> bool {
+        self.mappings.try_lock().map(|mut cache| *cache = MappingCache::default()).is_ok()
+    }
+
     /// Returns another reference to the object in the block at `at`, if it is held.
     pub(super) fn get(&self, at: usize) -> Option<Ref> {
         self.lock()?.get(&at)?.upgrade().map(Ref::of_shared)
@@ -100,7 +105,8 @@ impl SharedPins {
 impl Drop for SharedPins {
     fn drop(&mut self) {
         if !self.owner.is_current() {
-            // The fork may have copied the table in the middle of a change.
+            // The fork may have copied a table in the middle of a change. Its lock is then held.
+            self.clear_mappings();
             mem::forget((mem::take(&mut self.objects), mem::take(&mut self.mappings)));
         }
     }

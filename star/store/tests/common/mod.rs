@@ -38,6 +38,14 @@ pub(crate) fn allow(store: &mut MappedStore) {
     store.set_lease(Time(u64::MAX));
 }
 
+/// Returns whether this process has a mapping or a descriptor of the file that it opened at this path.
+pub(crate) fn is_in_use(path: &Path) -> bool {
+    let name = path.to_str().unwrap();
+    let mut files = std::fs::read_dir("/proc/self/fd").unwrap().flatten().flat_map(|fd| std::fs::read_link(fd.path()));
+    files.any(|file| file.to_string_lossy().starts_with(name))
+        || std::fs::read_to_string("/proc/self/maps").unwrap().contains(name)
+}
+
 pub(crate) fn mix(number: u64) -> u64 {
     let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
