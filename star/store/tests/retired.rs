@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    mem::ManuallyDrop,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -53,14 +54,15 @@ fn held_objects_stay_valid_and_the_last_one_frees_the_store() {
         let (store, reader) = watched(&path);
         // This leaves a cached mapping.
         drop(reader.get_ref(&Key::new("chunks")).unwrap());
-        let held = reader.get_ref(&Key::new(key)).unwrap().unwrap();
+        // If an assertion fails, its pin may be unmapped.
+        let held = ManuallyDrop::new(reader.get_ref(&Key::new(key)).unwrap().unwrap());
         retire(store);
         wait_for_a_poll();
         assert_eq!(reader.get(&Key::new(key), &mut Vec::new()), Answer::Ask(Reason::Moved));
         let reader = (!drops_reader).then_some(reader);
         wait_for_a_poll();
-        assert!(*held == *expected && is_in_use(&path));
-        drop(held);
+        assert!(**held == *expected && is_in_use(&path));
+        drop(ManuallyDrop::into_inner(held));
         wait_until("the store is unmapped", || !is_in_use(&path));
         assert!(reader.is_none_or(|reader| reader.get_ref(&Key::new(key)).err() == Some(Reason::Moved)));
     }
