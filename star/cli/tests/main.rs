@@ -45,6 +45,7 @@ mod settings;
 mod small_memory;
 mod snapshot_holes;
 mod stars;
+mod start;
 mod status;
 mod stopped;
 mod store;

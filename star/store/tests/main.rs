@@ -22,6 +22,7 @@ mod planted_bugs;
 mod reboot;
 mod release;
 mod resize;
+mod retired;
 mod rooms;
 mod time_namespace;
 mod times;
