@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ids::{Epoch, Incarnation, Seq, ServerId, StarId},
     security::SecurityStatus,
+    storage::PlacementStatus,
     store::{JournalUsage, ReadersUsage, Usage},
     view::{ClusterState, ServerRecord, View},
 };
@@ -260,6 +261,21 @@ impl ServerStatus {
             return Readiness::Joining { serving, wanted };
         }
         Readiness::Ready { serving, leading: mine.iter().filter(|view| view.leader == self.id).count() }
+    }
+
+    /// Returns the readiness, given the JSON that this status was parsed from.
+    ///
+    /// Only the JSON says whether the planner has no star for a server. [`Self::readiness`] takes such a server for joining.
+    pub fn readiness_with(&self, status_json: &str) -> Readiness {
+        let is_spare = || {
+            let mut views = self.cluster.iter().flat_map(|cluster| &cluster.stars);
+            !views.any(|view| view.is_member(self.id) || view.learners.contains(&self.id))
+                && field(status_json, PlacementStatus::FIELD).is_some_and(|own: PlacementStatus| own.is_spare)
+        };
+        match self.readiness() {
+            Readiness::Joining { .. } if is_spare() => Readiness::Ready { serving: 0, leading: 0 },
+            readiness => readiness,
+        }
     }
 
     /// Whether this server is in the star, or must come into it: the planner takes servers into one star after another.

@@ -145,6 +145,8 @@ pub struct PlacementStatus {
     pub waits: Vec<Wait>,
     /// The cluster's settings, once the server has read them from the control plane.
     pub settings: Option<SettingsStatus>,
+    /// Whether this write thread is in no star because the planner has none for it.
+    pub is_spare: bool,
 }
 
 /// The settings that have one value in a cluster, compared with the servers' own configurations.
@@ -182,4 +184,6 @@ pub struct Wait {
     pub remaining_ms: u64,
     /// Whether an operator has announced that time.
     pub is_maintenance: bool,
+    /// Whether the operator has chosen that even a star with only one copy left waits.
+    pub no_copy: bool,
 }

@@ -2,6 +2,7 @@
 
 mod disaster;
 mod recovery;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +62,7 @@ pub struct ServerRecord {
     #[serde(default, skip_serializing_if = "Standing::is_active")]
     pub standing: Standing,
     /// The living servers that it says it cannot reach. Only what a server that lives says of one that lives counts. With itself
-    /// among them it says that its disk is in trouble.
+    /// among them it says that its disk is in trouble, or that it is a [witness](Self::is_witness).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<ServerId>,
     /// What its store held of each star when this life began. A star's is dropped as soon as the server is in its view again:
@@ -109,8 +110,8 @@ fn is_zero(level: &u32) -> bool {
 impl ServerRecord {
     /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions. Level 2
     /// follows membership changes of the embedded control plane, and delays writes for learners. Level 3 stores attributes, expiry times
-    /// and chunks. Level 4 is that of release 0.2.0.
-    pub const LEVEL: u32 = 4;
+    /// and chunks. Level 4 is that of release 0.2.0, and level 5 that of release 0.3.0.
+    pub const LEVEL: u32 = 5;
 
     /// Returns its failure domain: the zone that it names, or else the host of its address.
     pub fn zone_name(&self) -> &str {
@@ -352,7 +353,7 @@ impl ClusterState {
     }
 
     /// Whether a server says that others are to go on without it for a while, because its disk is in trouble: it names itself
-    /// among those that it cannot reach.
+    /// among those that it cannot reach. A witness always does so.
     pub fn is_ailing(&self, id: ServerId) -> bool {
         self.server(id).is_some_and(|server| server.unreachable.contains(&id))
     }

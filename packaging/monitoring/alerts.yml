@@ -35,6 +35,7 @@ groups:
           and min by (cluster, server) (star_lease_remaining_seconds) > 0
           and sum by (cluster, server) (rate(star_catch_up_objects_total[1m])) == 0
           and on (cluster, server) star_cluster_server_up
+          unless on (cluster, server) star_server_witness == 1
           unless on (cluster) star_cluster_health{level="ok"} == 1
         for: 5m
         labels: { severity: warning }

@@ -78,7 +78,8 @@ pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
         let beside = |path: &Path| write_thread_paths(path).map_err(ServiceError::io("list the directory of", path));
         // Before the first is removed, and its directory with it.
         let (stores, journals) = (beside(&server.store)?, beside(&server.journal)?);
-        stores.values().chain([&server.store]).try_for_each(|path| launch::remove_unused(path))?;
+        let of_witness = server.store.with_extension("witness");
+        stores.values().chain([&of_witness, &server.store]).try_for_each(|path| launch::remove_unused(path))?;
         journals.values().chain([&server.journal]).try_for_each(|path| launch::remove_unused_directory(path))?;
     }
     Ok(())
@@ -100,16 +101,19 @@ pub(crate) async fn health(
     options: ClientOptions,
     seen: &mut Vec<ServerStatus>,
 ) -> Result<String, String> {
-    let first = status(name, addr, &options).await?;
+    let (first, readiness) = status(name, addr, &options).await?;
     seen.push(first.clone());
-    let (mut serving, mut leading) = ready(&first)?;
+    let (mut serving, mut leading) = ready(&first, readiness)?;
+    if first.record().is_some_and(star_core::ServerRecord::is_witness) {
+        return Ok("is a witness".to_owned());
+    }
     let servers = first.cluster.as_ref().map(|cluster| cluster.servers.as_slice()).unwrap_or_default();
     let others: Vec<_> = servers.iter().filter(|one| one.machine == name && one.standing.is_active()).collect();
     for other in &others {
         let lacks = |why| format!("{}: {why}", other.name);
-        let status = status(&other.name, &other.addr, &options).await.map_err(lacks)?;
+        let (status, readiness) = status(&other.name, &other.addr, &options).await.map_err(lacks)?;
         seen.push(status.clone());
-        let parts = ready(&status).map_err(lacks)?;
+        let parts = ready(&status, readiness).map_err(lacks)?;
         (serving, leading) = (serving + parts.0, leading + parts.1);
     }
     if others.len() + 1 < writers {
@@ -118,7 +122,7 @@ pub(crate) async fn health(
     Ok(Readiness::Ready { serving, leading }.to_string())
 }
 
-async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<ServerStatus, String> {
+async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<(ServerStatus, Readiness), String> {
     let client = TcpClient::new(addr.to_owned(), options.clone());
     let answer = client.call(&RequestBody::Status.into()).await.map_err(|error| error.to_string())?;
     let text = match answer.body {
@@ -128,12 +132,16 @@ async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<Serve
     };
     let status: ServerStatus =
         serde_json::from_str(&text).map_err(|error| format!("cannot parse its status: {error}"))?;
-    if status.name == name { Ok(status) } else { Err(format!("another server, {}, answers at {addr}", status.name)) }
+    let readiness = status.readiness_with(&text);
+    if status.name == name {
+        Ok((status, readiness))
+    } else {
+        Err(format!("another server, {}, answers at {addr}", status.name))
+    }
 }
 
 /// How many stars a server serves and leads, if it is ready.
-fn ready(status: &ServerStatus) -> Result<(usize, usize), String> {
-    let readiness = status.readiness();
+fn ready(status: &ServerStatus, readiness: Readiness) -> Result<(usize, usize), String> {
     match (readiness, status.plane.as_ref().and_then(|plane| plane.note.as_ref())) {
         (Readiness::Ready { serving, leading }, _) => Ok((serving, leading)),
         (_, Some(note)) => Err(format!("{readiness} ({note})")),

@@ -68,3 +68,18 @@ fn all_write_threads_start_stop_and_restart_with_their_server() {
     place.succeed(&["stop", "objstore", "--lose-objects"]);
     assert!(!place.stores().join("test").exists() && files(&place.services().join("journal")).is_empty());
 }
+
+#[test]
+fn a_witness_is_ready_with_one_write_thread_and_leaves_no_store() {
+    let place = ManagedPlace::new(3);
+    set_writers(&place, 2);
+    place.edit_config("name = \"c\",", "name = \"c\", witness = true,");
+    place.succeed(&["start", "objstore"]);
+    let (code, services) = place.status();
+    assert!(code == 0 && services[1]["processes"][2]["detail"].to_string().contains("is a witness"), "{services}");
+    let witness = place.pids()[2];
+    signal(witness, Signal::KILL);
+    wait_until("the witness has exited", || !is_running(witness));
+    place.succeed(&["stop", "objstore", "--lose-objects"]);
+    assert!(!place.stores().join("test").exists());
+}

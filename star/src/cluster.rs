@@ -198,6 +198,7 @@ fn options(
         addr: server.addr.clone(),
         listen: String::new(),
         zone: String::new(),
+        is_witness: false,
         cluster: "local".to_owned(),
         node: NodeConfig::new(ServerId::default(), &server.name, Incarnation::default(), STARS),
         limits: Limits::default(),

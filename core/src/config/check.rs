@@ -32,6 +32,13 @@ impl Config {
         let cluster = &self.cluster;
         cluster::check_name(&cluster.name).map_err(|reason| ("cluster.name", reason))?;
         check_servers(&cluster.servers).map_err(|reason| ("cluster.servers", reason))?;
+        ensure("cluster.servers", cluster.data_server_count() > 0, || {
+            "all servers are witnesses, which hold no objects; list the other servers too".to_owned()
+        })?;
+        ensure("cluster.servers", cluster.witnesses.is_empty() || self.control.backend == Backend::Embedded, || {
+            "a witness votes in the embedded control plane, but control.backend is \"redis\"; remove the witness"
+                .to_owned()
+        })?;
         let listen = &cluster.listen;
         ensure("cluster.listen", listen.is_empty() || is_place(listen), || {
             format!("{listen:?} is neither a host nor host:port, such as 0.0.0.0 or 10.0.0.5:7000")
@@ -103,7 +110,7 @@ impl Config {
         range("server.readers", self.server.readers, 0..=256)?;
         let (writers, cluster) = (self.server.writers, &self.cluster);
         range("server.writers", writers, 1..=64)?;
-        let servers = cluster.servers.len();
+        let servers = cluster.data_server_count();
         let members = if cluster.replicas == 0 { servers } else { servers.min(cluster.replicas.into()) };
         let places = usize::from(cluster.stars_of_new_cluster()) * members;
         ensure("server.writers", writers == 1 || writers * servers <= places, || {

@@ -1,5 +1,5 @@
-//! `[cluster]` as it is written. An entry of `servers` may have a `zone`, which [`ClusterConfig`] keeps beside the list: programs
-//! construct [`ServerInfo`], so it cannot gain a field.
+//! `[cluster]` as it is written. An entry of `servers` may have `zone` and `witness`, which [`ClusterConfig`] keeps beside the list:
+//! programs construct [`ServerInfo`], so it cannot gain a field.
 
 use std::path::PathBuf;
 
@@ -26,6 +26,8 @@ struct ServerEntry {
     addr: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     zone: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    witness: bool,
 }
 
 impl Default for ClusterSection {
@@ -36,10 +38,11 @@ impl Default for ClusterSection {
 
 impl From<ClusterConfig> for ClusterSection {
     fn from(config: ClusterConfig) -> Self {
-        let ClusterConfig { name, servers, zones, listen, stars, replicas, keys_directory, stars_setting: _ } = config;
+        let ClusterConfig { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, stars_setting: _ } = config;
         let entry = |ServerInfo { name, addr }| {
             let zone = zones.get(&name).cloned().unwrap_or_default();
-            ServerEntry { name, addr, zone }
+            let witness = witnesses.contains(&name);
+            ServerEntry { name, addr, zone, witness }
         };
         Self {
             name,
@@ -57,10 +60,18 @@ impl From<ClusterSection> for ClusterConfig {
         let ClusterSection { name, servers, listen, stars, replicas, keys_directory } = section;
         let with_zone = servers.iter().filter(|entry| !entry.zone.is_empty());
         let zones = with_zone.map(|entry| (entry.name.clone(), entry.zone.clone())).collect();
+        let witnesses = servers.iter().filter(|entry| entry.witness).map(|entry| entry.name.clone()).collect();
         let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
         let stars_setting = StarsSetting { is_unset: stars.is_none() };
         let stars = stars.unwrap_or(DEFAULT_STARS);
-        Self { name, servers, zones, listen, stars, replicas, keys_directory, stars_setting }
+        Self { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, stars_setting }
+    }
+}
+
+impl ClusterConfig {
+    /// Returns how many of the listed servers may hold stars: all but the witnesses.
+    pub fn data_server_count(&self) -> usize {
+        self.servers.iter().filter(|server| !self.witnesses.contains(&server.name)).count()
     }
 }
 

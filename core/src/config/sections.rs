@@ -1,6 +1,10 @@
 //! The sections with their keys. Sizes are in bytes and durations in milliseconds; both may be written with a unit.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +27,8 @@ pub struct ClusterConfig {
     pub servers: Vec<ServerInfo>,
     /// The zones that the entries of `servers` name, by server name.
     pub zones: BTreeMap<String, String>,
+    /// The names of the entries of `servers` with `witness = true`. Such a server votes, and holds no star.
+    pub witnesses: BTreeSet<String>,
     /// Where a server listens, if not at its address: a host, or `host:port` where one server runs with this configuration.
     /// Empty: at its address.
     pub listen: String,
@@ -45,6 +51,7 @@ impl Default for ClusterConfig {
             name: "star".to_owned(),
             servers,
             zones: BTreeMap::new(),
+            witnesses: BTreeSet::new(),
             listen: String::new(),
             stars: DEFAULT_STARS,
             replicas: 0,

@@ -140,6 +140,11 @@ impl<'a> Cluster<'a> {
         })
     }
 
+    /// Returns the names of the witnesses, sorted.
+    pub(super) fn witnesses(&self) -> BTreeSet<&'a str> {
+        self.records().filter(|record| record.is_witness()).map(|record| record.name.as_str()).collect()
+    }
+
     /// Returns the servers of each zone, without additional write threads.
     pub(super) fn zones(&self) -> BTreeMap<String, Vec<String>> {
         let mut zones = BTreeMap::<String, Vec<String>>::new();

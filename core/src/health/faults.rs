@@ -184,7 +184,8 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
 fn repair_action(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> &'static str {
     let has_damaged_file = |status: &ServerStatus| status.journal.is_some_and(|journal| journal.damaged_files > 0);
     let machine = cluster.machine(name);
-    let is_alone = cluster.record(name).is_some() && cluster.records().all(|record| record.machine_name() == machine);
+    let is_alone = cluster.record(name).is_some()
+        && cluster.records().all(|record| record.machine_name() == machine || record.is_witness());
     let is_another_damaged =
         cluster.answers.iter().any(|(other, status)| cluster.machine(other) != machine && has_damaged_file(status));
     if has_damaged_file(own) && is_alone {
@@ -226,7 +227,7 @@ fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
     }
     let cause = format!("{name} cannot reach {}", list(&names));
     names.insert(0, name);
-    let action = if cluster.records().any(|other| record.unreachable.contains(&other.id) && is_name(&other.addr)) {
+    let action = if cluster.records().any(|other| is_cut(&other) && is_name(&other.addr)) {
         "check that its DNS is current, and the network and the firewall between them"
     } else {
         "check the network and the firewall between them"
@@ -237,6 +238,7 @@ fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
 /// Returns the problem of a server that holds a lease, but is not ready or has a warning.
 fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let is_ready = matches!(own.readiness(), Readiness::Ready { .. })
+        || cluster.probes.iter().any(|probe| probe.name == name && probe.is_ready)
         || cluster.record(name).is_some_and(|record| is_spare(cluster, record));
     if !is_ready {
         let action = cluster.note(name).unwrap_or("wait until it has caught up");

@@ -34,12 +34,14 @@ pub struct Probe<'a> {
     pub refusal: Option<&'a str>,
     /// How its address leads to another server, if it does.
     pub wrong_address: Option<&'a str>,
+    /// Whether it is known to be ready, as by [`ServerStatus::readiness_with`].
+    pub is_ready: bool,
 }
 
 impl<'a> Probe<'a> {
     /// Creates a probe of a server whose store file is not known to be lost.
     pub fn new(name: &'a str, status: Option<&'a ServerStatus>) -> Self {
-        Self { name, status, has_lost_store: false, refusal: None, wrong_address: None }
+        Self { name, status, has_lost_store: false, refusal: None, wrong_address: None, is_ready: false }
     }
 }
 
@@ -166,6 +168,9 @@ pub struct Assessment {
     pub voters: BTreeMap<String, bool>,
     /// The servers of each zone.
     pub zones: BTreeMap<String, Vec<String>>,
+    /// The servers that only vote, and hold no star.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub witnesses: Vec<String>,
 }
 
 impl Assessment {
@@ -216,5 +221,6 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
         problems,
         voters: reported.map(|name| ((*name).to_owned(), cluster.votes(name))).collect(),
         zones,
+        witnesses: cluster.witnesses().into_iter().map(str::to_owned).collect(),
     }
 }

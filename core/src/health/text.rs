@@ -16,7 +16,12 @@ pub(super) fn summary(
     worst: Option<&Problem>,
 ) -> String {
     let Some(problem) = worst else {
-        return format!("All is well: {}{}.", healthy(cluster, tolerance), drains(cluster, quorum));
+        return format!(
+            "All is well: {}{}{}.",
+            healthy(cluster, tolerance),
+            witnesses(cluster),
+            drains(cluster, quorum)
+        );
     };
     if problem.kind.level() == Level::Unavailable {
         return format!("Unavailable: {problem}.");
@@ -42,6 +47,17 @@ fn healthy(cluster: &Cluster<'_>, tolerance: &Tolerance) -> String {
         Some(limit) => format!(", but {limit}"),
     };
     format!("{up} servers are up, and any {} of them may fail{zones}", tolerance.servers)
+}
+
+/// Returns a clause on the witnesses, so that nobody takes the number of servers for the number of copies.
+fn witnesses(cluster: &Cluster<'_>) -> String {
+    let names = cluster.witnesses();
+    match names.len() {
+        0 => String::new(),
+        count => {
+            format!("; {} {} no copy", list(names), plural(count, "is a witness, and holds", "are witnesses, and hold"))
+        }
+    }
 }
 
 /// Returns a clause on the servers that are being drained, and one on those that may be stopped.

@@ -12,7 +12,7 @@ use star_core::{
     object::SYSTEM_PREFIX,
     status::{Readiness, ServerStatus},
     store::Encoding,
-    view::Standing,
+    view::{ServerRecord, Standing},
 };
 
 use super::{
@@ -52,22 +52,52 @@ pub(super) async fn readiness(state: &State) -> Result<Response, Error> {
 }
 
 async fn check_server(state: &State, addr: &str) -> anyhow::Result<()> {
+    let first = check_machine(state, addr).await?;
+    let Some(cluster) = first.cluster.as_ref().filter(|_| state.options.own_servers.len() != 1) else { return Ok(()) };
+    if first.stars.iter().any(|star| star.serving) {
+        return Ok(());
+    }
+    // A gateway needs a server with stars, and may have been given only the address of a witness.
+    let has_star = |record: &&ServerRecord| cluster.stars.iter().any(|view| view.serves(record.id));
+    let checks: Vec<_> =
+        cluster.present().filter(has_star).map(|record| Box::pin(check_machine(state, &record.addr))).collect();
+    if checks.is_empty() {
+        bail!("no server serves a star");
+    }
+    select_ok(checks).await.map(drop)
+}
+
+/// Checks all write threads of a server, and returns the status of the first.
+async fn check_machine(state: &State, addr: &str) -> anyhow::Result<ServerStatus> {
     let first = check_write_thread(state.client(addr)).await?;
     let records = first.cluster.iter().flat_map(|cluster| &cluster.servers);
     let others = records.filter(|record| record.machine == first.name && record.standing == Standing::Active);
-    try_join_all(others.map(|record| check_write_thread(state.client(&record.addr)))).await.map(drop)
+    try_join_all(others.map(|record| check_write_thread(state.client(&record.addr)))).await?;
+    Ok(first)
 }
 
 async fn check_write_thread(client: TcpClient) -> anyhow::Result<ServerStatus> {
-    let status = status::ask_through(&client).await?;
-    let result = match status.readiness() {
+    let (status, text) = status::status_and_text(&client).await?;
+    let result = match status.readiness_with(&text) {
         _ if status.record().is_some_and(|record| record.standing != Standing::Active) => Err(anyhow!("is drained")),
         _ if status.journal.is_some_and(|journal| journal.is_tight) => Err(anyhow!("its disk is nearly full")),
+        Readiness::Ready { .. } if is_failed_witness(&status) => Err(anyhow!("is a witness, and cannot vote")),
+        Readiness::Ready { serving: 0, .. } if has_no_fault(&status) => Ok(()),
         Readiness::Ready { .. } => read_and_write(&client, &status).await,
         other => Err(anyhow!("{other}")),
     };
     result.map_err(|why| anyhow!("server {}: {why}", status.name))?;
     Ok(status)
+}
+
+fn is_failed_witness(status: &ServerStatus) -> bool {
+    let has_failed = status.plane.as_ref().is_some_and(|plane| matches!(plane.role.as_str(), "failed" | "stranger"));
+    has_failed && status.record().is_some_and(ServerRecord::is_witness)
+}
+
+/// Returns whether a server without stars is a witness or a spare, and has not left them because of its disk or its links.
+fn has_no_fault(status: &ServerStatus) -> bool {
+    status.record().is_some_and(|record| record.is_witness() || record.unreachable.is_empty())
 }
 
 /// The write's condition never holds, so it changes no object. It still needs the leader, and the disks of all members.

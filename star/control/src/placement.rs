@@ -4,7 +4,7 @@
 //! their sizes again, and an absent server is replaced after the usual time.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -22,6 +22,9 @@ const KEY: &str = "placement";
 pub struct PlacementDocument {
     /// When the maintenance of each server ends, in milliseconds since 1970. It covers the server's further write threads.
     pub maintenance: BTreeMap<String, u64>,
+    /// The servers during whose maintenance even a star with only one copy left is not copied.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub no_copy: BTreeSet<String>,
     /// The size of each write thread; 0 if it has none.
     pub capacities: BTreeMap<String, u64>,
 }
@@ -45,6 +48,7 @@ impl PlacementDocument {
                 return Ok(after);
             }
             after.maintenance.retain(|_, end| Duration::from_millis(*end) > unix_time());
+            after.no_copy.retain(|name| after.maintenance.contains_key(name));
             let value = serde_json::to_vec(&after).map_err(|error| PlaneError::Refused(error.to_string()))?;
             if let CasOutcome::Done(_) = plane.compare_and_set(KEY, revision, value.into(), &[]).await? {
                 return Ok(after);
@@ -57,6 +61,8 @@ impl PlacementDocument {
         let remaining = |end: u64| Duration::from_millis(end).checked_sub(unix_time());
         policy.maintenance =
             self.maintenance.into_iter().filter_map(|(name, end)| Some((name, now + remaining(end)?))).collect();
+        policy.no_copy = self.no_copy;
+        policy.is_unread = false;
         policy.capacities = Some(self.capacities);
     }
 }

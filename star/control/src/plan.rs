@@ -16,6 +16,7 @@ mod recovery;
 mod register;
 mod resume;
 mod survivors;
+mod witness;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,9 @@ pub use register::{
 pub use resume::chronicled;
 use star_core::ids::{Epoch, ServerId, StarId};
 pub use survivors::{predates_recovery, with_survivor};
+#[doc(hidden)]
+pub use witness::{CannotBeWitness, check_witness};
+pub(crate) use witness::{register_witness, without_witnesses};
 
 use self::{
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
@@ -59,7 +63,7 @@ use crate::{
 pub struct PlanConfig {
     /// How many stars; fixed when the cluster is made.
     pub stars: u16,
-    /// How many servers must be registered and hold leases before the first views are made; at least 1.
+    /// How many servers must be registered and hold leases before the first views are made; at least 1. Witnesses do not count.
     pub initial_servers: usize,
     /// How many members a star has, no two of them on one machine; `None`: one on each.
     pub replicas: Option<usize>,
@@ -122,6 +126,7 @@ pub fn plan_with(
     alive: &BTreeSet<ServerId>,
     placement: &Placement,
 ) -> Option<ClusterState> {
+    let alive = &without_witnesses(state, alive);
     let mut next = state.clone();
     if next.stars.is_empty() {
         next.stars = ClusterState::new("", wanted.stars).stars;

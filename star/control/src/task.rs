@@ -206,7 +206,10 @@ impl<P: ControlPlane> AgentTask<P> {
                     Effect::End(outcome) => return outcome,
                 }
             }
-            self.placement.send_modify(|status| self.agent.waits().clone_into(&mut status.waits));
+            self.placement.send_modify(|status| {
+                self.agent.waits().clone_into(&mut status.waits);
+                status.is_spare = self.agent.is_spare();
+            });
             if let Some((revision, state)) = self.agent.known()
                 && self.states.borrow().as_ref().is_none_or(|(sent, _)| *sent != revision)
             {

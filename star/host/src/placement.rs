@@ -23,6 +23,8 @@ pub struct PlacementOptions {
     pub write_threads: u64,
     /// The server's size; 0 for that of its disks.
     pub capacity_bytes: u64,
+    /// Whether the server only votes in the control plane, and holds no star.
+    pub is_witness: bool,
 }
 
 impl PlacementOptions {
@@ -40,6 +42,7 @@ impl PlacementOptions {
     pub(crate) fn first_policy(&self, has_replicas: bool) -> PlacementPolicy {
         let mut policy = PlacementPolicy::default();
         policy.replace_after = self.replace_after;
+        policy.is_unread = self.is_enabled();
         policy.capacities = (has_replicas && self.is_enabled()).then(BTreeMap::new);
         policy
     }
@@ -75,6 +78,9 @@ pub(crate) async fn follow_document(
         let may_shrink =
             options.capacity_bytes > 0 || shrunk_at.is_some_and(|at| now.since(at) >= values.replace_after);
         let publish = |document: &mut PlacementDocument| {
+            if options.is_witness {
+                return;
+            }
             let known = document.capacities.entry(name.clone()).or_insert(bytes);
             if known.abs_diff(bytes) > *known / CHANGE_DIVISOR && (bytes > *known || may_shrink) {
                 *known = bytes;

@@ -201,14 +201,15 @@ impl Run {
         let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, settings, mut stops } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
-        let me = ServerRecord {
+        let mut me = ServerRecord {
             id: ServerId::default(),
             name: options.name.clone(),
             addr: self.addr.clone(),
             incarnation: options.incarnation,
             pid: std::process::id(),
             store: Some(options.store_path.display().to_string()),
-            journals: options.journal_directory.is_some(),
+            // A witness has no objects to log, and must not keep the cluster from relying on journals.
+            journals: options.journal_directory.is_some() || options.placement.is_witness,
             knows_letters: true,
             level: ServerRecord::LEVEL,
             durable: options.is_durable,
@@ -218,6 +219,9 @@ impl Run {
             claims: options.claims.clone(),
             ..ServerRecord::default()
         };
+        if options.placement.is_witness {
+            me.mark_as_witness();
+        }
         let config = AgentConfig { cluster: options.cluster.clone(), plan: options.plan.clone(), lease: options.lease };
         let (set_policy, policy) = watch::channel(options.placement.first_policy(options.plan.replicas.is_some()));
         let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)

@@ -94,7 +94,7 @@ impl Replica {
         }
         let me = cx.me();
         let first = (self.committed, Epoch(u64::MAX));
-        for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= 1) {
+        for peer in cluster.data_servers().filter(|peer| peer.id != me && peer.level >= 1) {
             let Some(repair) = &mut self.disk.log_repair else { return };
             let new = Source { incarnation: peer.incarnation, after: Some(first), asked_at: None, repeats: 0 };
             if repair.sources.get(&peer.id).is_none_or(|source| source.incarnation != peer.incarnation) {

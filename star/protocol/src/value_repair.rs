@@ -90,7 +90,7 @@ impl Replica {
         let summary = cx.store.summary(key)?;
         let cluster = cx.shared.cluster.clone()?;
         if self.disk.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
-            let others = cluster.present().filter(|server| server.id != cx.me() && server.level >= 1);
+            let others = cluster.data_servers().filter(|server| server.id != cx.me() && server.level >= 1);
             let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
             let version = summary.version;

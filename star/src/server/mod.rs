@@ -14,6 +14,7 @@ mod retirement;
 mod security;
 mod stars;
 mod trouble;
+mod witness;
 mod writers;
 
 use std::{

@@ -30,6 +30,8 @@ pub struct ServerOptions {
     pub listen: String,
     /// The server's zone (failure domain). If it is empty, the zone is the host of `addr`.
     pub zone: String,
+    /// Whether the server only votes in the control plane. It then holds no star, and ignores the settings of its store and journal.
+    pub is_witness: bool,
     /// The cluster's name; the same at all servers.
     pub cluster: String,
     /// The settings of the replication protocol. The server fills in its own identity.
@@ -125,6 +127,7 @@ impl ServerOptions {
                 "" => cluster.zones.get(name).cloned().unwrap_or_default(),
                 zone => zone.to_owned(),
             },
+            is_witness: cluster.witnesses.contains(name),
             cluster: cluster.name.clone(),
             node: NodeConfig {
                 key_bytes_max: limits.key_bytes_max as usize,
@@ -179,7 +182,7 @@ impl ServerOptions {
             seeds: servers.clone(),
             plan: PlanConfig {
                 stars,
-                initial_servers: servers.len(),
+                initial_servers: cluster.data_server_count(),
                 replicas: (cluster.replicas > 0).then_some(cluster.replicas.into()),
                 follow_alive: true,
             },

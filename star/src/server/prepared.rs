@@ -72,6 +72,7 @@ impl PreparedServer {
         placement.replace_after = options.replace_after;
         placement.write_threads = options.writers.max(1) as u64;
         placement.capacity_bytes = options.disk_capacity_bytes;
+        placement.is_witness = options.is_witness;
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),
             capacity_bytes: options.store_capacity_bytes,

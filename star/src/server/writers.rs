@@ -13,7 +13,10 @@ use star_core::{
 use star_host::HostError;
 use star_objstore::journal::{DiskList, has_recoverable_data};
 
-use super::options::{ServerOptions, StartError};
+use super::{
+    options::{ServerOptions, StartError},
+    witness,
+};
 
 /// The lower bound of each thread's catch-up rate limit, in bytes per second.
 const COPY_BYTES_MIN: u64 = 64 << 10;
@@ -34,6 +37,14 @@ pub(super) struct WriteThread {
 pub(super) fn plan(mut options: ServerOptions) -> Result<Vec<WriteThread>, StartError> {
     let count = options.writers.max(1);
     options.plan.initial_servers *= count;
+    if options.is_witness {
+        return Ok(vec![WriteThread {
+            options: witness::reduce(options),
+            number: 0,
+            machine: String::new(),
+            retires: false,
+        }]);
+    }
     let leftover = threads_with_data(&options)?.into_iter().filter(|number| *number >= count);
     let others = (1..count).map(|number| (number, count)).chain(leftover.map(|number| (number, number + 1)));
     let other = |(number, threads): (usize, usize)| {

@@ -1,7 +1,7 @@
 //! The data of the console's first page. It needs no key, so it must name no object and no client.
 
 use serde_json::{Value, json};
-use star_core::view::Standing;
+use star_core::view::{ServerRecord, Standing};
 
 use super::State;
 use crate::status::{self, ServerLine};
@@ -22,6 +22,7 @@ pub(super) async fn get(state: &State) -> Value {
             "zone": record.map(|record| record.zone_name()),
             "state": line.state,
             "is_drained": record.is_some_and(|record| record.standing != Standing::Active),
+            "is_witness": record.is_some_and(ServerRecord::is_witness),
             "version": line.version,
             "note": line.note.as_ref().or(line.error.as_ref()),
             "store": own.map(|own| own.store),

@@ -14,6 +14,11 @@ use super::Exposition;
 pub(super) fn add_shared(out: &mut Exposition, status: &ServerStatus, config: &Config) {
     if let Some(record) = status.record() {
         out.add_with("star_server_info", "A server's zone.", &[("zone", record.zone_name())], 1);
+        out.add(
+            "star_server_witness",
+            "Whether the server only votes, and holds no star.",
+            u8::from(record.is_witness()),
+        );
     }
     let is_leader = status.plane.as_ref().is_some_and(|plane| plane.leader.as_ref() == Some(&status.name));
     out.add("star_control_leader", "Whether the server leads the embedded control plane.", u8::from(is_leader));

@@ -22,11 +22,12 @@ use star_core::{
     machine,
     network::{DialError, NetworkError, is_name},
     security::Credentials,
-    status::{Readiness, ServerStatus},
+    status::{Readiness, ServerStatus, server_version},
 };
 use tokio::task::JoinSet;
 
-use self::request::{client_with_timeouts, status_and_version};
+use self::request::client_with_timeouts;
+pub(crate) use self::request::status_and_text;
 pub use self::{
     arrivals::Arrival,
     health::Health,
@@ -181,8 +182,8 @@ const NO_LEASE: &str = "no lease";
 const JOINING: &str = "joining";
 
 /// One word or two for people and scripts.
-fn state(own: &ServerStatus) -> &'static str {
-    match own.readiness() {
+fn state(readiness: Readiness) -> &'static str {
+    match readiness {
         Readiness::Starting { .. } => STARTING,
         Readiness::NoLease => NO_LEASE,
         Readiness::Joining { .. } => JOINING,
@@ -254,6 +255,7 @@ fn assess_lines(lines: &[ServerLine]) -> Assessment {
         let mut probe = Probe::new(&line.name, line.own.as_ref());
         let noted = line.own.as_ref().filter(|_| line.note.is_some());
         probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
+        probe.is_ready = line.state == UP;
         probe.refusal = line.error.as_deref();
         probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
         probe
@@ -281,8 +283,8 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
         let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
         let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
         asked.spawn(async move {
-            let line = match status_and_version(&client).await {
-                Ok((own, version)) => {
+            let line = match status_and_text(&client).await {
+                Ok((own, text)) => {
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
                     let note = note(&own, &addr, pid);
@@ -292,8 +294,8 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                         name: own.name.clone(),
                         addr,
                         pid,
-                        state: state(&own),
-                        version,
+                        state: state(own.readiness_with(&text)),
+                        version: server_version(&text),
                         is_exposed,
                         note,
                         error: None,

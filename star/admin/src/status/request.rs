@@ -7,7 +7,7 @@ use star_core::{
     message::{RequestBody, Response, ResponseBody},
     network::{ClientOptions, NetworkError, TcpClient},
     security::Credentials,
-    status::{ServerStatus, server_version},
+    status::ServerStatus,
 };
 
 use super::ClusterStatus;
@@ -37,16 +37,16 @@ pub(super) fn client_with_timeouts(
 
 /// Asks the server of this client for its status.
 pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkError> {
-    Ok(status_and_version(client).await?.0)
+    Ok(status_and_text(client).await?.0)
 }
 
-/// Requests a server's status, and returns it with the server's version if it reports one.
-pub(super) async fn status_and_version(client: &TcpClient) -> Result<(ServerStatus, Option<String>), NetworkError> {
+/// Requests a server's status, and returns it with its JSON, which also has the newer fields.
+pub(crate) async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String), NetworkError> {
     let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
     match client.call(&RequestBody::Status.into()).await? {
         Response { body: ResponseBody::Status(text), .. } => {
             let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
-            Ok((status, server_version(&text)))
+            Ok((status, text))
         }
         Response { body: ResponseBody::Error(failure), .. } => Err(unexpected(failure.message)),
         other => Err(unexpected(format!("{:?}", other.body))),

@@ -28,6 +28,11 @@ const LISTED_STARS_MAX: usize = 8;
 /// What to do about a damaged key index that no other replica can repair.
 pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
 
+/// What the operator accepts with `star server maintenance --no-copy`.
+#[doc(hidden)]
+pub const NO_COPY_RISK: &str =
+    "a star may have only one copy: if that server fails, the star stops, and if its disk fails, objects are lost";
+
 const SALVAGE_FIRST: &str = "Before that, stop the servers and run `star store salvage` on their journals: it also reads damaged key \
      indexes, which that flag drops";
 
@@ -93,7 +98,7 @@ impl Storage {
         let is_active = |name: &str| {
             newest(&cluster.servers)
                 .and_then(|state| state.server_named(name))
-                .is_some_and(|one| one.standing.is_active())
+                .is_some_and(|one| one.standing.is_active() && !one.is_witness())
         };
         machines.retain(|name, machine| machine.stars > 0 || is_active(name));
         let machines: Vec<Machine> = machines.into_values().collect();
@@ -269,14 +274,15 @@ pub fn deadline(remaining: Duration) -> String {
     format!("{end} (in {})", format::uptime(remaining))
 }
 
-fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, .. }: &Wait) -> String {
+fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, no_copy, .. }: &Wait) -> String {
     let until = deadline(Duration::from_millis(*remaining_ms));
+    let risk = if *no_copy { format!(". With --no-copy, {NO_COPY_RISK}") } else { String::new() };
     if stars.is_empty() {
-        return format!("{server} is in maintenance until {until}");
+        return format!("{server} is in maintenance until {until}{risk}");
     }
     let state = if *is_maintenance { "in maintenance" } else { "absent" };
     format!(
-        "{server} is {state}: copying {} to other servers waits until {until}. `star server drain {server}` starts it now",
+        "{server} is {state}: copying {} to other servers waits until {until}. `star server drain {server}` starts it now{risk}",
         star_list(stars)
     )
 }

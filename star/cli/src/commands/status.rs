@@ -215,7 +215,9 @@ fn voters(health: &Assessment) -> String {
         if names.is_empty() { String::new() } else { format!("; {label}: {}", names.join(" ")) }
     };
     let failed = health.voters.iter().filter(|(_, works)| !**works).map(|(name, _)| name.as_str());
-    clause("voters", health.voters.keys().map(String::as_str).collect()) + &clause("not voting", failed.collect())
+    clause("voters", health.voters.keys().map(String::as_str).collect())
+        + &clause("not voting", failed.collect())
+        + &clause("witnesses", health.witnesses.iter().map(String::as_str).collect())
 }
 
 /// How the servers answer reads, which is nearly always the same way.

@@ -75,7 +75,11 @@ impl Processes {
             // Another cluster's servers may answer at the ports, before ours have found them taken.
             let up = |child: &&Child| {
                 let is_its = |server: &&ServerLine| server.state == UP && server.pid == Some(child.pid());
-                cluster.servers.iter().filter(is_its).count() >= self.plan.writers
+                let is_witness = |server: &ServerLine| {
+                    server.own.as_ref().and_then(|own| own.record()).is_some_and(star_core::ServerRecord::is_witness)
+                };
+                let mut threads = cluster.servers.iter().filter(is_its);
+                threads.clone().count() >= self.plan.writers || threads.any(is_witness)
             };
             let ready = self.children.iter().filter(up).count();
             watch(ready);

@@ -27,6 +27,10 @@ pub struct PlacementPolicy {
     pub replace_after: Duration,
     /// When the announced maintenance of each machine ends.
     pub maintenance: BTreeMap<String, Time>,
+    /// The machines during whose maintenance even a star with only one copy left waits.
+    pub no_copy: BTreeSet<String>,
+    /// Whether the announced maintenance has yet to be read. With a limited number of replicas, the agent starts no copy until then.
+    pub is_unread: bool,
     /// The size of each server by its name, or 0 if it has none. `None` if sizes do not count.
     pub capacities: Option<BTreeMap<String, u64>>,
 }
@@ -73,6 +77,12 @@ impl Absences {
         let waits_at_all = !self.policy.replace_after.is_zero() || !self.policy.maintenance.is_empty();
         let mut placement =
             Placement { expected: waits_at_all.then(|| deadlines.keys().copied().collect()), ..Placement::default() };
+        let forbids_copy = |machine: &str| {
+            self.policy.no_copy.contains(machine) && self.policy.maintenance.get(machine).is_some_and(|end| *end > now)
+        };
+        placement.no_copy =
+            state.present().filter(|server| forbids_copy(server.machine_name())).map(|server| server.id).collect();
+        placement.adds_no_members = self.policy.is_unread && replicas.is_some();
         self.add_capacities(&mut placement, state, alive);
 
         let mut waits = BTreeMap::<&str, Wait>::new();
@@ -83,6 +93,7 @@ impl Absences {
             wait.stars.sort_unstable();
             wait.remaining_ms = wait.remaining_ms.max(end.since(now).as_millis() as u64);
             wait.is_maintenance = self.policy.maintenance.get(machine).is_some_and(|until| *until >= end);
+            wait.no_copy = forbids_copy(machine);
         };
         self.policy
             .maintenance
@@ -98,10 +109,10 @@ impl Absences {
         placement
     }
 
-    /// Returns until when an absent server is expected. One that is drained or removed is not.
+    /// Returns until when an absent server is expected. One that is drained, removed or a witness is not.
     fn deadline(&self, state: &ClusterState, server: &ServerRecord, lease: Duration) -> Option<Time> {
         let (_, since) = self.presence.get(&server.id).filter(|(is_absent, _)| *is_absent)?;
-        if matches!(server.standing, Standing::Draining | Standing::Removed) {
+        if matches!(server.standing, Standing::Draining | Standing::Removed) || server.is_witness() {
             return None;
         }
         let announced = self.policy.maintenance.get(server.machine_name()).copied().unwrap_or_default();
@@ -131,6 +142,9 @@ impl Absences {
 impl Agent {
     /// Sets how long absent members are waited for, and how large the servers are.
     pub fn set_placement(&mut self, policy: PlacementPolicy) {
+        if policy.no_copy != self.absences.policy.no_copy || policy.is_unread != self.absences.policy.is_unread {
+            self.tending.plan_again();
+        }
         self.absences.policy = policy;
     }
 

@@ -15,8 +15,10 @@ mod knowledge;
 mod register;
 mod renewals;
 mod settings;
+mod spare;
 mod survivor;
 mod tend;
+mod witness;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +35,7 @@ use star_core::{
 #[doc(hidden)]
 pub use self::{
     ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
-    settings::SettingsBug,
+    settings::SettingsBug, witness::WitnessBug,
 };
 use self::{
     absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
@@ -267,6 +269,8 @@ pub struct Agent {
     absences: Absences,
     settings: Settings,
     handover: Handover,
+    is_spare: bool,
+    witness_bug: Option<WitnessBug>,
 }
 
 impl Agent {
@@ -293,6 +297,8 @@ impl Agent {
             absences: Absences::default(),
             settings: Settings::default(),
             handover: Handover::NotStarted,
+            is_spare: false,
+            witness_bug: None,
         }
     }
 

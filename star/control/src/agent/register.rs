@@ -22,7 +22,7 @@ use super::{
 use crate::{
     plan::{
         SeenRenewed, diverged_stars, has_unconfirmed_holder, may_end_soon, needs_comparison, publish_logs,
-        record_log_ends, register_restarted_with_logs, registered, servers_yet_to_publish,
+        record_log_ends, register_restarted_with_logs, register_witness, registered, servers_yet_to_publish,
     },
     plane::{CasOutcome, Lease, Revision},
     view::{Claim, ClusterState, ServerRecord, Standing},
@@ -129,6 +129,7 @@ impl Agent {
             Some(Found { revision, state }) => BaseState { revision, state: state.map_err(AgentError::Mismatch)? },
         };
         self.check_config_matches(&before.state)?;
+        self.prepare_witness(&before.state)?;
         if before.revision != Revision::ABSENT {
             self.check_store_belongs_to(Some(&before.state))?;
         }
@@ -201,7 +202,7 @@ impl Agent {
         let restarted = journal_is_current
             .then(|| register_restarted_with_logs(&state, &self.me, &logs, &running, &alive))
             .flatten();
-        let (after, id) = match restarted {
+        let (mut after, id) = match restarted {
             Some((after, id)) => {
                 self.tending.grace_until =
                     self.registration.published_at.unwrap_or(now) + self.config.lease.ttl * GRACE_LEASES;
@@ -213,6 +214,9 @@ impl Agent {
             }
             None => registered(&base, &self.me, &alive),
         };
+        if self.me.is_witness() {
+            register_witness(&before.state, &mut after, id);
+        }
         let after = bug::state_to_install(
             self.planted.bug(),
             &before.state,

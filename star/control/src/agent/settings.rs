@@ -6,7 +6,7 @@ use star_core::{ids::ServerId, time::Time};
 
 use super::Agent;
 use crate::{
-    plan::{Placement, PlanConfig},
+    plan::{Placement, PlanConfig, without_witnesses},
     plane::Revision,
     settings::ClusterSettings,
     view::ClusterState,
@@ -93,7 +93,9 @@ impl Agent {
                 (is_outdated || !awaited.is_empty(), awaits_running || may_miss_founder)
             }
         };
+        let alive = &without_witnesses(state, alive);
         let placement = self.absences.update(now, self.config.lease.ttl, (state, wanted.replicas), alive);
+        let adds_no_members = adds_no_members || placement.adds_no_members;
         (wanted, Placement { keeps_surplus, adds_no_members, ..placement })
     }
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, plan_with, record_offers, replace_damaged, reported,
+        advanced, can_do_without, clear_last_holders, given_up, record_offers, replace_damaged, reported,
         restarted_joins, restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
@@ -237,8 +237,11 @@ impl Agent {
             .or_else(|| {
                 let spared = newcomers.iter().filter(|_| !self.planted.has_bug(Bug::NewcomerTakenOut));
                 let lives = alive.iter().chain(spared).copied().collect();
-                plan_with(&state, &wanted, &lives, &placement).filter(|_| !is_patient)
+                self.plan(&state, &wanted, &lives, &placement).filter(|_| !is_patient)
             });
+        let has_inputs = !(placement.keeps_surplus || placement.adds_no_members || placement.lacks_capacities);
+        let is_final = next.is_none() && !is_patient && (has_inputs || now >= self.tending.knows_others_at);
+        self.update_spare(&state, &alive, is_final);
         match next {
             Some(next) => {
                 let next = bug::state_to_install(self.planted.bug(), &state, next);
@@ -253,8 +256,7 @@ impl Agent {
 }
 
 fn are_all_there(state: &ClusterState, alive: &BTreeSet<ServerId>) -> bool {
-    let mut servers = state.servers.iter().filter(|server| server.standing != Standing::Removed);
-    servers.all(|server| alive.contains(&server.id) && server.standing != Standing::Stopping)
+    state.data_servers().all(|server| alive.contains(&server.id) && server.standing != Standing::Stopping)
 }
 
 /// All servers are there and nothing is to be done.

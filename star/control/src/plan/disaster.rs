@@ -136,7 +136,7 @@ impl RecoveryPlan {
 
 /// Returns a server's record without its reports, which may be out of date.
 fn removed_record(record: &ServerRecord) -> ServerRecord {
-    ServerRecord {
+    let mut removed = ServerRecord {
         standing: Standing::Removed,
         unreachable: BTreeSet::new(),
         claims: Vec::new(),
@@ -147,7 +147,11 @@ fn removed_record(record: &ServerRecord) -> ServerRecord {
         held: BTreeMap::new(),
         missed: BTreeMap::new(),
         ..record.clone()
+    };
+    if record.is_witness() {
+        removed.mark_as_witness();
     }
+    removed
 }
 
 fn without_members(view: &View, epoch: Epoch) -> View {

@@ -21,7 +21,7 @@ pub fn advanced(
     let mut next = state.clone();
     for (star, epoch) in ready {
         let Some(view) = state.stars.get(usize::from(star.0)).filter(|view| view.epoch == *epoch) else { continue };
-        let may_join = reaches_all_that_stay(state, view, me);
+        let may_join = reaches_all_that_stay(state, view, me) && !state.is_witness(me);
         // Servers that stop together all remain holders, so that any one of their disks can prove where the log ends.
         let is_stopping = |id| stops_with_journal(state, id);
         let may_leave = view.serving().any(|other| alive.contains(&other) && !(is_stopping(me) && is_stopping(other)));
@@ -91,7 +91,7 @@ pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BT
 
 /// Returns how many members a star has while all active servers run.
 pub(super) fn full_membership(state: &ClusterState, replicas: Option<usize>) -> usize {
-    let active = state.servers.iter().filter(|server| server.standing.is_active()).map(|server| server.id);
+    let active = state.data_servers().filter(|server| server.standing.is_active()).map(|server| server.id);
     machines(state, active).min(replicas.unwrap_or(usize::MAX))
 }
 

@@ -21,7 +21,7 @@ use super::{
     Permit, chronicled, found, named,
     recovery::{last_holders::drop_stale_log_ends, reports::has_yet_to_report},
     resume::{began, go_on},
-    survivors, take_out,
+    survivors, take_out, without_witnesses,
 };
 use crate::view::{Claim, ClusterState, ServerRecord, Standing, View};
 
@@ -122,6 +122,8 @@ pub fn awaited(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) ->
 /// The state in which people have given up what living servers do not have: stars of which no holder lives go on with the
 /// best store of a living server, or begin empty. `None` if nothing changes.
 pub fn given_up(state: &ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
+    // Witnesses alone can continue no star, so the stars keep their holders.
+    let alive = &Some(without_witnesses(state, alive)).filter(|others| alive.is_empty() || !others.is_empty())?;
     let mut next = state.clone();
     for star in 0..next.stars.len() {
         if next.stars[star].founded == Epoch(0) || next.stars[star].holders().any(|id| alive.contains(&id)) {
@@ -193,10 +195,10 @@ fn holders_before(state: &ClusterState, view: &View) -> BTreeSet<ServerId> {
     let applied = of_last.iter().filter(|store| store.claim.committed >= store.claim.base);
     let taken_over = applied.map(|store| store.claim.epoch).max().max(began(view)).unwrap_or_default();
     if taken_over < view.epoch && view.past.first().is_none_or(|past| past.epoch > taken_over) {
-        return state.servers.iter().map(|server| server.id).collect();
+        return state.servers.iter().filter(|server| !server.is_witness()).map(|server| server.id).collect();
     }
     let since = view.past.iter().filter(|past| past.epoch >= taken_over);
-    since.flat_map(|past| past.members.iter().copied()).collect()
+    since.flat_map(|past| past.members.iter().copied()).filter(|id| !state.is_witness(*id)).collect()
 }
 
 fn best<'a, 'b>(

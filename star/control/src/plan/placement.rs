@@ -21,6 +21,8 @@ pub struct Placement {
     pub(crate) keeps_surplus: bool,
     /// Whether new stars and learners are left to other servers' planners, which may have another number of replicas.
     pub(crate) adds_no_members: bool,
+    /// The servers for which even a star with only one copy left waits, as the operator has chosen.
+    pub(crate) no_copy: BTreeSet<ServerId>,
 }
 
 impl Placement {
@@ -33,7 +35,9 @@ impl Placement {
             named(view).filter(|id| !view.leaving.contains(id) && state.is_active(*id)).collect();
         let present = counted.len();
         for id in view.members.iter().chain(view.past.iter().rev().flat_map(|past| &past.members)).copied() {
-            let is_new = !is_draining(state, id) && !counted.iter().any(|other| state.share_machine(*other, id));
+            let is_new = !is_draining(state, id)
+                && !state.is_witness(id)
+                && !counted.iter().any(|other| state.share_machine(*other, id));
             if is_new && machines(state, counted.iter().copied()) < replicas.unwrap_or(usize::MAX) {
                 counted.push(id);
             }
@@ -41,8 +45,8 @@ impl Placement {
         counted.split_off(present)
     }
 
-    /// Returns the absent servers for which a star waits instead of being copied. It waits for nobody if only one copy is left,
-    /// or if that would hold up the drain of a member.
+    /// Returns the absent servers for which a star waits instead of being copied. It waits for nobody if that would hold up the drain
+    /// of a member. With only one copy left, it waits only for those of `no_copy`.
     pub(super) fn awaited(
         &self,
         state: &ClusterState,
@@ -52,13 +56,14 @@ impl Placement {
     ) -> Vec<ServerId> {
         let Some(expected) = self.expected.as_ref().filter(|expected| !expected.is_empty()) else { return Vec::new() };
         let has_drain = view.members.iter().any(|id| is_draining(state, *id));
-        if has_drain || machines(state, view.serving().filter(|id| alive.contains(id))) <= 1 {
+        if has_drain {
             return Vec::new();
         }
+        let has_more_copies = machines(state, view.serving().filter(|id| alive.contains(id))) > 1;
         let can_join =
             |id: ServerId| alive.contains(&id) && takes_replicas(state, id) && reaches_all_that_stay(state, view, id);
         let mut former = self.former_members(state, view, replicas);
-        former.retain(|id| expected.contains(id) && !can_join(*id));
+        former.retain(|id| expected.contains(id) && !can_join(*id) && (has_more_copies || self.no_copy.contains(id)));
         former
     }
 

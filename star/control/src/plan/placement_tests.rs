@@ -42,6 +42,17 @@ fn settle(
     panic!("the plans never end: {state:?}");
 }
 
+#[test]
+fn a_star_with_one_copy_waits_only_for_a_server_that_the_operator_has_named() {
+    let state = ClusterState { stars: vec![view_of("0* 1")], ..cluster(4, 1) };
+    let copies = |no_copy: u16| {
+        let placement = Placement { no_copy: ids([no_copy]), ..expecting([1, 3]) };
+        settle(state.clone(), 2, &ids([0, 2]), &placement).1
+    };
+    assert_eq!(copies(1), 0);
+    assert_eq!(copies(3), 1);
+}
+
 /// Returns a cluster that was founded by its first three servers.
 fn founded(servers: u16, stars: u16, replicas: usize) -> ClusterState {
     let founding = PlanConfig { initial_servers: 3, ..wanted(stars, Some(replicas)) };

@@ -190,15 +190,21 @@ pub(super) fn is_credible(before: &ServerRecord, claim: &Claim) -> bool {
 
 /// The state in which a server says that it cannot reach these others; `None` if that is what it says already.
 pub fn reported(state: &ClusterState, me: ServerId, unreachable: &BTreeSet<ServerId>) -> Option<ClusterState> {
-    let record = state.server(me).filter(|record| record.unreachable != *unreachable)?;
-    let mut next = state.clone();
-    next.servers[usize::from(record.id.0)].unreachable.clone_from(unreachable);
-    Some(next)
+    let before = state.server(me).filter(|record| record.unreachable != *unreachable)?;
+    let mut record = ServerRecord { unreachable: unreachable.clone(), ..before.clone() };
+    if before.is_witness() {
+        record.mark_as_witness();
+    }
+    (record != *before).then(|| {
+        let mut next = state.clone();
+        next.servers[usize::from(me.0)] = record;
+        next
+    })
 }
 
 /// Whether enough others are well for a server to be left out while its disk is in trouble: no fewer than half of all.
 pub fn can_do_without(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> bool {
-    let servers = state.servers.iter().filter(|one| one.standing == Standing::Active);
+    let servers = state.data_servers().filter(|one| one.standing == Standing::Active);
     let well = servers.clone().filter(|one| one.id != me && alive.contains(&one.id) && !state.is_ailing(one.id));
     let well = well.count();
     well > 0 && 2 * well >= servers.count()

@@ -204,7 +204,17 @@ impl Facts {
             let rank = |store: &StoreId| {
                 let in_zone = chosen.iter().filter(|other| self.zone(**other) == self.zone(*store)).count();
                 let is_down = !self.is_ready(*store);
-                (is_down && count < voters.len(), in_zone, !voters.contains(store), is_down, *store != self.leader)
+                // As the only voter, a witness would be a second server that must not fail.
+                let is_lone_witness =
+                    count == 1 && self.record(&self.members[store].name).is_some_and(ServerRecord::is_witness);
+                (
+                    is_down && count < voters.len(),
+                    is_lone_witness,
+                    in_zone,
+                    !voters.contains(store),
+                    is_down,
+                    *store != self.leader,
+                )
             };
             let next = candidates.iter().copied().filter(|store| !chosen.contains(store)).min_by_key(rank);
             chosen.extend(next);

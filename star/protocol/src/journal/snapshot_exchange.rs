@@ -80,7 +80,7 @@ impl Replica {
         cluster: &ClusterState,
     ) {
         let me = cx.me();
-        for peer in cluster.present().filter(|peer| peer.id != me && peer.level >= LEVEL) {
+        for peer in cluster.data_servers().filter(|peer| peer.id != me && peer.level >= LEVEL) {
             let Some(repair) = self.disk.log_repair.as_mut().filter(|repair| repair.snapshots.own.is_some()) else {
                 return;
             };

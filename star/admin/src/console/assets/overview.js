@@ -7,7 +7,8 @@ import { bytes, count, duration, rate } from "./format.js";
 
 /**
  * @typedef {{
- *   name: string, addr: string, zone: string | null, state: string, is_drained: boolean, version: string | null, note: string | null,
+ *   name: string, addr: string, zone: string | null, state: string, is_drained: boolean, is_witness: boolean,
+ *   version: string | null, note: string | null,
  *   store: {objects: number, used_bytes: number, capacity_bytes: number} | null, disk_bytes: number | null,
  *   traffic: {reads: number, writes: number},
  * }} Server
@@ -52,13 +53,14 @@ function showHealth(tone, sentence, details) {
 }
 
 /** @type {(server: Server, overview: Overview) => HTMLElement} */
-function serverCard({ name, addr, state, is_drained, version, note, store, disk_bytes, traffic }, { health }) {
+function serverCard({ name, addr, state, is_drained, is_witness, version, note, store, disk_bytes, traffic }, { health }) {
+  const roles = [is_witness && tag("witness", "good"), is_drained && tag("drained", "busy")];
   const tone = state === "up" ? "good" : is_drained || TRANSIENT.includes(state) ? "busy" : "bad";
   const vote = Object.hasOwn(health.voters, name) && (health.voters[name] ? tag("voter") : tag("not voting", "bad"));
   return html(
     "article",
     { class: tone === "bad" ? "card server bad" : "card server" },
-    html("div", { class: "row" }, html("h3", { class: "grow" }, name), vote, is_drained && tag("drained", "busy"), tag(state, tone)),
+    html("div", { class: "row" }, html("h3", { class: "grow" }, name), vote, ...roles, tag(state, tone)),
     html("p", { class: "muted" }, version ? `${addr} · ${version}` : addr),
     store && facts([
       ["Reads/s", rate(traffic.reads)],

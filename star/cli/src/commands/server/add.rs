@@ -11,6 +11,7 @@ use star::{ControlOptions, ServerOptions};
 use star_control::{
     ClusterState, ServerRecord,
     embedded::NOT_A_MEMBER,
+    plan::check_witness,
     settings::{Setting, SettingsDocument},
 };
 use star_core::{
@@ -44,6 +45,9 @@ pub(super) struct AddArgs {
     /// The server's zone (failure domain) [default: server.zone, or that of the server which it replaces]
     #[arg(long)]
     zone: Option<String>,
+    /// Only vote in the control plane, and hold no objects [default: as the server which it replaces]
+    #[arg(long)]
+    witness: bool,
     /// Only write the cluster's settings to this machine's configuration file, so that systemd can start the server
     #[arg(long)]
     no_start: bool,
@@ -99,6 +103,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     others.cluster.servers.retain(|server| !global.connect.contains(&server.addr));
     others.cluster.servers.splice(0..0, seeds(&global.connect));
     config.cluster.servers.push(ServerInfo::new(name, &addr));
+    config.cluster.witnesses.extend(args.witness.then(|| name.to_owned()));
     config.validate()?;
 
     let (state, shared) = runtime.block_on(read_state(others.clone(), name))?.unzip();
@@ -108,6 +113,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     if let Some(state) = &state {
         runtime.block_on(check_new_server(&config, state, name, &addr))?;
         inherit_zone(&mut config, state, name);
+        adopt_witnesses(&mut config, state, name)?;
     }
     if let Some(description) = &description {
         // A file with a wrong address would be read by the next attempt.
@@ -268,6 +274,22 @@ fn inherit_zone(config: &mut Config, state: &ClusterState, name: &str) {
     } else if state.present().any(|server| !server.zone.is_empty()) {
         output::note(format!("warning: the cluster has named zones, but server {name} has none; name it with --zone"));
     }
+}
+
+/// Lists the cluster's witnesses in `config`, and checks that server `name` may be one. The replacement of a witness is a witness.
+fn adopt_witnesses(config: &mut Config, state: &ClusterState, name: &str) -> Result<(), CliError> {
+    let witnesses = &mut config.cluster.witnesses;
+    for witness in state.present().filter(|server| server.is_witness()) {
+        if witnesses.insert(witness.name.clone()) && witness.name == name {
+            output::note(format!(
+                "server {name} stays a witness; to give it stars, run `star server remove {name}` first"
+            ));
+        }
+    }
+    if witnesses.contains(name) {
+        check_witness(state, name).map_err(|why| CliError::new(why.to_string()))?;
+    }
+    Ok(())
 }
 
 struct Route {

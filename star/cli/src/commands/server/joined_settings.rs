@@ -44,7 +44,10 @@ impl JoinedSettings {
     pub(super) fn new(config: &Config, cluster: &Description, own: &OwnSettings) -> Result<Self, CliError> {
         let entry = |server: &ServerInfo| {
             let zone = config.cluster.zones.get(&server.name).map(|zone| ("zone", zone));
-            [("name", &server.name), ("addr", &server.addr)].into_iter().chain(zone).collect::<InlineTable>()
+            let mut entry: InlineTable =
+                [("name", &server.name), ("addr", &server.addr)].into_iter().chain(zone).collect();
+            entry.extend(config.cluster.witnesses.contains(&server.name).then_some(("witness", true)));
+            entry
         };
         let mut settings = vec![
             ("cluster.name".to_owned(), Value::from(&cluster.cluster)),

@@ -1,24 +1,65 @@
 //! `star server maintenance`: announces that a server will be absent for a while, so that its stars are not copied meanwhile.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use clap::Args;
+use serde::Serialize;
 use serde_json::json;
 use star_control::{
-    Standing,
+    ClusterState, Plane, Standing,
     placement::{PlacementDocument, unix_time},
 };
-use star_core::config::{Config, units::parse_duration};
+use star_core::{
+    Clock,
+    config::{Config, units::parse_duration},
+    status::field,
+    storage::PlacementStatus,
+};
 
-use super::state;
+use super::{LOOK_EVERY, SHOW_EVERY, cluster_settings, cluster_status, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
     output,
-    status::storage::deadline,
+    status::{
+        status_texts,
+        storage::{NO_COPY_RISK, deadline},
+    },
 };
 
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
+
+/// The first feature level whose planner knows `--no-copy`.
+const NO_COPY_LEVEL: u32 = 5;
+
+/// How long the command waits until all running servers know of `--no-copy`.
+const KNOWN_WITHIN: Duration = Duration::from_secs(20);
+
+/// The announced maintenance of one server.
+#[derive(Serialize)]
+pub(super) struct Maintenance {
+    until_ms: u64,
+    no_copy: bool,
+}
+
+impl fmt::Display for Maintenance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let until = deadline(Duration::from_millis(self.until_ms).saturating_sub(unix_time()));
+        write!(f, "until {until}{}", if self.no_copy { ", no copy" } else { "" })
+    }
+}
+
+/// Returns the maintenance that has not ended yet, by server name.
+pub(super) async fn announced(plane: &Plane) -> Result<BTreeMap<String, Maintenance>, CliError> {
+    let document = PlacementDocument::update(plane, |_| {}).await?;
+    let current =
+        document.maintenance.into_iter().filter(|(_, until_ms)| Duration::from_millis(*until_ms) > unix_time());
+    let with_choice = |(name, until_ms)| {
+        let no_copy = document.no_copy.contains(&name);
+        (name, Maintenance { until_ms, no_copy })
+    };
+    Ok(current.map(with_choice).collect())
+}
 
 #[derive(Debug, Args)]
 pub(super) struct MaintenanceArgs {
@@ -30,10 +71,13 @@ pub(super) struct MaintenanceArgs {
     /// End the maintenance now
     #[arg(long, conflicts_with = "duration")]
     end: bool,
+    /// Do not even copy a star that has only one copy left, as with two replicas. A disk failure in that time loses objects
+    #[arg(long, conflicts_with = "end")]
+    no_copy: bool,
 }
 
 pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &MaintenanceArgs) -> CliResult {
-    let MaintenanceArgs { name, duration, end } = args;
+    let MaintenanceArgs { name, duration, end, no_copy } = args;
     if *duration > DURATION_MAX {
         return Err(CliError::usage("--for must be at most 365 days")
             .hint("for a server that will not return, use `star server drain`"));
@@ -46,23 +90,58 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
         let hint = format!("the servers are {}", state.names(servers().map(|server| server.id)));
         return Err(CliError::usage(format!("there is no server {name:?}")).hint(hint));
     }
+    if *no_copy && state.level() < NO_COPY_LEVEL {
+        let older = state.names(servers().filter(|server| server.level < NO_COPY_LEVEL).map(|server| server.id));
+        let why = format!("--no-copy needs release 0.3.0 or later on all servers, and these may be older: {older}");
+        return Err(CliError::new(why).hint("upgrade and start them, or leave --no-copy out"));
+    }
     let until_ms = (!end).then(|| (unix_time() + *duration).as_millis() as u64);
     let change = |document: &mut PlacementDocument| {
         document.maintenance.remove(name);
         document.maintenance.extend(until_ms.map(|until_ms| (name.clone(), until_ms)));
+        document.no_copy.remove(name);
+        document.no_copy.extend(no_copy.then(|| name.clone()));
     };
     PlacementDocument::update(&plane, change).await?;
+    if *no_copy && cluster_settings::replicas(&plane, &state, config).await?.is_some() {
+        wait_until_known(config, &state, name, *duration).await;
+    }
     if global.json {
-        output::json_line(&json!({ "status": "OK", "server": name, "until_ms": until_ms }))?;
+        output::json_line(&json!({ "status": "OK", "server": name, "until_ms": until_ms, "no_copy": no_copy }))?;
     } else if *end {
         output::line(format!("server {name} is not in maintenance"))?;
     } else {
         output::line(format!("server {name} is in maintenance until {}", deadline(*duration)))?;
     }
-    if !end && state.level() < 4 {
+    if *no_copy {
+        output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
+    } else if !end && state.level() < 4 {
         output::note("warning: servers of releases before 0.2.0 ignore this, and replace an absent server at once");
     } else if !end && state.stars.iter().any(|view| view.members.len() == 2) {
-        output::note("warning: a star with only one copy left is copied at once, also during maintenance");
+        output::note(
+            "warning: a star with only one copy left is copied at once, also during maintenance; see --no-copy",
+        );
     }
     Ok(Exit::Done)
+}
+
+/// Waits until every running server knows of `--no-copy`. One that does not would start a copy as soon as server `name` stops.
+async fn wait_until_known(config: &Config, state: &ClusterState, name: &str, duration: Duration) {
+    let end = Clock.now() + KNOWN_WITHIN.min(duration);
+    loop {
+        let texts = status_texts(&cluster_status(config, state).await, SHOW_EVERY, &config.admin_credentials()).await;
+        let knows = |text: &str| {
+            let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
+            placement.waits.iter().any(|wait| wait.server == name && wait.no_copy)
+        };
+        let unaware: Vec<&str> =
+            texts.iter().filter(|(_, text)| !knows(text)).map(|(server, _)| server.as_str()).collect();
+        if unaware.is_empty() {
+            return;
+        }
+        if Clock.now() >= end {
+            return output::note(format!("warning: {} may still start a copy; see `star status`", unaware.join(", ")));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }

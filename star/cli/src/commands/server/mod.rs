@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use star_control::{
-    CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, Standing,
+    CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, ServerRecord, Standing,
     document::CLUSTER_KEY,
     embedded::TcpCarrier,
     plan::{alive, ended_lives, marked},
@@ -38,9 +38,12 @@ Examples:
   star server add f --connect HOST:PORT  the same on a new machine, which gets its settings from the cluster
   star server add f --connect HOST:PORT --no-start
                                          only write those settings, and then `systemctl enable --now star@f`
+  star server add w --connect HOST:PORT --witness
+                                         add a small server that only votes, so that either of two others may fail
   star server drain b                    move its stars and its vote to other servers, and wait until that is done
   star server drain b --undo             cancel the drain
   star server maintenance b --for 4h     do not copy its stars to other servers if it is absent in that time
+  star server maintenance b --no-copy    the same, even for stars that have only one copy left
   star server settings --replicas 3      change the number of copies in the whole cluster
   star server remove b                   remove a server that is drained and stopped
   star server remove b --lose-objects    remove a permanently dead server; data that only it had is lost
@@ -153,31 +156,41 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
     let plane = star::control_plane(config)?;
     let (_, state) = state(&plane).await?;
     let leases = plane.leases().await?;
-    let header =
-        ["server", "address", "standing", "lease", "views", "leads", "joining/leaving", "cannot reach", "zone"];
+    let announced = maintenance::announced(&plane).await?;
+    let mut header =
+        vec!["server", "address", "standing", "lease", "views", "leads", "joining/leaving", "cannot reach", "zone"];
+    header.extend((!announced.is_empty()).then_some("maintenance"));
     let mut table = output::table(&header, &[4, 5, 6]);
     let mut servers = Vec::new();
     for server in state.servers.iter().filter(|one| one.standing != Standing::Removed) {
         let holds = leases.iter().any(|lease| lease.name == server.name && lease.holder == server.incarnation);
         let part = Part::of(&state, server.id);
-        let name =
-            |id: &ServerId| if *id == server.id { Some("its disk") } else { Some(state.server(*id)?.name.as_str()) };
+        let disk = (!server.is_witness()).then_some("its disk");
+        let name = |id: &ServerId| if *id == server.id { disk } else { Some(state.server(*id)?.name.as_str()) };
         let unreachable: Vec<&str> = server.unreachable.iter().filter_map(name).collect();
         let standing = serde_json::to_value(server.standing)?;
-        table.add_row([
+        let maintenance = announced.get(server.machine_name());
+        let mut row = vec![
             server.name.clone(),
             server.addr.clone(),
-            standing.as_str().unwrap_or_default().to_owned(),
+            match standing.as_str().unwrap_or_default() {
+                word if !server.is_witness() => word.to_owned(),
+                _ if server.standing.is_active() => "witness".to_owned(),
+                word => format!("witness, {word}"),
+            },
             (if holds { "held" } else { "none" }).to_owned(),
             part.views.to_string(),
             part.leads.to_string(),
             part.moving.to_string(),
             if unreachable.is_empty() { "-".to_owned() } else { unreachable.join(" ") },
             server.zone_name().to_owned(),
-        ]);
+        ];
+        row.extend((!announced.is_empty()).then(|| maintenance.map_or_else(|| "-".to_owned(), ToString::to_string)));
+        table.add_row(row);
         servers.push(json!({
             "name": server.name, "addr": server.addr, "standing": standing, "lease": holds, "views": part.views,
             "leads": part.leads, "moving": part.moving, "unreachable": unreachable, "zone": server.zone_name(),
+            "witness": server.is_witness(), "maintenance": maintenance,
         }));
     }
     if global.json {
@@ -224,9 +237,10 @@ async fn drain(
         _ => {
             let meant = state.meant_by(id);
             let others =
-                state.servers.iter().filter(|one| !meant.contains(&one.id) && one.standing.is_active()).count();
+                state.data_servers().filter(|one| !meant.contains(&one.id) && one.standing.is_active()).count();
             if standing == Standing::Draining && others == 0 {
-                return Err(CliError::usage(format!("cannot drain {name}: it is the only active server")));
+                let witnesses = if state.present().any(ServerRecord::is_witness) { " that can hold stars" } else { "" };
+                return Err(CliError::usage(format!("cannot drain {name}: it is the only active server{witnesses}")));
             }
             Ok(marked(state, id, standing))
         }

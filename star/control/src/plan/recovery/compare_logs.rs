@@ -64,7 +64,7 @@ pub fn servers_yet_to_publish(state: &ClusterState, me: ServerId, running: &BTre
     let has_published =
         |server: &ServerRecord| server.returning.as_ref().is_some_and(|published| is_complete(server.id, published));
     let is_missing = |server: &&ServerRecord| !has_published(server) && !running.contains(&server.id);
-    state.present().filter(is_missing).map(|server| server.id).collect()
+    state.data_servers().filter(is_missing).map(|server| server.id).collect()
 }
 
 /// Compares the published logs of each unserved star. A holder with a shorter log must join again. A holder whose log ends before a
@@ -145,7 +145,7 @@ fn record_missed(state: &mut ClusterState, view: &View, ready: Seq, alive: &BTre
     let has_log = |published: &Returning| published.logs.contains_key(&view.star);
     let is_absent =
         |server: &&ServerRecord| !server.returning.as_ref().is_some_and(has_log) && !alive.contains(&server.id);
-    for id in state.present().filter(is_absent).map(|server| server.id).collect::<Vec<_>>() {
+    for id in state.data_servers().filter(is_absent).map(|server| server.id).collect::<Vec<_>>() {
         state.servers[usize::from(id.0)].missed.entry(view.star).or_insert((view.epoch.next(), ready));
     }
 }
