@@ -10,7 +10,7 @@ use crate::{
     star::{SESSIONS_FEW, StarSettings},
     world::{
         Failure, Settings, Summary, Trace, World,
-        settings::{ControlBug, DiskBug, SettingsBug},
+        settings::{ControlBug, DiskBug, SettingsBug, WitnessBug},
     },
 };
 
@@ -48,6 +48,8 @@ pub struct Campaign {
     pub moves: bool,
     /// Whether the servers' files have different values of `replicas`, and an operator changes the cluster's.
     pub settings: bool,
+    /// Whether there is one more server, which is a witness.
+    pub witness: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
@@ -119,6 +121,8 @@ pub enum Bug {
     Index(IndexBug),
     /// In the use of the cluster's settings.
     Settings(SettingsBug),
+    /// In the treatment of a witness.
+    Witness(WitnessBug),
 }
 
 impl Bug {
@@ -130,6 +134,7 @@ impl Bug {
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
+        let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
         protocol.chain(agents).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -157,6 +162,7 @@ impl Bug {
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Index(bug) => format!("{bug:?}"),
             Self::Settings(bug) => format!("{bug:?}"),
+            Self::Witness(bug) => format!("{bug:?}"),
         }
     }
 }
@@ -248,6 +254,7 @@ impl Campaign {
         }
         match self.bug {
             Some(Bug::Settings(bug)) => settings.settings_bug = Some(bug),
+            Some(Bug::Witness(bug)) => settings.witness_bug = Some(bug),
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
@@ -268,7 +275,8 @@ impl Campaign {
         }
         // A write that is named by a text may be sent again as long as it is remembered, which here is not long at all.
         settings.writes_again = subject.sessions_max > SESSIONS_FEW;
-        settings.servers = self.servers.unwrap_or(settings.servers);
+        settings.servers = self.servers.unwrap_or(settings.servers) + u16::from(self.witness);
+        settings.has_witness = self.witness;
         settings.steps = self.steps.unwrap_or(settings.steps);
         World::new(seed, settings, subject, trace)
     }
@@ -309,6 +317,7 @@ impl Campaign {
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),
             (self.settings, " --settings"),
+            (self.witness, " --witness"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
             (self.cold_keys, " --cold-keys"),

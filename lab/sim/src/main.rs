@@ -40,6 +40,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --restart-joins joins have so short a timeout that they often start again
   --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
   --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
+  --witness       one more server is a witness, which must never get a star or count as a copy
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
@@ -153,6 +154,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--mixed" => options.campaign.mixed = true,
             "--moves" => options.campaign.moves = true,
             "--settings" => options.campaign.settings = true,
+            "--witness" => options.campaign.witness = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,
             "--backups" => (options.campaign.journals, options.campaign.backups) = (true, true),

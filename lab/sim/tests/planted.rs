@@ -7,7 +7,7 @@ use star_protocol::{
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
-    world::settings::{ControlBug as Control, DiskBug as Disk, SettingsBug},
+    world::settings::{ControlBug as Control, DiskBug as Disk, SettingsBug, WitnessBug},
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
@@ -145,6 +145,12 @@ const WITH_SETTINGS: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Settings(SettingsBug::OutdatedReplicasUsed), Mode::Links, "no plan lowers the number of copies", 40),
 ];
 
+/// The bugs that need a witness to show.
+const WITH_WITNESS: [(Bug, Mode, &str, u64); 2] = [
+    (Bug::Witness(WitnessBug::WitnessGivenStar), Mode::Churn, "a witness holds no star", 5),
+    (Bug::Witness(WitnessBug::WitnessCountedAsCopy), Mode::Links, "a witness is no copy", 200),
+];
+
 /// `star_protocol::journal` has a script for each.
 const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::UnconfirmedMemberIgnored,
@@ -245,6 +251,11 @@ fn each_planted_bug_of_settings_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_the_witness_is_found_by_its_check() {
+    are_found(&WITH_WITNESS, Campaign { witness: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -257,6 +268,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_RING)
         .chain(&WITH_COLD_KEYS)
         .chain(&WITH_SETTINGS)
+        .chain(&WITH_WITNESS)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))

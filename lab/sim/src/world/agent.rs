@@ -58,10 +58,13 @@ impl Steward {
     fn with_follower(
         now: u64,
         settings: &Settings,
-        me: ServerRecord,
+        mut me: ServerRecord,
         store: StoreFacts,
         follower: Option<Follower>,
     ) -> Self {
+        if settings.witness() == Some(me.id) {
+            me.mark_as_witness();
+        }
         let mut plan = settings.plan();
         plan.replicas = follower.as_ref().map_or(plan.replicas, |follower| follower.file.replicas);
         let mut agent = Agent::new(me, AgentConfig { cluster: "simulated".into(), plan, lease: settings.lease });
@@ -69,6 +72,7 @@ impl Steward {
             agent.set_settings(None);
         }
         agent.plant_settings_bug(settings.settings_bug);
+        agent.plant_witness_bug(settings.witness_bug);
         agent.know_store(store);
         agent.plant(settings.control_bug);
         Self { agent, follower, began: now, look: (Time::ZERO, 0), follows: None }
@@ -335,6 +339,7 @@ impl<S: Subject> World<S> {
         if let CasOutcome::Done(_) = outcome {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
             self.check_replicas(by, &before.1)?;
+            self.check_witness(by, &before.1)?;
             self.check_recovery(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);
         }

@@ -284,7 +284,7 @@ impl<S: Subject> World<S> {
 
     /// Whether a star has as many members as it should, all of them serving, and everybody knows it and has a lease.
     fn is_whole(&self, view: &View) -> bool {
-        let wanted = self.expected_replicas().unwrap_or(usize::MAX).min(self.servers.len());
+        let wanted = self.expected_replicas().unwrap_or(usize::MAX).min(self.settings.data_servers());
         let acts = |server: &Server<S>| {
             server.holds_lease(self.now)
                 && server.node.as_ref().is_some_and(|node| node.glance(view.star).epoch == view.epoch)

@@ -25,6 +25,7 @@ pub mod settings;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod witness;
 mod workload;
 
 use std::{collections::BTreeMap, rc::Rc};
@@ -202,7 +203,8 @@ impl<S: Subject> World<S> {
             effects: Outgoing::default(),
             servers,
             network,
-            plane: Plane::new(settings.servers, settings.stars, lease, settings.sync.is_some()),
+            plane: Plane::new(settings.servers, settings.stars, lease, settings.sync.is_some())
+                .with_witness(settings.witness()),
             clients,
             workload: Workload::new(settings.workload.clone()),
             fault_random: random.fork(),

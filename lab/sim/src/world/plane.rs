@@ -39,6 +39,9 @@ pub(crate) struct Plane {
     /// Who holds the lease of each server's name, and until when on the world's clock.
     leases: Vec<Option<Held>>,
     lease: u64,
+    /// Whether each server has ever held a lease.
+    has_had_lease: Vec<bool>,
+    witness: Option<ServerId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +71,26 @@ impl Plane {
             cut_off: vec![0; servers],
             leases: vec![None; servers],
             lease,
+            has_had_lease: vec![false; servers],
+            witness: None,
         }
+    }
+
+    /// Makes one of the servers a witness.
+    pub(crate) fn with_witness(mut self, witness: Option<ServerId>) -> Self {
+        self.witness = witness;
+        self.mark_witness();
+        self
+    }
+
+    fn mark_witness(&mut self) {
+        if let Some(id) = self.witness {
+            Arc::make_mut(&mut self.state).servers[usize::from(id.0)].mark_as_witness();
+        }
+    }
+
+    pub(crate) fn has_had_lease(&self, server: ServerId) -> bool {
+        self.has_had_lease[usize::from(server.0)]
     }
 
     /// The document that it shows, and how often that has changed.
@@ -130,6 +152,7 @@ impl Plane {
             let journals = self.journals;
             let record = |(id, incarnation)| server_record(ServerId(id as u16), incarnation, journals);
             Arc::make_mut(&mut self.state).servers = lives.enumerate().map(record).collect();
+            self.mark_witness();
             self.revision = self.revision.next();
         }
     }
@@ -206,6 +229,7 @@ impl Plane {
 
     fn extend(&mut self, server: ServerId, holder: Incarnation, now: u64) {
         self.leases[usize::from(server.0)] = Some(Held { holder, until: now + self.lease });
+        self.has_had_lease[usize::from(server.0)] = true;
     }
 
     pub(crate) fn release(&mut self, server: ServerId, holder: Incarnation) {

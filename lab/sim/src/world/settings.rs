@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use star_control::agent::{Bug as ControlBug, SettingsBug};
+pub use star_control::agent::{Bug as ControlBug, SettingsBug, WitnessBug};
 use star_control::{LeaseConfig, PlanConfig};
 use star_core::ids::ServerId;
 
@@ -32,6 +32,8 @@ pub struct Settings {
     pub replicas: Option<usize>,
     /// Whether only the first server has that value in its file, and an operator changes the cluster's.
     pub files_differ: bool,
+    /// Whether the last server is a witness.
+    pub has_witness: bool,
     /// Inputs that the protocol takes until everything is healed and the end begins.
     pub steps: u64,
     /// How long the world runs until then at most.
@@ -88,6 +90,8 @@ pub struct Settings {
     pub control_bug: Option<ControlBug>,
     /// A planted mistake in the agents' use of the cluster's settings.
     pub settings_bug: Option<SettingsBug>,
+    /// A planted mistake in the agents' treatment of the witness.
+    pub witness_bug: Option<WitnessBug>,
     /// The clients.
     pub workload: Workload,
     /// What breaks.
@@ -220,6 +224,7 @@ impl Settings {
             stars,
             replicas,
             files_differ: false,
+            has_witness: false,
             steps: 4_000,
             time_max: 60 * SECOND,
             delay: (random.between(10_000, 100_000), delay_max),
@@ -248,6 +253,7 @@ impl Settings {
             disk_bug: None,
             control_bug: None,
             settings_bug: None,
+            witness_bug: None,
             workload: Workload::random(random, delay_max),
             faults: Faults {
                 every: (10 * MS, random.between(50, 1_000) * MS),
@@ -432,10 +438,20 @@ impl Settings {
         self
     }
 
+    /// Returns the witness, if there is one.
+    pub fn witness(&self) -> Option<ServerId> {
+        self.has_witness.then(|| ServerId(self.servers - 1))
+    }
+
+    /// Returns how many servers may hold stars.
+    pub fn data_servers(&self) -> usize {
+        usize::from(self.servers) - usize::from(self.has_witness)
+    }
+
     /// What the views should look like.
     pub fn plan(&self) -> PlanConfig {
         let (stars, replicas) = (self.stars, self.replicas);
-        PlanConfig { stars, initial_servers: self.servers.into(), replicas, follow_alive: true }
+        PlanConfig { stars, initial_servers: self.data_servers(), replicas, follow_alive: true }
     }
 }
 

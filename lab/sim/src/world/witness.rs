@@ -1,0 +1,28 @@
+//! Checks that the witness of the option `--witness` never gets a star, and never counts as a copy.
+
+use star_control::ClusterState;
+use star_core::ids::{Epoch, ServerId};
+
+use super::{World, trace::view_line};
+use crate::subject::Subject;
+
+impl<S: Subject> World<S> {
+    /// Checks the views that server `by` has just installed.
+    pub(super) fn check_witness(&self, by: ServerId, before: &ClusterState) -> Result<(), String> {
+        let Some(witness) = self.settings.witness() else { return Ok(()) };
+        let after = self.plane.state();
+        if let Some(view) = after.stars.iter().find(|view| view.is_member(witness) || view.learners.contains(&witness))
+        {
+            return Err(format!("a witness holds no star: server {by} installed {}", view_line(view)));
+        }
+        // After a recovery, one server is enough to create a star.
+        let is_created = |state: &ClusterState| state.stars.iter().any(|view| view.founded > Epoch(0));
+        let creates_stars = !is_created(before) && is_created(after) && after.recovery.is_none();
+        match (0..witness.0).map(ServerId).find(|id| creates_stars && !self.plane.has_had_lease(*id)) {
+            Some(missing) => {
+                Err(format!("a witness is no copy: server {by} created the stars before server {missing} ran"))
+            }
+            None => Ok(()),
+        }
+    }
+}
