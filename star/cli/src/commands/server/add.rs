@@ -15,6 +15,7 @@ use star_control::{
     settings::{Setting, SettingsDocument},
 };
 use star_core::{
+    Clock,
     cluster::ServerInfo,
     config::{Config, system_file, system_key_folder},
 };
@@ -34,6 +35,9 @@ use crate::{
 };
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// How long the replacement of a server waits for the control plane before it starts without that server's record.
+const ELECTION_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Args)]
 pub(super) struct AddArgs {
@@ -106,7 +110,11 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     config.cluster.witnesses.extend(args.witness.then(|| name.to_owned()));
     config.validate()?;
 
-    let (state, shared) = runtime.block_on(read_state(others.clone(), name))?.unzip();
+    // Only the control plane knows the zone of a replaced server, and whether it is a witness. Its loss may have caused an election.
+    let is_replacement = description.iter().flat_map(|cluster| &cluster.servers).any(|(known, _)| known == name)
+        && !config.control_directory().join(&config.cluster.name).join(name).exists();
+    let timeout = if is_replacement { ELECTION_TIMEOUT } else { Duration::ZERO };
+    let (state, shared) = runtime.block_on(read_state(others.clone(), name, timeout))?.unzip();
     if let Some((description, shared)) = description.as_mut().zip(shared) {
         use_cluster_values(description, &shared);
     }
@@ -214,15 +222,25 @@ fn use_cluster_values(description: &mut Description, shared: &SettingsDocument) 
     }
 }
 
-/// Returns the cluster's state and settings; `None` if the control plane has none, or does not respond.
-async fn read_state(others: Config, name: &str) -> Result<Option<(ClusterState, SettingsDocument)>, CliError> {
+/// Returns the cluster's state and settings; `None` if the control plane has none, or does not respond within `timeout`.
+async fn read_state(
+    others: Config,
+    name: &str,
+    timeout: Duration,
+) -> Result<Option<(ClusterState, SettingsDocument)>, CliError> {
     let plane = star::control_plane(&with_responder_first(others).await?)?;
-    let read = async {
+    let read = async || {
         let Some((_, state)) = find_state(&plane).await? else { return Ok(None) };
         let shared = star_control::settings::read(&plane, &state).await?;
         Ok::<_, CliError>(Some((state, shared)))
     };
-    match read.await {
+    let end = Clock.now() + timeout;
+    let mut outcome = read().await;
+    while outcome.as_ref().is_err_and(CliError::is_plane_unreachable) && Clock.now() < end {
+        tokio::time::sleep(RETRY_AFTER).await;
+        outcome = read().await;
+    }
+    match outcome {
         Ok(found) => Ok(found),
         Err(error) if error.is_plane_unreachable() => {
             // This server may be one of the voters that the others are waiting for.
