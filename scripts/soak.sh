@@ -138,6 +138,7 @@ sim/kills/joins simulate 400 --mode kills --restart-joins
 sim/churn/moves simulate 400 --mode churn --moves --objects
 sim/kills/moves simulate 400 --mode kills --moves
 sim/churn/settings simulate 400 --mode churn --settings --moves
+sim/kills/witness simulate 400 --mode kills --witness
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster

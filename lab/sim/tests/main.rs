@@ -14,6 +14,7 @@ mod settings;
 mod star;
 mod toy;
 mod voters;
+mod witness;
 mod world;
 
 #[global_allocator]

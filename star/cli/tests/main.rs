@@ -56,6 +56,7 @@ mod times;
 mod up;
 mod warm_restart;
 mod watch;
+mod witness;
 mod write_once;
 mod wrong_answers;
 mod zones;
