@@ -54,8 +54,13 @@ impl StorageStatus {
 
     /// Returns one sentence for each failed disk.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.disks.iter().filter(|disk| disk.state == DiskState::Failed).map(|DiskStatus { directory, cause, .. }| {
-            format!("the disk {directory} has failed ({cause}): repair it and restart the server, or run `star disk remove {directory}`")
+        self.disks.iter().filter(|disk| disk.state == DiskState::Failed).map(|disk| {
+            let DiskStatus { directory, cause, .. } = disk;
+            let counting = if disk.is_counting { ". Its values are still being counted" } else { "" };
+            format!(
+                "the disk {directory} has failed ({cause}): repair it and restart the server. If it has a new path, first run \
+                 `star disk move {directory} NEW`. If it is broken, run `star disk remove {directory}`{counting}"
+            )
         })
     }
 }
@@ -74,6 +79,9 @@ pub struct DiskStatus {
     /// Why it has failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
+    /// Whether it has failed, and the server has not yet counted all values that it has lost.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_counting: bool,
     /// The bytes of its value files.
     pub value_bytes: u64,
     /// The size of its file system; 0 if it is unknown.

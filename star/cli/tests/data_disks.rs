@@ -1,5 +1,7 @@
 //! Tests of real servers with several data disks, which are added, drained, damaged and lost.
 
+mod moved;
+
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -42,7 +43,7 @@ pub enum DiskRole {
     Active,
     /// Its values are being moved to the other disks.
     Draining,
-    /// It is no longer used. The entry keeps [`JournalOptions::data_directories`](crate::JournalOptions) from adding it again.
+    /// It is no longer used, or has left this path. The entry keeps [`JournalOptions::data_directories`](crate::JournalOptions) from adding it again.
     Removed,
 }
 
@@ -55,7 +56,7 @@ impl DiskRole {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskEntry {
-    /// The path that the operator has named.
+    /// The path that the operator has named, or at which the disk was last found.
     pub root: PathBuf,
     /// The directory of the value files; `None` for the journal's own. Its name is random, so that an empty mount point, or the disk of
     /// an earlier journal, is never mistaken for it.
@@ -67,7 +68,7 @@ pub struct DiskEntry {
 /// The disks of a journal. Without an active one, the journal's own directory takes the values.
 #[derive(Debug)]
 pub struct DiskList {
-    journal: Directory,
+    pub(crate) journal: Directory,
     pub(crate) generation: u64,
     pub(crate) entries: Vec<DiskEntry>,
     /// Whether the files differ from this list, or from each other.
@@ -130,23 +131,31 @@ impl DiskList {
 
     /// Returns the paths to add to a new journal of the same server: those in use and mounted, and those of `configured` that are new.
     pub fn roots_for_new_journal(&self, configured: &[PathBuf]) -> Vec<PathBuf> {
+        let mut list = Self { journal: self.journal.clone(), entries: self.entries.clone(), ..*self };
+        if let Err(error) = list.locate(configured) {
+            warn!(%error, "the listed paths of the data disks are used");
+        }
         let root_of = |entry: &DiskEntry| match &entry.directory {
             Some(directory) => self.journal.fs.stat(directory).is_ok().then(|| entry.root.clone()),
             None => Some(self.journal.path.parent()?.parent()?.to_owned()),
         };
-        let active = self.entries.iter().filter(|entry| entry.role == DiskRole::Active).filter_map(root_of);
-        active.chain(configured.iter().filter(|root| self.find(root).is_none()).cloned()).collect()
+        let active = list.entries.iter().filter(|entry| entry.role == DiskRole::Active).filter_map(root_of);
+        let is_new = |root: &&PathBuf| list.find(root).is_none() && list.found_under(root).is_none();
+        active.chain(configured.iter().filter(is_new).cloned()).collect()
     }
 
     /// Returns the entry for the path that an operator has named.
     pub fn find(&self, root: &Path) -> Option<&DiskEntry> {
-        Some(&self.entries[self.position(root)?])
+        let entries = self.positions(root).into_iter().map(|position| &self.entries[position]);
+        entries.min_by_key(|entry| (entry.role == DiskRole::Removed, entry.role == DiskRole::Active))
     }
 
-    fn position(&self, root: &Path) -> Option<usize> {
+    /// Returns the entries of a path. There are several if disks were copied onto one.
+    fn positions(&self, root: &Path) -> Vec<usize> {
         let is_own = self.is_journal(root);
-        let root = std::path::absolute(root).ok()?;
-        self.entries.iter().position(|entry| if is_own { entry.directory.is_none() } else { entry.root == root })
+        let Ok(root) = std::path::absolute(root) else { return Vec::new() };
+        let is_meant = |entry: &DiskEntry| if is_own { entry.directory.is_none() } else { entry.root == root };
+        (0..self.entries.len()).filter(|position| is_meant(&self.entries[*position])).collect()
     }
 
     /// Returns where the data directory under `root` goes: like the journal, into `<cluster>/<server>`.
@@ -175,12 +184,19 @@ impl DiskList {
         Ok(())
     }
 
-    fn create_directory(&self, root: &Path) -> io::Result<PathBuf> {
+    /// Fails unless `root` exists, and is as durable as the journal.
+    pub(crate) fn check_root(&self, root: &Path) -> io::Result<()> {
         let fs = &self.journal.fs;
         fs.stat(root)?;
         if fs.volume(root)?.is_memory && !fs.volume(&self.journal.path)?.is_memory {
             return Err(io::Error::other("it is in memory, so a reboot would lose its values"));
         }
+        Ok(())
+    }
+
+    fn create_directory(&self, root: &Path) -> io::Result<PathBuf> {
+        self.check_root(root)?;
+        let fs = &self.journal.fs;
         // The standard library seeds this key from the kernel's random source.
         let path = self.parent_under(root).join(format!("{:016x}", RandomState::new().hash_one(0)));
         fs.create_directory(&path)?;
@@ -192,15 +208,17 @@ impl DiskList {
     /// stays removed.
     pub fn set_role(&mut self, root: &Path, role: DiskRole) {
         let has_left = |entry: &DiskEntry| entry.role == DiskRole::Removed && entry.directory.is_some();
-        match self.position(root) {
-            Some(position) if has_left(&self.entries[position]) => return,
-            Some(position) => self.entries[position].role = role,
-            None if self.is_journal(root) => {
-                self.entries.push(DiskEntry { root: self.journal.path.clone(), directory: None, role });
-            }
-            None => return,
+        let positions = self.positions(root);
+        if positions.is_empty() && self.is_journal(root) {
+            self.entries.push(DiskEntry { root: self.journal.path.clone(), directory: None, role });
+            self.needs_saving = true;
         }
-        self.needs_saving = true;
+        for position in positions {
+            if !has_left(&self.entries[position]) {
+                self.entries[position].role = role;
+                self.needs_saving = true;
+            }
+        }
     }
 
     /// Makes the changes durable. A running server applies them within a second.

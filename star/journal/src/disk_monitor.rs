@@ -34,7 +34,13 @@ impl DiskMonitor {
     ) -> Result<Self, JournalError> {
         let mut list = DiskList::lock(Arc::clone(&journal.fs), &journal.path)?;
         for root in &options.data_directories {
-            if list.find(root).is_none() {
+            if list.has_disk_at(root) {
+                continue;
+            }
+            if let Some(disk) = list.found_under(root) {
+                let [path, disk] = [root, &disk.root].map(|path| path.display());
+                warn!(%path, %disk, "a configured path has a copy of a data disk, or is a second name of it. It is not used");
+            } else if list.find(root).is_none() {
                 list.add(root).map_err(|error| JournalError::Unusable {
                     path: journal.path.clone(),
                     what: format!(
@@ -55,7 +61,7 @@ impl DiskMonitor {
         let is_thorough = self.checks.is_multiple_of(THOROUGH_EVERY) && !self.entries.is_empty();
         values.check_disks(is_thorough);
         let files = [Name::DiskList, Name::DiskListCopy].map(|name| journal.fs.stat(&journal.path_of(name)).ok());
-        if files == self.files && !is_thorough && values.drained_disks().is_empty() || journal.is_gone() {
+        if files == self.files && !is_thorough && !values.has_emptied_disks() || journal.is_gone() {
             return;
         }
         match self.update(journal, values) {
@@ -77,19 +83,13 @@ impl DiskMonitor {
             list.entries.clone_from(&self.entries);
             list.needs_saving = true;
         }
-        // The disks that were empty before this list was read. If the operator has ended their drain since, they stay.
-        let drained = values.drained_disks();
         let mut removed = Vec::new();
         for entry in list.entries.iter_mut().filter(|entry| entry.role == DiskRole::Draining) {
-            if drained.contains(&entry.directory) {
+            if values.finish_drain(entry).map_err(JournalError::io("empty a disk of", &journal.path))? {
                 entry.role = DiskRole::Removed;
                 list.needs_saving = true;
                 removed.push(entry.clone());
             }
-        }
-        if !removed.is_empty() {
-            // Otherwise a crash could bring files back to a disk that was reported as empty.
-            values.sync_data_directories().map_err(JournalError::io("sync a data disk of", &journal.path))?;
         }
         list.save().map_err(JournalError::io("write to", &journal.path))?;
         values.use_disks(&list.entries).map_err(JournalError::io("open a disk of", &journal.path))?;
@@ -98,15 +98,15 @@ impl DiskMonitor {
             // A generation that stays is never read.
             let _ = journal.remove(&journal.path_of(generation_name(path)));
         }
-        for DiskEntry { root, directory, .. } in removed {
-            if let Some(path) = directory {
+        for entry in removed {
+            if let Some(path) = values.path_in_use(&entry) {
                 // What remains is empty, or was put there by another program.
                 for name in [Name::Probe, generation_name(&path)] {
                     let _ = journal.fs.remove(&path.join(name.text()));
                 }
                 let _ = journal.fs.remove_directory(&path);
             }
-            info!(disk = %root.display(), "the disk is drained, and no longer takes values");
+            info!(disk = %entry.root.display(), "the disk is drained, and no longer takes values");
         }
         self.generation = list.generation;
         self.entries = list.entries;

@@ -1,7 +1,11 @@
 //! Opens a stopped server's journal (write-ahead log and snapshots) read-only, for offline tools: reports sizes and damage, and reads
 //! objects, also from damaged snapshots.
 
-use std::{borrow::Cow, path::Path, sync::Arc};
+use std::{
+    borrow::Cow,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use star_core::{
     Key, StarId,
@@ -23,6 +27,12 @@ impl Journal {
     ///
     /// The returned errors list [`Journal::damage`], and the reason if the journal was [given up](crate::give_up).
     pub fn open_to_read(path: &Path) -> Result<(Self, Vec<JournalError>), JournalError> {
+        Self::open_to_read_with(path, &[])
+    }
+
+    /// Like [`Journal::open_to_read`], and also looks for its data disks at these paths.
+    #[doc(hidden)]
+    pub fn open_to_read_with(path: &Path, disks: &[PathBuf]) -> Result<(Self, Vec<JournalError>), JournalError> {
         let directory = Directory::open(Arc::new(Os), path).map_err(JournalError::io("open", path))?;
         let list = || directory.list().map_err(JournalError::io("read", path));
         let lock_path = directory.path_of(Name::Lock);
@@ -34,7 +44,8 @@ impl Journal {
         file.iter().try_for_each(|file| lock(&directory, &**file, true))?;
         let given_up = directory.read_text(Name::DamagedMarker).map_err(JournalError::io("read", path))?;
         let listing = list()?;
-        let journal = Self::load(JournalOptions::new(path.to_owned()), directory, file, listing, Access::Read)?;
+        let options = JournalOptions { data_directories: disks.to_vec(), ..JournalOptions::new(path.to_owned()) };
+        let journal = Self::load(options, directory, file, listing, Access::Read)?;
         let damage = journal.damage.iter().map(|damage| JournalError::Damaged {
             path: damage.path.clone(),
             what: format!("at byte {}, {}", damage.offset, damage.what),

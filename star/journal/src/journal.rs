@@ -65,7 +65,7 @@ pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> R
 
 impl Journal {
     /// Opens and locks a journal. It creates a missing directory and lock file. In key indexes, it removes unused tables, and
-    /// replaces a damaged manifest or its copy.
+    /// replaces a damaged manifest or its copy. It records the new paths of data disks.
     ///
     /// Corrupt data is not an error here: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
     /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].
@@ -84,6 +84,7 @@ impl Journal {
         if let Some(what) = given_up.map_err(JournalError::io("read", &directory.path_of(Name::DamagedMarker)))? {
             return Err(JournalError::Damaged { path, what });
         }
+        DiskList::record_locations(&directory, &options.data_directories)?;
         let mut listing = directory.list().map_err(JournalError::io("read", &path))?;
         let mut obsolete = Vec::new();
         if listing.names.contains(&Name::Incomplete) {
@@ -135,7 +136,11 @@ impl Journal {
         }
         let referenced = ends.keys().next_back().copied().unwrap_or_default();
         let values = ValueLog::open(directory.clone(), &value_files, referenced).map_err(failed())?;
-        let (disk_damage, disks) = values.load_disks(&DiskList::load(&directory)?, access == Access::Read)?;
+        let mut list = DiskList::load(&directory)?;
+        if access == Access::Read {
+            list.locate(&options.data_directories)?;
+        }
+        let (disk_damage, disks) = values.load_disks(&list, access == Access::Read)?;
         let is_incomplete = listing.names.contains(&Name::Incomplete);
         let has_values = !value_files.is_empty() || (values.bytes() > 0 && !is_incomplete);
         let evidence = Evidence {

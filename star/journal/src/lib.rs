@@ -31,6 +31,7 @@ mod directory_guard;
 mod disk_health;
 mod disk_list;
 mod disk_monitor;
+mod disk_search;
 mod engine;
 mod error;
 mod fs;
@@ -90,7 +91,7 @@ pub use value_log::{
 pub struct JournalOptions {
     /// The journal's directory, which only one server uses.
     pub directory: PathBuf,
-    /// Directories on further disks. A start adds those that the journal's [`DiskList`] has never had.
+    /// Directories on further disks. A start looks there for the disks of the journal's [`DiskList`], and adds those that are new.
     pub data_directories: Vec<PathBuf>,
     /// The approximate size of a log file.
     pub segment_bytes: u64,

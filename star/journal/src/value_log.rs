@@ -3,6 +3,7 @@
 //! Snapshots and the write-ahead log store the location of a value instead of repeating it. That also lets the store evict a value and
 //! read it back. A file may be on any of the journal's disks. Its number is unique among them, so a location does not name the disk.
 
+mod copies;
 mod disk;
 mod disks;
 mod file_list;
@@ -29,14 +30,15 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-use self::{
-    disk::{Disk, JOURNAL_DISK},
-    file_list::FileList,
-};
 pub(crate) use self::{
+    copies::best_copies,
     generation::Rollback,
     location::FILE_NUMBER_MAX,
     rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, generation_name},
+};
+use self::{
+    disk::{Disk, JOURNAL_DISK},
+    file_list::FileList,
 };
 pub use self::{
     lent::LentRecord,
@@ -91,6 +93,8 @@ struct State {
     /// The lowest of the data disks' last files at the start. An older copy of a disk lacks records only from there on.
     first_recent_file: Option<u32>,
     files: FileList,
+    /// The files that have left `files` and may still exist, each with the position of its disk.
+    removing: BTreeMap<u32, usize>,
     unsynced: BTreeMap<u32, Unsynced>,
     writes: u64,
     /// Other open files, the most recently used last.
@@ -253,13 +257,22 @@ impl ValueLog {
         if !state.forget(number) {
             return Ok(());
         }
+        state.removing.insert(number, disk.index);
         // Freeing a file's blocks is slow, and acknowledgments wait for writes to other files.
         drop((state, writing));
         if self.keep_as_spare(number) {
+            self.state.lock().removing.remove(&number);
             return Ok(());
         }
+        self.unlink(&disk, number)
+    }
+
+    /// Ends the removal of a file. Several threads may do that at once.
+    fn unlink(&self, disk: &Disk, number: u32) -> io::Result<()> {
         let directory = disk.directory()?;
-        directory.remove(&directory.path_of(Name::Values(number)))
+        directory.remove(&directory.path_of(Name::Values(number)))?;
+        self.state.lock().removing.remove(&number);
+        Ok(())
     }
 }
 

@@ -94,8 +94,15 @@ impl ServerOptions {
     fn for_sibling(mut self, number: usize) -> Self {
         let name = write_thread_name(&self.name, number);
         // A new thread uses the disks that the first one has by now. If its list is unreadable, the start reports that.
-        if let Some(disks) = self.journal.as_deref().and_then(|journal| DiskList::read(journal).ok()) {
-            self.data_directories = disks.roots_for_new_journal(&self.data_directories);
+        let list_of = |journal: &Path| DiskList::read(journal).ok();
+        if let Some(disks) = self.journal.as_deref().and_then(list_of) {
+            let mut roots = disks.roots_for_new_journal(&self.data_directories);
+            // The thread's own directories may have moved to any configured path.
+            if let Some(own) = self.journal.as_ref().and_then(|first| list_of(&first.with_file_name(&name))) {
+                self.data_directories.retain(|root| !roots.contains(root) && own.found_under(root).is_some());
+                roots.append(&mut self.data_directories);
+            }
+            self.data_directories = roots;
         }
         for path in
             [Some(&mut self.store_path), self.journal.as_mut(), self.unused_journal.as_mut()].into_iter().flatten()

@@ -210,7 +210,10 @@ impl Storage {
 /// Returns what to do about a problem of a server's disks, if its data disks are the cause.
 fn disk_advice(disks: &[DiskStatus], cause: &str) -> Option<String> {
     if let Some(DiskStatus { directory, .. }) = disks.iter().find(|disk| disk.state == DiskState::Failed) {
-        return Some(format!("its disk {directory} has failed: if that is intact, mount it and restart the server"));
+        return Some(format!(
+            "its disk {directory} has failed: if that is intact, mount it and restart the server. If it has a new path, first run \
+             `star disk move {directory} NEW`"
+        ));
     }
     let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly)?;
     let free_bytes: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();

@@ -1,4 +1,4 @@
-//! `star disk`: lists, adds, drains and removes the disks that hold a server's large values.
+//! `star disk`: lists, adds, moves, drains and removes the disks that hold a server's large values.
 
 mod journals;
 
@@ -29,11 +29,12 @@ const EXAMPLES: &str = "\
 Examples:
   star disk list                     show the disks of all servers
   star disk add /mnt/disk2           put new values on this disk too
+  star disk move /mnt/old /mnt/new   record that a disk, or a copy of it, has another path
   star disk drain /mnt/disk1         move its values to the other disks, and wait until it can be unmounted
   star disk drain /mnt/disk1 --undo  cancel the drain
   star disk remove /mnt/disk3        stop listing a failed disk, once its values are repaired
 
-Run add, drain and remove on the server's machine, as its user or as root. The server may be running, and remembers the change.
+Run add, move, drain and remove on the server's machine, as its user or as root. The server may be running, and remembers the change.
 The write-ahead log and the snapshots stay in [journal] directory. New values go there only while no data disk works, or if you add it too.";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,6 +43,9 @@ const SHOW_EVERY: Duration = Duration::from_secs(5);
 
 /// How long a running server may take to apply a change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a removal waits for the count of a failed disk's values.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The space that a drain must leave on the other disks.
 const FREE_BYTES_MIN: u64 = 256 << 20;
@@ -64,6 +68,13 @@ enum What {
     Add {
         /// A directory on that disk, such as its mount point
         directory: PathBuf,
+    },
+    /// Record that a disk is mounted elsewhere, or was copied. No file is moved
+    Move {
+        /// The directory that `star disk list` shows
+        old: PathBuf,
+        /// The directory that has its files now
+        new: PathBuf,
     },
     /// Move a disk's values to the server's other disks, and then stop using it
     Drain {
@@ -90,13 +101,22 @@ enum What {
 pub(crate) fn run(global: &GlobalArgs, args: &DiskArgs) -> CliResult {
     let config = settings::load(global)?;
     let command = Command { global, config: &config, runtime: connection::runtime()? };
-    let journals = || {
+    let as_listed = || {
         global.refuse_connect("disk", "changes only the servers of this machine")?;
         Journals::find(&config, args.name.as_deref())
+    };
+    let journals = || {
+        let journals = as_listed()?;
+        // The paths of a running server are those that it reports.
+        if command.disks_of(&journals).is_none() {
+            journals.locate(&config.journal.data_directories)?;
+        }
+        Ok::<_, CliError>(journals)
     };
     match &args.what {
         What::List => command.list(args.name.as_deref()),
         What::Add { directory } => command.add(&journals()?, directory),
+        What::Move { old, new } => command.move_disk(&as_listed()?, old, new),
         What::Drain { directory, undo: true, .. } => {
             let journals = journals()?;
             journals.role_of(directory)?;
@@ -105,6 +125,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &DiskArgs) -> CliResult {
         What::Drain { directory, no_wait, .. } => command.drain(&journals()?, directory, !no_wait),
         What::Remove { directory, force } => command.remove(&journals()?, directory, *force),
     }
+}
+
+/// Returns the paths at which a tool looks for data disks that have moved.
+pub(crate) fn configured_disks(global: &GlobalArgs) -> Vec<PathBuf> {
+    // These tools need no configuration, and report a disk that they do not find.
+    settings::load(global).map(|config| config.journal.data_directories).unwrap_or_default()
 }
 
 struct Command<'a> {
@@ -176,6 +202,9 @@ impl Command<'_> {
     }
 
     fn add(&self, journals: &Journals, directory: &Path) -> CliResult {
+        if let Some(old) = journals.copied_from(directory)? {
+            return self.move_disk(journals, &old, directory);
+        }
         let server = &journals.server;
         let before = self.disks_of(journals).unwrap_or_default();
         if let Some(failed) = journals.pick(&before, directory).filter(|disk| disk.state == DiskState::Failed) {
@@ -206,6 +235,19 @@ impl Command<'_> {
             "active",
             &format!("is added; server {server} does not respond, and uses it once it runs"),
         )
+    }
+
+    fn move_disk(&self, journals: &Journals, old: &Path, new: &Path) -> CliResult {
+        journals.move_disk(old, new)?;
+        let is_used =
+            |disks: &[DiskStatus]| journals.pick(disks, new).is_some_and(|disk| disk.state != DiskState::Failed);
+        let [old, server] = [&old.display().to_string(), &journals.server];
+        let next = match self.disks_of(journals) {
+            Some(disks) if is_used(&disks) && journals.pick(&disks, Path::new(old)).is_none() => "uses it",
+            Some(_) => "must be restarted to use it there",
+            None => "uses it once it runs",
+        };
+        self.done(journals, new, "moved", &format!("has the disk that was at {old}; server {server} {next}"))
     }
 
     fn drain(&self, journals: &Journals, directory: &Path, waits: bool) -> CliResult {
@@ -257,6 +299,17 @@ impl Command<'_> {
 
     /// Fails if the disk may have the last copy of a value.
     fn check_removable(&self, journals: &Journals, directory: &Path) -> Result<(), CliError> {
+        let deadline = Clock.now() + COUNT_TIMEOUT;
+        let is_counting = |storage: &Storage| {
+            journals
+                .threads()
+                .filter_map(|name| storage.disks_of_threads.get(name))
+                .flatten()
+                .any(|disk| disk.is_counting)
+        };
+        while is_counting(&self.cluster().1) && Clock.now() < deadline {
+            self.pause();
+        }
         let (cluster, storage) = self.cluster();
         let threads = cluster.servers.iter().filter(|line| journals.threads().any(|name| name == line.name));
         let damaged: u64 =
@@ -267,11 +320,14 @@ impl Command<'_> {
         } else if let Some(name) = working_thread(journals, directory, &storage) {
             (format!("it works for server {name}"), "`star disk drain` moves its values, and then removes it")
         } else if damaged > 0 {
-            let why =
-                format!("{} values are not repaired yet, and it may have their last copy", output::count(damaged));
+            let bound = if is_counting(&storage) { "at least " } else { "" };
             (
-                why,
-                "mount it and restart the server, or wait until `star status` shows no damaged values. --force abandons them permanently",
+                format!(
+                    "{bound}{} values are not repaired yet, and it may have their last copy",
+                    output::count(damaged)
+                ),
+                "mount it and restart the server; if it has a new path, run `star disk move` first. Or wait until `star status` shows no \
+                 damaged values. --force abandons them permanently",
             )
         } else {
             return Ok(());
@@ -312,7 +368,10 @@ impl Command<'_> {
 
 fn has_failed(DiskStatus { directory, cause, .. }: &DiskStatus) -> CliError {
     CliError::new(format!("the disk {directory} has failed: {cause}"))
-        .hint(format!("repair it and restart the server, or run `star disk remove {directory}`. Under systemd, it must be in ReadWritePaths"))
+        .hint(format!(
+            "repair it and restart the server. Under systemd, it must be in ReadWritePaths. If it has a new path, first run \
+             `star disk move {directory} NEW`. If it is broken, run `star disk remove {directory}`"
+        ))
 }
 
 /// Returns a write thread that has the disk, and for which it has not failed.

@@ -144,7 +144,7 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
 
 fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
     let directories = journal::directories(std::iter::once(&args.file).chain(&args.journals))?;
-    let journals = Journals::open(&directories)?;
+    let journals = Journals::open(&directories, &super::disk::configured_disks(global))?;
     let mut report = journal::Report::new(&directories, &journals);
     let mut has_matches = false;
     let mut highest = Version::default();

@@ -25,11 +25,11 @@ pub(super) fn with_disk(fs: &SimFs) -> JournalOptions {
     JournalOptions { data_directories: vec!["/one".into()], ..options() }
 }
 
-fn list(fs: &SimFs) -> DiskList {
+pub(super) fn list(fs: &SimFs) -> DiskList {
     DiskList::lock(Arc::new(fs.clone()), DIRECTORY.as_ref()).unwrap()
 }
 
-fn role(fs: &SimFs, root: &str) -> Option<DiskRole> {
+pub(super) fn role(fs: &SimFs, root: &str) -> Option<DiskRole> {
     list(fs).find(root.as_ref()).map(|entry| entry.role)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn directory(fs: &SimFs, root: &str) -> PathBuf {
     list(fs).find(root.as_ref()).and_then(|entry| entry.directory.clone()).unwrap()
 }
 
-fn value_files(fs: &SimFs, directory: impl AsRef<Path>) -> usize {
+pub(super) fn value_files(fs: &SimFs, directory: impl AsRef<Path>) -> usize {
     fs.files(directory).keys().filter(|name| name.starts_with("values-")).count()
 }
 

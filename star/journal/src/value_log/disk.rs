@@ -110,6 +110,18 @@ impl Disk {
         self.directory.lock().clone().map_err(|cause| io::Error::new(io::ErrorKind::NotFound, cause))
     }
 
+    /// Returns whether it is the disk with this [`DiskEntry::directory`](crate::DiskEntry), whatever path leads there.
+    pub(super) fn is(&self, directory: Option<&Path>) -> bool {
+        directory.map_or(self.is_journal(), |path| !self.is_journal() && path.file_name() == self.path.file_name())
+    }
+
+    /// Replaces the reason for which it is closed, if it is.
+    pub(super) fn replace_cause(&self, cause: String) {
+        if let Err(known) = &mut *self.directory.lock() {
+            *known = cause;
+        }
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.directory.lock().is_ok()
     }

@@ -7,7 +7,10 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use star_core::storage::{DiskState, DiskStatus, StorageStatus};
+use star_core::{
+    planted::is_planted,
+    storage::{DiskState, DiskStatus, StorageStatus},
+};
 use tracing::{error, info, warn};
 
 use super::{
@@ -42,6 +45,11 @@ impl State {
             .iter()
             .filter(|disk| disk.has_role(DiskRole::Draining) && disk.is_open() && !disk.takes_values.load(Relaxed))
     }
+}
+
+/// Syncs the directories of those disks that are open.
+fn sync_directories(disks: &[Arc<Disk>]) -> io::Result<()> {
+    disks.iter().filter_map(|disk| disk.directory().ok()).try_for_each(|directory| directory.sync())
 }
 
 impl ValueLog {
@@ -137,7 +145,7 @@ impl ValueLog {
         let listed = || entries.iter().filter(|entry| entry.role != DiskRole::Removed);
         for DiskEntry { root, directory, .. } in listed() {
             let disks = self.disks();
-            let Some(path) = directory.as_ref().filter(|path| disks.iter().all(|disk| disk.path != **path)) else {
+            let Some(path) = directory.as_ref().filter(|path| !disks.iter().any(|disk| disk.is(Some(path)))) else {
                 continue;
             };
             let disk = match Disk::open(&self.directory.fs, disks.len(), (root, path), false) {
@@ -150,9 +158,12 @@ impl ValueLog {
         }
         for disk in self.disks() {
             let directory = Some(&disk.path).filter(|_| !disk.is_journal());
-            let role = listed()
-                .find(|entry| entry.directory.as_ref() == directory)
-                .map_or(DiskRole::Removed, |entry| entry.role);
+            let entry = listed().find(|entry| disk.is(entry.directory.as_deref()));
+            let role = entry.map_or(DiskRole::Removed, |entry| entry.role);
+            // Only a start can compare its generation with the log.
+            if let Some(moved) = entry.filter(|entry| directory.is_some() && entry.root != disk.root) {
+                disk.replace_cause(format!("it has moved to {}, where a restart finds it", moved.root.display()));
+            }
             if role == DiskRole::Active && directory.is_some() {
                 match disk.check_writable() {
                     Err(error) if is_shortage(&error) => return Err(error),
@@ -191,7 +202,8 @@ impl ValueLog {
     pub(super) fn fail_disk(&self, disk: &Disk, cause: &str) {
         if self.close_disk(disk, cause) {
             error!(disk = %disk.root.display(), cause, "a data disk has failed. Its values are fetched from other servers, and its files \
-                    stay as they are. Repair it and restart the server, or run `star disk remove`");
+                    stay as they are. Mount it and restart the server. If it has a new path, run `star disk move`. If it is broken, \
+                    run `star disk remove`");
         }
     }
 
@@ -251,14 +263,37 @@ impl ValueLog {
         files.filter(|number| is_wanted(*number)).take(count).collect()
     }
 
-    /// Returns the draining disks without files, as [`DiskEntry::directory`] names them.
-    pub(crate) fn drained_disks(&self) -> Vec<Option<PathBuf>> {
+    /// Returns the draining disks without files that are in use.
+    fn emptied_disks(&self) -> Vec<Arc<Disk>> {
         let state = self.state.lock();
         let is_empty = |disk: &&Arc<Disk>| {
             state.files.on_disk(disk.index).next().is_none()
                 && state.appending.values().all(|appending| appending.disk != disk.index)
         };
-        state.draining().filter(is_empty).map(|disk| (!disk.is_journal()).then(|| disk.path.clone())).collect()
+        state.draining().filter(is_empty).cloned().collect()
+    }
+
+    pub(crate) fn has_emptied_disks(&self) -> bool {
+        !self.emptied_disks().is_empty()
+    }
+
+    /// Returns whether a draining disk has no value files, also after a crash. For that it ends their removal, and syncs its directory.
+    pub(crate) fn finish_drain(&self, entry: &DiskEntry) -> io::Result<bool> {
+        let is_meant = |disk: &Arc<Disk>| disk.is(entry.directory.as_deref());
+        let Some(disk) = self.emptied_disks().into_iter().find(is_meant) else { return Ok(false) };
+        let removing = self.state.lock().removing.clone();
+        for (number, index) in removing {
+            if index == disk.index && !is_planted("drained-before-removal") {
+                self.unlink(&disk, number)?;
+            }
+        }
+        sync_directories(&[disk]).map(|()| true)
+    }
+
+    /// Returns the directory in which this server has used a listed data disk.
+    pub(crate) fn path_in_use(&self, entry: &DiskEntry) -> Option<PathBuf> {
+        let disk = self.disks().into_iter().find(|disk| !disk.is_journal() && disk.is(entry.directory.as_deref()));
+        disk.map(|disk| disk.path.clone())
     }
 
     /// Returns the numbers of the files on data disks.
@@ -269,9 +304,7 @@ impl ValueLog {
 
     /// Makes the removal of files on data disks durable.
     pub(crate) fn sync_data_directories(&self) -> io::Result<()> {
-        let mut open =
-            self.disks().into_iter().filter(|disk| !disk.is_journal()).filter_map(|disk| disk.directory().ok());
-        open.try_for_each(|directory| directory.sync())
+        sync_directories(&self.disks()[JOURNAL_DISK + 1..])
     }
 
     /// Measures the disks that take new values. This makes a system call for each.

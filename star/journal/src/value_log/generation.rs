@@ -163,6 +163,12 @@ impl Generation {
         (batch > 0).then_some(batch)
     }
 
+    /// Returns whether it has all starts and batches of `other`. A start that it no longer remembers counts as its own.
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        let reach = |generation: &Self| (generation.count, generation.progress.unwrap_or_default().batch);
+        reach(self) >= reach(other) && self.start(other.count).is_none_or(|id| other.start(other.count) == Some(id))
+    }
+
     /// Returns the start with this number, if it is remembered.
     fn start(&self, number: u64) -> Option<[u64; 2]> {
         self.starts.iter().rev().nth(self.count.checked_sub(number)? as usize).copied()

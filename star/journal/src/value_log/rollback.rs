@@ -274,7 +274,7 @@ impl Journal {
                 && found.is_ok_and(|found| found.intact().is_some_and(|other| other.predecessor >= latest))
         };
         // What is unreadable proves nothing. The start reports a disk that it cannot add.
-        let unlisted = self.options.data_directories.iter().filter(|root| list.find(root).is_none());
+        let unlisted = self.options.data_directories.iter().filter(|root| !list.has_disk_at(root));
         let mut paths = unlisted.flat_map(|root| fs.list(&list.parent_under(root)).unwrap_or_default());
         let Some(path) = paths.find(|path| is_successor(path)) else { return Ok(()) };
         let what = format!(

@@ -10,7 +10,11 @@ use rustix::{
     process::{Gid, Uid, geteuid},
     thread::{set_thread_gid, set_thread_groups, set_thread_uid},
 };
-use star_core::{cluster::write_thread_paths, config::Config, storage::DiskStatus};
+use star_core::{
+    cluster::write_thread_paths,
+    config::Config,
+    storage::{DiskState, DiskStatus},
+};
 use star_objstore::journal::{DiskList, DiskRole, has_recoverable_data};
 
 use crate::error::CliError;
@@ -103,7 +107,10 @@ impl Journals {
     pub(super) fn pick<'d>(&self, disks: &'d [DiskStatus], directory: &Path) -> Option<&'d DiskStatus> {
         let is_own = self.is_own(directory);
         let directory = path::absolute(directory).ok()?;
-        disks.iter().find(|disk| if is_own { disk.has_log } else { Path::new(&disk.directory) == directory })
+        let found =
+            disks.iter().filter(|disk| if is_own { disk.has_log } else { Path::new(&disk.directory) == directory });
+        // Disks that were copied onto one have the same path.
+        found.min_by_key(|disk| disk.state == DiskState::Failed)
     }
 
     /// Returns the role of a disk in the write thread that is least far with draining it. Fails if it was never added.
@@ -142,6 +149,56 @@ impl Journals {
             }
         }
         self.change(directory, |list, root| list.add(root).map_err(failed))
+    }
+
+    /// Records the paths at which the disks of a stopped server are now.
+    pub(super) fn locate(&self, configured: &[PathBuf]) -> Result<(), CliError> {
+        self.change(self.first(), |list, _| Ok(list.locate(configured).map(drop)?))
+    }
+
+    /// Returns the listed path of the disk whose files lie under `directory`, if that is no listed path itself.
+    pub(super) fn copied_from(&self, directory: &Path) -> Result<Option<PathBuf>, CliError> {
+        for journal in &self.paths {
+            let list = DiskList::read(journal)?;
+            if let Some(disk) = list.found_under(directory).filter(|_| !list.has_disk_at(directory)) {
+                self.check_new_disk(directory)?;
+                return Ok(Some(disk.root.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records another path for a data disk. No list changes unless all can.
+    pub(super) fn move_disk(&self, old: &Path, new: &Path) -> Result<(), CliError> {
+        if self.is_own(old) || self.is_own(new) {
+            return Err(CliError::usage("the journal's own directory is no data disk")
+                .hint("to move the journal, stop the server, copy it, and change [journal] directory"));
+        }
+        let is_left = self.role_of(old)? == DiskRole::Removed;
+        let refusal =
+            |why: String| CliError::new(format!("cannot move the disk {} to {}: {why}", old.display(), new.display()));
+        if !new.is_dir() {
+            return Err(refusal("that is not a directory".to_owned()).hint("mount the disk there first"));
+        }
+        let failed = |error: io::Error| {
+            refusal(error.to_string())
+                .hint("stop the server, and copy the whole disk again. To use that path as a further disk, delete the copy there")
+        };
+        let mut is_found = false;
+        for journal in &self.paths {
+            let mut list = DiskList::read(journal)?;
+            is_found |= list.move_disk(old, new).map_err(failed)? || is_left && list.has_disk_at(new);
+        }
+        if !is_found {
+            let expected = DiskList::read(self.first())?.parent_under(new);
+            let why = if is_left {
+                "it is no longer in use".to_owned()
+            } else {
+                format!("its directory is not in {}", expected.display())
+            };
+            return Err(refusal(why).hint("mount the disk or its copy there; `star disk list` shows the disks"));
+        }
+        self.change(old, |list, _| list.move_disk(old, new).map(drop).map_err(failed))
     }
 
     pub(super) fn set_role(&self, directory: &Path, role: DiskRole) -> Result<(), CliError> {

@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     args::GlobalArgs,
+    commands::disk::configured_disks,
     error::{CliError, CliResult, Exit},
     output,
 };
@@ -48,7 +49,12 @@ pub(crate) struct OfflineJournal {
 
 impl OfflineJournal {
     pub(crate) fn new(path: &Path) -> Result<Self, JournalError> {
-        let (journal, damage) = Journal::open_to_read(path)?;
+        Self::with_disks(path, &[])
+    }
+
+    /// Opens a journal whose data disks may have moved to these paths.
+    pub(crate) fn with_disks(path: &Path, disks: &[PathBuf]) -> Result<Self, JournalError> {
+        let (journal, damage) = Journal::open_to_read_with(path, disks)?;
         Ok(Self { path: path.to_owned(), journal, damage })
     }
 
@@ -457,7 +463,7 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
 }
 
 pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult {
-    let mut opened = OfflineJournal::new(path).map_err(open_error)?;
+    let mut opened = OfflineJournal::with_disks(path, &configured_disks(global)).map_err(open_error)?;
     if opened.journal.is_incomplete() {
         let message = format!("the journal {} does not have all objects: the file `incomplete` exists", path.display());
         return Err(CliError::new(message).hint("dump the server's mapped store instead: star store dump FILE"));

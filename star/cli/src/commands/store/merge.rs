@@ -65,8 +65,8 @@ pub(crate) fn add_losses(all: &mut Vec<Loss>, of_slice: &[Loss]) {
 
 impl Journals {
     /// Opens and replays journals without changing them. Fails if one is in use, or if none can be replayed.
-    pub(crate) fn open(directories: &[PathBuf]) -> Result<Self, CliError> {
-        let opened = directories.iter().map(|path| OfflineJournal::new(path).map_err(open_error));
+    pub(crate) fn open(directories: &[PathBuf], disks: &[PathBuf]) -> Result<Self, CliError> {
+        let opened = directories.iter().map(|path| OfflineJournal::with_disks(path, disks).map_err(open_error));
         let opened = opened.collect::<Result<Vec<_>, _>>()?;
         let stars = stars_of(&opened)?;
         let mut later = slices(opened.iter().map(OfflineJournal::journal))?;

@@ -94,7 +94,7 @@ fn for_each_file(
     let mut last_error = None;
     for file in files {
         let result = if file.is_dir() {
-            match journal::OfflineJournal::new(&file) {
+            match journal::OfflineJournal::with_disks(&file, &super::disk::configured_disks(global)) {
                 // A running server's journal is an error only if the user named it.
                 Err(JournalError::InUse { .. }) if !is_named => journal::print_in_use(global, &file),
                 opened => opened.map_err(journal::open_error).and_then(|journal| on_journal(global, &journal)),

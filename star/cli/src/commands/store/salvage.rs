@@ -54,7 +54,7 @@ struct Report {
 
 pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
-    let journals = Journals::open(&args.directories)?;
+    let journals = Journals::open(&args.directories, &crate::commands::disk::configured_disks(global))?;
     let mut report = Report { skipped: journals.skipped.clone(), ..Report::default() };
     let other_file = write(&args.file, &journals, &mut report).map_err(|error| {
         CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")

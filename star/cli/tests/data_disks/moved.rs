@@ -1,0 +1,100 @@
+//! Tests of real servers whose data disks get other paths.
+
+use std::fs;
+
+use serde_json::json;
+use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
+
+use super::{check, disks, fill, small_place, state_of};
+
+const OBJECTS: usize = 24;
+
+/// Returns a server with two write threads, whose disks `one`, `two` and the added `three` have values.
+fn filled() -> (Place, Cluster) {
+    let place = small_place(1).with("[server]\nwriters = 2");
+    let running = Cluster::serve(&place);
+    wait_until("both threads lead stars", || {
+        place.status()["stars"].as_array().is_some_and(|stars| stars.iter().any(|star| star["leader"] == "a.1"))
+    });
+    place.shell("mkdir three");
+    place.run(&["disk", "add", "three"]).expect(0);
+    wait_until("both threads use it", || place.shell("ls three/test/*/*").matches("generation-").count() == 2);
+    fill(&place, OBJECTS);
+    (place, running)
+}
+
+/// Starts the server, and checks that it has all objects, on exactly these data disks.
+fn start_on(place: &Place, running: &mut Cluster, names: [&str; 3]) {
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], OBJECTS);
+    assert_eq!(disks(place, "a").len(), 4);
+    for root in names.map(|name| place.path().join(name)) {
+        assert_eq!(state_of(place, "a", &root).unwrap(), "active");
+        for thread in ["a", "a.1"] {
+            assert_eq!(fs::read_dir(root.join("test").join(thread)).unwrap().count(), 1);
+        }
+    }
+}
+
+#[test]
+fn rotated_and_copied_disks_are_found_by_the_tools_and_by_the_server() {
+    let (place, mut running) = filled();
+    running.stop_all(Signal::TERM);
+    place.shell("mv one x && mv two one && mv three two && mv x three && cp -a one larger && mv one unmounted");
+    place.edit_config("/one\"", "/larger\"");
+    place.run(&["store", "verify", ".star/journal/test/a", ".star/journal/test/a.1"]).expect(0);
+    place.run(&["store", "salvage", ".star/journal/test/a", ".star/journal/test/a.1", "saved"]).expect(0);
+    start_on(&place, &mut running, ["larger", "two", "three"]);
+
+    // The original is back, and the setting names a link to the copy.
+    running.stop_all(Signal::TERM);
+    place.shell("mv unmounted one && cp -a one before && ln -s larger link");
+    place.edit_config("/larger\"", "/link\"");
+    start_on(&place, &mut running, ["link", "two", "three"]);
+    assert!(place.run(&["disk", "add", "one"]).expect(1).stderr.contains("older or incomplete copy"));
+    place.shell("diff -r one before");
+}
+
+#[test]
+fn a_path_that_nothing_names_is_given_to_move_or_to_add() {
+    let (place, mut running) = filled();
+    place.shell("cp -a three early; mkdir empty");
+    assert!(place.run(&["disk", "move", "three", "early"]).expect(1).stderr.contains("stop the server"));
+    running.stop_all(Signal::TERM);
+    place.shell("mv one elsewhere && cp -a three larger");
+    assert!(place.run(&["disk", "add", "larger"]).expect(0).stdout.contains("has the disk that was at"));
+    running.start("a", &[]);
+    wait_until("the disk has failed", || place.run(&["status"]).stdout.contains("star disk remove"));
+    let status = place.run(&["status"]).stdout;
+    assert!(status.find("star disk move").unwrap() < status.find("star disk remove").unwrap(), "{status}");
+    assert!(place.run(&["disk", "move", "one", "empty"]).expect(1).stderr.contains("its directory is not in"));
+    for _ in 0..2 {
+        assert!(place.run(&["disk", "move", "one", "elsewhere"]).expect(0).stdout.contains("must be restarted"));
+    }
+    wait_until("the server knows", || place.run(&["status"]).stdout.contains("it has moved to"));
+    running.stop_all(Signal::TERM);
+    // The setting still names `one`, which does not exist.
+    start_on(&place, &mut running, ["elsewhere", "two", "larger"]);
+}
+
+#[test]
+fn the_first_read_of_a_lost_value_is_told_that_it_is_damaged() {
+    const KEYS: usize = 600;
+    let place = small_place(1);
+    place.edit_config("[store]\n", "[store]\nentries_max = 256\n");
+    let mut running = Cluster::serve(&place);
+    let mut wire = Wire::connect(&place.addrs[0]);
+    for number in 0..KEYS {
+        let set = json!({"type": "SET", "key": format!("key-{number}"), "value": "x".repeat(1_100)});
+        wait_until("it is written", || wire.ask(&set)["status"] == "OK");
+    }
+    running.stop_all(Signal::TERM);
+    place.shell("mv one gone-one && mv two gone-two");
+    running.start("a", &[]);
+    running.wait_until_up();
+    let mut wire = Wire::connect(&place.addrs[0]);
+    let answers = (0..KEYS).step_by(60).map(|number| wire.ask(&json!({"type": "GET", "key": format!("key-{number}")})));
+    let refusals: Vec<_> = answers.filter(|answer| answer["status"] != "OK").collect();
+    assert!(!refusals.is_empty() && refusals.iter().all(|answer| answer["code"] == "DAMAGED"), "{refusals:?}");
+}
