@@ -372,6 +372,7 @@ impl Store for MappedStore {
         let mut storage = self.journaling.as_ref()?.engine.storage();
         storage.key_index = self.key_index_status();
         storage.is_memory_full = !storage.key_index.is_enabled && self.is_close_to_reserve();
+        self.tiering.faults.describe(&mut storage.disks);
         Some(storage)
     }
 

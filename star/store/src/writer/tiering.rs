@@ -31,6 +31,7 @@ use crate::{
 };
 
 mod append;
+mod census;
 mod cold_values;
 mod compaction;
 mod damaged_values;
@@ -314,6 +315,7 @@ impl MappedStore {
         self.warm_up();
         self.compact();
         self.scrub(now);
+        self.continue_census();
         self.continue_marking();
         self.continue_verification(now);
         let is_due = now >= self.tiering.next_review;

@@ -39,7 +39,10 @@ impl MappedStore {
         catalog.remove(key, header.trailer);
         let runs: Vec<_> = header.trailer.into_iter().flat_map(Trailer::runs).map(|run| run.id).collect();
         self.on_runs_released(star, &runs);
-        record.stored().into_iter().for_each(|stored| self.tiering.forget_evicted(key, stored));
+        if let Some(stored) = record.stored() {
+            self.uncount_cold(key, stored);
+            self.tiering.forget_evicted(key, stored);
+        }
     }
 
     /// Records that a changed key has no object.
@@ -103,6 +106,7 @@ impl MappedStore {
         self.tiering.faults.repairs += u64::from(is_damaged);
         let cold = self.detach_index(star);
         self.tiering.forget_cold_values(&cold);
+        self.clear_census(star);
         self.catalogs[usize::from(star.0)] = Catalog::default();
         let keys: Vec<Key> = self.resident_keys(star, "", None).map(Key::new).collect();
         for key in &keys {

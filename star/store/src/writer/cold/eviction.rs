@@ -189,7 +189,7 @@ impl MappedStore {
         if is_large {
             return self.evict_now(block) && self.find(&key).is_some_and(|(.., stub)| self.evict_key(stub, kept));
         }
-        if !self.tiering.release_key(&key, block) {
+        if !self.release_to_index(&key, block) {
             return false;
         }
         self.index.clear(&*self.memory, position);
@@ -228,7 +228,7 @@ impl MappedStore {
         let header = record.header();
         self.index_mut(key).into_iter().for_each(|index| index.cold.remove(key.as_str(), &header, record.stored()));
         self.catalogs[usize::from(key.star(self.geometry.stars).0)].load(key, header.trailer);
-        record.stored().into_iter().for_each(|stored| self.mark_if_missing(key, stored));
+        record.stored().into_iter().for_each(|stored| self.mark_loaded(key, stored));
         true
     }
 

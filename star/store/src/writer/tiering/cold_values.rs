@@ -37,9 +37,9 @@ impl Tiering {
     }
 
     /// Stops counting a stub or a small value, because its key leaves memory. Returns false if a read or a repair still needs the stub.
-    pub(in crate::writer) fn release_key(&mut self, key: &Key, block: Block) -> bool {
+    pub(in crate::writer) fn release_key(&mut self, key: &Key, block: Block, marks_max: usize) -> bool {
         if block.is_evicted() {
-            if self.in_flight.get_mut().contains(key) || !self.faults.release(key) {
+            if self.in_flight.get_mut().contains(key) || !self.faults.release(key, marks_max) {
                 return false;
             }
             self.evicted -= 1;

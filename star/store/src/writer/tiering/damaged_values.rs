@@ -9,11 +9,15 @@ use std::{
 use compact_str::CompactString;
 use star_core::{
     Clock, Key, StarId, Time, Version,
+    storage::{DiskState, DiskStatus},
     store::{Modified, NoSpace, Object, StoredEncoding, Summary, ValueFault},
 };
 use tracing::info;
 
-use super::{Reach, Step, Walk};
+use super::{
+    Reach, Step, Walk,
+    census::{Census, CorruptRecords},
+};
 use crate::{
     block::Block,
     journal::{Stored, VALUE_BYTES_MIN},
@@ -30,7 +34,7 @@ const WARN_EVERY: Duration = Duration::from_mins(1);
 const KEYS_PER_TURN: usize = 2048;
 
 /// While more values than this are damaged, their repairs share one round of snapshots in each interval.
-const MANY_DAMAGED: usize = 1024;
+const MANY_DAMAGED: u64 = 1024;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A damaged value keeps its key in memory. So no cold key is marked while there are this many marks.
@@ -49,6 +53,9 @@ pub(in crate::writer) struct Faults {
     next_snapshots: Time,
     /// The walk that marks the values of lost files.
     marking: Option<Walk>,
+    /// Counts the lost values without marks, until that walk has ended.
+    pub(super) census: Option<Census>,
+    pub(super) corrupt: CorruptRecords,
     pub(in crate::writer) repairs: u64,
 }
 
@@ -64,9 +71,16 @@ impl Faults {
         self.damaged.contains(key.as_str())
     }
 
-    /// It is not 0 while some values of lost files may be unmarked.
+    /// Returns the number of damaged values. While they are being counted it is a lower bound, and not 0.
     pub(in crate::writer) fn damaged_count(&self) -> u64 {
-        self.damaged.len().max(self.marking.is_some().into()) as u64
+        let unmarked = self.census.as_ref().map_or(0, Census::count);
+        (self.damaged.len() as u64 + unmarked).max(self.marking.is_some().into())
+    }
+
+    /// Adds to the failed disks whether their values are still being counted.
+    pub(in crate::writer) fn describe(&self, disks: &mut [DiskStatus]) {
+        let is_counting = self.census.as_ref().is_some_and(|census| !census.is_complete());
+        disks.iter_mut().for_each(|disk| disk.is_counting = is_counting && disk.state == DiskState::Failed);
     }
 
     /// Returns whether all damage of a star is marked, and a snapshot is requested for all its repairs.
@@ -76,7 +90,7 @@ impl Faults {
 
     /// Returns whether to request the outdated snapshots now.
     pub(in crate::writer) fn are_snapshots_due(&mut self, now: Time) -> bool {
-        let is_due = self.damaged.len() <= MANY_DAMAGED || now >= self.next_snapshots;
+        let is_due = self.damaged_count() <= MANY_DAMAGED || now >= self.next_snapshots;
         if is_due && !self.outdated_snapshots.is_empty() {
             self.next_snapshots = now + SNAPSHOT_INTERVAL;
         }
@@ -97,14 +111,21 @@ impl Faults {
         self.inaccessible.remove(key.as_str());
     }
 
+    /// Begins to count and to mark the values of lost files.
     pub(super) fn start_marking(&mut self) {
+        self.census = Some(Census::begin());
+        self.restart_marking();
+    }
+
+    fn restart_marking(&mut self) {
         self.marking = Some(Walk::default());
+        self.census.get_or_insert_default();
     }
 
     /// Returns whether a key may leave memory. If reads have added too many marks, it loses its own, and a later walk finds it again.
-    pub(super) fn release(&mut self, key: &Key) -> bool {
-        if self.damaged.len() > 2 * MARKED_KEYS_MAX && self.damaged.remove(key.as_str()) {
-            self.start_marking();
+    pub(super) fn release(&mut self, key: &Key, marks_max: usize) -> bool {
+        if self.damaged.len() > 2 * marks_max && self.damaged.remove(key.as_str()) {
+            self.restart_marking();
         }
         self.of(key).is_none()
     }
@@ -125,6 +146,11 @@ impl Faults {
 }
 
 impl MappedStore {
+    /// Returns the number of marks from which no cold key is marked. They must leave entries for other keys.
+    pub(super) fn marks_max(&self) -> usize {
+        MARKED_KEYS_MAX.min(self.index.entries_limit().div_ceil(8) as usize)
+    }
+
     /// Marks an evicted value as damaged, and searches this server's files for another copy.
     pub(super) fn mark_damaged(&mut self, key: &Key, stored: Stored) {
         self.tiering.faults.damaged.insert(key.as_str().into());
@@ -169,7 +195,7 @@ impl MappedStore {
     #[inline]
     pub(super) fn continue_marking(&mut self) {
         let is_paused = |store: &Self| {
-            let is_full = store.tiering.faults.damaged.len() >= MARKED_KEYS_MAX || store.awaits_checkpoint();
+            let is_full = store.tiering.faults.damaged.len() >= store.marks_max() || store.awaits_checkpoint();
             is_full && !store.cold.is_unused()
         };
         if self.tiering.faults.marking.is_none() || is_paused(self) {
@@ -182,7 +208,7 @@ impl MappedStore {
                 Step::Resident(key) => key,
                 Step::Cold(key, record) => {
                     // Loading marks it.
-                    has_missed = record.stored().is_some_and(|stored| !self.has_record(&key, stored))
+                    has_missed = record.stored().is_some_and(|stored| self.is_lost(&key, stored))
                         && !self.load_key(&key, &record);
                     if has_missed || is_paused(self) {
                         break;
@@ -193,22 +219,31 @@ impl MappedStore {
                     self.tiering.faults.marking.get_or_insert(walk);
                     return;
                 }
-                Step::End => return,
+                Step::End => {
+                    let faults = &mut self.tiering.faults;
+                    if faults.marking.is_none() {
+                        faults.census = None;
+                        faults.corrupt = CorruptRecords::default();
+                    }
+                    return;
+                }
             };
-            let Some((block, stored)) = self.disk_copy(&key).filter(|(block, _)| block.is_evicted()) else { continue };
-            if self
-                .tiering
-                .files()
-                .is_some_and(|files| files.is_written(stored.spot) && !files.contains(stored, key.len()))
-            {
-                self.found_damaged(&key, block);
-            }
+            self.mark_if_lost(&key);
         }
         if has_missed {
-            return self.tiering.faults.start_marking();
+            return self.tiering.faults.restart_marking();
         }
         self.tiering.faults.marking.get_or_insert(walk);
         self.request_turn();
+    }
+
+    /// Marks a resident key if its value is evicted, and its file is gone or too short.
+    pub(super) fn mark_if_lost(&mut self, key: &Key) {
+        let Some((block, stored)) = self.disk_copy(key).filter(|(block, _)| block.is_evicted()) else { return };
+        if self.tiering.files().is_some_and(|files| files.is_written(stored.spot) && !files.contains(stored, key.len()))
+        {
+            self.found_damaged(key, block);
+        }
     }
 
     #[cold]

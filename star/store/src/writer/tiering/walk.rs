@@ -63,6 +63,11 @@ impl Walk {
         self.skipped.is_some()
     }
 
+    /// Returns whether a key of this star is at or before its position.
+    pub(super) fn has_passed(&self, star: StarId, key: &Key) -> bool {
+        (star.0, Some(key.as_str())) <= (self.star, self.after.as_deref())
+    }
+
     /// Returns the next key. A key that exists throughout the walk is returned exactly once.
     pub(in crate::writer) fn next(&mut self, store: &MappedStore, reach: Reach) -> Step {
         while self.star < store.geometry.stars {

@@ -1,0 +1,113 @@
+//! Tests that the values of lost files are counted exactly, although only few of their keys fit into memory.
+
+use std::fs;
+
+use star_core::{
+    Key, Version,
+    store::{Store, ValueFault},
+};
+
+use super::{KEYS, few_entries, name, start};
+use crate::beyond_memory::{
+    damage::usage,
+    server::{Server, value},
+};
+
+const BYTES: usize = 1_100;
+
+/// Twice an eighth of the entries.
+const MARKS_MAX: usize = 256;
+
+/// Returns a server that has lost all value files, and whose log has no values.
+fn without_value_files(is_running: bool) -> Server {
+    let mut server = start(few_entries());
+    server.write_all(1, BYTES);
+    // These displace the large values from memory and from the log.
+    (KEYS..2 * KEYS).for_each(|number| server.write(&name(number), 1, 100));
+    server.checkpoint_all();
+    let mut server = start(server.stop());
+    let remove = |files: Vec<_>| files.into_iter().for_each(|path| fs::remove_file(path).unwrap());
+    if is_running {
+        remove(server.state.files("values-"));
+        return server;
+    }
+    server.checkpoint_all();
+    let stopped = server.stop();
+    remove(stopped.files("values-"));
+    start(stopped)
+}
+
+/// Returns the number of objects that are damaged, or that the server has repaired from its own log.
+fn affected(server: &Server) -> u64 {
+    usage(server).damaged_values + usage(server).repairs
+}
+
+#[test]
+fn the_count_follows_reads_writes_and_repairs() {
+    for is_running in [false, true] {
+        let mut server = without_value_files(is_running);
+        let mut left = KEYS;
+        server.idle_until("all are counted", |server| {
+            assert!(affected(server) <= left);
+            affected(server) == left
+        });
+        for number in (0..KEYS).step_by(5) {
+            let key = name(number);
+            server.fetch(&key, true);
+            server.idle_until("it is loaded", |server| {
+                server.store.missing_bytes(&Key::new(&*key), true) == 0
+                    || server.store.value_fault(&Key::new(&*key)).is_some()
+            });
+            if number % 2 == 0 && server.store.value_fault(&Key::new(&*key)) == Some(ValueFault::Damaged) {
+                server.write(&key, 2, 100);
+                left -= 1;
+            }
+            assert_eq!(affected(&server), left, "{key}");
+        }
+        server.idle_until("all are repaired", |server| {
+            let keys = server.store.damaged_keys(None, MARKS_MAX);
+            for key in &keys {
+                if server.store.accepts_repairs() {
+                    server.store.repair_value(key, Version(1), &value(key.as_str(), 1, BYTES));
+                }
+            }
+            assert!(affected(server) <= left + 1);
+            usage(server).damaged_values == 0
+        });
+        assert_eq!(usage(&server).repairs, left);
+    }
+}
+
+#[test]
+fn keys_that_change_during_the_count_are_not_counted() {
+    let mut server = without_value_files(false);
+    let repairs_before = usage(&server).repairs;
+    for number in (0..KEYS).step_by(4) {
+        server.write(&name(number), 2, 100);
+    }
+    let left = KEYS - KEYS / 4;
+    let mut marks = 0;
+    server.idle_until("all are counted", |server| {
+        marks = server.store.damaged_keys(None, usize::MAX).len();
+        usage(server).damaged_values == left
+    });
+    assert!(marks <= MARKS_MAX && usage(&server).repairs == repairs_before, "{marks}");
+}
+
+#[test]
+fn corrupt_values_stay_counted_when_their_keys_leave_memory() {
+    let mut server = start(few_entries());
+    server.write_all(1, BYTES);
+    server.checkpoint_all();
+    let mut stopped = server.stop();
+    for path in stopped.files("values-") {
+        fs::write(&path, vec![0; fs::metadata(&path).unwrap().len() as usize]).unwrap();
+    }
+    stopped.settings.scrub_rate = 1 << 30;
+    let mut server = start(stopped);
+    server.idle_until("all are found", |server| {
+        assert!(affected(server) <= KEYS);
+        affected(server) == KEYS
+    });
+    assert!(usage(&server).damaged_values > 1_024, "they do not fit into memory");
+}
