@@ -393,6 +393,9 @@ impl<S: Store> Protocol for StarNode<S> {
         loop {
             self.poll_synced(effects);
             self.take_fetched(effects);
+            if self.shared.repair_pass.is_due {
+                self.repair_values(effects);
+            }
             self.end_turn_of_touched(effects);
             // What was waited for may have come with a sync.
             self.finish_lists(effects);

@@ -3,6 +3,8 @@
 //! Any server's copy of the same version will do, because the store compares its digest. So no epoch matters here. Reads of the key
 //! wait for the repair, and all other keys are served meanwhile.
 
+mod pass;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -22,27 +24,27 @@ use star_core::{
     time::Time,
 };
 
+pub(crate) use self::pass::RepairPass;
 use super::{
     cold_keys::fetch_key,
     context::Context,
     message::{Body, Message},
-    node::StarNode,
     replica::Replica,
 };
 
 /// How long reads get the error of a failed repair, before the other servers are asked again.
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
 
-/// The most repairs that begin in a tick without a read that waits for them.
-const BACKGROUND_MAX: usize = 16;
-
-/// The pause between two passes over the damaged keys.
-const PASS_PAUSE: Duration = Duration::from_secs(5);
+/// How long reads wait for the search of this server's own files, once no other server has a copy.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The repairs of one star's values.
 #[derive(Debug, Default)]
 pub(crate) struct ValueRepairs {
-    repairs: BTreeMap<Key, Repair>,
+    /// The repairs that wait for a reply.
+    running: BTreeMap<Key, Repair>,
+    /// Those that have recently failed. No key is in both.
+    failed: BTreeMap<Key, Repair>,
     /// The requests of other servers that wait for this server's disk.
     requests: Vec<(ServerId, Key, Version)>,
 }
@@ -57,30 +59,21 @@ struct Repair {
     unanswered: Vec<ServerId>,
     /// An intact copy has arrived, and the store had no space for it.
     lacks_space: bool,
+    /// Whether it has failed, and reads wait for the search of this server's own files.
+    awaits_search: bool,
     /// When the latest request was sent, or the repair failed.
     at: Time,
-}
-
-/// Where the pass over the damaged keys is.
-#[derive(Debug, Default)]
-pub(crate) struct RepairPass {
-    after: Option<Key>,
-    paused_until: Time,
 }
 
 impl ValueRepairs {
     /// Returns the keys whose repair has recently failed.
     pub(crate) fn failed(&self) -> Set<Key> {
-        self.repairs.iter().filter(|(_, repair)| repair.sources.is_empty()).map(|(key, _)| key.clone()).collect()
-    }
-
-    fn in_flight(&self) -> usize {
-        self.repairs.values().filter(|repair| !repair.sources.is_empty()).count()
+        self.failed.keys().cloned().collect()
     }
 }
 
 impl Replica {
-    /// Starts the repair of a damaged value, if none is running. Returns the error for its readers if the repair has failed.
+    /// Starts the repair of a damaged value, if none is running. Returns the error for its readers once no copy can be found.
     pub(crate) fn repair_value<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
@@ -89,7 +82,8 @@ impl Replica {
         // A server has no list of peers until it has registered.
         let summary = cx.store.summary(key)?;
         let cluster = cx.shared.cluster.clone()?;
-        if self.disk.value_repairs.repairs.get(key).is_none_or(|repair| repair.version != summary.version) {
+        let ValueRepairs { running, failed, .. } = &mut self.disk.value_repairs;
+        if running.get(key).or_else(|| failed.get(key)).is_none_or(|repair| repair.version != summary.version) {
             let others = cluster.data_servers().filter(|server| server.id != cx.me() && server.level >= 1);
             let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
             sources.sort_by_key(|id| (!self.view.is_member(*id), !self.view.learners.contains(id)));
@@ -97,17 +91,30 @@ impl Replica {
             let value_bytes = summary.value_bytes as u32;
             let sources = sources.into();
             let unanswered = Vec::new();
-            let repair = Repair { version, value_bytes, sources, unanswered, lacks_space: false, at: cx.now };
-            self.disk.value_repairs.repairs.insert(key.clone(), repair);
+            let repair = Repair {
+                version,
+                value_bytes,
+                sources,
+                unanswered,
+                lacks_space: false,
+                awaits_search: false,
+                at: cx.now,
+            };
+            failed.remove(key);
+            running.insert(key.clone(), repair);
             self.ask_for_value(cx, key);
         }
-        let repair = self.disk.value_repairs.repairs.get(key).filter(|repair| repair.sources.is_empty())?;
+        let repair = self.disk.value_repairs.failed.get_mut(key)?;
         let released =
             cluster.present().filter(|server| server.level == 0 && server.id != cx.me()).map(|server| server.id);
         let unanswered = cluster.names(repair.unanswered.iter().copied().chain(released));
         let (code, reason) = if repair.lacks_space {
             (ErrorCode::NotServing, "that server has no space for an intact copy. Try another server".into())
         } else if cx.store.is_searching_for(key) {
+            if cx.now.since(repair.at) < SEARCH_TIMEOUT {
+                repair.awaits_search = true;
+                return None;
+            }
             (ErrorCode::NotServing, "that server is still searching its files for a copy. Try again".into())
         } else if !unanswered.is_empty() {
             let advice = "Retry when they are running, or overwrite the object";
@@ -124,16 +131,19 @@ impl Replica {
     }
 
     fn ask_for_value<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
-        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key) else { return };
+        let ValueRepairs { running, failed, .. } = &mut self.disk.value_repairs;
+        let Some(repair) = running.get_mut(key) else { return };
         repair.at = cx.now;
         if let (Some(source), version) = (repair.sources.front().copied(), repair.version) {
             self.send(cx, source, Body::AskValue { key: key.clone(), version });
+        } else {
+            failed.extend(running.remove_entry(key));
         }
     }
 
     /// Asks the next server, because the last one has no copy or has timed out.
     fn ask_next_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
-        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key) else { return };
+        let Some(repair) = self.disk.value_repairs.running.get_mut(key) else { return };
         repair.sources.pop_front();
         let has_failed = repair.sources.is_empty();
         self.ask_for_value(cx, key);
@@ -189,11 +199,14 @@ impl Replica {
         value: Option<&[u8]>,
     ) {
         if value.is_some_and(|value| cx.store.repair_value(key, version, value)) {
-            self.disk.value_repairs.repairs.remove(key);
+            self.disk.value_repairs.failed.remove(key);
+            if let Some(repair) = self.disk.value_repairs.running.remove(key) {
+                cx.shared.repair_pass.on_repaired(cx.now.since(repair.at));
+            }
             return;
         }
         let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
-        let Some(repair) = self.disk.value_repairs.repairs.get_mut(key).filter(is_awaited) else { return };
+        let Some(repair) = self.disk.value_repairs.running.get_mut(key).filter(is_awaited) else { return };
         if let Some(value) = value.filter(|_| fetch_key(cx.store, key, false) == Availability::Ready)
             && let (Some(encoding), Some(summary)) =
                 (cx.store.header_of(key).map(|header| header.encoding), cx.store.summary(key))
@@ -209,42 +222,25 @@ impl Replica {
 
     /// Handles the timeouts of repairs.
     pub(crate) fn expire_value_repairs<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        let repairs = &mut self.disk.value_repairs.repairs;
-        repairs.retain(|_, repair| !repair.sources.is_empty() || cx.now.since(repair.at) < FAILURE_KEPT);
+        let ValueRepairs { running, failed, .. } = &mut self.disk.value_repairs;
         let mut late = Vec::new();
-        for (key, repair) in repairs {
+        for (key, repair) in running {
             let is_late = cx.now.since(repair.at) >= retransmit_timeout(cx.config.repair_after, 3, repair.value_bytes);
             if let Some(source) = repair.sources.front().filter(|_| is_late) {
                 repair.unanswered.push(*source);
                 late.push(key.clone());
+                cx.shared.repair_pass.on_timeout();
             }
+        }
+        failed.retain(|_, repair| repair.awaits_search || cx.now.since(repair.at) < FAILURE_KEPT);
+        let mut searched = Set::default();
+        for (key, repair) in failed.iter_mut().filter(|(_, repair)| repair.awaits_search) {
+            repair.awaits_search = cx.store.is_searching_for(key) && cx.now.since(repair.at) < SEARCH_TIMEOUT;
+            searched.extend((!repair.awaits_search).then(|| key.clone()));
+        }
+        if !searched.is_empty() {
+            self.on_fetched(cx, &searched);
         }
         late.iter().for_each(|key| self.ask_next_source(cx, key));
-    }
-}
-
-impl<S: Store> StarNode<S> {
-    /// Begins repairs of the damaged values that no client reads.
-    pub(crate) fn repair_values<E: Effects<Message>>(&mut self, effects: &mut E) {
-        let pass = &mut self.shared.repair_pass;
-        if self.shared.now < pass.paused_until || !self.store.accepts_repairs() {
-            return;
-        }
-        let in_flight: usize = self.replicas.iter().map(|replica| replica.disk.value_repairs.in_flight()).sum();
-        let count = BACKGROUND_MAX.saturating_sub(in_flight);
-        let keys = self.store.damaged_keys(pass.after.as_ref(), count);
-        if keys.len() < count {
-            if pass.after.take().is_some() || !keys.is_empty() {
-                pass.paused_until = self.shared.now + PASS_PAUSE;
-            }
-        } else if let Some(last) = keys.last() {
-            pass.after = Some(last.clone());
-        }
-        for key in keys {
-            let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
-            if replica.view.exists() {
-                replica.repair_value(&mut cx, &key);
-            }
-        }
     }
 }

@@ -1,5 +1,7 @@
 //! Tests that a value which is damaged on disk is repaired from another server's copy, and that only its key fails if there is none.
 
+use std::time::Duration;
+
 use star_core::store::ValueFault;
 
 use super::*;
@@ -62,4 +64,48 @@ fn a_value_is_not_called_lost_while_a_learner_may_find_it() {
     c.turn(vec![state(1, 2, [&[0, 2], &[], &[1]], |_| {}), install]);
     c.turn(vec![value(A, None), value(B, None)]);
     assert_eq!(c.answer(), Some(Err(ErrorCode::NotServing)));
+}
+
+/// Damages `count` values, and answers the requests for them with this delay. Returns the most that were in flight.
+fn most_in_flight(count: usize, delay: impl Fn(usize) -> Duration) -> usize {
+    let (mut c, _) = with_three_writes(None);
+    for key in (0..count).map(|number| Key::new(format!("lost-{number}"))) {
+        let store = c.node.store_mut();
+        let place = store.place(&key, StoredEncoding::Raw, 5).expect("space");
+        store.fill(place, 0, b"value");
+        store.publish(&key, place, Version(1), false);
+        store.damage_value(&key);
+    }
+    c.sent();
+    c.turn(vec![Input::Tick]);
+    let mut now = Time::ZERO;
+    let mut most = 0;
+    // There is no further tick.
+    for round in 0.. {
+        let reply = |(to, body, _)| match body {
+            Body::AskValue { key, version } => {
+                Some(from(to, 1, Body::Value { key, version, is_found: true }, b"value"))
+            }
+            _ => None,
+        };
+        let replies: Vec<_> = c.sent().into_iter().filter_map(reply).collect();
+        if replies.is_empty() {
+            break;
+        }
+        most = most.max(replies.len());
+        now = now + delay(round);
+        c.turn_at(now, replies);
+    }
+    assert_eq!(c.node.store().damaged_keys(None, 1), []);
+    most
+}
+
+#[test]
+fn replies_start_further_repairs_in_a_bounded_window() {
+    assert_eq!(most_in_flight(4_000, |_| Duration::from_millis(1)), 1_024);
+}
+
+#[test]
+fn the_window_stays_small_while_the_source_is_slow() {
+    assert_eq!(most_in_flight(500, |round| Duration::from_millis(if round == 0 { 1 } else { 200 })), 32);
 }
