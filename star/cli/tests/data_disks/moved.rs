@@ -80,21 +80,30 @@ fn a_path_that_nothing_names_is_given_to_move_or_to_add() {
 
 #[test]
 fn the_first_read_of_a_lost_value_is_told_that_it_is_damaged() {
-    const KEYS: usize = 600;
+    const KEYS: usize = 1_500;
     let place = small_place(1);
-    place.edit_config("[store]\n", "[store]\nentries_max = 256\n");
-    let mut running = Cluster::serve(&place);
+    place.edit_config("[store]\n", "[store]\nentries_max = 1024\n");
+    // A short log forgets the values, so the search for them finds nothing.
+    let mut running = Cluster::serve_with(&place, |_, command| _ = command.env("TEST_STAR_SEGMENT_BYTES", "65536"));
     let mut wire = Wire::connect(&place.addrs[0]);
-    for number in 0..KEYS {
-        let set = json!({"type": "SET", "key": format!("key-{number}"), "value": "x".repeat(1_100)});
-        wait_until("it is written", || wire.ask(&set)["status"] == "OK");
+    let keys = (0..KEYS).map(|number| format!("key-{number}"));
+    let keys: Vec<String> = keys.chain((0..1_500).map(|number| format!("filler-{}", number % 16))).collect();
+    for batch in keys.chunks(64) {
+        let mut entries: Vec<_> = batch.iter().map(|key| json!({"key": key, "value": "x".repeat(1_100)})).collect();
+        wait_until("they are written", || {
+            let answer = wire.ask(&json!({"type": "SET", "entries": entries}));
+            let mut results = answer["results"].as_array().into_iter().flatten();
+            entries.retain(|_| results.next().unwrap_or(&answer)["status"] != "OK");
+            entries.is_empty()
+        });
     }
     running.stop_all(Signal::TERM);
     place.shell("mv one gone-one && mv two gone-two");
     running.start("a", &[]);
     running.wait_until_up();
     let mut wire = Wire::connect(&place.addrs[0]);
-    let answers = (0..KEYS).step_by(60).map(|number| wire.ask(&json!({"type": "GET", "key": format!("key-{number}")})));
+    let answers =
+        (0..KEYS).step_by(100).map(|number| wire.ask(&json!({"type": "GET", "key": format!("key-{number}")})));
     let refusals: Vec<_> = answers.filter(|answer| answer["status"] != "OK").collect();
     assert!(!refusals.is_empty() && refusals.iter().all(|answer| answer["code"] == "DAMAGED"), "{refusals:?}");
 }

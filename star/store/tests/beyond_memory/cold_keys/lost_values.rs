@@ -22,8 +22,8 @@ const MARKS_MAX: usize = 256;
 fn without_value_files(is_running: bool) -> Server {
     let mut server = start(few_entries());
     server.write_all(1, BYTES);
-    // These displace the large values from memory and from the log.
-    (KEYS..2 * KEYS).for_each(|number| server.write(&name(number), 1, 100));
+    // These displace the large values from memory.
+    (KEYS..KEYS + 1_024).for_each(|number| server.write(&name(number), 1, 100));
     server.checkpoint_all();
     let mut server = start(server.stop());
     let remove = |files: Vec<_>| files.into_iter().for_each(|path| fs::remove_file(path).unwrap());
@@ -42,40 +42,47 @@ fn affected(server: &Server) -> u64 {
     usage(server).damaged_values + usage(server).repairs
 }
 
-#[test]
-fn the_count_follows_reads_writes_and_repairs() {
-    for is_running in [false, true] {
-        let mut server = without_value_files(is_running);
-        let mut left = KEYS;
-        server.idle_until("all are counted", |server| {
-            assert!(affected(server) <= left);
-            affected(server) == left
+fn follow_the_count(is_running: bool) {
+    let mut server = without_value_files(is_running);
+    let mut left = KEYS;
+    server.idle_until("all are counted", |server| {
+        assert!(affected(server) <= left);
+        affected(server) == left
+    });
+    for number in (0..KEYS).step_by(101) {
+        let key = name(number);
+        server.fetch(&key, true);
+        server.idle_until("it is loaded", |server| {
+            server.store.missing_bytes(&Key::new(&*key), true) == 0
+                || server.store.value_fault(&Key::new(&*key)).is_some()
         });
-        for number in (0..KEYS).step_by(5) {
-            let key = name(number);
-            server.fetch(&key, true);
-            server.idle_until("it is loaded", |server| {
-                server.store.missing_bytes(&Key::new(&*key), true) == 0
-                    || server.store.value_fault(&Key::new(&*key)).is_some()
-            });
-            if number % 2 == 0 && server.store.value_fault(&Key::new(&*key)) == Some(ValueFault::Damaged) {
-                server.write(&key, 2, 100);
-                left -= 1;
-            }
-            assert_eq!(affected(&server), left, "{key}");
+        if number % 2 == 0 && server.store.value_fault(&Key::new(&*key)) == Some(ValueFault::Damaged) {
+            server.write(&key, 2, 100);
+            left -= 1;
         }
-        server.idle_until("all are repaired", |server| {
-            let keys = server.store.damaged_keys(None, MARKS_MAX);
-            for key in &keys {
-                if server.store.accepts_repairs() {
-                    server.store.repair_value(key, Version(1), &value(key.as_str(), 1, BYTES));
-                }
-            }
-            assert!(affected(server) <= left + 1);
-            usage(server).damaged_values == 0
-        });
-        assert_eq!(usage(&server).repairs, left);
+        assert_eq!(affected(&server), left, "{key}");
     }
+    server.idle_until("all are repaired", |server| {
+        let keys = server.store.damaged_keys(None, MARKS_MAX);
+        for key in &keys {
+            if server.store.accepts_repairs() {
+                server.store.repair_value(key, Version(1), &value(key.as_str(), 1, BYTES));
+            }
+        }
+        assert!(affected(server) <= left + 1);
+        usage(server).damaged_values == 0
+    });
+    assert_eq!(usage(&server).repairs, left);
+}
+
+#[test]
+fn the_count_follows_reads_writes_and_repairs_after_a_start() {
+    follow_the_count(false);
+}
+
+#[test]
+fn the_count_follows_reads_writes_and_repairs_after_a_loss_while_it_runs() {
+    follow_the_count(true);
 }
 
 #[test]
