@@ -89,7 +89,8 @@ fn the_first_read_of_a_lost_value_is_told_that_it_is_damaged() {
     let keys = (0..KEYS).map(|number| format!("key-{number}"));
     let keys: Vec<String> = keys.chain((0..1_500).map(|number| format!("filler-{}", number % 16))).collect();
     for batch in keys.chunks(64) {
-        let mut entries: Vec<_> = batch.iter().map(|key| json!({"key": key, "value": "x".repeat(1_100)})).collect();
+        let mut entries: Vec<_> =
+            batch.iter().map(|key| json!({"key": key, "value": format!("{key:>1100}")})).collect();
         wait_until("they are written", || {
             let answer = wire.ask(&json!({"type": "SET", "entries": entries}));
             let mut results = answer["results"].as_array().into_iter().flatten();
