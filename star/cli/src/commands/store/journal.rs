@@ -48,10 +48,6 @@ pub(crate) struct OfflineJournal {
 }
 
 impl OfflineJournal {
-    pub(crate) fn new(path: &Path) -> Result<Self, JournalError> {
-        Self::with_disks(path, &[])
-    }
-
     /// Opens a journal whose data disks may have moved to these paths.
     pub(crate) fn with_disks(path: &Path, disks: &[PathBuf]) -> Result<Self, JournalError> {
         let (journal, damage) = Journal::open_to_read_with(path, disks)?;

@@ -129,7 +129,7 @@ fn read_control(options: &RaftOptions) -> Result<Result<Stored, String>, CliErro
 
 /// Returns the latest state of the cluster that the journal has.
 fn recorded_cluster(journal: &Path, config: &Config) -> Result<Option<ClusterState>, CliError> {
-    let recorded = OfflineJournal::new(journal)?.metadata()?.cluster;
+    let recorded = OfflineJournal::with_disks(journal, &config.journal.data_directories)?.metadata()?.cluster;
     let differs = |stars: &usize| config.cluster.fixed_stars().is_some_and(|fixed| *stars != usize::from(fixed));
     match recorded.as_ref().map(|state| state.stars.len()).filter(differs) {
         Some(stars) => Err(CliError::usage(format!("the data directory was created with {stars} stars"))

@@ -42,7 +42,8 @@ impl LocalData {
     }
 
     fn read_journal(&mut self, path: &Path, state: &ClusterState) -> Result<BTreeSet<StarId>, CliError> {
-        let (node, recovered) = match OfflineJournal::new(path).and_then(|one| one.replay_log(state.stars.len() as u16))
+        let (node, recovered) = match OfflineJournal::with_disks(path, &[])
+            .and_then(|one| one.replay_log(state.stars.len() as u16))
         {
             Ok(replayed) => replayed,
             Err(error @ JournalError::InUse { .. }) => return Err(CliError::from(error).hint("stop that server first")),
