@@ -105,8 +105,9 @@ impl MappedStore {
             let key = match walk.next(self, Reach::Values) {
                 Step::Resident(key) => key,
                 Step::Cold(key, record) => {
-                    let is_moved =
-                        record.stored().is_some_and(|stored| self.tiering.compaction.empties(stored.spot.file));
+                    let is_moved = record.stored().is_some_and(|stored| {
+                        self.tiering.compaction.empties(stored.spot.file) && self.has_record(&key, stored)
+                    });
                     if !is_moved || !self.load_key(&key, &record) {
                         continue;
                     }
