@@ -1,9 +1,12 @@
 //! A server's disks and its wait for absent servers: the fields `storage` and `placement` of its status.
 
+mod index_compaction;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::index_compaction::IndexCompactionStatus;
 use crate::ids::StarId;
 
 /// The disks of one write thread, and the copies that it still has of stars that have moved away.
@@ -46,6 +49,8 @@ pub struct KeyIndexStatus {
     pub damaged_stars: Vec<StarId>,
     /// How often the write thread has read the index itself, and so may have waited for the disk.
     pub blocking_reads: u64,
+    /// The state of its compaction; `None` from a server of release 0.2.0.
+    pub compaction: Option<IndexCompactionStatus>,
 }
 
 impl StorageStatus {

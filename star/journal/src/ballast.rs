@@ -85,7 +85,8 @@ impl Shared {
     fn keep_bytes(&self, volume: Volume) {
         let step = self.ballast_step();
         let for_snapshots = (STEPS_MIN / 2 + self.gauges.expected_snapshot_bytes.load(Relaxed) / step).min(STEPS_MAX);
-        let wanted = STEPS_FOR_LOG.max(for_snapshots) * step;
+        let for_indexes = self.gauges.merge_bytes.load(Relaxed) / step;
+        let wanted = (STEPS_FOR_LOG.max(for_snapshots) + for_indexes) * step;
         let excess = self.ballast.lock().bytes.saturating_sub(wanted);
         if excess > 0 {
             self.shrink_ballast(excess);
@@ -128,7 +129,7 @@ impl Shared {
         lacks_inodes && self.release_inode() || self.shrink_ballast(1)
     }
 
-    fn release_inode(&self) -> bool {
+    pub(crate) fn release_inode(&self) -> bool {
         let mut ballast = self.ballast.lock();
         let is_released = ballast.inodes > 0 && self.directory.remove(&self.inode_file(ballast.inodes)).is_ok();
         ballast.inodes -= u64::from(is_released);

@@ -4,6 +4,7 @@
 
 mod checkpoint;
 mod compactor;
+mod cursor;
 mod files;
 mod manifest;
 mod read_ahead;
@@ -14,11 +15,14 @@ mod recovery;
 mod registry;
 mod salvage;
 mod scan;
+mod schedule;
+mod step;
+mod table_writer;
 mod totals;
+mod tree;
 
 use std::{
     io,
-    ops::Bound,
     path::{Path, PathBuf},
     sync::{
         Arc, LazyLock, OnceLock,
@@ -26,10 +30,7 @@ use std::{
     },
 };
 
-use lsm_tree::{
-    AbstractTree, AnyTree, Cache, DescriptorTable, Guard, KvPair, SeqNo, SequenceNumberCounter,
-    config::{PartitioningPolicy, PinningPolicy},
-};
+use lsm_tree::{Cache, DescriptorTable, KvPair};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use star_core::{
@@ -110,7 +111,7 @@ pub struct IndexTree {
     /// The number in its directory's name.
     id: u64,
     path: PathBuf,
-    tree: AnyTree,
+    tree: tree::Tree,
     /// As of the last checkpoint.
     totals: Mutex<Totals>,
     bytes: AtomicU64,
@@ -121,10 +122,13 @@ pub struct IndexTree {
     writing: RwLock<()>,
     /// `None` while its manifest has no copy.
     copied: Mutex<Option<manifest::Copied>>,
-    /// The first table that a failed write may have left behind.
-    first_orphan: Mutex<Option<u64>>,
+    schedule: Mutex<schedule::Schedule>,
+    empty_ranges: Mutex<cursor::EmptyRanges>,
+    /// The obsolete keys that scans have stepped over since the last full compaction began.
+    skipped_entries: AtomicU64,
+    compacted_entries: AtomicU64,
     /// Set once its files are to be removed, or the journal closes. That interrupts a compaction.
-    is_closed: Arc<AtomicBool>,
+    is_closed: AtomicBool,
 }
 
 impl std::fmt::Debug for IndexTree {
@@ -164,33 +168,26 @@ fn decode_counts(bytes: &[u8]) -> io::Result<(u64, u64)> {
 impl IndexTree {
     /// Opens the tree in a directory, or creates an empty one.
     fn open(star: StarId, id: u64, path: &Path) -> io::Result<Self> {
-        let seqno = SequenceNumberCounter::default();
-        let is_closed = Arc::<AtomicBool>::default();
-        let tree = lsm_tree::Config::new(path, seqno.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::clone(&CACHE))
-            .use_descriptor_table(Some(Arc::clone(&OPEN_FILES)))
-            .filter_block_pinning_policy(PinningPolicy::all(false))
-            .index_block_pinning_policy(PinningPolicy::all(false))
-            .filter_block_partitioning_policy(PartitioningPolicy::all(true))
-            .index_block_partitioning_policy(PartitioningPolicy::all(true))
-            .with_compaction_filter_factory(Some(Arc::new(compactor::Interrupt(Arc::clone(&is_closed)))))
-            .open()
-            .map_err(into_io)?;
-        seqno.set(tree.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
-        Ok(Self {
+        let tree = tree::Tree::open(path)?;
+        let index = Self {
             star,
             id,
             path: path.to_owned(),
-            bytes: tree.disk_space().into(),
+            bytes: tree.current_version().bytes().into(),
             tree,
             totals: Mutex::default(),
             damaged_since: OnceLock::new(),
             lost: Vec::new(),
             writing: RwLock::default(),
             copied: Mutex::default(),
-            first_orphan: Mutex::default(),
-            is_closed,
-        })
+            schedule: Mutex::default(),
+            empty_ranges: Mutex::default(),
+            skipped_entries: AtomicU64::default(),
+            compacted_entries: AtomicU64::default(),
+            is_closed: AtomicBool::default(),
+        };
+        index.acknowledge_checkpoints();
+        Ok(index)
     }
 
     /// Returns its star.
@@ -230,7 +227,7 @@ impl IndexTree {
     }
 
     fn read(&self, key: &[u8]) -> io::Result<Option<lsm_tree::Slice>> {
-        self.tree.get(key, SeqNo::MAX).map_err(into_io)
+        self.tree.get(key)
     }
 
     /// Iterates over the entries with a tag whose keys are in `start..end`.
@@ -241,9 +238,10 @@ impl IndexTree {
         end: Option<&[u8]>,
     ) -> impl DoubleEndedIterator<Item = io::Result<KvPair>> + use<> {
         let start = tagged(tag, start);
-        let end = end.map_or_else(|| vec![tag + 1], |end| tagged(tag, end)).max(start.clone());
-        let range = (Bound::Included(start), Bound::Excluded(end));
-        self.tree.range(range, SeqNo::MAX, None).map(|entry| entry.into_inner().map_err(into_io))
+        let end = end.map_or_else(|| vec![tag + 1], |end| tagged(tag, end));
+        let entries = self.tree.current_version().entries(&start, &end, |_| true);
+        let live = entries.filter(|entry| !entry.as_ref().is_ok_and(lsm_tree::InternalValue::is_tombstone));
+        live.map(|entry| entry.map(|entry| (entry.key.user_key, entry.value)))
     }
 
     /// Returns a key's object. This waits for the disk.

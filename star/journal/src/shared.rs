@@ -84,6 +84,8 @@ pub(crate) struct Gauges {
     /// The size of the key indexes, and the disk space that their compaction needs.
     pub(crate) index_bytes: AtomicU64,
     pub(crate) compaction_bytes: AtomicU64,
+    /// The disk space that the smallest step of that compaction needs.
+    pub(crate) merge_bytes: AtomicU64,
     /// Changed keys fill the store, so writes wait for the checkpoint in flight.
     pub(crate) is_memory_short: AtomicBool,
     /// The turn that must be synced before the last snapshot can end.

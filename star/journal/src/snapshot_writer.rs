@@ -194,8 +194,13 @@ impl SnapshotWriter {
         commands: &Receiver<Command>,
     ) -> io::Result<Option<BTreeSet<u32>>> {
         let checkpoint = self.compactor.wait_for(index).and_then(|()| Checkpoint::begin(index));
+        let shared = Arc::clone(&self.shared);
         let add = |checkpoint: &mut Checkpoint<'_>, piece| match piece {
-            Piece::Changes(changes) => changes.into_iter().try_for_each(|change| checkpoint.add(change)),
+            Piece::Changes(changes) => {
+                // A small checkpoint may fit although this fails. Its own writes decide.
+                let _ = shared.claim_space_for_tables();
+                changes.into_iter().try_for_each(|change| checkpoint.add(change))
+            }
             _ => Ok(()),
         };
         let Some((mut checkpoint, Values { mut files, last })) = self.receive(commands, checkpoint, add)? else {

@@ -1,9 +1,13 @@
-//! Writes the changed objects of a star into its key index, as one atomic ingestion of sorted tables.
+//! Writes the changed objects of a star into its key index, as one new run of sorted tables.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use compact_str::CompactString;
-use lsm_tree::{AbstractTree, AnyIngestion};
+use lsm_tree::{InternalValue, ValueType};
 use parking_lot::RwLockReadGuard;
 use star_core::{
     message::to_postcard,
@@ -12,7 +16,12 @@ use star_core::{
     store::ValueFault,
 };
 
-use super::{FORMAT, Header, INDEXED_KEY_BYTES_MAX, IndexTree, Record, Totals, decode_counts, into_io, tag, tagged};
+use super::{
+    FORMAT, Header, INDEXED_KEY_BYTES_MAX, IndexTree, Record, Totals, decode_counts,
+    table_writer::TableWriter,
+    tag, tagged,
+    tree::{Run, bytes_of},
+};
 use crate::fs::BLOCK;
 
 /// A key's state at a checkpoint.
@@ -51,10 +60,10 @@ pub(crate) struct CheckpointRequest {
 /// A checkpoint that is being written.
 pub(crate) struct Checkpoint<'t> {
     tree: &'t IndexTree,
-    /// `None` once it is finished.
-    ingestion: Option<AnyIngestion<'t>>,
-    first_table: u64,
-    may_be_durable: bool,
+    writer: TableWriter<'t>,
+    /// The size of the index before it.
+    tree_bytes: u64,
+    last_key: Vec<u8>,
     early: BTreeMap<CompactString, IndexChange>,
     pub(crate) totals: Totals,
     /// The keys of deadlines, and whether each exists now.
@@ -66,19 +75,23 @@ pub(crate) struct Checkpoint<'t> {
 
 impl<'t> Checkpoint<'t> {
     pub(crate) fn begin(tree: &'t IndexTree) -> io::Result<Self> {
-        let mut checkpoint = Self {
-            _writing: tree.writing.read(),
-            first_table: tree.tree.next_table_id(),
+        let writing = tree.writing.read();
+        if tree.is_closed.load(Relaxed) {
+            return Err(io::Error::other("the key index is closed"));
+        }
+        let version = tree.tree.current_version();
+        let tree_bytes = version.bytes();
+        Ok(Self {
+            _writing: writing,
             tree,
-            ingestion: None,
-            may_be_durable: false,
+            writer: TableWriter::new(&tree.tree, version.seqno() + 1, tree.tree.table_bytes(tree_bytes), &|| Ok(())),
+            tree_bytes,
+            last_key: Vec::new(),
             early: BTreeMap::new(),
             totals: tree.totals(),
             deadlines: BTreeMap::new(),
             runs: BTreeMap::new(),
-        };
-        checkpoint.ingestion = Some(tree.tree.ingestion().map_err(into_io)?);
-        Ok(checkpoint)
+        })
     }
 
     pub(crate) fn add(&mut self, change: IndexChange) -> io::Result<()> {
@@ -129,12 +142,14 @@ impl<'t> Checkpoint<'t> {
     }
 
     fn write(&mut self, key: Vec<u8>, value: Option<&[u8]>) -> io::Result<()> {
-        let ingestion = self.ingestion.as_mut().expect("a checkpoint is finished last");
-        match value {
-            Some(value) => ingestion.write(key, value),
-            None => ingestion.write_tombstone(key),
+        assert!(key > self.last_key, "the keys of a checkpoint ascend");
+        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
+        let entry = InternalValue::from_components(&key[..], value.unwrap_or_default(), 0, kind);
+        self.last_key = key;
+        if self.writer.write(entry)? {
+            self.writer.table_bytes = self.tree.tree.table_bytes(self.tree_bytes + bytes_of(self.writer.tables()));
         }
-        .map_err(into_io)
+        Ok(())
     }
 
     fn write_run(&mut self, run: RunId, (chunks, references): (i64, i64)) -> io::Result<()> {
@@ -162,9 +177,8 @@ impl<'t> Checkpoint<'t> {
         let mut header = vec![FORMAT];
         to_postcard(&Header { needed_from, totals: self.totals.clone(), state }, &mut header);
         self.write(vec![tag::HEADER], Some(&header))?;
-        // After a failure from here on, the manifest on disk may name the new tables. So they must stay.
-        self.may_be_durable = true;
-        self.ingestion.take().map_or(Ok(()), AnyIngestion::finish).map_err(into_io)?;
+        let run = Run::new(self.writer.finish()?).expect("a checkpoint has a header");
+        self.tree.tree.commit(|runs| runs.insert(0, run))?;
         *self.tree.totals.lock() = std::mem::take(&mut self.totals);
         if !is_planted("index-checkpoint-not-copied") {
             // The tree has the checkpoint in any case. `Pointer::to` tries again, and keeps it from becoming the snapshot.
@@ -172,13 +186,5 @@ impl<'t> Checkpoint<'t> {
         }
         self.tree.measure();
         Ok(())
-    }
-}
-
-impl Drop for Checkpoint<'_> {
-    fn drop(&mut self) {
-        if !self.may_be_durable {
-            self.tree.record_orphans(self.first_table);
-        }
     }
 }

@@ -1,5 +1,8 @@
 //! The thread that merges the tables of key indexes, so that reads stay fast and removed objects free their space.
 
+#[cfg(test)]
+mod tests;
+
 use std::{
     io,
     sync::{
@@ -11,54 +14,41 @@ use std::{
     time::Duration,
 };
 
-use lsm_tree::{
-    AbstractTree, SeqNo,
-    compaction::{CompactionFilter, Factory, ItemAccessor, Leveled, Verdict, filter::Context},
-};
+use star_core::{Clock, Time, planted::is_planted, store::ValueFault};
 use tracing::warn;
 
-use super::{IndexTree, Totals, into_io};
+use super::{
+    IndexTree,
+    schedule::{Effort, Failure, Pass},
+    step::StepError,
+    table_writer::ClaimSpace,
+};
 use crate::{
-    fs::is_shortage,
     pause::{PausePoints, Point},
     shared::Shared,
 };
 
-const TABLE_BYTES: u64 = 32 << 20;
+/// How often the thread looks for work without a checkpoint. A log that has not grown for this long is idle.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most disk space that one step of a compaction takes, unless it rewrites a whole index.
-pub(super) const STEP_BYTES_MAX: u64 = 16 * TABLE_BYTES;
+/// The pause after a step that has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// A compaction leaves this much of the disk to the write-ahead log.
-const KEPT_FREE_BYTES: u64 = 8 << 20;
+/// On a busy server, optional compactions pause this many times as long as they have worked.
+const PAUSE_FACTOR: u32 = 9;
 
-/// The pause after a compaction that has failed or has lacked space.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// A step leaves this much of the disk and the ballast to the write-ahead log.
+const KEPT_FREE_BYTES: u64 = 2 << 20;
 
-/// A checkpoint waits for compaction from this number of unmerged checkpoints on.
-const DELAYED_FROM_RUNS: usize = 12;
+/// Tables are written with this much free space ahead of them, and with inodes for a manifest.
+const AHEAD_BYTES: u64 = 1 << 20;
+const AHEAD_INODES: u64 = 3;
+
+/// A checkpoint waits for compaction from this number of runs on.
+const DELAYED_FROM_RUNS: usize = 16;
 
 /// No checkpoint begins from this number on. The manifest counts them in one byte.
 const REFUSED_FROM_RUNS: usize = 240;
-
-/// Makes a compaction fail once its index is closed.
-pub(super) struct Interrupt(pub(super) Arc<AtomicBool>);
-
-impl Factory for Interrupt {
-    fn name(&self) -> &'static str {
-        "interrupt"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Self(Arc::clone(&self.0)))
-    }
-}
-
-impl CompactionFilter for Interrupt {
-    fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.0.load(Relaxed) { Err(io::Error::other("the index is closed").into()) } else { Ok(Verdict::Keep) }
-    }
-}
 
 /// The running thread. Dropping it interrupts the current compaction.
 pub(crate) struct Compactor {
@@ -80,9 +70,12 @@ impl Compactor {
             let shared = Arc::clone(&self.shared);
             let is_busy = Arc::clone(&self.is_busy);
             let run = move || {
-                while requests.recv_timeout(RETRY_PAUSE) != Err(RecvTimeoutError::Disconnected) {
+                let mut pace = Pace::default();
+                while requests.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
                     is_busy.store(true, Relaxed);
-                    while compact_each_once(&shared) {}
+                    while compact_each_once(&shared, &mut pace) {
+                        requests.try_iter().for_each(drop);
+                    }
                     is_busy.store(false, Relaxed);
                 }
             };
@@ -98,10 +91,12 @@ impl Compactor {
 
     /// Applies backpressure before a checkpoint. Fails if compaction has been impossible for too long.
     pub(crate) fn wait_for(&self, index: &IndexTree) -> io::Result<()> {
-        while index.tree.l0_run_count() >= DELAYED_FROM_RUNS && self.is_busy.load(Relaxed) && !self.shared.is_over() {
+        let runs = || index.tree.current_version().runs.len();
+        let can_compact = || index.damaged_since().is_none() && index.schedule.lock().failure.is_none();
+        while runs() >= DELAYED_FROM_RUNS && can_compact() && self.is_busy.load(Relaxed) && !self.shared.is_over() {
             thread::park_timeout(Duration::from_millis(10));
         }
-        if index.tree.l0_run_count() >= REFUSED_FROM_RUNS {
+        if runs() >= REFUSED_FROM_RUNS {
             return Err(io::Error::other("the key index cannot be compacted: it is damaged, or its disk is full"));
         }
         Ok(())
@@ -120,52 +115,120 @@ impl Drop for Compactor {
     }
 }
 
+/// Decides whether there is time for optional compactions.
+#[derive(Default)]
+struct Pace {
+    /// The last durable turn, and when that was first seen.
+    last_turn: (u64, Time),
+    paused_until: Time,
+}
+
+impl Pace {
+    fn effort(&mut self, shared: &Shared, now: Time) -> Effort {
+        let turn = shared.gauges.synced.load(Relaxed);
+        if turn != self.last_turn.0 {
+            self.last_turn = (turn, now);
+        }
+        // The data disks do not count: an index frees nothing there.
+        let is_short = shared.log_free_bytes() < shared.recovered_bytes();
+        if now.since(self.last_turn.1) >= POLL_INTERVAL {
+            self.paused_until = now;
+        }
+        if is_short && shared.health.is_nearly_full() {
+            Effort::Utmost
+        } else if is_short || now >= self.paused_until {
+            Effort::Spare
+        } else {
+            Effort::Necessary
+        }
+    }
+}
+
+impl Shared {
+    /// Gives back as much of the ballast as the next part of a table needs. Fails if that would leave too little for the log.
+    pub(crate) fn claim_space_for_tables(&self) -> io::Result<()> {
+        while let Some(volume) = self.volume() {
+            if volume.free_bytes.saturating_add(self.ballast.lock().bytes) < KEPT_FREE_BYTES {
+                return Err(io::Error::other("the journal's disk is too full for a step. Free some space on it"));
+            }
+            let has_released = volume.free_bytes < AHEAD_BYTES && self.shrink_ballast(AHEAD_BYTES - volume.free_bytes)
+                || volume.free_inodes < AHEAD_INODES && self.release_inode();
+            if !has_released {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Takes one step in each index. Returns whether any has changed.
-fn compact_each_once(shared: &Shared) -> bool {
+fn compact_each_once(shared: &Shared, pace: &mut Pace) -> bool {
     if PausePoints::of(&shared.directory.path).is_paused(Point::IndexCompaction) {
         return false;
     }
+    let effort = pace.effort(shared, Clock.now());
     let mut has_changed = false;
+    let free_bytes =
+        || (shared.log_free_bytes() / shared.journals_on_disk()).saturating_add(shared.ballast.lock().bytes);
     for index in shared.indexes.trees() {
-        index.remove_orphans();
-        let before = index.manifest();
-        if index.damaged_since().is_some() || index.is_closed.load(Relaxed) {
-            continue;
+        let begun = Clock.now();
+        let Some(pass) = index.compact(effort, &free_bytes, &|| shared.claim_space_for_tables()) else { continue };
+        has_changed = true;
+        if pass.is_optional {
+            pace.paused_until = pace.paused_until.max(begun) + Clock.now().since(begun) * (PAUSE_FACTOR + 1);
         }
-        match index.compact(shared.usable_bytes().saturating_sub(KEPT_FREE_BYTES)) {
-            Ok(()) => has_changed |= index.manifest() != before,
-            Err(_) if index.is_closed.load(Relaxed) => {}
-            Err(error) if is_shortage(&error) => {
-                warn!(directory = %index.path.display(), %error, "a key index cannot be compacted now");
-            }
-            Err(error) => drop(index.fault(&error)),
-        }
-        index.remove_orphans();
-        index.measure();
     }
     shared.indexes.measure(shared);
     has_changed
 }
 
 impl IndexTree {
-    /// Merges some tables, if that is due and fits into `free_bytes`. It merges all if most entries are outdated.
-    pub(super) fn compact(&self, free_bytes: u64) -> io::Result<()> {
+    /// Takes the next step of a compaction, if one is due. Returns its pass if it has succeeded.
+    pub(super) fn compact(
+        &self,
+        effort: Effort,
+        free_bytes: &dyn Fn() -> u64,
+        claim_space: ClaimSpace<'_>,
+    ) -> Option<Pass> {
+        if self.damaged_since().is_some() || self.is_closed.load(Relaxed) {
+            return None;
+        }
+        let stepped = self.next_pass(effort, Clock.now()).and_then(|(run, pass)| {
+            let before = self.tree.current_version();
+            match self.push_down(run, free_bytes(), claim_space) {
+                Ok(()) => self.after_step(&before),
+                Err(error) => {
+                    self.on_failed_step(error);
+                    return None;
+                }
+            }
+            Some(pass)
+        });
         let _writing = self.writing.read();
-        let first_table = self.tree.next_table_id();
-        let Totals { objects, deadlines, internal_keys, .. } = *self.totals.lock();
-        // Each run has a chunk or a hold. The padding and the header are two more entries.
-        let live = objects + deadlines + internal_keys + 2;
-        let entries = self.tree.approximate_len() as u64;
-        let live_bytes = || (u128::from(self.bytes()) * u128::from(2 * live) / u128::from(entries)) as u64;
-        let compacted = if entries > 2 * live && live_bytes() <= free_bytes {
-            self.tree.major_compact(TABLE_BYTES, SeqNo::MAX)
-        } else if self.bytes().min(STEP_BYTES_MAX) <= free_bytes {
-            self.tree.compact(Arc::new(Leveled::default().with_table_target_size(TABLE_BYTES)), SeqNo::MAX)
-        } else {
-            Ok(())
+        let now = Clock.now();
+        let is_due = stepped.is_some() || now >= self.schedule.lock().next_copy;
+        // It logs a failure. The merged tables may then stay until a later call.
+        if is_due && !self.is_closed.load(Relaxed) && (self.copy_manifest().is_err() || self.copied.lock().is_none()) {
+            self.schedule.lock().next_copy = now + RETRY_PAUSE;
+        }
+        self.measure();
+        stepped
+    }
+
+    fn on_failed_step(&self, error: StepError) {
+        let cause = match error {
+            _ if self.is_closed.load(Relaxed) => return,
+            StepError::Write(error) if !is_planted("index-write-error-is-damage") => error.to_string(),
+            StepError::Read(error) | StepError::Write(error) => match self.fault(&error) {
+                ValueFault::Inaccessible(cause) => cause,
+                _ => return,
+            },
         };
-        // After a failure the merged tables stay, and the next round tries again.
-        let _ = self.copy_manifest();
-        compacted.map_err(into_io).inspect_err(|_| self.record_orphans(first_table))
+        let seqno = self.tree.current_version().seqno();
+        let failure = Failure { cause: cause.clone(), retry_at: Clock.now() + RETRY_PAUSE, seqno };
+        let earlier = self.schedule.lock().failure.replace(failure);
+        if earlier.is_none() {
+            warn!(directory = %self.path.display(), cause, "a key index cannot be compacted now; it is intact, and the server tries again");
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::{
     sync::atomic::Ordering::Relaxed,
 };
 
-use lsm_tree::{AbstractTree, Table};
+use lsm_tree::Table;
 use star_core::store::ValueFault;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -57,32 +57,7 @@ pub(super) fn mirror(from: &Path, manifest: &Manifest) -> io::Result<tempfile::T
 
 impl IndexTree {
     pub(super) fn measure(&self) {
-        self.bytes.store(self.tree.disk_space(), Relaxed);
-    }
-
-    /// Records that a failed write may have left tables from this number on.
-    pub(super) fn record_orphans(&self, first: u64) {
-        let mut known = self.first_orphan.lock();
-        *known = Some(known.map_or(first, |known| known.min(first)));
-    }
-
-    /// Removes the tables of failed writes, unless others are being written.
-    pub(super) fn remove_orphans(&self) {
-        let Some(_exclusive) =
-            self.first_orphan.try_lock().and_then(|first| *first).and_then(|_| self.writing.try_write())
-        else {
-            return;
-        };
-        let version = self.tree.current_version();
-        if !Manifest::read(&self.path).is_ok_and(|manifest| manifest.number == version.id()) {
-            return;
-        }
-        for number in self.first_orphan.lock().take().map_or(0..0, |first| first..self.tree.next_table_id()) {
-            if version.iter_tables().all(|table| table.id() != number) {
-                // Otherwise the next start removes it.
-                let _ = fs::remove_file(self.path.join(TABLES).join(number.to_string()));
-            }
-        }
+        self.bytes.store(self.tree.current_version().bytes(), Relaxed);
     }
 
     /// Records damage if a table's file is gone. Reads may still succeed through its descriptor, but the next start would fail.

@@ -1,6 +1,6 @@
 //! The manifest of an index, and its second copy. Only the manifest has the order of the tables, so they cannot be read without it.
 //!
-//! The library writes `v<n>`, and then `current` with that number and a checksum. The copy follows before a change has any other effect,
+//! A change writes `v<n>`, and then `current` with that number and a checksum. The copy follows before a change has any other effect,
 //! and its tables stay until then. So an index that is opened from the copy is as after a crash just before that change.
 
 #[cfg(test)]
@@ -12,7 +12,7 @@ use std::{
     path::Path,
 };
 
-use lsm_tree::{AbstractTree, Table};
+use lsm_tree::Table;
 use serde::{Deserialize, Serialize};
 use star_core::{
     message::{from_postcard, to_postcard},
@@ -21,13 +21,19 @@ use star_core::{
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{IndexTree, is_transient, malformed, tag};
+use super::{IndexTree, is_transient, malformed, tag, tree::Version};
 
 const CURRENT: &str = "current";
 const COPY: &str = "manifest-copy";
 
 /// A file has this name until it is complete.
 const UNFINISHED: &str = "manifest.new";
+
+/// The next `current`, until it replaces that.
+const STAGED: &str = "current.new";
+
+/// The library expects this many levels. The last has the oldest run, and the first all others.
+const LEVELS: u8 = 7;
 
 /// The last byte of `current`.
 const CHECKSUM_IS_XXH3: u8 = 0;
@@ -64,15 +70,72 @@ impl Manifest {
     /// Makes it the one that the library opens.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
         replace_file(directory, &format!("v{}", self.number), &self.bytes)?;
-        let checksum = xxh3_128(&self.bytes).to_le_bytes();
-        replace_file(directory, CURRENT, &[&self.number.to_le_bytes()[..], &checksum, &[CHECKSUM_IS_XXH3]].concat())
+        replace_file(directory, CURRENT, &self.current())
+    }
+
+    /// Returns the contents of the file `current` that names it.
+    fn current(&self) -> Vec<u8> {
+        [&self.number.to_le_bytes()[..], &xxh3_128(&self.bytes).to_le_bytes(), &[CHECKSUM_IS_XXH3]].concat()
+    }
+
+    /// Lists the tables of a version in the library's format.
+    pub(super) fn encode(version: &Version) -> io::Result<Self> {
+        let (newer, oldest) = version.runs.split_at(version.runs.len().saturating_sub(1));
+        let mut tables = vec![LEVELS];
+        for runs in [newer, &[], &[], &[], &[], &[], oldest] {
+            tables.push(u8::try_from(runs.len()).map_err(|_| io::Error::other("the key index has too many runs"))?);
+            for run in runs {
+                tables.extend((run.tables.len() as u32).to_le_bytes());
+                for table in &run.tables {
+                    tables.extend(table.id().to_le_bytes());
+                    tables.push(CHECKSUM_IS_XXH3);
+                    tables.extend(table.checksum().into_u128().to_le_bytes());
+                    tables.extend(table.global_seqno().to_le_bytes());
+                }
+            }
+        }
+        let sections: [(&str, &[u8]); 8] = [
+            ("format_version", &[lsm_tree::FormatVersion::V3.into()]),
+            ("crate_version", b"3.1.10"),
+            ("tree_type", &[lsm_tree::TreeType::Standard.into()]),
+            ("level_count", &[LEVELS]),
+            ("filter_hash_type", &[CHECKSUM_IS_XXH3]),
+            ("tables", &tables),
+            ("blob_files", &0_u32.to_le_bytes()),
+            ("blob_gc_stats", &0_u32.to_le_bytes()),
+        ];
+        let mut output = io::Cursor::new(Vec::new());
+        let mut archive = sfa::Writer::from_writer(&mut output);
+        for (name, bytes) in sections {
+            archive.start(name)?;
+            archive.write_all(bytes)?;
+        }
+        archive.finish().map_err(io::Error::other)?;
+        Ok(Self { number: version.id(), bytes: output.into_inner() })
+    }
+
+    /// Writes it durably under a new number. A start still opens the earlier one.
+    pub(super) fn stage(&self, directory: &Path) -> io::Result<()> {
+        write_file(&directory.join(format!("v{}", self.number)), &self.bytes)?;
+        write_file(&directory.join(STAGED), &self.current())?;
+        fs::File::open(directory)?.sync_all()
+    }
+
+    /// Makes the staged manifest the one that a start opens. After a failure, a start may open either.
+    pub(super) fn publish_staged(directory: &Path) -> io::Result<()> {
+        fs::rename(directory.join(STAGED), directory.join(CURRENT))?;
+        fs::File::open(directory)?.sync_all()
     }
 }
 
-fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let mut file = fs::File::create(directory.join(UNFINISHED))?;
+fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::create(path)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
+    file.sync_all()
+}
+
+fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    write_file(&directory.join(UNFINISHED), bytes)?;
     fs::rename(directory.join(UNFINISHED), directory.join(name))?;
     fs::File::open(directory)?.sync_all()
 }
@@ -212,21 +275,14 @@ impl IndexTree {
 
     /// Reads the current manifest and its header from disk. There is nothing to copy before the first checkpoint.
     fn read_for_copy(&self) -> io::Result<(Copied, Option<ManifestCopy>)> {
-        loop {
-            let current = self.current_tables();
-            let manifest = Manifest::read(&self.path);
-            let header = self.read(&[tag::HEADER]);
-            // A checkpoint or a compaction may have ended between these reads.
-            if self.manifest() != current.number {
-                continue;
-            }
-            let Some(header) = header? else { return Ok((current, None)) };
-            let manifest = manifest?;
-            if manifest.number != current.number {
-                return Err(io::Error::other("the last change of the manifest has failed"));
-            }
-            return Ok((current, Some(ManifestCopy { manifest, header: header.to_vec() })));
+        let _unchanged = self.tree.lock_manifest();
+        let current = self.current_tables();
+        let Some(header) = self.read(&[tag::HEADER])? else { return Ok((current, None)) };
+        let manifest = Manifest::read(&self.path)?;
+        if manifest.number != current.number {
+            return Err(io::Error::other("the last change of the manifest has failed"));
         }
+        Ok((current, Some(ManifestCopy { manifest, header: header.to_vec() })))
     }
 
     /// Returns false if the manifest on disk or its copy is missing or damaged. The next checkpoint replaces both.

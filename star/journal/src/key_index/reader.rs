@@ -15,7 +15,10 @@ use crate::{
     shared::{RETRY_PAUSE, Shared},
 };
 
-const THREADS: usize = 4;
+const THREADS: usize = 6;
+
+/// At most this many threads scan at once. A scan may take long, so the others are kept for single keys.
+const SCANNING_THREADS_MAX: usize = 4;
 
 /// A thread takes this many jobs at once, and another thread wakes up for each such batch.
 const BATCH_JOBS: usize = 32;
@@ -61,10 +64,43 @@ pub struct IndexReader {
     threads: RefCell<Vec<JoinHandle<()>>>,
 }
 
+#[derive(Default)]
+struct Queues {
+    gets: VecDeque<(u64, IndexJob)>,
+    scans: VecDeque<(u64, IndexJob)>,
+    scanning_threads: usize,
+}
+
+impl Queues {
+    /// Queues a job, and returns whether another thread should wake up.
+    fn push(&mut self, tag: u64, job: IndexJob) -> bool {
+        let is_get = matches!(job, IndexJob::Get(..));
+        if is_get { &mut self.gets } else { &mut self.scans }.push_back((tag, job));
+        !is_get || self.gets.len() % BATCH_JOBS == 1
+    }
+
+    fn can_scan(&self) -> bool {
+        !self.scans.is_empty() && self.scanning_threads < SCANNING_THREADS_MAX
+    }
+
+    fn has_work(&self) -> bool {
+        !self.gets.is_empty() || self.can_scan()
+    }
+
+    /// Takes one scan, or else a batch of single keys.
+    fn take(&mut self) -> Vec<(u64, IndexJob)> {
+        if self.can_scan() {
+            self.scanning_threads += 1;
+            return self.scans.pop_front().into_iter().collect();
+        }
+        self.gets.drain(..self.gets.len().min(BATCH_JOBS)).collect()
+    }
+}
+
 struct Work {
     journal: Arc<Shared>,
     /// `None` once the threads are to end.
-    jobs: Mutex<Option<VecDeque<(u64, IndexJob)>>>,
+    jobs: Mutex<Option<Queues>>,
     has_jobs: Condvar,
     results: Mutex<Vec<(u64, IndexResult)>>,
 }
@@ -77,7 +113,7 @@ impl std::fmt::Debug for IndexReader {
 
 impl IndexReader {
     pub(crate) fn new(journal: Arc<Shared>) -> Self {
-        let jobs = Mutex::new(Some(VecDeque::new()));
+        let jobs = Mutex::new(Some(Queues::default()));
         let work = Arc::new(Work { journal, jobs, has_jobs: Condvar::new(), results: Mutex::default() });
         Self { work, threads: RefCell::default() }
     }
@@ -87,11 +123,7 @@ impl IndexReader {
         if self.threads.borrow().is_empty() {
             self.start();
         }
-        let waiting = self.work.jobs.lock().as_mut().map_or(0, |jobs| {
-            jobs.push_back((tag, job));
-            jobs.len()
-        });
-        if waiting % BATCH_JOBS == 1 {
+        if self.work.jobs.lock().as_mut().is_some_and(|jobs| jobs.push(tag, job)) {
             self.work.has_jobs.notify_one();
         }
     }
@@ -128,6 +160,9 @@ impl Work {
     fn run(&self) {
         while let Some(jobs) = self.next_batch() {
             let results: Vec<_> = jobs.iter().filter_map(|(tag, job)| Some((*tag, self.repeat(job)?))).collect();
+            if !matches!(jobs[0].1, IndexJob::Get(..)) {
+                self.jobs.lock().iter_mut().for_each(|queues| queues.scanning_threads -= 1);
+            }
             self.results.lock().extend(results);
             (self.journal.notify)(Event::Kept);
         }
@@ -135,12 +170,10 @@ impl Work {
 
     fn next_batch(&self) -> Option<Vec<(u64, IndexJob)>> {
         let mut guard = self.jobs.lock();
-        self.has_jobs.wait_while(&mut guard, |jobs| jobs.as_ref().is_some_and(VecDeque::is_empty));
+        self.has_jobs.wait_while(&mut guard, |jobs| jobs.as_ref().is_some_and(|jobs| !jobs.has_work()));
         let jobs = guard.as_mut()?;
-        // A scan takes long, so the jobs behind it are left to another thread.
-        let gets = jobs.iter().take(BATCH_JOBS).take_while(|(_, job)| matches!(job, IndexJob::Get(..))).count();
-        let batch = jobs.drain(..gets.max(1)).collect();
-        if !jobs.is_empty() {
+        let batch = jobs.take();
+        if jobs.has_work() {
             self.has_jobs.notify_one();
         }
         Some(batch)

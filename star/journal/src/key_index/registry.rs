@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use star_core::{StarId, planted::is_planted};
 
-use super::{CheckpointRequest, IndexTree, compactor::STEP_BYTES_MAX, link_copy};
+use super::{CheckpointRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
 use crate::{
     directory::{Directory, Name},
     disk_list::newer_format_header,
@@ -71,11 +71,21 @@ impl Registry {
         };
     }
 
-    /// Reports the indexes' sizes to the disk's reserve, which must hold one step of a compaction.
+    /// Reports the indexes' sizes to the disk's reserve and to the ballast. Each must hold a step of a compaction.
     pub(crate) fn measure(&self, shared: &Shared) {
-        let sizes: Vec<u64> = self.trees().iter().map(|index| index.bytes()).collect();
+        let trees = self.trees();
+        let smallest_step = |index: &Arc<IndexTree>| {
+            let version = index.tree.current_version();
+            let largest_table = version.iter_tables().map(|table| table.metadata.file_size).max();
+            (2 * largest_table.unwrap_or_default()).min(version.bytes())
+        };
+        shared.gauges.merge_bytes.store(trees.iter().map(smallest_step).max().unwrap_or_default(), Relaxed);
+        let sizes: Vec<u64> = trees.iter().map(|index| index.bytes()).collect();
         shared.gauges.index_bytes.store(sizes.iter().sum(), Relaxed);
-        shared.gauges.compaction_bytes.store(sizes.iter().max().map_or(0, |bytes| STEP_BYTES_MAX.min(*bytes)), Relaxed);
+        shared
+            .gauges
+            .compaction_bytes
+            .store(sizes.iter().max().map_or(0, |bytes| RESERVE_BYTES_MAX.min(*bytes)), Relaxed);
         if !sizes.is_empty() {
             super::measure_cache();
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, ops::Bound};
 
-use lsm_tree::{AbstractTree, Slice};
+use lsm_tree::Slice;
 use star_core::{Key, store::ValueFault};
 
 use super::{IndexTree, KeyRange, Record, tag, tagged};

@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use compact_str::CompactString;
+use lsm_tree::KvPair;
 use parking_lot::Mutex;
 use star_core::{Key, store::ValueFault};
 
-use super::{IndexTree, Record, malformed, tag};
+use super::{IndexTree, Record, cursor::Cursor, malformed, tag};
 
 /// A cursor steps over this many keys before it seeks instead.
 const STEPS_MAX: usize = 16;
@@ -74,7 +75,10 @@ fn object_bytes(key: &str, record: &Record) -> usize {
     64 + key.len() + record.as_bytes().len()
 }
 
-type Objects = Box<dyn Iterator<Item = io::Result<(CompactString, Record)>>>;
+fn decode_object(entry: io::Result<KvPair>) -> io::Result<(CompactString, Record)> {
+    let (key, value) = entry?;
+    Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
+}
 
 /// Serves calls of [`Store::list`](star_core::store::Store::list) in ascending order, and records what it reads as intervals.
 pub(super) struct Recorder<'a> {
@@ -83,7 +87,7 @@ pub(super) struct Recorder<'a> {
     /// The end of all ranges that are asked for.
     end: Vec<u8>,
     /// Continues the last interval.
-    cursor: Option<Objects>,
+    cursor: Option<Cursor<'a>>,
     pub(super) intervals: Vec<Interval>,
     pub(super) bytes: usize,
 }
@@ -125,7 +129,7 @@ impl<'a> Recorder<'a> {
                 _ => break,
             }
         }
-        self.cursor = Some(Box::new(self.tree.objects(position, &self.end)));
+        self.cursor = Some(Cursor::new(self.tree, tag::OBJECT, position, &self.end, Some(self.removed)));
         let range = KeyRange { start: position.to_vec(), end: position.to_vec() };
         self.intervals.push(Interval { range, objects: Vec::new() });
         Ok(())
@@ -134,15 +138,13 @@ impl<'a> Recorder<'a> {
     /// Adds the next object to the last interval. Returns false at the end.
     fn step(&mut self) -> Result<bool, ValueFault> {
         let (Some(cursor), Some(interval)) = (&mut self.cursor, self.intervals.last_mut()) else { return Ok(false) };
-        for object in cursor {
-            let (key, record) = object.map_err(|error| self.tree.fault(&error))?;
-            if !self.removed.lock().contains(&key) {
-                interval.range.end.clear();
-                interval.range.end.extend(key.bytes().chain([0]));
-                self.bytes += object_bytes(&key, &record);
-                interval.objects.push((key, record));
-                return Ok(true);
-            }
+        if let Some(entry) = cursor.next() {
+            let (key, record) = decode_object(entry).map_err(|error| self.tree.fault(&error))?;
+            interval.range.end.clear();
+            interval.range.end.extend(key.bytes().chain([0]));
+            self.bytes += object_bytes(&key, &record);
+            interval.objects.push((key, record));
+            return Ok(true);
         }
         interval.range.end.clone_from(&self.end);
         self.cursor = None;
@@ -156,15 +158,13 @@ impl IndexTree {
         start: &[u8],
         end: &[u8],
     ) -> impl Iterator<Item = io::Result<(CompactString, Record)>> + use<> {
-        self.entries(tag::OBJECT, start, Some(end)).map(|entry| {
-            let (key, value) = entry?;
-            Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
-        })
+        self.entries(tag::OBJECT, start, Some(end)).map(decode_object)
     }
 
-    /// Reads up to `count` objects from the start of a range. This waits for the disk.
+    /// Reads up to `count` objects from the start of a range, perhaps without [`RemovedKeys`]. This waits for the disk.
     pub fn read_interval(&self, range: &KeyRange, count: usize) -> Result<Interval, ValueFault> {
-        let objects = self.objects(&range.start, &range.end).take(count).collect::<io::Result<Vec<_>>>();
+        let objects = Cursor::new(self, tag::OBJECT, &range.start, &range.end, None).map(decode_object);
+        let objects = objects.take(count).collect::<io::Result<Vec<_>>>();
         let objects = objects.map_err(|error| self.fault(&error))?;
         let last = objects.last().filter(|_| objects.len() == count);
         let end = last.map_or_else(|| range.end.clone(), |(key, _)| KeyRange::successor(key));
@@ -174,7 +174,7 @@ impl IndexTree {
     /// Returns up to `count` objects that expire by `now_ms`, in order of their times, with the position after the last one.
     pub(super) fn due(&self, position: &[u8], now_ms: u64, count: usize) -> Result<Due, ValueFault> {
         let mut due = Due { position: position.to_vec(), objects: Vec::new() };
-        for entry in self.entries(tag::DEADLINE, position, Some(&(now_ms + 1).to_be_bytes())).take(count) {
+        for entry in Cursor::new(self, tag::DEADLINE, position, &(now_ms + 1).to_be_bytes(), None).take(count) {
             let (key, _) = entry.map_err(|error| self.fault(&error))?;
             due.position = [&key[1..], &[0]].concat();
             let name = key.get(9..).and_then(|name| str::from_utf8(name).ok());

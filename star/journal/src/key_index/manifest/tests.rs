@@ -1,6 +1,5 @@
 //! Tests of the states between a change of the manifest and its copy.
 
-use lsm_tree::SeqNo;
 use star_core::{StarId, Version, store::StoredEncoding};
 use tempfile::TempDir;
 
@@ -13,6 +12,7 @@ use crate::{
         files::TABLES,
         link_copy,
         recovery::{Pointer, may_open_later, open_tree},
+        schedule::Effort,
     },
 };
 
@@ -47,6 +47,18 @@ fn version_without_manifest(index: &IndexTree) -> io::Result<u64> {
     Ok(a)
 }
 
+/// Merges all runs, and leaves the copy as it is.
+fn merge_without_copy(index: &IndexTree) {
+    loop {
+        let [newest, _, ..] = &index.tree.current_version().runs[..] else { return };
+        index.push_down(newest.id, u64::MAX, &|| Ok(())).unwrap();
+    }
+}
+
+fn compact(index: &IndexTree) {
+    while index.compact(Effort::Necessary, &|| u64::MAX, &|| Ok(())).is_some() {}
+}
+
 fn count_tables(index: &IndexTree) -> usize {
     fs::read_dir(index.path().join(TABLES)).unwrap().count()
 }
@@ -63,7 +75,7 @@ fn each_checkpoint_is_in_the_copy() {
 #[test]
 fn merged_tables_stay_until_the_copy_is_replaced() {
     let (_directory, index) = with_checkpoints(3);
-    index.tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
+    merge_without_copy(&index);
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
     index.copy_manifest().unwrap();
     assert_eq!(count_tables(&index), 1);
@@ -73,7 +85,7 @@ fn merged_tables_stay_until_the_copy_is_replaced() {
 #[test]
 fn a_compaction_replaces_the_copy_and_frees_the_merged_tables() {
     let (_directory, index) = with_checkpoints(5);
-    index.compact(u64::MAX).unwrap();
+    compact(&index);
     assert_eq!(count_tables(&index), 1);
     assert_eq!(version_without_manifest(&index).unwrap(), 5);
 }
@@ -86,14 +98,14 @@ fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
     assert!(version_without_manifest(&index).is_err());
     assert!(index.has_intact_manifest());
     fs::remove_dir(directory.path().join(UNFINISHED)).unwrap();
-    index.compact(0).unwrap();
+    assert!(index.compact(Effort::Necessary, &|| 0, &|| Err(io::ErrorKind::StorageFull.into())).is_none());
     assert_eq!(version_without_manifest(&index).unwrap(), 2);
 }
 
 #[test]
 fn an_unreadable_manifest_keeps_the_earlier_copy_and_becomes_no_snapshot() {
     let (directory, index) = with_checkpoints(3);
-    index.tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
+    merge_without_copy(&index);
     fs::write(directory.path().join(format!("v{}", index.manifest())), "damaged").unwrap();
     assert!(Pointer::to(&index).is_err());
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
@@ -129,7 +141,7 @@ fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (2..=60).for_each(|version| write_checkpoint(&index, version)));
         while !writer.is_finished() {
-            index.compact(u64::MAX).unwrap();
+            compact(&index);
             assert!(index.copied.lock().is_some() && Pointer::to(&index).is_ok());
         }
     });

@@ -1,0 +1,174 @@
+//! Iterates over the live entries of an index, and remembers long ranges without any. Until compaction has removed their entries, only
+//! the first scan steps over them.
+
+use std::{collections::VecDeque, io, sync::Arc, sync::atomic::Ordering::Relaxed};
+
+use lsm_tree::{InternalValue, KvPair, SeqNo, Table};
+use star_core::planted::is_planted;
+
+use super::{IndexTree, RemovedKeys, tag, tagged, tree::Version};
+
+/// A range is remembered if a scan has skipped this many keys in it.
+const SKIPPED_MIN: u64 = 32;
+
+/// The most ranges of an index. The oldest is forgotten first.
+const RANGES_MAX: usize = 32;
+
+/// Keys with their tags. If the newest entry of one is not above `seqno`, it is a tombstone, or the key is among the [`RemovedKeys`].
+///
+/// That stays true: a removed key is changed, so a later checkpoint gives it a newer entry.
+#[derive(Clone, Debug)]
+struct EmptyRange {
+    start: Vec<u8>,
+    end: Vec<u8>,
+    seqno: SeqNo,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EmptyRanges {
+    /// They do not overlap.
+    ranges: VecDeque<EmptyRange>,
+    /// The last checkpoint whose keys have left the [`RemovedKeys`]. A later one may have an object for a key that is still there.
+    pub(super) acknowledged: SeqNo,
+}
+
+impl EmptyRanges {
+    fn insert(&mut self, new: EmptyRange) {
+        // Of an overlapping range, the part before the new one stays, or else the part after it.
+        self.ranges.retain_mut(|old| {
+            if old.start < new.start {
+                old.end = old.end.as_slice().min(&new.start).to_vec();
+            } else {
+                old.start = old.start.as_slice().max(&new.end).to_vec();
+            }
+            old.start < old.end
+        });
+        if self.ranges.len() == RANGES_MAX {
+            self.ranges.pop_front();
+        }
+        self.ranges.push_back(new);
+    }
+
+    /// Returns where the part that begins at `position` ends, and its sequence number if it is an empty range.
+    fn part_at(&self, position: &[u8], end: &[u8]) -> (Vec<u8>, Option<SeqNo>) {
+        let next = self.ranges.iter().filter(|range| *range.end > *position).min_by_key(|range| &range.start);
+        match next {
+            Some(range) if *range.start <= *position => (end.min(&range.end).to_vec(), Some(range.seqno)),
+            Some(range) => (end.min(&range.start).to_vec(), None),
+            None => (end.to_vec(), None),
+        }
+    }
+}
+
+/// An iterator over the entries that are neither deleted nor removed.
+pub(super) struct Cursor<'a> {
+    index: &'a IndexTree,
+    removed: Option<&'a RemovedKeys>,
+    version: Arc<Version>,
+    /// As it was before the version and any removed key were read.
+    acknowledged: SeqNo,
+    end: Vec<u8>,
+    /// The entries of the current part, its end, and the sequence number up to which they are known to be obsolete.
+    entries: Box<dyn Iterator<Item = io::Result<InternalValue>>>,
+    part_end: Vec<u8>,
+    obsolete_up_to: Option<SeqNo>,
+    /// The position after the last live entry, and the number of keys that were skipped since.
+    empty_from: Vec<u8>,
+    skipped: u64,
+}
+
+impl<'a> Cursor<'a> {
+    pub(super) fn new(
+        index: &'a IndexTree,
+        tag: u8,
+        start: &[u8],
+        end: &[u8],
+        removed: Option<&'a RemovedKeys>,
+    ) -> Self {
+        let acknowledged = index.empty_ranges.lock().acknowledged;
+        let version = index.tree.current_version();
+        Self {
+            index,
+            removed,
+            acknowledged: if is_planted("index-empty-range-too-new") { version.seqno() } else { acknowledged },
+            version,
+            end: tagged(tag, end),
+            entries: Box::new(std::iter::empty()),
+            part_end: tagged(tag, start),
+            obsolete_up_to: None,
+            empty_from: tagged(tag, start),
+            skipped: 0,
+        }
+    }
+
+    fn begin_part(&mut self) {
+        let (end, seqno) = self.index.empty_ranges.lock().part_at(&self.part_end, &self.end);
+        let is_read = move |table: &Table| {
+            seqno.is_none_or(|seqno| {
+                table.get_highest_seqno() > seqno && !is_planted("index-empty-range-hides-new-keys")
+            })
+        };
+        self.entries = Box::new(self.version.entries(&self.part_end, &end, is_read));
+        self.part_end = end;
+        self.obsolete_up_to = seqno;
+    }
+
+    fn is_live(&self, entry: &InternalValue) -> bool {
+        let is_removed = |removed: &RemovedKeys| match entry.key.user_key.split_first() {
+            Some((&tag::OBJECT, key)) => str::from_utf8(key).is_ok_and(|key| removed.lock().contains(key)),
+            _ => false,
+        };
+        !entry.is_tombstone() && Some(entry.key.seqno) > self.obsolete_up_to && !self.removed.is_some_and(is_removed)
+    }
+
+    /// Records that no live entry lies between the last one and `end`.
+    fn end_empty_range(&mut self, end: &[u8]) {
+        let skipped = std::mem::take(&mut self.skipped);
+        if skipped > 0 {
+            self.index.skipped_entries.fetch_add(skipped, Relaxed);
+        }
+        if skipped >= SKIPPED_MIN {
+            let range = EmptyRange { start: self.empty_from.clone(), end: end.to_vec(), seqno: self.acknowledged };
+            self.index.empty_ranges.lock().insert(range);
+        }
+    }
+}
+
+impl Iterator for Cursor<'_> {
+    type Item = io::Result<KvPair>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            match self.entries.next() {
+                Some(Ok(entry)) if self.is_live(&entry) => {
+                    self.end_empty_range(&entry.key.user_key);
+                    self.empty_from.clear();
+                    self.empty_from.extend(entry.key.user_key.iter().chain(&[0]));
+                    return Some(Ok((entry.key.user_key, entry.value)));
+                }
+                Some(Ok(_)) => self.skipped += 1,
+                Some(Err(error)) => {
+                    // Nothing is known of the unreadable keys, so no range may be remembered across them.
+                    self.entries = Box::new(std::iter::empty());
+                    self.part_end.clone_from(&self.end);
+                    self.skipped = 0;
+                    return Some(Err(error));
+                }
+                None if self.part_end < self.end => self.begin_part(),
+                None => {
+                    self.end_empty_range(&self.end.clone());
+                    return None;
+                }
+            }
+        }
+    }
+}
+
+impl IndexTree {
+    /// Records that the keys of all checkpoints so far have left the [`RemovedKeys`], unless they were removed again.
+    #[doc(hidden)]
+    pub fn acknowledge_checkpoints(&self) {
+        let seqno = self.tree.current_version().seqno();
+        self.empty_ranges.lock().acknowledged = seqno;
+    }
+}
