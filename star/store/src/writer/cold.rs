@@ -10,6 +10,7 @@ mod eviction;
 mod expiry;
 mod listing;
 mod lookups;
+mod reclaim;
 
 use std::{
     cell::{Cell, RefCell},
@@ -24,7 +25,12 @@ use compact_str::CompactString;
 use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
 
 pub(super) use self::checkpoints::SnapshotKind;
-use self::{cache::Cache, eviction::Hand, expiry::DueScan};
+use self::{
+    cache::Cache,
+    eviction::Hand,
+    expiry::DueScan,
+    reclaim::{Flush, Reclaim},
+};
 use super::{MappedStore, tiering::Walk};
 use crate::journal::{IndexReader, IndexTree, RemovedKeys, Totals};
 
@@ -52,6 +58,9 @@ pub(super) struct ColdKeys {
     reader: Option<IndexReader>,
     cache: Cache,
     hand: Hand,
+    reclaim: Reclaim,
+    /// Since when the end of the checkpoint in flight has been left unhandled for a repeated scan.
+    end_held_since: Option<Time>,
     /// Whether keys have made an allocation fail since the last checkpoint, while the index was on.
     is_out_of_memory: bool,
     /// When a write has last lacked memory or an entry that it will soon get, if that was recently.
@@ -85,6 +94,9 @@ struct StarIndex {
     /// Changed keys whose objects were removed. Scans on other threads step over them.
     removed: RemovedKeys,
     due: DueScan,
+    flush: Flush,
+    /// The last request for a compaction before which the tree has all changes.
+    flushed_for: u64,
 }
 
 impl StarIndex {
@@ -197,6 +209,7 @@ impl MappedStore {
         status.stars = self.cold.trees().map(|tree| tree.star()).collect();
         status.damaged_stars = self.cold.damaged_stars().collect();
         status.blocking_reads = self.cold.blocking_reads.get();
+        status.compaction = Some(self.compaction_status());
         status
     }
 

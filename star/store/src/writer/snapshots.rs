@@ -102,8 +102,7 @@ impl MappedStore {
             let wanted = for_memory
                 .or_else(|| journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files()));
             let star = wanted.or_else(|| self.is_disk_low().then(|| journaling.engine.oldest_snapshot())?)?;
-            let missing_bytes =
-                (self.snapshot_space() + 2 * self.snapshot_margin()).saturating_sub(self.tiering.snapshot_free_bytes());
+            let missing_bytes = self.missing_snapshot_bytes(star);
             // Only snapshots free space, and without writes nothing else would shrink the ballast.
             if missing_bytes > 0 && journaling.engine.shrink_ballast(missing_bytes) {
                 self.tiering.measure_disk();
@@ -122,7 +121,8 @@ impl MappedStore {
 
     /// Tells the journal what snapshots need, and requests those that make repairs durable.
     fn review_snapshots(&mut self, now: Time) {
-        let margin = self.snapshot_margin();
+        let active = self.journaling.as_ref().and_then(|journaling| journaling.snapshot.as_ref());
+        let margin = active.map_or(0, |snapshot| self.snapshot_margin(snapshot.star));
         let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) else { return };
         journaling.engine.reserve_for_values(self.tiering.unstored_bytes());
         if self.tiering.snapshot_free_bytes() < margin && journaling.snapshot.take().is_some() {
@@ -146,13 +146,20 @@ impl MappedStore {
     }
 
     /// Returns the disk space that one star's snapshot takes, with the values that it must write.
-    fn snapshot_space(&self) -> u64 {
-        self.snapshot_bytes_estimate() + self.tiering.unstored_bytes() / u64::from(self.geometry.stars)
+    fn snapshot_space(&self, star: StarId) -> u64 {
+        let all_bytes = self.snapshot_bytes_estimate();
+        let value_bytes = self.tiering.unstored_bytes() / u64::from(self.geometry.stars);
+        self.checkpoint_space(star, all_bytes, value_bytes).unwrap_or(all_bytes + value_bytes)
+    }
+
+    /// Returns how much more free space a star's snapshot needs to begin.
+    pub(super) fn missing_snapshot_bytes(&self, star: StarId) -> u64 {
+        (self.snapshot_space(star) + 2 * self.snapshot_margin(star)).saturating_sub(self.tiering.snapshot_free_bytes())
     }
 
     /// Returns the disk space that a snapshot leaves for deletes. A small snapshot may run on a disk that is all but full.
-    fn snapshot_margin(&self) -> u64 {
-        self.snapshot_space().clamp(FREE_BYTES_MIN, FREE_BYTES_MAX)
+    fn snapshot_margin(&self, star: StarId) -> u64 {
+        self.snapshot_space(star).clamp(FREE_BYTES_MIN, FREE_BYTES_MAX)
     }
 
     pub(super) fn suspend(&mut self, star: StarId) {

@@ -40,9 +40,18 @@ pub(super) struct FetchedScan {
     pub(super) removals: u64,
     /// Whether it has arrived in this turn.
     pub(super) is_fresh: bool,
+    pub(super) is_repeated: bool,
     pub(super) stars: Result<Vec<StarIntervals>, Unreadable>,
     pub(super) bytes: usize,
     pub(super) arrived: Time,
+}
+
+pub(super) struct ScanInFlight {
+    pub(super) scan: KeyScan,
+    /// [`Cache::removals`] when it began.
+    pub(super) removals: u64,
+    /// Whether a checkpoint has outdated its last result.
+    pub(super) is_repeated: bool,
 }
 
 impl FetchedScan {
@@ -71,8 +80,7 @@ pub(super) struct Cache {
     pub(super) removals: u64,
     /// The keys in flight, each with whether a client reads it.
     pub(super) keys_in_flight: RefCell<Map<Key, bool>>,
-    /// The scans in flight, each with [`Self::removals`] as it was.
-    pub(super) scans_in_flight: RefCell<Vec<(KeyScan, u64)>>,
+    pub(super) scans_in_flight: RefCell<Vec<ScanInFlight>>,
     /// Cached keys that move into the mapped file at the end of the turn, each with whether a request waits for that.
     pub(super) to_load: RefCell<Map<Key, bool>>,
     /// What the server's thread has read itself in this turn.
@@ -113,6 +121,12 @@ impl Cache {
             bytes -= dropped.bytes;
         }
         self.scans.iter_mut().rev().take_while(|scan| scan.is_fresh).for_each(|scan| scan.is_fresh = false);
+    }
+
+    /// Returns whether a scan that has had to start again is in flight, or has arrived in this turn.
+    pub(super) fn has_repeated_scan(&self) -> bool {
+        self.scans_in_flight.borrow().iter().any(|scan| scan.is_repeated)
+            || self.scans.iter().rev().take_while(|scan| scan.is_fresh).any(|scan| scan.is_repeated)
     }
 
     /// Frees the results of blocking reads.

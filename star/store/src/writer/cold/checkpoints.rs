@@ -29,6 +29,9 @@ const IDLE_KEYS_MIN: usize = 1024;
 /// A refused write gets its response within this time after the shortage.
 const SHORTAGE_LASTS: Duration = Duration::from_secs(2);
 
+/// The longest that a checkpoint's end waits for a scan that an earlier checkpoint has made start again.
+const END_HELD_MAX: Duration = Duration::from_secs(5);
+
 /// How a snapshot is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::writer) enum SnapshotKind {
@@ -63,19 +66,26 @@ impl MappedStore {
         }
         self.cold.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
         self.cold.has_many_keys = self.cold.is_enabled.load(Relaxed) && !self.has_few_keys();
-        if let Some(result) = self.cold.in_flight.and_then(|_| journaling.engine.take_checkpoint_result()) {
+        // Its end outdates the scans in flight. With many stars, checkpoints can follow each other faster than a listing ends.
+        let is_awaited = self.cold.in_flight.is_some() && self.cold.cache.has_repeated_scan();
+        self.cold.end_held_since = is_awaited.then(|| self.cold.end_held_since.unwrap_or(now));
+        let is_held = self.cold.end_held_since.is_some_and(|since| now.since(since) < END_HELD_MAX);
+        let ending = self.cold.in_flight.filter(|_| !is_held);
+        if let Some(result) = ending.and_then(|_| journaling.engine.take_checkpoint_result()) {
+            self.cold.end_held_since = None;
             self.end_checkpoint(result);
         }
         if !self.cold.is_unused() {
             self.balance_keys(now);
             self.read_due_keys(now);
+            self.review_reclaim(now);
         }
         let engine = &self.journaling.as_ref()?.engine;
         engine.set_memory_short(self.awaits_checkpoint());
         if self.cold.in_flight.is_some() || !engine.accepts_snapshot() || !self.recovers_from_journal() {
             return None;
         }
-        self.cold.offered = self.wanted_checkpoint(now);
+        self.cold.offered = self.wanted_checkpoint(now).or_else(|| self.star_to_flush());
         self.cold.is_out_of_memory &= self.cold.offered.is_some();
         self.cold.offered
     }
@@ -132,7 +142,7 @@ impl MappedStore {
         is_due.then_some(star).or(most_changed.map(|(star, _)| *star))
     }
 
-    fn can_leave_index(&self, star: StarId) -> bool {
+    pub(super) fn can_leave_index(&self, star: StarId) -> bool {
         self.cold.stars.get(&star).is_some_and(|index| index.cold.objects == 0) && self.fits_all_keys()
     }
 
@@ -151,6 +161,7 @@ impl MappedStore {
         }
         self.cold.in_flight = Some(star);
         let index = self.cold.stars.entry(star).or_default();
+        index.flush.on_checkpoint_begun();
         index.checkpoint = Some((std::mem::take(&mut index.changed), std::mem::take(&mut index.changed_bytes)));
         (
             if index.tree.is_some() { SnapshotKind::Checkpoint } else { SnapshotKind::FirstCheckpoint },
@@ -169,6 +180,7 @@ impl MappedStore {
         let Some(star) = self.cold.in_flight.take() else { return };
         let Some(index) = self.cold.stars.get_mut(&star) else { return };
         let Some((written, _)) = index.checkpoint.take() else { return };
+        index.flush.on_checkpoint_ended(tree.is_some());
         match (tree, &index.tree) {
             (None, None) => drop(self.cold.stars.remove(&star)),
             (None, Some(_)) => written.keys().for_each(|key| index.record_change(key, false)),
@@ -176,8 +188,9 @@ impl MappedStore {
                 let is_first = before.is_none();
                 self.cold.generation += 1;
                 index.generation = self.cold.generation;
-                index.tree = Some(tree);
                 index.removed.lock().retain(|key| index.changed.contains_key(key));
+                tree.acknowledge_checkpoints();
+                index.tree = Some(tree);
                 self.cold.loads_fail_since = None;
                 self.cold.hand.idle_pages = 0;
                 self.cold.hand.paused_until = Time::ZERO;

@@ -13,7 +13,7 @@ use star_core::{
 
 use super::{
     StarIndex,
-    cache::{FetchedScan, Lookup, Unreadable},
+    cache::{FetchedScan, Lookup, ScanInFlight, Unreadable},
 };
 use crate::{
     journal::{IndexJob, IndexResult, IndexTree, Interval, Record},
@@ -140,12 +140,21 @@ impl MappedStore {
 
     fn on_scan(&mut self, scan: KeyScan, tag: u64, stars: Option<Vec<(StarId, Vec<Interval>)>>, now: Time) {
         let cache = &mut self.cold.cache;
-        let in_flight = cache.scans_in_flight.get_mut().extract_if(.., |(asked, _)| *asked == scan).next();
-        let removals = in_flight.map_or(0, |(_, removals)| removals);
+        let in_flight = cache.scans_in_flight.get_mut().extract_if(.., |asked| asked.scan == scan).next();
+        let (removals, is_repeated) = in_flight.map_or((0, false), |asked| (asked.removals, asked.is_repeated));
         let bytes = 256 + stars.iter().flatten().flat_map(|(_, all)| all).map(Interval::heap_bytes).sum::<usize>();
         let share = |(star, intervals): (StarId, Vec<Interval>)| (star, intervals.into_iter().map(Arc::new).collect());
         let stars = stars.map(|stars| stars.into_iter().map(share).collect()).ok_or(Unreadable);
-        cache.scans.push_back(FetchedScan { scan, tag, removals, is_fresh: true, stars, bytes, arrived: now });
+        cache.scans.push_back(FetchedScan {
+            scan,
+            tag,
+            removals,
+            is_fresh: true,
+            is_repeated,
+            stars,
+            bytes,
+            arrived: now,
+        });
     }
 
     /// Moves the cached keys that were asked for into the mapped file.
@@ -206,18 +215,19 @@ impl KeyIndex for MappedStore {
         let has_cold_keys = indexes().any(|index| index.cold_tree().is_some());
         let Some(reader) = self.cold.reader.as_ref().filter(|_| has_cold_keys) else { return Availability::Ready };
         let cache = &self.cold.cache;
+        let is_current = |fetched: &FetchedScan| indexes().all(|index| index.generation <= fetched.tag);
         let is_usable = |fetched: &FetchedScan| {
-            fetched.scan == *scan
-                && (fetched.is_fresh || fetched.removals == cache.removals)
-                && indexes().all(|index| index.generation <= fetched.tag)
+            fetched.scan == *scan && (fetched.is_fresh || fetched.removals == cache.removals) && is_current(fetched)
         };
         if let Some(place) = cache.scans.iter().rposition(is_usable) {
             cache.current_scan.set(place);
             return if cache.scans[place].stars.is_ok() { Availability::Ready } else { Availability::Damaged };
         }
         let mut in_flight = cache.scans_in_flight.borrow_mut();
-        if in_flight.len() < SCANS_MAX && in_flight.iter().all(|(asked, _)| asked != scan) {
-            in_flight.push((scan.clone(), cache.removals));
+        if in_flight.len() < SCANS_MAX && in_flight.iter().all(|asked| asked.scan != *scan) {
+            let last = cache.scans.iter().rfind(|fetched| fetched.scan == *scan);
+            let is_repeated = last.is_some_and(|last| !is_current(last)) && !is_planted("index-scan-starts-again");
+            in_flight.push(ScanInFlight { scan: scan.clone(), removals: cache.removals, is_repeated });
             let sources = indexes().filter_map(|index| Some((index.tree.clone()?, Arc::clone(&index.removed))));
             reader.submit(self.cold.generation, IndexJob::Scan(scan.clone(), sources.collect()));
         }
