@@ -1,9 +1,9 @@
-//! Turns a store's key index on and off, as the server's setting or its cluster says.
+//! Applies `star index` and the server's own setting to a store: whether its key index is on, and requests to compact it.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -19,12 +19,22 @@ use super::Node;
 /// How soon a server notices `star index`.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A store's flag that follows its cluster.
-pub(super) struct IndexSwitch(Arc<AtomicBool>);
+/// The parts of a store that follow its cluster.
+pub(super) struct IndexSwitch {
+    /// `None` if the server's own setting decides.
+    flag: Option<Arc<AtomicBool>>,
+    compaction_request: Arc<AtomicU64>,
+}
 
 impl IndexSwitch {
-    /// Applies a server's setting. Returns the switch if the cluster decides.
+    /// Applies a server's setting. Returns the switch if the server has a journal, which may have an index whatever the setting is.
     pub(super) fn configure(node: &Node, mode: KeyIndexMode) -> Option<Self> {
+        let flag = Self::configure_flag(node, mode);
+        node.config().is_durable.then(|| Self { flag, compaction_request: node.store().key_index_compaction_request() })
+    }
+
+    /// Returns the flag if the cluster decides.
+    fn configure_flag(node: &Node, mode: KeyIndexMode) -> Option<Arc<AtomicBool>> {
         let flag = node.store().key_index_switch();
         if !node.config().is_durable || mode == KeyIndexMode::Off {
             return None;
@@ -36,16 +46,25 @@ impl IndexSwitch {
             return None;
         }
         flag.store(mode == KeyIndexMode::On, Relaxed);
-        (mode == KeyIndexMode::Auto).then_some(Self(flag))
+        (mode == KeyIndexMode::Auto).then_some(flag)
     }
 
-    /// Keeps the flag current, until the task is dropped.
+    /// Keeps the store current, until the task is dropped.
     pub(super) async fn follow(self, plane: Plane, mut cluster: watch::Receiver<Option<Arc<ClusterState>>>) {
         let Ok(Some(cluster)) = cluster.wait_for(Option::is_some).await.map(|known| known.clone()) else { return };
+        let mut last_request = None;
         loop {
-            // The agent reports a control plane that fails.
-            if let Ok(choice) = key_index::read_choice(&plane).await {
-                self.0.store(key_index::is_enabled(choice, &cluster), Relaxed);
+            // The agent reports a control plane that fails. The request comes first, so that one is noticed once the index is on.
+            if let Ok(request) = key_index::read_compaction_request(&plane).await {
+                // A request from before the start is not carried out again. A command that still waits makes a new one.
+                if last_request.replace(request).is_some_and(|last| last != request) {
+                    self.compaction_request.store(request, Relaxed);
+                }
+            }
+            if let Some(flag) = &self.flag
+                && let Ok(choice) = key_index::read_choice(&plane).await
+            {
+                flag.store(key_index::is_enabled(choice, &cluster), Relaxed);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -89,6 +89,12 @@ pub(super) fn add_key_index(out: &mut Exposition, index: &KeyIndexStatus) {
     out.add("star_index_cold_keys", "Keys that are only in the key index on disk.", index.cold_keys);
     out.add("star_index_size_bytes", "The size of the key index's files.", index.bytes);
     out.add("star_index_blocking_reads_total", "Reads of the key index by the write thread.", index.blocking_reads);
+    if let Some(compaction) = &index.compaction {
+        let reclaimable = "The estimated size of deleted and replaced objects in the key index.";
+        out.add("star_index_reclaimable_bytes", reclaimable, compaction.reclaimable_bytes);
+        let remaining = "What the running compactions of the key index have yet to pass.";
+        out.add("star_index_compaction_remaining_bytes", remaining, compaction.remaining_bytes);
+    }
 }
 
 fn add_journal(out: &mut Exposition, journal: &JournalUsage) {

@@ -5,6 +5,8 @@ pub mod buckets;
 mod capacity;
 mod full_stores;
 mod health;
+#[doc(hidden)]
+pub mod key_index;
 pub mod memory;
 mod request;
 pub mod security;

@@ -181,9 +181,7 @@ impl Storage {
             }));
         }
         for (name, index) in self.key_indexes.iter().filter(|(_, index)| !index.stars.is_empty()) {
-            let [cold, all] = [index.cold_keys, index.cold_keys + index.resident_keys].map(format::count);
-            let bytes = format::bytes(index.bytes);
-            lines.push(format!("{name}: {cold} of {all} keys are only on disk, in an index of {bytes}"));
+            lines.extend(super::key_index::lines(name, index));
             if !index.damaged_stars.is_empty() {
                 let advice = if self.disks.len() == 1 {
                     format!("Try `star backup` while it runs. Then stop the server, and {RESTORE_ADVICE}")

@@ -1,9 +1,13 @@
-//! `star index`: shows or sets whether the servers of a cluster may keep keys in an index on disk.
+//! `star index`: shows or sets whether the servers of a cluster may keep keys in an index on disk, and compacts that index.
+
+mod compact;
+mod survey;
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use star_control::key_index::{is_enabled, read_choice, write_choice};
 
+use self::survey::Survey;
 use super::server::state;
 use crate::{
     args::GlobalArgs,
@@ -17,9 +21,11 @@ const INDEX_LEVEL: u32 = 4;
 
 const EXAMPLES: &str = "\
 Examples:
-  star index       show whether it is on
-  star index on    let keys move to disk when memory is short
-The servers notice a change within seconds, and keep serving. `star status` shows how many keys are on disk.
+  star index            show whether it is on, its size on each server, and the progress of its compaction
+  star index on         let keys move to disk when memory is short
+  star index compact    free the space of deleted objects now, and wait for that
+The servers notice a change within seconds, and keep serving. They also compact by themselves.
+`compact` exits with 1 unless every server has confirmed the end. Ctrl-C ends only the wait.
 A server's own setting [store] key_index = \"on\" or \"off\" takes precedence.
 Releases before 0.2.0 cannot open a journal that has an index.";
 
@@ -29,18 +35,24 @@ enum Choice {
     On,
     /// No further index is created. Each existing one is removed once all keys fit into memory
     Off,
+    /// All servers remove deleted and replaced objects from their indexes now
+    Compact,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct IndexArgs {
-    /// The new setting of the cluster
+    /// The new setting of the cluster, or `compact`
     choice: Option<Choice>,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
     let config = settings::load(global)?;
-    let is_on = connection::runtime()?.block_on(async {
+    let runtime = connection::runtime()?;
+    if args.choice == Some(Choice::Compact) {
+        return runtime.block_on(compact::run(global, &config));
+    }
+    let is_on = runtime.block_on(async {
         let plane = star::control_plane(&config)?;
         let (_, state) = state(&plane).await?;
         if let Some(choice) = args.choice {
@@ -51,14 +63,23 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         }
         Ok::<_, crate::error::CliError>(is_enabled(read_choice(&plane).await?, &state))
     })?;
+    let survey =
+        if args.choice.is_none() { runtime.block_on(Survey::take(global, &config)) } else { Survey::default() };
     if global.json {
-        output::json_line(&json!({ "status": "OK", "key_index": is_on }))?;
-    } else if is_on {
+        let mut report = json!({ "status": "OK", "key_index": is_on });
+        if args.choice.is_none() {
+            report["servers"] = json!(survey.indexes);
+        }
+        output::json_line(&report)?;
+        return Ok(Exit::Done);
+    }
+    if is_on {
         output::line("the key index is on: keys move to disk when a server's memory is short")?;
     } else {
         output::line(
             "the key index is off: no further one is created. A server without one refuses new keys when its memory is full",
         )?;
     }
+    survey.lines().try_for_each(output::line)?;
     Ok(Exit::Done)
 }
