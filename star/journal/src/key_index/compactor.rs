@@ -193,16 +193,11 @@ impl IndexTree {
         if self.damaged_since().is_some() || self.is_closed.load(Relaxed) {
             return None;
         }
-        let stepped = self.next_pass(effort, Clock.now()).and_then(|(run, pass)| {
-            let before = self.tree.current_version();
-            match self.push_down(run, free_bytes(), claim_space) {
-                Ok(()) => self.after_step(&before),
-                Err(error) => {
-                    self.on_failed_step(error);
-                    return None;
-                }
-            }
-            Some(pass)
+        let next = self.next_pass(effort, Clock.now());
+        let runs: Vec<u64> = self.tree.current_version().runs.iter().map(|run| run.id).collect();
+        let stepped = next.and_then(|(run, pass)| {
+            let result = self.push_down(run, free_bytes(), claim_space);
+            result.map_err(|error| self.on_failed_step(error)).is_ok().then_some(pass)
         });
         let _writing = self.writing.read();
         let now = Clock.now();
@@ -212,6 +207,10 @@ impl IndexTree {
             self.schedule.lock().next_copy = now + RETRY_PAUSE;
         }
         self.measure();
+        // This may report the end of a requested compaction, so it follows the removal of the merged tables.
+        if stepped.is_some() {
+            self.after_step(&runs);
+        }
         stepped
     }
 

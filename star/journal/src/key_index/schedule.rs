@@ -119,12 +119,12 @@ impl Schedule {
     }
 
     /// Ends the passes of runs that are gone. A full compaction continues with the run that has received their entries.
-    fn advance(&mut self, before: &Version, after: &Version) {
+    fn advance(&mut self, before: &[u64], after: &Version) {
         let has_older_run = |id: u64| after.runs.iter().rev().skip(1).any(|run| run.id == id);
-        for pair in before.runs.windows(2).filter(|pair| !has_older_run(pair[0].id)) {
-            let ended = self.passes.remove(&pair[0].id);
-            if let Some(pass) = ended.filter(|pass| pass.is_full && has_older_run(pair[1].id)) {
-                self.passes.insert(pair[1].id, pass);
+        for pair in before.windows(2).filter(|pair| !has_older_run(pair[0])) {
+            let ended = self.passes.remove(&pair[0]);
+            if let Some(pass) = ended.filter(|pass| pass.is_full && has_older_run(pair[1])) {
+                self.passes.insert(pair[1], pass);
             }
         }
     }
@@ -184,8 +184,8 @@ impl IndexTree {
         ready.min_by_key(|(pair, _)| pair[1].bytes()).map(|(pair, pass)| (pair[0].id, pass))
     }
 
-    /// Records a successful step that began with this version.
-    pub(super) fn after_step(&self, before: &Version) {
+    /// Records a successful step, before which the runs had these ids.
+    pub(super) fn after_step(&self, before: &[u64]) {
         let mut schedule = self.schedule.lock();
         schedule.advance(before, &self.tree.current_version());
         schedule.finish_request();
