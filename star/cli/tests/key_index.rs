@@ -1,5 +1,7 @@
 //! Tests of real servers that have several times more keys than their stores hold.
 
+mod compaction;
+
 use std::{
     collections::BTreeMap,
     fs,

@@ -43,6 +43,7 @@ fn the_tests_of_the_key_index_find_their_planted_bugs() {
         ("index-relocation-forgotten", "cold_keys::values_of_cold_keys"),
         ("index-outdated-read-used", "cold_keys::random_operations"),
         ("index-removal-forgotten", "cold_keys::random_operations"),
+        ("index-scan-starts-again", "cold_keys::deletes::a_scan_ends"),
         ("index-changed-key-evicted", "cold_keys::random_operations"),
     ];
     // These tests mostly wait for the disk.

@@ -1,6 +1,7 @@
 //! Tests of a store that has several times more keys than fit into its memory.
 
 mod damage;
+mod deletes;
 mod lost_values;
 
 use std::{

@@ -202,6 +202,11 @@ impl Server {
 
     pub(crate) fn end_turn(&mut self) {
         self.store.take_fetched();
+        self.end_turn_without_reads();
+    }
+
+    /// Ends a turn in which no read of the disk has ended.
+    pub(crate) fn end_turn_without_reads(&mut self) {
         if let Some(star) = self.store.wants_snapshot() {
             self.store.begin_snapshot(star, format!("{} {}", star.0, self.state.written).as_bytes());
         } else if self.records.is_empty() {
