@@ -263,6 +263,9 @@ impl SnapshotWriter {
         }
         retention.replacing = Some(ticket.star);
         drop(retention);
+        if is_planted("index-removed-before-snapshot") {
+            shared.indexes.publish(&shared.directory, ticket.star, index)?;
+        }
         shared.directory.publish(Name::Snapshot(ticket.star))?;
         shared.directory.sync().inspect_err(|error| shared.fail("cannot be synced", error))?;
         shared.update(|retention| retention.end_snapshot(ticket, stat, referenced));

@@ -5,6 +5,7 @@ mod damage;
 mod disks;
 mod formats;
 mod holes;
+mod index_crashes;
 mod moved_disks;
 mod rollback;
 mod running;

@@ -319,7 +319,7 @@ fn an_error_at_any_call_loses_nothing_and_looks_like_no_damage() {
 
 /// Returns the places in the engine's source that sync a file or a directory.
 ///
-/// A key index cannot run on the simulated file system, because its library calls the real one. `star chaos` cuts its power instead.
+/// A key index cannot run on the simulated file system, because its library calls the real one. It has [its own test](super::index_crashes).
 fn syncs_in_source(directory: &Path, sites: &mut BTreeSet<(PathBuf, u32)>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

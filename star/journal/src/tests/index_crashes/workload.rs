@@ -1,0 +1,135 @@
+//! The child process: it takes one star through the whole life of its key indexes, by the calls that a server makes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use star_core::{Key, StarId, Version, store::StoredEncoding};
+
+use crate::{
+    Body, Engine, Entry, IndexChange, IndexTree, Journal, JournalOptions, Piece, Record,
+    tests::{options, wait_until},
+};
+
+pub(super) const ROOT_VARIABLE: &str = "TEST_STAR_ROOT";
+pub(super) const JOURNAL: &str = "journal";
+/// The child creates a directory with this name and a step's number beside the journal, once that step is a durable snapshot.
+pub(super) const ACKNOWLEDGED: &str = "acknowledged-";
+
+const STAR: StarId = StarId(0);
+const VALUE: [u8; 200] = [7; 200];
+
+/// The version of each key. That is the number of the step that wrote it.
+pub(super) type Objects = BTreeMap<String, u64>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Checkpoint,
+    /// A checkpoint, and then a wait until compaction has freed half of the index.
+    Compacted,
+    /// A checkpoint of a star that is being repaired. It goes to a copy of the index, and is no snapshot.
+    Repair,
+    /// A checkpoint after a restart.
+    Restarted,
+    /// A snapshot file, which replaces the index.
+    File,
+}
+
+/// Each step writes one range of keys, deletes another, and takes a snapshot. The first is number 1.
+pub(super) const STEPS: [(Kind, Range<u32>, Range<u32>); 11] = [
+    (Kind::Checkpoint, 0..60, 0..0),
+    (Kind::Checkpoint, 50..90, 0..3),
+    (Kind::Checkpoint, 90..100, 52..54),
+    (Kind::Checkpoint, 1..2, 95..97),
+    (Kind::Compacted, 0..0, 10..90),
+    (Kind::Repair, 20..25, 4..6),
+    (Kind::Checkpoint, 25..30, 6..7),
+    (Kind::Restarted, 30..35, 20..22),
+    (Kind::File, 35..36, 7..8),
+    (Kind::Checkpoint, 40..45, 30..31),
+    (Kind::Checkpoint, 45..50, 40..42),
+];
+
+fn name(number: u32) -> String {
+    format!("key-{number:03}")
+}
+
+pub(super) fn objects_after(steps: usize) -> Objects {
+    let mut objects = Objects::new();
+    for (version, (_, written, deleted)) in (1..).zip(&STEPS[..steps]) {
+        objects.extend(written.clone().map(|number| (name(number), version)));
+        deleted.clone().for_each(|number| _ = objects.remove(&name(number)));
+    }
+    objects
+}
+
+fn record(version: u64) -> Record {
+    Record::new(StoredEncoding::Raw, Version(version), &Body::Here(&VALUE), &[])
+}
+
+/// Returns the changes of a step, or all objects for a new index.
+fn changes(step: usize, has_base: bool) -> Piece {
+    let (before, after) = (objects_after(if has_base { step - 1 } else { 0 }), objects_after(step));
+    let keys: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let changed = keys.into_iter().filter(|key| before.get(*key) != after.get(*key));
+    Piece::Changes(changed.map(|key| IndexChange::new(key, after.get(key).copied().map(record))).collect())
+}
+
+fn objects(step: usize) -> Piece {
+    let mut bytes = Vec::new();
+    for (key, version) in objects_after(step) {
+        let record = record(version);
+        let entry: Entry<'_> = record.entry(Key::new(key));
+        entry.write(&mut bytes);
+    }
+    Piece::Objects(bytes)
+}
+
+fn start(root: &Path) -> (Engine, Option<Arc<IndexTree>>) {
+    let journal = Journal::open(JournalOptions { directory: root.join(JOURNAL), ..options() }).unwrap();
+    let index = journal.indexes().next().map(|(index, _)| Arc::clone(index));
+    (journal.start(1, Vec::new(), |_| {}).unwrap(), index)
+}
+
+#[test]
+#[ignore = "child process"]
+fn run() {
+    let root = PathBuf::from(std::env::var_os(ROOT_VARIABLE).expect("the parent sets it"));
+    let (mut engine, mut index) = start(&root);
+    let mut turn = 0;
+    let mut largest_bytes = 0;
+    for (step, (kind, ..)) in (1..).zip(STEPS) {
+        if kind == Kind::Restarted {
+            drop((engine, index));
+            (engine, index) = start(&root);
+            turn = 0;
+        }
+        turn += 1;
+        let state = [step as u8];
+        if kind == Kind::File {
+            index = None;
+            engine.begin_snapshot(STAR, state.to_vec(), turn);
+            engine.add_to_snapshot(objects(step));
+        } else {
+            let changes = changes(step, index.is_some());
+            engine.begin_checkpoint(STAR, index.take(), (kind != Kind::Repair).then_some(&state[..]), turn);
+            engine.add_to_snapshot(changes);
+        }
+        engine.write(turn, &mut state.to_vec(), 1);
+        engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
+        wait_until(|| engine.accepts_snapshot());
+        if kind != Kind::File {
+            index = Some(engine.take_checkpoint_result().flatten().expect("the checkpoint succeeds"));
+        }
+        if kind != Kind::Repair {
+            fs::create_dir(root.join(format!("{ACKNOWLEDGED}{step}"))).unwrap();
+        }
+        let bytes = || index.as_ref().map_or(0, |index| index.bytes());
+        largest_bytes = largest_bytes.max(bytes());
+        wait_until(|| kind != Kind::Compacted || bytes() < largest_bytes / 2);
+    }
+}
