@@ -9,6 +9,8 @@ pub mod cluster;
 pub mod collections;
 #[cfg(feature = "server")]
 pub mod config;
+#[doc(hidden)]
+pub mod damage;
 pub mod document;
 pub mod error;
 pub mod health;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::index_compaction::IndexCompactionStatus;
-use crate::ids::StarId;
+use crate::{damage::JournalFindings, ids::StarId};
 
 /// The disks of one write thread, and the copies that it still has of stars that have moved away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,9 @@ pub struct StorageStatus {
     pub key_index: KeyIndexStatus,
     /// Whether the store is nearly full of keys and small values, which cannot move to disk while the key index is off.
     pub is_memory_full: bool,
+    /// What decides the next step after damage.
+    #[doc(hidden)]
+    pub findings: JournalFindings,
 }
 
 /// The key index of one write thread.

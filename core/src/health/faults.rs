@@ -189,7 +189,7 @@ fn repair_action(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> &'sta
     let is_another_damaged =
         cluster.answers.iter().any(|(other, status)| cluster.machine(other) != machine && has_damaged_file(status));
     if has_damaged_file(own) && is_alone {
-        "check its disk; if this lasts, stop it, and `star restore` its journal and then your backup into a new cluster"
+        "keep it running, check its disk, and run the command that `star status` names"
     } else if has_damaged_file(own) && is_another_damaged {
         "keep all servers running for the repair; if it makes no progress, stop them, and `star restore` all journals into a new cluster"
     } else {

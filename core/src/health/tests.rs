@@ -325,7 +325,7 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
 fn damage_that_may_have_no_intact_copy_names_the_restore() {
     let damaged = JournalUsage { damaged_files: 1, ..JournalUsage::default() };
     let only = cluster("a", "a", &["a"]).disk("a", damaged).assess().summary;
-    assert!(only.contains("stop it, and `star restore` its journal") && !only.contains("repair"), "{only}");
+    assert!(only.contains("keep it running, check its disk") && !only.contains("repair"), "{only}");
     let several = three().disk("a b", damaged).assess().summary;
     assert!(several.contains("for the repair; if it makes no progress, stop them, and `star restore`"), "{several}");
 

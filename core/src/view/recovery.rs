@@ -259,7 +259,7 @@ impl ClusterState {
         };
         Some(format!(
             "the journals of {holders} {cause}. Start all servers with their disks mounted and their files in place. If the data is \
-             gone, start a server with --lose-objects to continue with what is readable"
+             gone, start a server with --lose-objects to continue with what is readable. `star status` names the command"
         ))
     }
 

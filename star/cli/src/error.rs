@@ -72,6 +72,11 @@ impl CliError {
         Self { hint: Some(hint.into()), ..self }
     }
 
+    /// Returns what to do next.
+    pub(crate) fn hint_text(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
     /// Removes the hint.
     pub(crate) fn without_hint(self) -> Self {
         Self { hint: None, ..self }

@@ -25,6 +25,7 @@ mod memory;
 pub mod names;
 pub mod output;
 pub mod processes;
+mod restart;
 pub mod settings;
 pub mod status;
 mod syncing_file;

@@ -309,12 +309,12 @@ fn the_only_server_answers_damaged_for_unreadable_keys_and_serves_the_others() {
     }
     assert!((1..200).contains(&damaged.len()), "{} keys", damaged.len());
     assert!(client.compare_and_set(&damaged[0], Condition::IfAbsent, "x").is_err());
-    let advice = "its journal and then your backup";
+    let advice = "--lose-objects";
     let read = place.run(&["get", &damaged[0]]).stderr;
-    assert!(read.contains(advice) && !read.contains("--damaged"), "{read}");
+    assert!(read.contains("`star status`") && !read.contains("--damaged"), "{read}");
     let status = place.run(&["status"]).stdout;
-    assert!(status.lines().next().unwrap().contains("try `star backup` while it runs"), "{status}");
-    assert!(status.contains(advice) && !status.to_lowercase().contains("keep all servers running"), "{status}");
+    assert!(status.lines().next().unwrap().contains(advice), "{status}");
+    assert!(!status.to_lowercase().contains("keep all servers running"), "{status}");
     running.stop("a", Signal::TERM);
     let verify = place.run(&["store", "verify", journal(&place, "a").to_str().unwrap()]).expect(1);
     assert!(verify.stderr.contains(advice), "{}", verify.stderr);
@@ -340,11 +340,11 @@ fn a_restore_reads_an_index_that_its_server_cannot_open() {
     }
     let verify = place.run(&["store", "verify", &path]).expect(1);
     assert!(verify.stdout.contains("a server cannot open the key index: tables/"), "{}", verify.stdout);
-    assert!(verify.stderr.contains("`star restore` its journal"), "{}", verify.stderr);
+    assert!(verify.stderr.contains("start it once with --lose-objects"), "{}", verify.stderr);
     place.run(&["store", "dump", &path]).expect(1);
     running.start("a", &[]);
-    wait_until("the status advises a salvage", || {
-        place.run(&["status"]).stdout.lines().next().is_some_and(|line| line.contains("`star store salvage`"))
+    wait_until("the status names the command", || {
+        place.run(&["status"]).stdout.lines().next().is_some_and(|line| line.contains("--lose-objects`"))
     });
     running.stop("a", Signal::TERM);
 
@@ -379,7 +379,7 @@ fn the_only_server_and_a_salvage_lose_nothing_with_the_manifests() {
     let index = files_in(path.as_ref()).into_iter().find(|index| index.join("current").exists()).unwrap();
     ["current", "manifest-copy"].iter().for_each(|name| fs::remove_file(index.join(name)).unwrap());
     let verify = place.run(&["store", "verify", &path]).expect(1);
-    assert!(verify.stderr.contains("`star restore` its journal and then your backup"), "{}", verify.stderr);
+    assert!(verify.stderr.contains("start it once with --lose-objects"), "{}", verify.stderr);
     let salvage = place.run(&["store", "salvage", &path, "rest.bak"]).expect(1);
     assert!(salvage.stderr.contains(&format!("{} is damaged", index.display())), "{}", salvage.stderr);
 }

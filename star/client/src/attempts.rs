@@ -69,6 +69,7 @@ impl StarClient {
         let servers = &self.inner.servers;
         let mut may_be_done = false;
         let mut is_unfinished = false;
+        let mut blocked_since = None;
         loop {
             let directory = servers.directory();
             directory.look_after_silent();
@@ -109,7 +110,10 @@ impl StarClient {
                 return (Err(ClientError::refused(ErrorCode::Unfinished, text)), true);
             }
             is_unfinished |= error.has_code(ErrorCode::Unfinished);
-            if !error.retry() || Clock.now() + course.pause >= course.deadline {
+            if !error.retry()
+                || Clock.now() + course.pause >= course.deadline
+                || self.awaits_operator(&error, star, &mut blocked_since)
+            {
                 return (Err(error), may_be_done);
             }
             may_be_done |= match &error {

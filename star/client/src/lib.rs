@@ -19,6 +19,7 @@
 
 mod attempts;
 mod await_local;
+mod blocked;
 mod blocking;
 mod bulk;
 mod directory;

@@ -111,6 +111,7 @@ impl StarClient {
         let mut parts = Vec::new();
         let mut tried = Vec::new();
         let mut pause = super::PAUSE_MIN;
+        let mut blocked_since = None;
         loop {
             let directory = self.inner.servers.directory();
             directory.look_after_silent();
@@ -133,6 +134,7 @@ impl StarClient {
             match failed {
                 None => return Ok(merge(parts, limit)),
                 Some(error) if Clock.now() + pause >= deadline => return Err(error),
+                Some(error) if self.awaits_operator(&error, None, &mut blocked_since) => return Err(error),
                 Some(_) => tokio::time::sleep(pause).await,
             }
             pause = (pause * 2).min(super::PAUSE_MAX);

@@ -195,6 +195,7 @@ impl Engine {
     pub fn storage(&self) -> StorageStatus {
         let mut storage = self.shared.values.storage();
         storage.journals = self.shared.journals_on_disk();
+        storage.findings = self.shared.current_findings();
         storage
     }
 

@@ -13,6 +13,7 @@ mod rebuild;
 mod record;
 mod recovery;
 mod registry;
+mod replace;
 mod salvage;
 mod scan;
 mod schedule;
@@ -221,7 +222,8 @@ impl IndexTree {
         }
         if !self.is_closed.load(Relaxed) && self.damaged_since.set(Clock.now()).is_ok() {
             warn!(directory = %self.path.display(), %error, "a key index is damaged. This server copies the star again if other \
-                servers can serve it meanwhile; check the kernel's log for disk errors");
+                servers can serve it meanwhile; check the kernel's log for disk errors. Otherwise follow `star status`, whose last \
+                resort is: {}", star_core::damage::last_resort());
         }
         ValueFault::Damaged
     }

@@ -34,6 +34,7 @@ mod disk_monitor;
 mod disk_search;
 mod engine;
 mod error;
+mod findings;
 mod fs;
 mod inspect;
 mod io_pool;

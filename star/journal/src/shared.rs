@@ -12,7 +12,7 @@ use std::{
 };
 
 use parking_lot::{Condvar, Mutex};
-use star_core::Clock;
+use star_core::{Clock, damage::JournalFindings};
 use tracing::{info, warn};
 
 use crate::{
@@ -140,6 +140,7 @@ pub(crate) struct Shared {
     is_synced: Condvar,
     pub(crate) values: Arc<ValueLog>,
     pub(crate) indexes: Registry,
+    pub(crate) findings: JournalFindings,
     pub(crate) scrub_position: ScrubPosition,
     pub(crate) health: DiskHealth,
     pub(crate) gauges: Gauges,
@@ -180,6 +181,7 @@ impl Shared {
             is_synced: Condvar::new(),
             values,
             indexes: Registry::default(),
+            findings: JournalFindings::default(),
             health: DiskHealth::default(),
             gauges,
             notify,

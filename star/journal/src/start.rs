@@ -47,6 +47,7 @@ impl Journal {
         if let Some(rollback) = self.rollback {
             self.values.record_rollback(rollback)?;
         }
+        let findings = self.findings();
         let indexes = Registry::new(&self.listing.names, self.indexes().map(|(index, _)| Arc::clone(index)));
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
@@ -78,6 +79,7 @@ impl Journal {
             Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
         *shared.ballast.lock() = ballast;
         shared.indexes = indexes;
+        shared.findings = findings;
         shared.indexes.measure(&shared);
         Ok((shared, file))
     }

@@ -89,8 +89,7 @@ impl Replica {
         // `ClientError::is_index_damage` depends on the first words.
         let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
         if self.peers.is_empty() {
-            let advice = "Its other keys are served. If there are other servers, follow `star status`. Otherwise stop the server, and \
-                          `star restore` its journal and then your backup into a new cluster";
+            let advice = "Its other keys are served. `star status` names the next command";
             ResponseBody::error(ErrorCode::Damaged, format!("{what}, and no other server serves that star. {advice}"))
         } else {
             ResponseBody::error(ErrorCode::NotServing, format!("{what}. Try another server"))

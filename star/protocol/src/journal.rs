@@ -451,6 +451,7 @@ mod attachment;
 mod bug;
 mod damaged_snapshot;
 mod error;
+mod index_loss;
 mod inspect;
 mod position;
 mod record;

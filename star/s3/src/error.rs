@@ -147,7 +147,8 @@ impl S3Error {
     }
 
     /// Returns whether the operation is known to have had no effect.
-    pub(crate) fn is_refusal(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_refusal(&self) -> bool {
         self.code.status().is_client_error()
     }
 

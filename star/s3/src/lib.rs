@@ -40,7 +40,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use star_client::StarClient;
 
 #[doc(hidden)]
-pub use self::auth::v4::presign;
+pub use self::{auth::v4::presign, server::starting::StartingGateway};
 pub use self::{
     auth::{AccessKey, Keys},
     error::S3Error,

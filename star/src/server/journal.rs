@@ -107,6 +107,9 @@ pub(super) fn open_with_journal(
     waker: Waker,
 ) -> Result<OpenedNode, StartError> {
     config.is_durable = true;
+    if lose_objects {
+        journal = super::damaged_indexes::rebuild(journal, &config)?;
+    }
     let options = &journal.options().clone();
     let is_durable = journal.is_on_disk();
     let hold = journal.hold_value_files();
@@ -259,6 +262,12 @@ fn report_damage(
         return Ok(());
     }
     warn!(%stars, "records of these stars are missing in the journal: this server serves them after a repair from other replicas");
+    if !lose_objects {
+        warn!(
+            "if no server can repair them, follow `star status`, whose last resort is: {}",
+            star_core::damage::last_resort()
+        );
+    }
     if lose_objects {
         let kept = journal.preserve().map_err(io_error("copy", directory))?;
         warn!(kept = %kept.display(), "--lose-objects was given: a copy of the damaged journal is kept for `star store salvage`");

@@ -1,6 +1,7 @@
 //! [`StarServer`]: one server of a cluster, on threads of its own; see [`star_host`].
 
 mod confirmation;
+mod damaged_indexes;
 mod hosts;
 mod journal;
 mod key_index;

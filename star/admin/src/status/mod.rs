@@ -8,6 +8,8 @@ mod health;
 #[doc(hidden)]
 pub mod key_index;
 pub mod memory;
+#[doc(hidden)]
+pub mod next_step;
 mod request;
 pub mod security;
 #[doc(hidden)]

@@ -9,6 +9,7 @@ use serde::Serialize;
 use star_control::{placement::unix_time, settings::Setting};
 use star_core::{
     StarId,
+    damage::JournalFindings,
     health::{Assessment, Level, ProblemKind},
     status::field,
     storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, SettingsStatus, StorageStatus, Wait},
@@ -25,16 +26,13 @@ use crate::format;
 /// A longer list of stars is given as a count.
 const LISTED_STARS_MAX: usize = 8;
 
-/// What to do about a damaged key index that no other replica can repair.
+/// How to recover without the damaged server.
 pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
 
 /// What the operator accepts with `star server maintenance --no-copy`.
 #[doc(hidden)]
 pub const NO_COPY_RISK: &str =
     "a star may have only one copy: if that server fails, the star stops, and if its disk fails, objects are lost";
-
-const SALVAGE_FIRST: &str = "Before that, stop the servers and run `star store salvage` on their journals: it also reads damaged key \
-     indexes, which that flag drops";
 
 /// The field `storage` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
@@ -52,6 +50,9 @@ pub struct Storage {
     moved: BTreeMap<String, Vec<MovedStar>>,
     /// By the names of the write threads.
     pub key_indexes: BTreeMap<String, KeyIndexStatus>,
+    /// By the names of the write threads.
+    #[serde(skip)]
+    pub(super) findings: BTreeMap<String, JournalFindings>,
     /// The latest settings of the cluster that any server has read.
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
@@ -76,6 +77,7 @@ impl Storage {
             storage.disks_of_threads.insert(name.clone(), own.disks.clone());
             storage.add_disks(machine_of(name), own.disks);
             storage.key_indexes.insert(name.clone(), own.key_index);
+            storage.findings.insert(name.clone(), own.findings);
             if !own.moved.is_empty() {
                 storage.moved.insert(name.clone(), own.moved);
             }
@@ -132,22 +134,14 @@ impl Storage {
         }
     }
 
-    /// Replaces the advice for problems whose cause is a data disk, a key index, or announced maintenance.
+    /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
         self.full_stores.report(health);
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
-        let has_damaged_index =
-            |name: &String| self.key_indexes.get(name).is_some_and(|index| !index.damaged_stars.is_empty());
         for problem in &mut health.problems {
             let action = match problem.kind {
                 ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
                     Some("that is planned maintenance".to_owned())
-                }
-                ProblemKind::Unserved if problem.action.contains("start a server with --lose-objects") => {
-                    Some(format!("{}. {SALVAGE_FIRST}", problem.action))
-                }
-                ProblemKind::Disk if self.disks.len() == 1 && problem.servers.iter().any(has_damaged_index) => {
-                    Some(format!("try `star backup` while it runs. Then stop the server, and {RESTORE_ADVICE}"))
                 }
                 ProblemKind::Disk => problem
                     .servers
@@ -183,15 +177,7 @@ impl Storage {
         for (name, index) in self.key_indexes.iter().filter(|(_, index)| !index.stars.is_empty()) {
             lines.extend(super::key_index::lines(name, index));
             if !index.damaged_stars.is_empty() {
-                let advice = if self.disks.len() == 1 {
-                    format!("Try `star backup` while it runs. Then stop the server, and {RESTORE_ADVICE}")
-                } else {
-                    "Other replicas repair it. If that makes no progress, stop all servers, and `star restore` all journals \
-                     together and then your backup into a new cluster"
-                        .to_owned()
-                };
-                lines
-                    .push(format!("{name}: the key index of {} is damaged. {advice}", star_list(&index.damaged_stars)));
+                lines.push(format!("{name}: the key index of {} is damaged", star_list(&index.damaged_stars)));
             }
         }
         for (name, moved) in &self.moved {

@@ -11,14 +11,14 @@ mod listen;
 mod report;
 mod single;
 
-use std::{net::TcpListener, sync::Arc};
+use std::{net::TcpListener, sync::Arc, time::Duration};
 
 use star::{Options, StarClient, Transport};
 use star_core::{
     config::{Config, Located},
     security::DenyRule,
 };
-use star_s3::{Gateway, Keys, Metrics};
+use star_s3::{Gateway, Keys, Metrics, S3Error, StartingGateway};
 use tokio::{
     runtime::Runtime,
     sync::watch,
@@ -26,8 +26,8 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-pub(crate) use self::args::S3Args;
 use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, report::Report};
+pub(crate) use self::{args::S3Args, single::is_single_directory};
 use super::serve::stdin_closes;
 use crate::{
     admin::{self, AdminPort, DefaultPort},
@@ -36,6 +36,10 @@ use crate::{
     error::{CliError, CliResult, Exit},
     signals::Signals,
 };
+
+/// How long the gateway waits for stars that a damaged journal blocks. The servers may still repair it.
+const DAMAGE_AFTER: Duration = Duration::from_secs(3);
+const BUCKET_RETRY_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     match &args.command {
@@ -137,9 +141,12 @@ struct Backend {
 
 impl Backend {
     /// Creates the buckets before the gateway accepts connections, so that the first request finds them.
+    ///
+    /// A failure of the cluster only delays that, because the other buckets may be intact.
     async fn start_gateway(
         self,
         listener: TcpListener,
+        starting: StartingGateway,
         args: &S3Args,
         buckets: &[String],
     ) -> Result<Gateway, CliError> {
@@ -152,13 +159,36 @@ impl Backend {
         // It reads only the buckets' records, so it needs no mapped store.
         let client = StarClient::connect(&addrs, Options { transport: Transport::Tcp, ..options.clone() }).await?;
         for name in buckets {
-            let failed = |what, error| CliError::new(format!("cannot {what} the bucket {name}: {error}"));
-            star_s3::create_bucket(&client, name).await.map_err(|error| failed("create", error))?;
-            if args.acls {
-                star_s3::buckets::enable_acls(&client, name).await.map_err(|error| failed("enable ACLs in", error))?;
+            match create_bucket(&client, name, args.acls).await {
+                Ok(()) => {}
+                Err(error) if error.is_refusal() => {
+                    return Err(CliError::new(format!("cannot create the bucket {name}: {error}")));
+                }
+                Err(error) => {
+                    warn!(bucket = name, %error, "cannot create a bucket now; the gateway keeps trying");
+                    spawn_local(Box::pin(create_bucket_later(client.clone(), name.clone(), args.acls)));
+                }
             }
         }
         spawn_local(async move { Box::pin(deny_rules.keep_current(&client, stored_rules)).await });
-        Ok(spawn_blocking(move || Gateway::start(listener, &addrs, &options, keys, settings)).await??)
+        let start = move || Gateway::start(listener, &addrs, &options, keys, settings).inspect(|_| drop(starting));
+        Ok(spawn_blocking(start).await??)
+    }
+}
+
+async fn create_bucket(client: &StarClient, name: &str, enables_acls: bool) -> Result<(), S3Error> {
+    star_s3::create_bucket(client, name).await?;
+    if enables_acls {
+        star_s3::buckets::enable_acls(client, name).await?;
+    }
+    Ok(())
+}
+
+async fn create_bucket_later(client: StarClient, name: String, enables_acls: bool) {
+    loop {
+        tokio::time::sleep(BUCKET_RETRY_AFTER).await;
+        if create_bucket(&client, &name, enables_acls).await.is_ok() {
+            return info!(bucket = name, "the bucket exists now");
+        }
     }
 }

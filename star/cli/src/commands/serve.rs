@@ -9,11 +9,13 @@ use star_objstore::journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
+use super::server::recover::only_server;
 use crate::{
     admin::{self, AdminPort, DefaultPort},
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
+    restart::{self, FailureFile},
     settings,
     signals::Signals,
 };
@@ -64,6 +66,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
     let zone = args.zone.iter().map(|zone| ("server.zone".to_owned(), zone.clone()));
     let Located { config, notes } = settings::locate(global, &listen.chain(zone).collect::<Vec<_>>())?;
     let lose_objects = args.lose_objects;
+    restart::remember_serve(global, &config);
     let run = || {
         serve(global, &config, &args.name, args.until_stdin_closes, || {
             if let Some(why) = foreign_data_owner(global, &config) {
@@ -115,9 +118,19 @@ pub(super) fn serve(
     admin.own_servers.push((name.to_owned(), admin::dial_address(listener.local_addr()?).to_string()));
     // Before the server, so that /livez responds while the journal is replayed.
     let admin = AdminPort::start(admin)?;
-    let server = StarServer::start_on(listener, options)?;
+    let failure = FailureFile::new(&config.service.directory, &config.cluster.name, name);
+    failure.remove();
+    let server = StarServer::start_on(listener, options).map_err(|error| {
+        let mut error = CliError::from(error);
+        if only_server::has_damaged_control_file(config, name) {
+            let star = restart::client_command(global);
+            error = error
+                .hint(format!("if this is the only server, `{star} server recover --name {name}` keeps all objects"));
+        }
+        failure.record(error)
+    })?;
     admin.set_started();
-    let outcome = runtime.block_on(wait(&server, signals, until_stdin_closes));
+    let outcome = runtime.block_on(wait(&server, signals, until_stdin_closes)).map_err(|error| failure.record(error));
     drop(admin);
     server.stop();
     outcome

@@ -1,11 +1,14 @@
 //! `star status`: servers and stars.
 
+mod stopped;
+
 use std::{collections::BTreeMap, io, time::Duration};
 
 use clap::Args;
 use clap::builder::styling::Style;
 use serde::Serialize;
 use star::Transport;
+use star_admin::status::next_step::name_next_steps;
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -17,7 +20,7 @@ use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output, settings,
+    output, restart, settings,
     status::{
         self, ClusterStatus, Health, ServerLine, UP,
         buckets::{Buckets, Unknown},
@@ -106,6 +109,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     };
     let storage = Storage::of(&cluster, &texts);
     storage.improve_advice(&mut health);
+    name_next_steps(&mut health, &cluster, &storage, &restart::client_command(global));
+    stopped::name_next_steps(&mut health, &cluster, &config);
     let memory = Memory::of(&texts);
     let print_all = || {
         print_with(&cluster, &health)?;

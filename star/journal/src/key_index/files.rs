@@ -62,10 +62,15 @@ impl IndexTree {
 
     /// Records damage if a table's file is gone. Reads may still succeed through its descriptor, but the next start would fail.
     pub(crate) fn check_tables_exist(&self) {
-        let version = self.tree.current_version();
-        if let Some(table) = version.iter_tables().find(|table| matches!(table.path.try_exists(), Ok(false))) {
-            self.fault(&io::Error::other(format!("table {} was removed while the server runs", table.id())));
+        if let Some(table) = self.removed_table() {
+            self.fault(&io::Error::other(format!("table {table} was removed while the server runs")));
         }
+    }
+
+    /// Returns the number of a table whose file is gone.
+    pub(crate) fn removed_table(&self) -> Option<u64> {
+        let version = self.tree.current_version();
+        version.iter_tables().find(|table| matches!(table.path.try_exists(), Ok(false))).map(Table::id)
     }
 
     /// Reads all tables, and returns the numbers of those that differ from their checksums. That finds damage outside the objects too.

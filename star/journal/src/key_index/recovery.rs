@@ -26,11 +26,15 @@ const MAGIC: [u8; 8] = *b"STARKEYS";
 /// Names an index, and the oldest manifest that has the snapshot's checkpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pointer {
-    id: u64,
+    pub(super) id: u64,
     manifest: u64,
 }
 
 impl Pointer {
+    pub(super) fn to_any_manifest(id: u64) -> Self {
+        Self { id, manifest: 0 }
+    }
+
     /// Fails if the manifest cannot be read back. The pointer would make a start refuse the earlier copy, and leave it with none.
     pub(crate) fn to(index: &IndexTree) -> io::Result<Vec<u8>> {
         let manifest = match index.copy_manifest() {
@@ -79,7 +83,7 @@ pub(crate) fn attach_indexes(
             Some(pointer) => pointer.into_iter().collect(),
             None => {
                 let of_star = indexes().rev().filter(|(of, id)| *of == star && *id != DAMAGED_ID);
-                of_star.map(|(_, id)| Pointer { id, manifest: 0 }).collect()
+                of_star.map(|(_, id)| Pointer::to_any_manifest(id)).collect()
             }
         };
         for pointer in candidates {
@@ -123,12 +127,12 @@ fn cannot_be_opened(star: StarId, path: &Path, why: &str) -> Damage {
 pub(crate) fn open_replaced_indexes(directory: &Directory, names: &[Name]) -> Vec<OpenIndex> {
     let open_replaced = |name: &Name| {
         let Name::Index(star, DAMAGED_ID) = *name else { return None };
-        open(star, Pointer { id: DAMAGED_ID, manifest: 0 }, &directory.path_of(*name), Access::Read).ok()
+        open(star, Pointer::to_any_manifest(DAMAGED_ID), &directory.path_of(*name), Access::Read).ok()
     };
     names.iter().filter_map(open_replaced).collect()
 }
 
-fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
+pub(super) fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {
     let RecoveredManifest { manifest, header: copied_header, damaged } =
         RecoveredManifest::read(path, pointer.manifest)?;
     let mirror = (access == Access::Read).then(|| files::mirror(path, &manifest)).transpose()?;

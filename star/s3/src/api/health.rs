@@ -12,14 +12,14 @@ use crate::{
 const READY_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Probe {
+pub(crate) enum Probe {
     Live,
     Ready,
 }
 
 impl Probe {
     /// Also knows the paths that existing Compose files and test containers use.
-    pub(super) fn of(request: &Request) -> Option<Self> {
+    pub(crate) fn of(request: &Request) -> Option<Self> {
         let probe = match request.uri.path() {
             "/livez" | "/minio/health/live" => Self::Live,
             "/readyz" | "/minio/health/ready" | "/minio/health/cluster" => Self::Ready,

@@ -11,7 +11,7 @@ pub(crate) mod cors;
 mod delete;
 mod get;
 mod headers;
-mod health;
+pub(crate) mod health;
 mod lifecycle;
 mod list;
 mod lock;

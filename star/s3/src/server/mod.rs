@@ -3,6 +3,7 @@
 mod accept;
 mod budget;
 pub(crate) mod metrics;
+pub(crate) mod starting;
 mod tls;
 mod worker;
 

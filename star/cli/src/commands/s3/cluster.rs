@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use star::{ClientError, Condition, ErrorCode, Options, StarClient};
-use star_core::{Clock, Time, config::Config, object::SYSTEM_PREFIX};
-use star_s3::Keys;
+use star_core::{Clock, Time, View, config::Config, health::Level, object::SYSTEM_PREFIX};
+use star_s3::{Keys, StartingGateway};
 use tracing::{info, warn};
 
 use super::{
-    AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
+    AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
     listen,
 };
@@ -48,6 +48,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(AdminKey::from_environment()?.map_or_else(AdminKey::generate, Ok)?)
     };
     let (listener, endpoint) = listen::bind(args)?;
+    let starting = StartingGateway::start(&listener, &args.settings(), "it is waiting for its cluster")?;
     // Without a key file, a folder that appears later gives the gateway all rights. Its key must not outlast the open cluster then.
     let awaits_folder = !has_folder && config.client.key_file.as_os_str().is_empty();
     let is_provisional = awaits_folder && AdminKey::explicit()?.is_none();
@@ -63,7 +64,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let start = async {
-        let addrs = wait_until_served(global, &config).await?;
+        let addrs = wait_until_served(global, &config, &starting).await?;
         let options = Options { network: config.client_options(), ..Options::default() };
         if has_folder {
             cluster_keys::follow(discovery::configuration(global, config).await?, followers, None).await?;
@@ -73,7 +74,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let region = args.region.clone();
         let buckets = args.buckets.clone();
         let backend = Backend { addrs, options, keys, metrics, deny_rules, stored_rules };
-        let gateway = backend.start_gateway(listener, args, &buckets).await?;
+        let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
     };
     let background = async {
@@ -104,13 +105,18 @@ async fn follow_later(global: &GlobalArgs, config: Config, followers: Followers,
     }
 }
 
-/// Waits until every star is served, and returns the addresses of the servers, beginning with those that are up.
-async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<String>, CliError> {
+/// Waits until every star is served or blocked by damage. Returns the addresses of the servers, beginning with those that are up.
+async fn wait_until_served(
+    global: &GlobalArgs,
+    config: &Config,
+    starting: &StartingGateway,
+) -> Result<Vec<String>, CliError> {
     let known = connection::servers(&global.connect, config);
     let credentials = config.client_credentials();
     let mut log_at = Time::ZERO;
     let mut served_since = None;
     let mut refused_since = None;
+    let mut damaged_since = None;
     loop {
         let mut cluster = status::gather_with(&known, STATUS_TIMEOUT, &credentials).await;
         let now = Clock.now();
@@ -123,7 +129,8 @@ async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<S
             Some(_) => {}
             None => refused_since = None,
         }
-        if serves_all_stars(&cluster) {
+        damaged_since = serves_all_intact_stars(&cluster).then(|| damaged_since.unwrap_or(now));
+        if serves_all_stars(&cluster) || damaged_since.is_some_and(|since| now.since(since) >= DAMAGE_AFTER) {
             let have_joined = cluster.servers.iter().all(|server| server.own.is_none() || server.state == UP);
             if have_joined || now.since(*served_since.get_or_insert(now)) >= JOIN_WAIT {
                 cluster.servers.sort_by_key(|server| server.state != UP);
@@ -135,8 +142,19 @@ async fn wait_until_served(global: &GlobalArgs, config: &Config) -> Result<Vec<S
                 cluster.servers.iter().map(|server| format!("{} ({})", server.addr, server.state)).collect();
             info!("waiting for the cluster: {}. `star s3 --single` runs without one", states.join(", "));
         }
+        if let Some(problem) = cluster.assess().problems.first().filter(|it| it.kind.level() == Level::Unavailable) {
+            starting.set_reason(&format!("it is waiting for its cluster, where {}", problem.cause));
+        }
         tokio::time::sleep(POLL_EVERY).await;
     }
+}
+
+/// Returns whether only damaged journals keep stars from being served.
+fn serves_all_intact_stars(cluster: &ClusterStatus) -> bool {
+    status::newest(&cluster.servers).is_some_and(|state| {
+        let is_settled = |view: &View| state.why_blocked(view).is_some() || cluster.is_served(view.star.0);
+        !state.stars.is_empty() && state.stars.iter().all(is_settled)
+    })
 }
 
 fn serves_all_stars(cluster: &ClusterStatus) -> bool {

@@ -3,6 +3,7 @@
 use std::{io, path::PathBuf};
 
 use serde_json::json;
+use star_core::damage::shell_quoted;
 
 use super::{AdminKey, single};
 use crate::output;
@@ -62,9 +63,4 @@ impl Report {
         lines.extend(variables.iter().map(|(name, value)| format!("export {name}={}", shell_quoted(value))));
         lines
     }
-}
-
-fn shell_quoted(text: &str) -> String {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

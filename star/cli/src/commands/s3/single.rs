@@ -15,10 +15,14 @@ use std::{
 };
 
 use star::{Options, ServerOptions, StarServer};
-use star_core::{security::KeyFile, status::Readiness};
-use star_s3::Keys;
+use star_core::{
+    security::KeyFile,
+    status::{Readiness, ServerStatus},
+};
+use star_s3::{Keys, StartingGateway};
 use tracing::warn;
 
+pub(crate) use self::directory::is_single_directory;
 use self::{directory::DataDirectory, readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
 pub(super) use self::{
     directory::{CONFIG_FILE, KEY_FILE},
@@ -33,6 +37,7 @@ use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult},
     processes::place_for_stores,
+    restart::{self, FailureFile},
     status,
 };
 
@@ -42,6 +47,15 @@ const GIVE_UP_AFTER: Duration = Duration::from_mins(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
+    let Some(data) = &args.data else { return serve(global, args, None) };
+    restart::remember(&format!("--single --data {}", restart::path_word(data)));
+    let failure = FailureFile::new(data, config::CLUSTER_NAME, config::SERVER_NAME);
+    // Nothing is written to another program's directory.
+    serve(global, args, Some(&failure))
+        .map_err(|error| if is_single_directory(data) { failure.record(error) } else { error })
+}
+
+fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFile>) -> CliResult {
     let is_temporary = args.data.is_none();
     let server_listener = bind_server(args.data.as_deref())?;
     let addr = server_listener.local_addr()?.to_string();
@@ -49,11 +63,13 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let process = Process::new(&located, args)?;
     let given_key = AdminKey::from_environment()?;
     let (listener, endpoint) = listen::bind(args)?;
+    let starting = StartingGateway::start(&listener, &args.settings(), "its server is starting")?;
 
     // The directories are declared before the server, so that they are dropped after it has stopped.
     let mut config = located.config;
     let consent = args.consent();
     let data = args.data.as_deref().map_or_else(DataDirectory::temporary, |path| DataDirectory::open(path, consent))?;
+    earlier_failure.into_iter().for_each(FailureFile::remove);
     let store = TemporaryDirectory::create(&place_for_stores(&config))?;
     data.path().clone_into(&mut config.service.directory);
     store.path().clone_into(&mut config.store.directory);
@@ -82,7 +98,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let stored_rules = followers.deny_rules.subscribe();
         cluster_keys::follow(config.clone(), followers, None).await?;
         let client = status::single_client(&addr, STATUS_TIMEOUT, &config.admin_credentials());
-        wait_for(&client, data.path(), consent, |status| matches!(status.readiness(), Readiness::Ready { .. })).await;
+        let is_ready = |status: &ServerStatus| matches!(status.readiness(), Readiness::Ready { .. });
+        wait_for(&client, data.path(), consent, Some(&starting), is_ready).await;
 
         let mut buckets = args.buckets.clone();
         if buckets.is_empty() && !data.is_initialized() {
@@ -91,10 +108,10 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let options = Options { network: config.client_options(), give_up_after: GIVE_UP_AFTER, ..Options::default() };
         let deny_rules = DenyRules::new(global, &config);
         let backend = Backend { addrs: vec![addr], options, keys, metrics, deny_rules, stored_rules };
-        let gateway = backend.start_gateway(listener, args, &buckets).await?;
+        let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.
-        wait_for(&client, data.path(), consent, |status| {
+        wait_for(&client, data.path(), consent, None, |status| {
             status.security.as_ref().is_some_and(|it| it.keys_revision >= revision.0)
         })
         .await;

@@ -5,7 +5,7 @@ mod cluster_settings;
 pub(super) mod discovery;
 mod joined_settings;
 mod maintenance;
-mod recover;
+pub(super) mod recover;
 mod remove;
 
 use std::{collections::BTreeSet, time::Duration};

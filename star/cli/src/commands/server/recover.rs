@@ -1,6 +1,7 @@
 //! `star server recover`: restarts the cluster from one stopped survivor after the control plane has lost its majority.
 
 mod local_data;
+pub(crate) mod only_server;
 mod probe;
 mod report;
 
@@ -10,6 +11,7 @@ use clap::Args;
 use star_control::{
     ClusterState, Standing, Versioned,
     plan::{RecoveryRequest, plan_recovery},
+    plane::Revision,
 };
 use star_core::{
     Clock,
@@ -76,22 +78,17 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     }
     let configured = |name: &str| config.cluster.servers.iter().find(|server| server.name == name);
     probe::check_stopped(config, configured(name).into_iter().cloned().collect(), &args.assume_stopped)?;
-    // Reading the file does not depend on the address, which only the file may have.
-    let stored = recovery::read(&raft_options(config, name, "")).map_err(|error| {
-        CliError::from(error)
-            .hint("run this command on the machine of a stopped survivor whose control directory is intact")
-    })?;
-    let document = stored.document.ok_or_else(|| {
-        CliError::new(format!("the control directory of server {name} has no record of the cluster"))
-            .hint("run this command on another survivor")
-    })?;
-    let state = ClusterState::decode(&document.value).map_err(CliError::new)?;
+    let recorded = only_server::recorded_state(config, name)?;
+    let is_control_lost = recorded.is_some();
+    let (state, revision, voters) = match recorded {
+        Some(state) => (state, Revision::ABSENT, Vec::new()),
+        None => read_control(config, name)?,
+    };
     let local = LocalData::read(config, name, &state)?;
 
     // The configuration has the present addresses, and a journal is usually later than the control directory.
     let records = local.recorded.iter().chain([&state]).flat_map(ClusterState::present);
     let records = records.filter(|record| record.machine.is_empty()).map(|one| ServerInfo::new(&one.name, &one.addr));
-    let voters = stored.voters.iter().map(|voter| ServerInfo::new(&voter.name, &voter.addr));
     let known: Vec<ServerInfo> = config.cluster.servers.iter().cloned().chain(records).chain(voters).collect();
     let addr = |name: &str| known.iter().find(|server| server.name == name).map(|server| server.addr.clone());
     let own_addr = addr(name).ok_or_else(|| {
@@ -106,7 +103,7 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     request.recorded = local.recorded;
     request.local_copies = local.copies;
     request.now_ms = Clock.unix_ms();
-    let plan = plan_recovery(&state, document.revision, &request);
+    let plan = plan_recovery(&state, revision, &request);
     let was_removed = |name: &&String| state.server_named(name).is_some_and(|one| one.standing == Standing::Removed);
     for name in survivors.iter().filter(was_removed) {
         output::note(format!(
@@ -118,14 +115,37 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
         report::print(global, &survivors, &plan, args.lose_objects, None)?;
         return Ok(Exit::Done);
     }
-    if !args.others_stopped {
+    if !args.others_stopped && known.iter().any(|server| server.name != *name) {
         confirm(&report::lines(&survivors, &plan, args.lose_objects))?;
         probe::check_stopped(config, known, &args.assume_stopped)?;
     }
     let document = Versioned { revision: plan.revision, value: plan.state.encode() };
-    let old_file = recovery::rewrite(&raft_options(config, name, &own_addr), document, &survivors)?;
+    let options = raft_options(config, name, &own_addr);
+    let old_file = if is_control_lost {
+        output::note(
+            "the control plane is rebuilt from the journal. If the cluster had client keys, run `star keys require`, and import or add them",
+        );
+        only_server::replace_control(&options, document)?.unwrap_or_default()
+    } else {
+        recovery::rewrite(&options, document, &survivors)?
+    };
     report::print(global, &survivors, &plan, args.lose_objects, Some(&old_file))?;
     Ok(Exit::Done)
+}
+
+/// Reads the cluster's state, its revision and the voters from a server's control directory.
+fn read_control(config: &Config, name: &str) -> Result<(ClusterState, Revision, Vec<ServerInfo>), CliError> {
+    // Reading the file does not depend on the address, which only the file may have.
+    let stored = recovery::read(&raft_options(config, name, "")).map_err(|error| {
+        CliError::from(error)
+            .hint("run this command on the machine of a stopped survivor whose control directory is intact")
+    })?;
+    let document = stored.document.ok_or_else(|| {
+        CliError::new(format!("the control directory of server {name} has no record of the cluster"))
+            .hint("run this command on another survivor")
+    })?;
+    let voters = stored.voters.iter().map(|voter| ServerInfo::new(&voter.name, &voter.addr)).collect();
+    Ok((ClusterState::decode(&document.value).map_err(CliError::new)?, document.revision, voters))
 }
 
 fn raft_options(config: &Config, name: &str, addr: &str) -> RaftOptions {

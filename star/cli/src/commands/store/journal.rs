@@ -13,7 +13,6 @@ use star::{
     add_damaged_snapshots,
     protocol::{NodeConfig, RecoverError, Recovered, StarNode, salvage::with_logged_writes},
 };
-use star_admin::status::storage::RESTORE_ADVICE;
 use star_core::{
     Clock, Incarnation, ServerId, StarId,
     key::Key,
@@ -446,9 +445,9 @@ pub(super) fn verify(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult 
     } else if !is_replayed {
         output::note(format!("keep the journal. If no other server has its objects, {SALVAGE}"));
     } else if !opened.damaged_indexes().is_empty() || opened.has_lost_index() {
-        output::note(format!(
-            "if other servers have these stars, start its server, which copies them again. Otherwise {RESTORE_ADVICE}"
-        ));
+        output::note(
+            "start its server, which copies these stars from other servers. If none has them, start it once with --lose-objects",
+        );
     } else if !damage.is_empty() {
         output::note(format!(
             "start its server: it keeps the journal, serves the intact stars, and repairs the rest from other servers. If that \

@@ -6,6 +6,7 @@ use star_core::config::{Config, Located, SyncMode};
 
 use crate::{args::GlobalArgs, error::CliError, settings};
 
+pub(super) const CLUSTER_NAME: &str = "s3";
 pub(super) const SERVER_NAME: &str = "a";
 
 /// The stars of a new data directory.
@@ -25,7 +26,7 @@ const DEFAULTS: [(&str, &str); 5] = [
 pub(super) fn load(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Result<Located, CliError> {
     let servers = servers(addr);
     let fixed = [
-        ("cluster.name", "s3"),
+        ("cluster.name", CLUSTER_NAME),
         ("cluster.servers", servers.as_str()),
         ("cluster.listen", ""),
         ("cluster.replicas", "0"),

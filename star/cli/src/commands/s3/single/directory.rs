@@ -51,8 +51,7 @@ impl DataDirectory {
         create_private(&path).map_err(failed)?;
         let has = |name: &&str| path.join(name).symlink_metadata().is_ok();
         let names = [CONFIG_FILE, KEY_FILE, KEY_FOLDER, NEW_KEY_FOLDER, GENERATED_KEY, JOURNAL, CONTROL, ".minio.sys"];
-        // Another program's directory has no journal at this place.
-        let has_lost_marker = !has(&MARKER) && has(&"journal/s3/a") && has(&KEY_FILE);
+        let has_lost_marker = !has(&MARKER) && is_single_directory(&path);
         if has_lost_marker && consent == Consent::None {
             return Err(CliError::new(format!("{} is missing", path.join(MARKER).display()))
                 .hint("if `star s3 --single` created this directory, start once with --repair"));
@@ -158,6 +157,13 @@ impl DataDirectory {
             AtomicFile::create(&path).and_then(|mut file| file.write_all(content).and_then(|()| file.finish()));
         written.map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))
     }
+}
+
+/// Returns whether `star s3 --single` has created a directory.
+pub(crate) fn is_single_directory(path: &Path) -> bool {
+    let has = |name: &str| path.join(name).symlink_metadata().is_ok();
+    // Another program's directory has no journal at this place.
+    has(MARKER) || has("journal/s3/a") && has(KEY_FILE)
 }
 
 /// Creates a directory and its missing parents durably, with access only for this user.

@@ -2,26 +2,36 @@
 
 use std::{path::Path, time::Duration};
 
-use star_core::{Clock, network::TcpClient, status::ServerStatus};
+use star_admin::status::next_step::LOST_STATE;
+use star_core::{Clock, damage::start_command, network::TcpClient, status::ServerStatus};
+use star_s3::StartingGateway;
 use tracing::warn;
 
 use super::{
     CONFIG_FILE,
     repair::{Consent, LOSE_OBJECTS_HINT, REPAIR_HINT},
 };
-use crate::status;
+use crate::{commands::s3::DAMAGE_AFTER, restart::path_word, status};
 
 const POLL_EVERY: Duration = Duration::from_millis(5);
-/// Damage is reported once it has lasted this long, because the server may still repair it.
-const DAMAGE_AFTER: Duration = Duration::from_secs(3);
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 const LOG_EVERY: Duration = Duration::from_mins(1);
 
-/// Polls the server's status until it meets a condition.
+/// What keeps the server from serving.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Damage {
+    /// No star is served.
+    OlderControl,
+    /// The other stars are served.
+    Journal,
+}
+
+/// Polls the server's status until it meets a condition. A `starting` gateway also ends its wait if a damaged journal blocks stars.
 pub(super) async fn wait_for(
     client: &TcpClient,
     data: &Path,
     consent: Consent,
+    starting: Option<&StartingGateway>,
     condition: impl Fn(&ServerStatus) -> bool,
 ) {
     let mut damage = None;
@@ -31,31 +41,64 @@ pub(super) async fn wait_for(
         if status.as_ref().is_some_and(&condition) {
             return;
         }
-        if let Some(found) = status.map(|status| damage_in(&status, data, consent)).filter(|found| *found != damage) {
+        if let Some(found) = status.map(|status| Damage::of(&status)).filter(|found| *found != damage) {
             damage = found;
             log_at = Clock.now() + if damage.is_some() { DAMAGE_AFTER } else { SLOW_AFTER };
+            starting.into_iter().for_each(|starting| starting.set_reason(Damage::reason(damage)));
         }
         if Clock.now() >= log_at {
             log_at = Clock.now() + LOG_EVERY;
-            let config = data.join(CONFIG_FILE);
-            let slow = || format!("the server is not ready yet; `star --config {} status` shows why", config.display());
-            warn!("{}", damage.clone().unwrap_or_else(slow));
+            match damage.filter(|_| consent < Consent::LoseObjects) {
+                Some(damage) => {
+                    warn!("{}", damage.advice(data));
+                    if damage == Damage::Journal && starting.is_some() {
+                        return;
+                    }
+                }
+                None => {
+                    let config = path_word(&data.join(CONFIG_FILE));
+                    warn!("the server is not ready yet; `star --config {config} status` shows why");
+                }
+            }
         }
         tokio::time::sleep(POLL_EVERY).await;
     }
 }
 
-/// Describes the damage that keeps the server from serving, with the next step.
-fn damage_in(status: &ServerStatus, data: &Path, consent: Consent) -> Option<String> {
-    let data = data.display();
-    let note = status.plane.as_ref().and_then(|plane| plane.note.as_deref());
-    if note.is_some_and(|note| note.contains("the control plane lost its state")) {
-        return Some(format!(
-            "nothing is served, because {data}/control is older than the journal. Stop this process, and {REPAIR_HINT}"
-        ));
+impl Damage {
+    fn of(status: &ServerStatus) -> Option<Self> {
+        let note = status.plane.as_ref().and_then(|plane| plane.note.as_deref());
+        if note.is_some_and(|note| note.contains(LOST_STATE)) {
+            return Some(Self::OlderControl);
+        }
+        let cluster = status.cluster.as_ref()?;
+        cluster.stars.iter().any(|view| cluster.why_blocked(view).is_some()).then_some(Self::Journal)
     }
-    let cluster = status.cluster.as_ref().filter(|_| consent < Consent::LoseObjects)?;
-    cluster.stars.iter().any(|view| cluster.why_blocked(view).is_some()).then(|| {
-        format!("nothing is served, because {data}/journal is damaged. Stop this process, and {LOSE_OBJECTS_HINT}")
-    })
+
+    /// Returns what S3 clients are told.
+    fn reason(damage: Option<Self>) -> &'static str {
+        match damage {
+            None => "its server is starting",
+            Some(Self::OlderControl) => "its control directory is older than its journal",
+            Some(Self::Journal) => "its journal is damaged",
+        }
+    }
+
+    fn advice(self, data: &Path) -> String {
+        let data = data.display();
+        let (what, hint, flag) = match self {
+            Self::OlderControl => (
+                format!("nothing is served, because {data}/control is older than the journal"),
+                REPAIR_HINT,
+                "--repair",
+            ),
+            Self::Journal => (
+                format!("some keys are not served, because {data}/journal is damaged"),
+                LOSE_OBJECTS_HINT,
+                "--lose-objects",
+            ),
+        };
+        let command = start_command().map(|command| format!(". The command with {flag} is `{command} {flag}`"));
+        format!("{what}. Stop this process, and {hint}{}", command.unwrap_or_default())
+    }
 }

@@ -35,8 +35,7 @@ pub(super) const REPAIR_HINT: &str = "restore it from a copy of the data directo
 
 /// The next step after damage to the journal.
 pub(super) const LOSE_OBJECTS_HINT: &str = "put the journal's files back, or restore the data directory from a copy. If they are gone, start once with \
-     --lose-objects: that serves the readable objects, and keeps the damaged files. If a key index (index-*) is damaged, first \
-     `star restore` the journal into a new cluster, which may recover more";
+     --lose-objects: that serves the readable objects, and keeps the damaged files";
 
 /// What the control plane's file has.
 #[derive(Default)]

@@ -8,7 +8,8 @@ use star_core::StarId;
 
 use crate::{args::GlobalArgs, output};
 
-/// Prints the plan and the next step. The first of `survivors` is the recovering server. `old_file` is `None` in a dry run.
+/// Prints the plan and the next step. The first of `survivors` is the recovering server. `old_file` is `None` in a dry run,
+/// and empty if there was none.
 pub(super) fn print(
     global: &GlobalArgs,
     survivors: &[String],
@@ -26,6 +27,7 @@ pub(super) fn print(
     lines(survivors, plan, accepts_loss).into_iter().try_for_each(output::line)?;
     output::line(match old_file {
         None => "dry run: nothing was changed".to_owned(),
+        Some(path) if path.as_os_str().is_empty() => format!("recovered: now start {}", survivors.join(", ")),
         Some(path) => {
             format!("the old control file is kept as {}\nrecovered: now start {}", path.display(), survivors.join(", "))
         }

@@ -1,0 +1,216 @@
+//! Names the next command after damage to a journal, ready to paste.
+
+use star_core::{
+    ClusterState, StarId, View,
+    damage::{JournalFindings, shell_quoted},
+    health::{Assessment, Problem, ProblemKind},
+    storage::DiskState,
+};
+
+use super::{ClusterStatus, newest, storage::Storage};
+
+/// The beginning of a server's note if its control plane is older than its journal. The status has only that text.
+pub const LOST_STATE: &str = "the control plane lost its state";
+
+const SAVED: &str = "saved.bak";
+const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged files. Then restore your latest backup";
+
+/// Replaces the advice for damaged journals. `star` is the program with the flags that lead to this cluster.
+pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage: &Storage, star: &str) {
+    if let Some(action) = for_lost_control_plane(cluster, storage, star).filter(|_| !health.problems.is_empty()) {
+        return set_action(health, 0, action);
+    }
+    let Some(state) = newest(&cluster.servers) else { return };
+    let advisor = Advisor { cluster, state, storage, star };
+    for number in 0..health.problems.len() {
+        let problem = &health.problems[number];
+        let action = match problem.kind {
+            ProblemKind::Unserved => advisor.for_blocked_stars(problem),
+            ProblemKind::Disk => advisor.for_damaged_journal(problem),
+            _ => None,
+        };
+        action.into_iter().for_each(|action| set_action(health, number, action));
+    }
+}
+
+/// Returns the advice for the only server, if its control directory is lost or older than its journal.
+fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str) -> Option<String> {
+    let [server] = &cluster.servers[..] else { return None };
+    let plane = server.own.as_ref()?.plane.as_ref().filter(|plane| plane.backend == "embedded")?;
+    plane.note.as_ref().filter(|note| note.contains(LOST_STATE))?;
+    let name = &server.name;
+    let start = storage.findings.get(name)?.start_command.as_ref()?;
+    let step = if start.contains(" --single ") {
+        format!("`{start} --repair`")
+    } else {
+        format!("`{star} server recover --name {name}`, and then `{start}`")
+    };
+    Some(format!(
+        "{LOST_STATE}. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
+         keeps all objects"
+    ))
+}
+
+/// Replaces the advice for one problem, also in the summary.
+pub fn set_action(health: &mut Assessment, number: usize, action: String) {
+    let problem = &mut health.problems[number];
+    if let Some(start) = health.summary.rfind(&problem.action).filter(|_| number == 0) {
+        health.summary.replace_range(start..start + problem.action.len(), &action);
+    }
+    problem.action = action;
+}
+
+struct Advisor<'a> {
+    cluster: &'a ClusterStatus,
+    state: &'a ClusterState,
+    storage: &'a Storage,
+    star: &'a str,
+}
+
+impl Advisor<'_> {
+    fn findings(&self, name: &str) -> Option<&JournalFindings> {
+        // A server of an earlier release reports none.
+        self.storage.findings.get(name).filter(|findings| !findings.directory.is_empty())
+    }
+
+    fn machine<'n>(&'n self, name: &'n str) -> &'n str {
+        self.state.server_named(name).map_or(name, |record| record.machine_name())
+    }
+
+    fn start_command(&self, name: &str) -> String {
+        let reported = self.findings(name).and_then(|findings| findings.start_command.clone());
+        reported.unwrap_or_else(|| format!("star serve --name {}", self.machine(name)))
+    }
+
+    fn accept_loss(&self, name: &str) -> String {
+        format!("stop {}, and run `{} --lose-objects`", self.machine(name), self.start_command(name))
+    }
+
+    /// Returns the command that merges the readable parts of all journals.
+    fn salvage(&self) -> String {
+        let names = self.state.present().map(|record| record.name.as_str());
+        let path =
+            |name| self.findings(name).map_or_else(|| format!("JOURNAL_OF_{name}"), |it| shell_quoted(&it.directory));
+        let paths: Vec<String> = names.map(path).collect();
+        format!(
+            "stop all servers, copy their journals to one machine, and run `star store salvage {} {SAVED}`",
+            paths.join(" ")
+        )
+    }
+
+    /// Iterates over the stars that wait for a damaged or missing journal. A disaster recovery has its own advice.
+    fn blocked(&self) -> impl Iterator<Item = (&View, String)> {
+        let views = self.state.stars.iter().filter(|view| self.state.recovering(view.star).is_none());
+        views.filter_map(|view| Some((view, self.state.why_blocked(view)?)))
+    }
+
+    fn last_holders<'v>(&'v self, view: &'v View) -> impl Iterator<Item = &'v str> {
+        view.last_holders.iter().filter_map(|id| Some(self.state.server(*id)?.name.as_str()))
+    }
+
+    fn for_blocked_stars(&self, problem: &Problem) -> Option<String> {
+        let views: Vec<&View> =
+            self.blocked().filter(|(_, why)| *why == problem.action).map(|(view, _)| view).collect();
+        let holders: Vec<&str> = self.last_holders(views.first()?).collect();
+        if let Some(down) = problem.servers.first() {
+            return Some(format!(
+                "a journal is damaged or missing, and {down} may have an intact copy. Start it with `{}`. If it is permanently lost, run \
+                 `{} server remove {down} --lose-objects`",
+                self.start_command(down),
+                self.star
+            ));
+        }
+        let find = |has: fn(&JournalFindings) -> bool| {
+            holders.iter().find_map(|name| Some((*name, self.findings(name).filter(|findings| has(findings))?)))
+        };
+        if let Some((name, JournalFindings { directory, .. })) = find(|findings| findings.has_diverged) {
+            return Some(format!(
+                "two copies of the journal of {name} have diverged: {directory} and another one have each had writes. Keep both. To \
+                 continue with the other, mount it and restart the server. To continue with this one, {}",
+                self.accept_loss(name)
+            ));
+        }
+        if let Some((name, JournalFindings { directory, .. })) = find(|findings| findings.is_older_copy) {
+            return Some(format!(
+                "{directory} is an older copy of the journal of {name}. Mount the newest one, and restart the server. If that is gone, {}",
+                self.accept_loss(name)
+            ));
+        }
+        let name = *holders.first()?;
+        let is_alone = views.iter().all(|view| self.state.is_only_holder(view.star, name));
+        let accept_loss = self.accept_loss(name);
+        let step = if is_alone || find(|findings| findings.has_unusable_index).is_none() {
+            format!("{accept_loss}. {KEEPS_FILES}")
+        } else {
+            format!(
+                "{}. That reads damaged key indexes. Then start the servers, {name} with `{} --lose-objects`, and run `{} restore {SAVED}`",
+                self.salvage(),
+                self.start_command(name),
+                self.star
+            )
+        };
+        let what = match holders[..] {
+            [_] => format!("the journal of {name} is damaged or missing"),
+            _ => {
+                format!("the journals of {} are damaged or missing. Wait a minute for their repair", holders.join(" "))
+            }
+        };
+        Some(format!("{what}. If you can put the files back, do that and restart. Otherwise {step}"))
+    }
+
+    fn for_damaged_journal(&self, problem: &Problem) -> Option<String> {
+        let name = problem.servers.first()?.as_str();
+        let own = self.cluster.servers.iter().find(|line| line.name == name)?.own.as_ref()?;
+        let journal = own.journal.filter(|journal| journal.damaged_values + journal.damaged_files > 0)?;
+        if self.blocked().any(|(view, _)| self.last_holders(view).any(|holder| holder == name)) {
+            return Some("follow the advice for the stars that are not served".to_owned());
+        }
+        // A failed data disk has its own advice, which may lose nothing.
+        if self.storage.disks_of_threads.get(name)?.iter().any(|disk| disk.state == DiskState::Failed) {
+            return None;
+        }
+        let damaged = self.damaged_indexes(name);
+        if damaged.iter().any(|star| self.state.is_only_holder(*star, name)) {
+            return Some(self.for_only_index(name));
+        }
+        if damaged.iter().any(|star| self.is_damaged_everywhere(*star)) {
+            return Some(format!(
+                "every replica of a star has a damaged key index. Start any server that is down. If no repair follows, {}. Then restore \
+                 that into a new cluster",
+                self.salvage()
+            ));
+        }
+        let is_only_server = self.state.present().all(|record| record.machine_name() == self.machine(name));
+        let star = self.star;
+        is_only_server.then(|| match journal.damaged_values {
+            0 => format!("keep it running, because it writes the damaged files again, and run `{star} backup {SAVED}`"),
+            _ => format!(
+                "run `{star} restore BACKUP --damaged` with your latest backup. Without one, `{star} backup {SAVED}` lists the damaged \
+                 keys: write them again, or delete them"
+            ),
+        })
+    }
+
+    fn for_only_index(&self, name: &str) -> String {
+        let (star, accept_loss) = (self.star, self.accept_loss(name));
+        if self.findings(name).is_some_and(|findings| findings.has_removed_table) {
+            return format!(
+                "a file of its key index was removed, but may still be open. Run `{star} backup {SAVED}` now. Then {accept_loss}, and \
+                 then `{star} restore {SAVED} --overwrite`. Let no client write meanwhile"
+            );
+        }
+        format!(
+            "a part of its key index is unreadable, and has no other copy. To rebuild the index, {accept_loss}. {KEEPS_FILES}"
+        )
+    }
+
+    fn damaged_indexes(&self, name: &str) -> &[StarId] {
+        self.storage.key_indexes.get(name).map_or(&[], |index| &index.damaged_stars)
+    }
+
+    fn is_damaged_everywhere(&self, star: StarId) -> bool {
+        let members = self.state.stars.get(usize::from(star.0)).into_iter().flat_map(|view| &view.members);
+        let mut names = members.filter_map(|id| self.state.server(*id)).peekable();
+        names.peek().is_some() && names.all(|record| self.damaged_indexes(&record.name).contains(&star))
+    }
+}

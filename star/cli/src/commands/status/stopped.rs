@@ -1,0 +1,34 @@
+//! The advice for servers of this machine that do not run.
+
+use star_admin::status::next_step::set_action;
+use star_core::{
+    config::Config,
+    health::{Assessment, ProblemKind},
+};
+
+use crate::{
+    commands::s3::is_single_directory,
+    restart::{FailureFile, path_word},
+    status::ClusterStatus,
+};
+
+/// Replaces the advice to start a server, if it has exited with an error or belongs to `star s3 --single`.
+pub(super) fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, config: &Config) {
+    let directory = &config.service.directory;
+    let stopped = cluster.servers.iter().filter(|line| line.own.is_none()).map(|line| &line.name);
+    let failure = |name| Some((name, FailureFile::new(directory, &config.cluster.name, name).advice()?));
+    let failures: Vec<(&str, String)> = stopped.map(String::as_str).filter_map(failure).collect();
+    for number in 0..health.problems.len() {
+        let problem = &health.problems[number];
+        let is_total = problem.kind == ProblemKind::NoAnswer;
+        let failure = failures.iter().find(|(name, _)| is_total || problem.servers.iter().any(|server| server == name));
+        let action = match failure {
+            Some((name, advice)) => format!("{name} has exited with an error: {advice}"),
+            None if is_total && is_single_directory(directory) => {
+                format!("start it with `star s3 --single --data {}`, and your usual flags", path_word(directory))
+            }
+            None => continue,
+        };
+        set_action(health, number, action);
+    }
+}

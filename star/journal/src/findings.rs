@@ -1,0 +1,31 @@
+//! Reports what the advice after damage needs to know of a journal.
+
+use star_core::damage::{JournalFindings, start_command};
+
+use crate::{DamageKind, Journal, shared::Shared};
+
+impl Journal {
+    /// Returns what the start has found.
+    pub(crate) fn findings(&self) -> JournalFindings {
+        let path = &self.directory.path;
+        let mut findings = JournalFindings::default();
+        findings.directory = std::path::absolute(path).as_ref().unwrap_or(path).display().to_string();
+        findings.start_command = start_command().map(str::to_owned);
+        findings.is_older_copy = self.rollback.is_some();
+        findings.has_diverged = self.rollback.is_some_and(|rollback| rollback.has_diverged);
+        // Only the snapshots that are key indexes are directories.
+        findings.has_unusable_index =
+            self.damage.iter().any(|damage| matches!(damage.kind, DamageKind::Snapshot(_)) && damage.path.is_dir());
+        findings
+    }
+}
+
+impl Shared {
+    /// Returns the findings of the start, and those since. This makes a system call for each table of a damaged index.
+    pub(crate) fn current_findings(&self) -> JournalFindings {
+        let mut findings = self.findings.clone();
+        findings.has_removed_table =
+            self.indexes.trees().iter().any(|index| index.damaged_since().is_some() && index.removed_table().is_some());
+        findings
+    }
+}
