@@ -49,7 +49,7 @@ fn a_single_gateway_answers_without_a_table_and_its_advice_keeps_the_other_table
     let mut site = Site::single();
     site.stop();
     let down = next_commands(&site.status());
-    assert!(down[0].starts_with("star s3 --single --data /"), "{down:?}");
+    assert!(down[0].starts_with("star s3 --single --data '/"), "{down:?}");
     site.damage_table(|table| fs::remove_file(table).unwrap());
     check_blocked_start(&mut site);
 }
@@ -185,8 +185,10 @@ fn a_gateway_answers_while_it_waits_for_its_cluster() {
 
 #[test]
 fn diverged_journals_have_their_own_advice() {
-    let place = Place::new(1).with("[journal]\ndata_directories = [\"disk\"]");
-    fs::create_dir(place.path().join("disk")).unwrap();
+    let place = Place::new(1);
+    let disk = place.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    let place = place.with(&format!("[journal]\ndata_directories = [\"{}\"]", disk.display()));
     let mut running = Cluster::serve(&place);
     let set = |key: &str| place.run(&["set", key, &"x".repeat(100_000)]).expect(0);
     set("both");
@@ -198,6 +200,10 @@ fn diverged_journals_have_their_own_advice() {
     place.shell("mv .star first && mv older .star && rm -r disk && mv older-disk disk");
     running.start("a", &[]);
     set("there");
+    running.stop("a", Signal::TERM);
+    // With a further start, the data disk is ahead of the first copy.
+    running.start("a", &[]);
+    set("later");
     running.stop("a", Signal::TERM);
     place.shell("rm -r .star/journal && mv first/journal .star/journal");
 

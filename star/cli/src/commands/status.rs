@@ -87,6 +87,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let credentials = config.client_credentials();
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
     if cluster.servers.iter().all(|server| server.own.is_none())
+        && stopped::failures(&cluster, &config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
     {

@@ -12,12 +12,17 @@ use crate::{
     status::ClusterStatus,
 };
 
+/// Returns the servers that do not answer and have recorded an error, each with that error and its next step.
+pub(super) fn failures<'c>(cluster: &'c ClusterStatus, config: &Config) -> Vec<(&'c str, String)> {
+    let stopped = cluster.servers.iter().filter(|line| line.own.is_none()).map(|line| line.name.as_str());
+    let advice = |name| FailureFile::new(&config.service.directory, &config.cluster.name, name).advice();
+    stopped.filter_map(|name| Some((name, advice(name)?))).collect()
+}
+
 /// Replaces the advice to start a server, if it has exited with an error or belongs to `star s3 --single`.
 pub(super) fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, config: &Config) {
     let directory = &config.service.directory;
-    let stopped = cluster.servers.iter().filter(|line| line.own.is_none()).map(|line| &line.name);
-    let failure = |name| Some((name, FailureFile::new(directory, &config.cluster.name, name).advice()?));
-    let failures: Vec<(&str, String)> = stopped.map(String::as_str).filter_map(failure).collect();
+    let failures = failures(cluster, config);
     for number in 0..health.problems.len() {
         let problem = &health.problems[number];
         let is_total = problem.kind == ProblemKind::NoAnswer;
