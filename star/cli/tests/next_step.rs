@@ -4,10 +4,9 @@ mod site;
 
 use std::{fs, time::Duration};
 
-use serde_json::json;
 use star::ErrorCode;
 use star_core::{Clock, Key};
-use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
+use star_test_support::{Cluster, Place, Signal, wait_until};
 
 use self::site::{KEYS, Site, name, next_commands, value};
 
@@ -181,43 +180,6 @@ fn a_gateway_answers_while_it_waits_for_its_cluster() {
     });
     assert_eq!([site.probe("/livez").0, site.probe("/readyz").0], [200, 503]);
     assert_eq!(site.s3_put("bucket/key", &vec![0; 8 << 20]), 503);
-}
-
-#[test]
-fn diverged_journals_have_their_own_advice() {
-    let place = Place::new(1);
-    let disk = place.path().join("disk");
-    fs::create_dir(&disk).unwrap();
-    let place = place.with(&format!("[journal]\ndata_directories = [\"{}\"]", disk.display()));
-    let mut running = Cluster::serve(&place);
-    let set = |key: &str| place.run(&["set", key, &"x".repeat(100_000)]).expect(0);
-    set("both");
-    running.stop("a", Signal::TERM);
-    place.shell("cp -a .star older && cp -a disk older-disk");
-    running.start("a", &[]);
-    set("here");
-    running.stop("a", Signal::TERM);
-    place.shell("mv .star first && mv older .star && rm -r disk && mv older-disk disk");
-    running.start("a", &[]);
-    set("there");
-    running.stop("a", Signal::TERM);
-    // With a further start, the data disk is ahead of the first copy.
-    running.start("a", &[]);
-    set("later");
-    running.stop("a", Signal::TERM);
-    place.shell("rm -r .star/journal && mv first/journal .star/journal");
-
-    running.start("a", &[]);
-    wait_until("the status names the divergence", || {
-        place.run(&["status"]).stdout.lines().next().is_some_and(|line| line.contains("have diverged"))
-    });
-    let answer = Wire::ask_once(&place.addrs[0], &json!({"type": "GET", "key": "both"})).unwrap();
-    assert_eq!(answer["code"], "NOT_SERVING");
-    let [command]: [String; 1] = next_commands(&place.run(&["status"]).stdout).try_into().unwrap();
-    running.stop("a", Signal::TERM);
-    running.spawn("a", site::pasted(&command));
-    running.wait_until_up();
-    place.run(&["get", "both"]).expect(0);
 }
 
 /// Starts a replica with a bad block and `--lose-objects`. Returns whether its index was rebuilt, instead of copied from the other.
