@@ -39,6 +39,8 @@ pub mod server;
 pub mod session;
 #[cfg(feature = "server")]
 pub mod signals;
+#[doc(hidden)]
+pub mod space;
 pub mod status;
 pub mod storage;
 pub mod store;

@@ -245,6 +245,12 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         0
     }
 
+    /// Its copies of stars, if the planner is to know their sizes.
+    #[doc(hidden)]
+    fn copies(&mut self) -> Option<crate::space::Copies<'_, Self::Store>> {
+        None
+    }
+
     /// The stars that it tries to join without progress.
     fn stalled_joins(&self) -> Vec<StalledJoin> {
         Vec::new()

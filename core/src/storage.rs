@@ -163,6 +163,11 @@ pub struct PlacementStatus {
     pub settings: Option<SettingsStatus>,
     /// Whether this write thread is in no star because the planner has none for it.
     pub is_spare: bool,
+    /// The size by which this write thread gets its share of the stars; 0 if all servers count as equal.
+    pub size_bytes: u64,
+    /// The sizes of its stars, and its free space.
+    #[doc(hidden)]
+    pub space: Option<crate::space::Space>,
 }
 
 /// The settings that have one value in a cluster, compared with the servers' own configurations.

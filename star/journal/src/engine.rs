@@ -199,6 +199,12 @@ impl Engine {
         storage
     }
 
+    /// Measures the free space of the fullest kind of disk, and returns it with the reserve.
+    #[doc(hidden)]
+    pub fn free_and_reserved_bytes(&self) -> (u64, u64) {
+        (self.shared.scarcest_volume().map_or(u64::MAX, |volume| volume.free_bytes), self.shared.reserved_bytes())
+    }
+
     /// Returns the options with which the journal was opened.
     pub fn options(&self) -> &crate::JournalOptions {
         &self.shared.options

@@ -65,7 +65,7 @@ impl Shared {
     }
 
     /// Measures the log's disk. The free bytes are those of the data disks if they have fewer.
-    fn scarcest_volume(&self) -> Option<Volume> {
+    pub(crate) fn scarcest_volume(&self) -> Option<Volume> {
         let log = self.volume()?;
         let for_values = if self.values.has_data_disks() { self.values.free_bytes() } else { u64::MAX };
         Some(Volume { free_bytes: log.free_bytes.min(for_values), ..log })

@@ -12,6 +12,7 @@ mod cold_keys;
 mod commit;
 pub mod config;
 mod context;
+mod copies;
 mod disk_space;
 mod extension;
 pub mod invariants;

@@ -76,6 +76,8 @@ pub(crate) struct Moved {
     confirmed_since: Option<Time>,
     /// Whether the copy is void, and some of its objects remain.
     is_removing: bool,
+    /// Whether all its objects come from a catch-up that has not made this server a member.
+    pub(crate) is_partial: bool,
 }
 
 /// What a server has dropped of all stars.
@@ -126,7 +128,9 @@ impl Obstacle {
 impl Replica {
     /// Starts to collect confirmations again, because the view has changed.
     pub(crate) fn restart_drop<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.moved = Moved { is_removing: self.moved.is_removing, ..Moved::default() };
+        let is_new = self.view.learners.contains(&cx.me()) && (self.moved.is_removing || !self.has_objects(cx.store));
+        let is_partial = is_new || (self.moved.is_partial && !self.view.is_member(cx.me()));
+        self.moved = Moved { is_removing: self.moved.is_removing, is_partial, ..Moved::default() };
         if !self.serves(cx.me()) {
             cx.store.forget_verification(self.star);
         }
@@ -167,9 +171,11 @@ impl Replica {
     /// Returns whether this server has objects of a star whose view does not name it.
     fn has_moved(&self, me: ServerId, store: &impl Store) -> bool {
         let is_named = self.view.is_member(me) || self.view.learners.contains(&me);
-        self.view.exists()
-            && !is_named
-            && (has_cold_keys(store, self.star) || !first_keys(store, self.star, 1).is_empty())
+        self.view.exists() && !is_named && self.has_objects(store)
+    }
+
+    fn has_objects(&self, store: &impl Store) -> bool {
+        has_cold_keys(store, self.star) || !first_keys(store, self.star, 1).is_empty()
     }
 
     /// Returns why the members are not even asked.
@@ -186,14 +192,15 @@ impl Replica {
         {
             return Some(Obstacle::Recovery);
         }
-        if !view.is_settled() {
+        // A partial copy never counted as a replica, so it waits only for the proofs of the members.
+        if !view.is_settled() && !self.moved.is_partial {
             return Some(Obstacle::ViewChange);
         }
         let members = || view.members.iter().filter_map(|id| cluster.server(*id));
         let machines: BTreeSet<&str> = members().map(ServerRecord::machine_name).collect();
         let is_replicated =
             machines.contains(me.machine_name()) || policy.replicas.is_some_and(|wanted| machines.len() >= wanted);
-        if !is_replicated && !config.has_bug(DropBug::MissingReplicaIgnored) {
+        if !is_replicated && !self.moved.is_partial && !config.has_bug(DropBug::MissingReplicaIgnored) {
             return Some(Obstacle::FewReplicas);
         }
         members()
@@ -242,7 +249,7 @@ impl Replica {
             self.forget_order(cx);
             self.reset(cx);
         }
-        self.moved = Moved { is_removing: true, ..Moved::default() };
+        self.moved = Moved { is_removing: true, is_partial: self.moved.is_partial, ..Moved::default() };
     }
 
     fn remove_some<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {

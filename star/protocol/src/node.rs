@@ -457,6 +457,10 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         self.store.storage().map_or(0, |storage| storage.capacity_bytes.max(storage.warnings().count() as u64))
     }
 
+    fn copies(&mut self) -> Option<star_core::space::Copies<'_, S>> {
+        Some(self.describe_copies())
+    }
+
     fn stalled_joins(&self) -> Vec<StalledJoin> {
         self.timed_stalled_joins().into_iter().map(|(join, _)| join).collect()
     }

@@ -12,6 +12,8 @@ const AHEAD_MAX: Duration = Duration::from_millis(40);
 pub(crate) struct CopyPace {
     /// When all that was copied so far would have come, at the rate.
     due: Time,
+    /// Whether the server is short of space, so that the planner is about to cancel its copies.
+    pub(crate) is_paused: bool,
 }
 
 impl CopyPace {
@@ -23,7 +25,7 @@ impl CopyPace {
 
     /// Whether nothing should be asked for now.
     pub(crate) fn must_wait(&self, now: Time) -> bool {
-        self.due > now + AHEAD_MAX
+        self.is_paused || self.due > now + AHEAD_MAX
     }
 }
 

@@ -170,6 +170,7 @@ mod release;
 mod reserve;
 mod rooms;
 mod snapshots;
+mod space;
 mod store_impl;
 mod tiering;
 mod watching;

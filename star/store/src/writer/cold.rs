@@ -155,6 +155,11 @@ impl ColdKeys {
         self.stars.values().map(|index| index.cold.objects).sum()
     }
 
+    /// Counts the cold keys of one star.
+    pub(super) fn count_of(&self, star: StarId) -> u64 {
+        self.stars.get(&star).map_or(0, |index| index.cold.objects)
+    }
+
     /// Returns whether a star has cold keys whose values are in the value log.
     pub(super) fn has_values(&self, star: StarId) -> bool {
         self.stars.get(&star).is_some_and(|index| !index.cold.files.is_empty())

@@ -125,7 +125,7 @@ impl MappedStore {
     }
 
     /// Estimates the disk space that all objects need.
-    fn object_bytes(&self) -> u64 {
+    pub(super) fn object_bytes(&self) -> u64 {
         self.unstored_object_bytes() + self.tiering.live_total_bytes()
     }
 
