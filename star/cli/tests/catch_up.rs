@@ -95,7 +95,9 @@ fn a_server_whose_store_is_too_small_says_so_starts_again_and_joins_once_the_obj
     for key in &keys {
         wait_until("the object is written", || client.set(key, Bytes::from(vec![1; 256 << 10])).is_ok());
     }
-    servers.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    // Its measurement is wrong, so the planner gives it all stars.
+    let mut add = star_test_support::star(place.path(), &["server", "add", "x", &free_addr()]);
+    servers.spawn("x", add.args(["--set", "store.capacity_bytes=12MiB"]).env("STAR_PLANTED_BUG", "SpaceOverstated"));
     let summary = || place.status()["health"]["summary"].as_str().unwrap_or_default().to_owned();
     wait_until("the status names the cause", || summary().contains("because its store is full"));
 

@@ -20,6 +20,8 @@ pub mod reach;
 pub mod redis;
 #[doc(hidden)]
 pub mod settings;
+#[doc(hidden)]
+pub mod space;
 mod task;
 pub mod voters;
 

@@ -6,6 +6,8 @@
 
 mod damaged;
 mod disaster;
+mod fit;
+mod forecast;
 mod join;
 mod leave;
 mod left;
@@ -15,7 +17,9 @@ mod reach;
 mod recovery;
 mod register;
 mod resume;
+mod surplus;
 mod survivors;
+mod transfers;
 mod witness;
 mod zones;
 
@@ -23,6 +27,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use damaged::replace_damaged;
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
+#[doc(hidden)]
+pub use fit::{MoveBug, Shortage};
+pub(crate) use fit::{SPACE_LEVEL, Spaces};
+#[doc(hidden)]
+pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
@@ -88,6 +97,11 @@ struct Goal<'p> {
 impl Goal<'_> {
     fn awaited(&self, state: &ClusterState, view: &View, alive: &BTreeSet<ServerId>) -> Vec<ServerId> {
         self.placement.awaited(state, view, self.replicas, alive)
+    }
+
+    /// Returns whether a server has the space to become a learner of a star.
+    fn has_space(&self, state: &ClusterState, view: &View, id: ServerId) -> bool {
+        self.placement.spaces.shortage(state, view, id, self.replicas).is_none()
     }
 }
 
@@ -159,6 +173,7 @@ pub fn plan_with(
     if wanted.follow_alive {
         placement::record_former_members(state, &mut next);
         let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state, alive), placement };
+        fit::cancel_overfull(&mut next, &goal, alive);
         if !placement.adds_no_members {
             join::add_learners(&mut next, &goal, alive);
         }
@@ -347,6 +362,8 @@ fn named(view: &View) -> impl Iterator<Item = ServerId> + '_ {
 mod cases;
 #[cfg(test)]
 mod full_stops;
+#[cfg(test)]
+mod move_tests;
 #[cfg(test)]
 mod placement_tests;
 #[cfg(test)]

@@ -24,6 +24,7 @@ use crate::{
     document::CLUSTER_KEY,
     plane::{Acquired, ControlPlane, Renewed, Versioned},
     settings::{ClusterSettings, KnownState},
+    space::SpaceDocument,
     view::{ClusterState, Offer, ServerRecord},
 };
 
@@ -82,6 +83,7 @@ pub struct AgentTask<P> {
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
+    spaces: watch::Receiver<Option<SpaceDocument>>,
     states: watch::Sender<KnownState>,
     /// `None` if the agent plans with its own settings.
     settings: Option<watch::Receiver<Option<ClusterSettings>>>,
@@ -115,6 +117,7 @@ impl<P: ControlPlane> AgentTask<P> {
             damaged_copies,
             policy,
             placement,
+            spaces: watch::channel(None).1,
             states,
             settings: None,
         }
@@ -174,6 +177,15 @@ impl<P: ControlPlane> AgentTask<P> {
         self
     }
 
+    /// Makes the agent admit moves by the measurements that [`crate::space::follow`] reads.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_spaces(mut self, mut spaces: watch::Receiver<Option<SpaceDocument>>) -> Self {
+        spaces.mark_changed();
+        self.spaces = spaces;
+        self
+    }
+
     /// Runs the agent until `stop` completes, or until the server must stop.
     ///
     /// The server must have stopped answering reads and sending acks before `stop` completes: the lease is then released, and from that
@@ -193,6 +205,9 @@ impl<P: ControlPlane> AgentTask<P> {
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
                 self.agent.set_placement(policy.clone());
             }
+            if let Some(spaces) = Some(self.spaces.borrow_and_update()).filter(watch::Ref::has_changed) {
+                self.agent.set_spaces(spaces.clone());
+            }
             if let Some(settings) = &self.settings {
                 self.agent.set_settings(settings.borrow().clone());
             }
@@ -209,6 +224,7 @@ impl<P: ControlPlane> AgentTask<P> {
             self.placement.send_modify(|status| {
                 self.agent.waits().clone_into(&mut status.waits);
                 status.is_spare = self.agent.is_spare();
+                status.size_bytes = self.agent.size_bytes();
             });
             if let Some((revision, state)) = self.agent.known()
                 && self.states.borrow().as_ref().is_none_or(|(sent, _)| *sent != revision)

@@ -9,6 +9,7 @@ mod follow;
 mod placement;
 mod plane;
 mod run;
+mod space;
 mod star_count;
 mod start_timeout;
 #[cfg(test)]

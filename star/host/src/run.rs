@@ -14,11 +14,13 @@ use std::{
 use star_control::{
     AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing,
     settings::{self, ClusterSettings, Values},
+    space::{self, SpaceDocument},
 };
 use star_core::{
     Clock, Epoch, ServerId, StarId,
     protocol::{Hosted, Protocol, StalledJoin},
     server::{Handle, Server},
+    space::Space,
     storage::PlacementStatus,
 };
 use star_objstore::MappedStore;
@@ -31,6 +33,7 @@ use crate::{
     follow::{Ending, Follow},
     placement::follow_document,
     read_star_count,
+    space::SpaceMeter,
 };
 
 /// What the server's threads work with.
@@ -52,6 +55,7 @@ struct Agency {
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     disk_bytes: watch::Receiver<u64>,
+    space: watch::Receiver<Option<Space>>,
     placement: watch::Sender<PlacementStatus>,
     settings: watch::Sender<Option<ClusterSettings>>,
     stops: oneshot::Receiver<()>,
@@ -84,11 +88,22 @@ impl Run {
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
         let (report_damaged, damaged_copies) = watch::channel(Vec::new());
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
+        let (report_space, space) = watch::channel(None);
+        let mut meter = SpaceMeter::new(report_space);
         let placement = self.show_placement(&mut server);
         let (settings, cluster_settings) = watch::channel(None);
         let shares_settings = self.options.placement.is_enabled();
-        let agency =
-            Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, settings, stops: agent_stops };
+        let agency = Agency {
+            events,
+            word,
+            stalled_joins,
+            damaged_copies,
+            disk_bytes,
+            space,
+            placement,
+            settings,
+            stops: agent_stops,
+        };
         let agent = self.start_agent(handle.clone(), agency);
         let mut measured_at = Clock.now();
         server.report_cut(report);
@@ -99,6 +114,7 @@ impl Run {
             if shares_settings {
                 protocol
                     .set_replicas(cluster_settings.borrow().as_ref().and_then(ClusterSettings::sufficient_replicas));
+                meter.on_tick(Clock.now(), protocol);
             }
             if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
                 error!(why, "the server must stop");
@@ -198,7 +214,8 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, placement, settings, mut stops } = agency;
+        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, space, placement, settings, mut stops } =
+            agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let mut me = ServerRecord {
@@ -243,9 +260,13 @@ impl Run {
                 settings.subscribe(),
                 set_policy,
             );
+            let (set_spaces, spaces) = watch::channel(Some(SpaceDocument::new()));
+            agent = agent.with_spaces(spaces);
+            let space =
+                space::follow(plane.clone(), name.clone(), space, states.clone(), set_spaces, placement.clone());
             let file = Values::new(options.plan.replicas, options.placement.replace_after);
             let settings = settings::follow(plane.clone(), name.clone(), file, states, settings, placement);
-            documents = Some(async { tokio::join!(sizes, settings) });
+            documents = Some(async { tokio::join!(sizes, space, settings) });
         }
         if let Some(journal) = options.journal.clone() {
             agent = agent.with_journal(journal);

@@ -15,6 +15,7 @@ mod knowledge;
 mod register;
 mod renewals;
 mod settings;
+mod spaces;
 mod spare;
 mod survivor;
 mod tend;
@@ -267,6 +268,7 @@ pub struct Agent {
     follows_since: Time,
     tending: Tending,
     absences: Absences,
+    measurements: spaces::Measurements,
     settings: Settings,
     handover: Handover,
     is_spare: bool,
@@ -295,6 +297,7 @@ impl Agent {
             follows_since: Time::ZERO,
             tending: Tending::new(lease),
             absences: Absences::default(),
+            measurements: spaces::Measurements::default(),
             settings: Settings::default(),
             handover: Handover::NotStarted,
             is_spare: false,

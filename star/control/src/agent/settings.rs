@@ -96,6 +96,8 @@ impl Agent {
         let alive = &without_witnesses(state, alive);
         let placement = self.absences.update(now, self.config.lease.ttl, (state, wanted.replicas), alive);
         let adds_no_members = adds_no_members || placement.adds_no_members;
-        (wanted, Placement { keeps_surplus, adds_no_members, ..placement })
+        self.measurements.size_bytes = placement.capacities.get(&self.me.id).copied().unwrap_or(0);
+        let spaces = self.measurements.update(now, state, alive);
+        (wanted, Placement { keeps_surplus, adds_no_members, spaces, ..placement })
     }
 }

@@ -218,7 +218,6 @@ fn memberships_spread_over_servers_that_come_and_away_from_those_that_are_draine
             let founding = PlanConfig { initial_servers: 3, ..wanted(stars, Some(replicas)) };
             let start = plan(&cluster(3, stars), &founding, &first).expect("first views");
             let mut state = ClusterState { servers: cluster(6, stars).servers, ..start };
-            let mut moving_most = 0;
             let all = ids(0b11_1111, 6);
             let mut moves = 0;
             // The new ones come; then two are drained.
@@ -236,7 +235,8 @@ fn memberships_spread_over_servers_that_come_and_away_from_those_that_are_draine
                     };
                     let copies = next.stars.iter().map(|view| view.serving().count() + view.leaving.len()).min();
                     assert!(copies >= Some(replicas), "a star has fewer copies than it should: {next:?}");
-                    moving_most = moving_most.max(next.stars.iter().filter(|view| !view.is_settled()).count());
+                    let incoming = all.iter().map(|id| transfers::incoming(&next, *id, &all)).max();
+                    assert!(incoming <= Some(transfers::INCOMING_MAX), "a server receives too many stars: {next:?}");
                     moves += 1;
                     assert!(moves < 3000, "it never rests");
                     state = next;
@@ -249,7 +249,6 @@ fn memberships_spread_over_servers_that_come_and_away_from_those_that_are_draine
                 let strays = state.stars.iter().flat_map(|view| &view.members).any(|id| !able.contains(id));
                 assert!(!strays, "who is drained is in no view: {case}");
             }
-            assert!(moving_most <= moves::MOVING_STARS_MAX, "{moving_most} stars move at once");
             assert!(removed(&state, ServerId(0), false).expect("it is in no view").is_some());
             assert!(matches!(removed(&state, ServerId(1), false), Err(CannotRemove::InViews(_))) || stars == 1);
         }

@@ -6,12 +6,8 @@ use std::collections::BTreeSet;
 use star_core::ids::{Epoch, ServerId, StarId};
 
 use super::{
-    Goal, ask_to_leave, chronicled, leaderships,
-    leave::stops,
-    machines,
-    moves::{is_moving, may_move},
-    named,
-    reach::reaches_all_that_stay,
+    Goal, ask_to_leave, chronicled, leaderships, leave::stops, machines, moves::is_moving, named,
+    reach::reaches_all_that_stay, transfers::may_begin,
 };
 use crate::view::ClusterState;
 
@@ -38,11 +34,7 @@ pub(super) fn add_learners(state: &mut ClusterState, goal: &Goal<'_>, alive: &BT
         if machines(state, active.iter().copied()) >= wanted || !view.holders().any(|id| alive.contains(&id)) {
             continue;
         }
-        let room = match wanted.checked_sub(has) {
-            Some(lacking) if lacking > 0 => lacking,
-            _ if may_move(state, star, alive) => 1,
-            _ => continue,
-        };
+        let lacking = wanted.saturating_sub(has);
         let loads = placement.loads(state);
         let former = placement.former_members(state, view, *replicas);
         let present: BTreeSet<ServerId> = named(view).collect();
@@ -51,11 +43,17 @@ pub(super) fn add_learners(state: &mut ClusterState, goal: &Goal<'_>, alive: &BT
             |id: &ServerId| takes_replicas(state, *id) && is_alone(*id) && reaches_all_that_stay(state, view, *id);
         let mut candidates: Vec<ServerId> = alive.difference(&present).copied().filter(fits).collect();
         candidates.retain(|id| view.learners.iter().all(|learner| state.reach(*learner, *id)));
+        candidates.retain(|id| goal.has_space(state, view, *id));
         let mut learners: Vec<ServerId> = Vec::new();
-        while learners.len() < room {
+        while learners.len() < lacking.max(1) {
             let planned = [active.as_slice(), &learners].concat();
             let rank = |id: &ServerId| (zones.count(&planned, *id), !former.contains(id), loads.of_taker(*id), *id);
             let Some(learner) = candidates.iter().copied().min_by_key(rank) else { break };
+            // The star waits for the best server. With another one, it would move again.
+            let is_busy = lacking == 0 && !may_begin(state, view, learner, goal, alive);
+            if is_busy || placement.spaces.unmeasured.contains(&learner) {
+                break;
+            }
             learners.push(learner);
             candidates.retain(|id| state.reach(learner, *id) && !state.share_machine(learner, *id));
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::ids::{ServerId, StarId};
 
-use super::{join::takes_replicas, machines, named, places, reach::reaches_all_that_stay};
+use super::{fit::Spaces, join::takes_replicas, machines, named, places, reach::reaches_all_that_stay};
 use crate::view::{ClusterState, Past, Standing, View};
 
 /// The planner's further input. The default replaces absent members at once, and treats all servers as equal.
@@ -23,6 +23,8 @@ pub struct Placement {
     pub(crate) adds_no_members: bool,
     /// The servers for which even a star with only one copy left waits, as the operator has chosen.
     pub(crate) no_copy: BTreeSet<ServerId>,
+    /// The sizes of the stars, and the free space of the servers.
+    pub(crate) spaces: Spaces,
 }
 
 impl Placement {
@@ -91,7 +93,7 @@ impl Placement {
     }
 }
 
-fn is_draining(state: &ClusterState, id: ServerId) -> bool {
+pub(super) fn is_draining(state: &ClusterState, id: ServerId) -> bool {
     state.server(id).is_some_and(|server| server.standing == Standing::Draining)
 }
 
@@ -105,6 +107,7 @@ pub(super) fn record_former_members(before: &ClusterState, next: &mut ClusterSta
 /// The number of each server's stars, relative to its size. The results are only for comparing with each other.
 ///
 /// Stars are apportioned as by the method of Sainte-Laguë, which favours neither small nor large servers.
+#[derive(Clone)]
 pub(super) struct Loads<'p> {
     places: BTreeMap<ServerId, usize>,
     capacities: &'p BTreeMap<ServerId, u64>,
@@ -113,8 +116,31 @@ pub(super) struct Loads<'p> {
 impl Loads<'_> {
     /// Returns a server's load after a change by so many quarters of a star.
     fn with_quarters(&self, id: ServerId, change: isize) -> u128 {
-        let quarters = (4 * self.places.get(&id).copied().unwrap_or(0)).saturating_add_signed(change);
+        let quarters = (4 * self.stars(id)).saturating_add_signed(change);
         ((quarters as u128) << 96) / u128::from(self.capacities.get(&id).copied().unwrap_or(1).max(1))
+    }
+
+    /// Counts the stars of a server.
+    pub(super) fn stars(&self, id: ServerId) -> usize {
+        self.places.get(&id).copied().unwrap_or(0)
+    }
+
+    /// Gives a server more or fewer stars.
+    pub(super) fn change(&mut self, id: ServerId, stars: isize) {
+        self.places.insert(id, self.stars(id).saturating_add_signed(stars));
+    }
+
+    /// Returns the loads after balancing, if any of `servers` could take any star from any other.
+    pub(super) fn balanced(&self, servers: &[ServerId]) -> Self {
+        let mut loads = self.clone();
+        while let Some(giver) = servers.iter().copied().max_by_key(|id| loads.of_giver(*id))
+            && let Some(taker) = servers.iter().copied().min_by_key(|id| loads.of_taker(*id))
+            && loads.is_uneven(giver, taker)
+        {
+            loads.change(giver, -1);
+            loads.change(taker, 1);
+        }
+        loads
     }
 
     /// Ranks servers for a further star: the lowest gets it.

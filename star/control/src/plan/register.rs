@@ -206,7 +206,11 @@ pub fn reported(state: &ClusterState, me: ServerId, unreachable: &BTreeSet<Serve
 pub fn can_do_without(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> bool {
     let servers = state.data_servers().filter(|one| one.standing == Standing::Active);
     let well = servers.clone().filter(|one| one.id != me && alive.contains(&one.id) && !state.is_ailing(one.id));
-    let well = well.count();
+    // A server that is being drained still serves the stars that it has not left.
+    let is_source =
+        |one: &&ServerRecord| one.standing == Standing::Draining && state.stars.iter().any(|view| view.serves(one.id));
+    let sources = state.servers.iter().filter(is_source).map(|one| one.id);
+    let well = well.count() + sources.filter(|id| *id != me && alive.contains(id) && !state.is_ailing(*id)).count();
     well > 0 && 2 * well >= servers.count()
 }
 

@@ -1,0 +1,70 @@
+//! Turns the servers' published measurements into the planner's input, and waits briefly for those of servers that have just started.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use star_core::{
+    ids::{Incarnation, ServerId},
+    space::Space,
+    time::Time,
+};
+
+use super::Agent;
+use crate::{
+    plan::{MoveBug, SPACE_LEVEL, Spaces},
+    view::ClusterState,
+};
+
+/// How long a server gets no star because its measurement is missing. One that is embedded in another program may never publish any.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Measurements {
+    /// By the servers' names. `None` if space does not count.
+    published: Option<BTreeMap<String, Space>>,
+    /// When each running incarnation was first seen without a measurement.
+    missing_since: BTreeMap<(ServerId, Incarnation), Time>,
+    bug: Option<MoveBug>,
+    /// This server's size in the latest plan; 0 if sizes did not count.
+    pub(super) size_bytes: u64,
+}
+
+impl Measurements {
+    /// Returns the planner's input.
+    pub(super) fn update(&mut self, now: Time, state: &ClusterState, alive: &BTreeSet<ServerId>) -> Spaces {
+        let mut spaces =
+            self.published.as_ref().map(|published| Spaces::new(state, alive, published)).unwrap_or_default();
+        spaces.bug = self.bug;
+        let running = alive.iter().filter_map(|id| state.server(*id)).filter(|_| self.published.is_some());
+        let missing = running.filter(|server| server.level >= SPACE_LEVEL && !spaces.is_known(server.id));
+        let since = |key| (key, self.missing_since.get(&key).copied().unwrap_or(now));
+        self.missing_since = missing.map(|server| since((server.id, server.incarnation))).collect();
+        let awaited = self.missing_since.iter().filter(|(_, since)| now.since(**since) < MEASUREMENT_TIMEOUT);
+        spaces.unmeasured = awaited.map(|((id, _), _)| *id).collect();
+        spaces
+    }
+}
+
+impl Agent {
+    /// Makes the planner admit moves by these measurements, which are by the servers' names.
+    #[doc(hidden)]
+    pub fn set_spaces(&mut self, spaces: Option<BTreeMap<String, Space>>) {
+        if spaces != self.measurements.published {
+            self.measurements.published = spaces;
+            self.tending.plan_again();
+        }
+    }
+
+    /// Plants a bug, so that a test can show that it is detected.
+    #[doc(hidden)]
+    pub fn plant_move_bug(&mut self, bug: Option<MoveBug>) {
+        self.measurements.bug = bug;
+    }
+
+    /// Returns this server's size in the latest plan; 0 if sizes did not count.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.measurements.size_bytes
+    }
+}

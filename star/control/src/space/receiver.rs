@@ -1,0 +1,121 @@
+//! What a server learns from its own copies: how fast they are, and which stars keep filling it although their sizes seem to fit.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use star_core::{
+    ids::StarId,
+    space::{CopyRole, Space},
+    time::Time,
+};
+use tracing::warn;
+
+/// The wait after the second copy of a star that did not fit. It doubles with each further one, up to about a day.
+///
+/// The first needs no wait: usually the measurements were outdated, and the new ones keep the star away until it fits.
+const BACKOFF: Duration = Duration::from_mins(10);
+const DOUBLINGS_MAX: u32 = 7;
+
+/// The rate is a moving average over about this many measurements.
+const RATE_SAMPLES: u64 = 16;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Failures {
+    count: u32,
+    /// Whether the present copy has run out of space.
+    is_failing: bool,
+    retry_at: Time,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Receiver {
+    failures: BTreeMap<StarId, Failures>,
+    /// The previous measurement: its time, and the bytes of each arriving copy.
+    measured_at: Time,
+    arriving: BTreeMap<StarId, u64>,
+    bytes_per_second: Option<u64>,
+}
+
+impl Receiver {
+    /// Adds the postponed stars to a measurement, and replaces its rate limit by the actual rate.
+    pub(super) fn update(&mut self, now: Time, space: &mut Space, is_overcommitted: bool) {
+        let arriving = space.copies.iter().filter(|copy| copy.role == CopyRole::Arriving);
+        let arriving: BTreeMap<StarId, u64> = arriving.map(|copy| (copy.star, copy.size.bytes)).collect();
+        self.count_failures(now, space, &arriving, is_overcommitted);
+        space.postponed = self.failures.iter().filter(|(_, one)| now < one.retry_at).map(|(star, _)| *star).collect();
+
+        let gains = arriving.iter().filter_map(|(star, bytes)| Some(bytes.saturating_sub(*self.arriving.get(star)?)));
+        let millis = now.since(self.measured_at).as_millis() as u64;
+        if let Some(rate) = gains.reduce(u64::saturating_add).and_then(|bytes| (bytes * 1000).checked_div(millis)) {
+            // Without a limit, the first sample is the best guess.
+            let before = self.bytes_per_second.or(Some(space.bytes_per_second).filter(|limit| *limit > 0));
+            self.bytes_per_second = Some((before.unwrap_or(rate) * (RATE_SAMPLES - 1) + rate) / RATE_SAMPLES);
+        }
+        space.bytes_per_second = self.bytes_per_second.unwrap_or(space.bytes_per_second);
+        self.measured_at = now;
+        self.arriving = arriving;
+    }
+
+    fn count_failures(&mut self, now: Time, space: &Space, arriving: &BTreeMap<StarId, u64>, is_overcommitted: bool) {
+        self.failures.retain(|star, _| space.copy(*star).is_none_or(|copy| copy.role != CopyRole::Complete));
+        for star in arriving.keys() {
+            self.failures.entry(*star).or_default().is_failing = is_overcommitted;
+        }
+        for (star, failures) in &mut self.failures {
+            // A copy that has become a joining member's is outdated, and was not cancelled.
+            let is_cancelled = space.copy(*star).is_none_or(|copy| copy.role == CopyRole::Abandoned);
+            if !is_cancelled || !std::mem::take(&mut failures.is_failing) {
+                continue;
+            }
+            failures.count += 1;
+            let wait = failures.count.checked_sub(2).map(|doublings| BACKOFF * (1 << doublings.min(DOUBLINGS_MAX)));
+            failures.retry_at = now + wait.unwrap_or_default();
+            warn!(%star, "the copy of a star was cancelled, because it does not fit: give this server more space");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::space::{Amount, StarCopy};
+
+    use super::*;
+
+    fn measure(receiver: &mut Receiver, second: u64, (role, bytes): (CopyRole, u64), is_overcommitted: bool) -> Space {
+        let copy = StarCopy { star: StarId(3), role, size: Amount { bytes, ..Amount::default() } };
+        let mut space = Space { copies: vec![copy], bytes_per_second: 1000, ..Space::default() };
+        receiver.update(Time::ZERO + Duration::from_secs(second), &mut space, is_overcommitted);
+        space
+    }
+
+    #[test]
+    fn a_star_that_keeps_filling_the_server_is_tried_ever_more_rarely() {
+        let mut receiver = Receiver::default();
+        let mut attempts = Vec::new();
+        for minute in 0..200 {
+            if measure(&mut receiver, minute * 60, (CopyRole::Abandoned, 1), false).postponed.is_empty() {
+                attempts.push(minute);
+                measure(&mut receiver, minute * 60 + 1, (CopyRole::Arriving, 1), true);
+            }
+        }
+        assert_eq!(attempts, [0, 1, 12, 33, 74, 155]);
+    }
+
+    #[test]
+    fn a_copy_that_ends_for_another_reason_is_not_postponed() {
+        let mut receiver = Receiver::default();
+        for second in 0..10 {
+            measure(&mut receiver, 2 * second, (CopyRole::Arriving, 1), false);
+            assert_eq!(measure(&mut receiver, 2 * second + 1, (CopyRole::Abandoned, 1), false).postponed, []);
+        }
+    }
+
+    #[test]
+    fn the_rate_begins_at_the_limit_and_approaches_the_actual_one() {
+        let mut receiver = Receiver::default();
+        let mut rate =
+            |second| measure(&mut receiver, second, (CopyRole::Arriving, second * 400), false).bytes_per_second;
+        let rates: Vec<u64> = (0..100).map(&mut rate).collect();
+        assert_eq!(rates[0], 1000);
+        assert!((390..=410).contains(&rates[99]), "{rates:?}");
+    }
+}
