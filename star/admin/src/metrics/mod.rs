@@ -38,6 +38,7 @@ pub(super) async fn respond(state: &State) -> Response {
         let cluster = state.cluster().await;
         add_cluster(&mut out, &cluster, config);
         let (storage, known_buckets) = tokio::join!(state.storage(&cluster), state.buckets(&cluster));
+        add_moves(&mut out, &storage.moves);
         if let Some(known) = &*known_buckets {
             buckets::add(&mut out, known);
         }
@@ -129,6 +130,14 @@ fn add_requests(out: &mut Exposition, prefix: &str, metrics: &RequestMetrics) {
             out.add_with(&name("request_errors_total"), "Failed requests.", &[op, ("code", code)], count);
         }
     }
+}
+
+fn add_moves(out: &mut Exposition, moves: &status::moves::Moves) {
+    let waiting: usize = moves.waiting.iter().map(|waiting| waiting.stars.len()).sum();
+    let seconds = moves.remaining_seconds.unwrap_or(0);
+    out.add("star_cluster_move_remaining_bytes", "What is left to copy between servers.", moves.remaining_bytes);
+    out.add("star_cluster_move_remaining_seconds", "An estimate of the time for that.", seconds);
+    out.add("star_cluster_moves_without_space", "Moves of stars that do not fit on their receivers.", waiting);
 }
 
 fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {

@@ -8,6 +8,7 @@ mod health;
 #[doc(hidden)]
 pub mod key_index;
 pub mod memory;
+pub mod moves;
 #[doc(hidden)]
 pub mod next_step;
 mod request;

@@ -19,6 +19,7 @@ use super::{
     ClusterStatus,
     capacity::{Capacity, Machine},
     full_stores::FullStores,
+    moves::Moves,
     newest,
 };
 use crate::format;
@@ -46,6 +47,8 @@ pub struct Storage {
     #[serde(skip)]
     pub disks_of_threads: BTreeMap<String, Vec<DiskStatus>>,
     waits: Vec<Wait>,
+    /// What is left to move between servers.
+    pub moves: Moves,
     /// By the names of the write threads.
     moved: BTreeMap<String, Vec<MovedStar>>,
     /// By the names of the write threads.
@@ -91,6 +94,7 @@ impl Storage {
             }
         }
         storage.waits = waits.into_values().collect();
+        storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
         for star in &cluster.stars {
             let staying = star.members.iter().filter(|name| !star.leaving.contains(name));
             for machine in staying.map(|name| machine_of(name)).collect::<BTreeSet<_>>() {
@@ -147,6 +151,10 @@ impl Storage {
                     .servers
                     .first()
                     .and_then(|name| disk_advice(self.disks.get(machine_of(name))?, &problem.cause)),
+                ProblemKind::Joining if self.moves.copies == 0 => {
+                    let waiting = self.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
+                    waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
+                }
                 _ => None,
             };
             let Some(action) = action else { continue };
@@ -163,6 +171,7 @@ impl Storage {
         lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().map(wait_line));
+        lines.extend(self.moves.progress().into_iter().chain(self.moves.waiting.iter().map(ToString::to_string)));
         for (name, disks) in &self.disks {
             lines.extend(space_line(name, disks));
             let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
@@ -274,7 +283,7 @@ fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, no_copy, .. }: 
     )
 }
 
-fn star_list(stars: &[StarId]) -> String {
+pub(super) fn star_list(stars: &[StarId]) -> String {
     match stars {
         [star] => format!("star {star}"),
         _ if stars.len() > LISTED_STARS_MAX => format!("{} stars", stars.len()),

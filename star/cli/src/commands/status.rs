@@ -43,7 +43,7 @@ Server states:
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
-settings that differ from the cluster's, what waits for an absent server,
+settings that differ from the cluster's, what waits for an absent server, what is left to move, the moves that do not fit,
 where each server's memory is, and the S3 buckets that are public or have a quota.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";

@@ -28,7 +28,8 @@ use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output, settings, status,
+    output, settings,
+    status::{self, moves::Moves},
 };
 
 const EXAMPLES: &str = "\
@@ -246,7 +247,14 @@ async fn drain(
         }
     })
     .await?;
-    let Some(timeout) = wait else { return done(global, name, standing, false) };
+    let Some(timeout) = wait else {
+        // The drain may have caused an election. It has begun all the same.
+        if let (Standing::Draining, Ok((_, state))) = (standing, state(&plane).await) {
+            let moves = moves(config, &state, &cluster_status(config, &state).await).await;
+            moves.waiting.iter().for_each(|waiting| output::note(waiting.to_string()));
+        }
+        return done(global, name, standing, false);
+    };
     let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
     let mut last_progress: Vec<String> = Vec::new();
     let mut reported = BTreeSet::new();
@@ -272,7 +280,7 @@ async fn drain(
             return done(global, name, standing, true);
         }
         if left == 0 && vote == Vote::None {
-            warn_of_few_copies(replicas.unwrap_or(0), &state);
+            warn_of_few_copies(replicas, &state);
             return done(global, name, standing, true);
         }
         let role = if left == 0 {
@@ -285,7 +293,9 @@ async fn drain(
         }
         if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
             let cluster = cluster_status(config, &state).await;
-            let progress: Vec<String> = cluster.arriving.iter().map(ToString::to_string).collect();
+            let moves = moves(config, &state, &cluster).await;
+            let mut progress: Vec<String> = cluster.arriving.iter().map(ToString::to_string).collect();
+            progress.extend(moves.progress().into_iter().chain(moves.waiting.iter().map(ToString::to_string)));
             progress.iter().filter(|line| !last_progress.contains(line)).for_each(output::note);
             last_progress = progress;
             for problem in cluster.assess().problems.iter().filter(|problem| blocks_drain(problem)) {
@@ -297,7 +307,11 @@ async fn drain(
         }
         if Clock.now() >= ends {
             let mut why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
-            for problem in cluster_status(config, &state).await.assess().problems {
+            let cluster = cluster_status(config, &state).await;
+            for waiting in moves(config, &state, &cluster).await.waiting {
+                why = format!("{why}\n  {waiting}");
+            }
+            for problem in cluster.assess().problems {
                 why = format!("{why}\n  {problem}");
             }
             return Err(
@@ -326,7 +340,9 @@ async fn drain_progress(
 }
 
 /// Warns if a drain has ended although no server took over, because too few can.
-fn warn_of_few_copies(replicas: usize, state: &ClusterState) {
+fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
+    let active = state.present().filter(|server| server.machine.is_empty() && server.standing.is_active());
+    let replicas = replicas.unwrap_or_else(|| active.count());
     let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
     if copies < replicas {
         output::note(format!(
@@ -345,6 +361,11 @@ async fn cluster_status(config: &Config, state: &ClusterState) -> status::Cluste
     let there = state.servers.iter().filter(|one| one.standing != Standing::Removed);
     let servers: Vec<_> = there.map(|one| (one.name.clone(), one.addr.clone())).collect();
     status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await
+}
+
+/// Predicts the moves that follow from `state`.
+async fn moves(config: &Config, state: &ClusterState, cluster: &status::ClusterStatus) -> Moves {
+    Moves::of(state, cluster, &status::status_texts(cluster, SHOW_EVERY, &config.admin_credentials()).await)
 }
 
 /// Changes the cluster's document; tries again where somebody else was faster. Returns the server's number.

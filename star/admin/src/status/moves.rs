@@ -1,0 +1,170 @@
+//! The bytes that are left to move between servers, an estimate of the time, and the moves that wait for space.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use serde::Serialize;
+use star_control::{
+    ClusterState, Standing,
+    plan::{Placement, Shortage, forecast},
+};
+use star_core::{ServerId, StarId, status::field, storage::PlacementStatus};
+
+use super::{ClusterStatus, storage::star_list};
+use crate::format;
+
+/// The field `storage.moves` of `star status --json`.
+#[derive(Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct Moves {
+    /// The copies of stars that are in flight or will follow.
+    pub copies: usize,
+    /// Their remaining bytes.
+    pub remaining_bytes: u64,
+    /// The time that the slowest receiver needs; `None` if its rate is not known yet.
+    pub remaining_seconds: Option<u64>,
+    /// The moves that do not fit.
+    pub waiting: Vec<WaitingMoves>,
+}
+
+/// The stars that a server should get, and has no space for.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct WaitingMoves {
+    /// The write thread.
+    pub server: String,
+    /// The stars.
+    pub stars: Vec<StarId>,
+    /// Their size.
+    pub bytes: u64,
+    lacks: Shortage,
+    /// The servers whose drain waits for these moves.
+    draining: BTreeSet<String>,
+}
+
+impl Moves {
+    /// Predicts the moves from `state` on. `texts` is the result of [`super::status_texts`].
+    pub fn of(state: &ClusterState, cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
+        let mut placements = BTreeMap::<ServerId, PlacementStatus>::new();
+        let mut alive = BTreeSet::new();
+        for line in cluster.servers.iter().filter(|line| line.own.as_ref().is_some_and(|own| own.lease_ms > 0)) {
+            let Some(server) = state.server_named(&line.name) else { continue };
+            alive.insert(server.id);
+            let placement: Option<PlacementStatus> =
+                texts.get(&line.name).and_then(|text| field(text, PlacementStatus::FIELD));
+            placements.extend(placement.map(|placement| (server.id, placement)));
+        }
+        let name = |id: ServerId| state.names(std::iter::once(id));
+        let spaces = placements.iter().filter_map(|(id, own)| Some((name(*id), own.space.clone()?))).collect();
+        let replicas = placements.values().map(|own| own.replicas).max().filter(|replicas| *replicas > 0);
+        // Where no server has a drain or a copy in flight, the planner has nothing to do, unless it lacks space.
+        let is_busy = state
+            .stars
+            .iter()
+            .any(|view| !view.is_settled() || view.members.iter().any(|id| draining_machine(state, *id).is_some()));
+
+        let mut moves = Self::default();
+        let mut incoming = BTreeMap::<ServerId, u64>::new();
+        let mut waiting = BTreeMap::<(ServerId, Shortage), WaitingMoves>::new();
+        for one in forecast(state, replicas, &alive, &planner_input(state, &placements, &alive), &spaces) {
+            if let Some(lacks) = one.shortage {
+                let group = waiting.entry((one.receiver, lacks)).or_insert_with(|| WaitingMoves {
+                    server: name(one.receiver),
+                    stars: Vec::new(),
+                    bytes: 0,
+                    lacks,
+                    draining: BTreeSet::new(),
+                });
+                group.stars.push(one.star);
+                group.bytes += one.bytes;
+                let members = &state.stars[usize::from(one.star.0)].members;
+                group.draining.extend(members.iter().filter_map(|id| draining_machine(state, *id)));
+            } else if is_busy {
+                moves.copies += 1;
+                *incoming.entry(one.receiver).or_default() += one.bytes;
+            }
+        }
+        let seconds = |(id, bytes): (&ServerId, &u64)| {
+            let rate = placements.get(id)?.space.as_ref()?.bytes_per_second;
+            (rate > 0).then(|| bytes.div_ceil(rate))
+        };
+        let mut times = incoming.iter().filter(|(_, bytes)| **bytes > 0).map(seconds);
+        moves.remaining_seconds = times.try_fold(0, |longest, time| Some(time?.max(longest)));
+        moves.remaining_bytes = incoming.values().sum();
+        moves.waiting = waiting.into_values().collect();
+        moves
+    }
+
+    /// Returns the sentence on the moves that proceed, if there are any.
+    pub fn progress(&self) -> Option<String> {
+        let time = self.remaining_seconds.map(|seconds| format!(", about {}", format::uptime(rounded(seconds))));
+        let copies = if self.copies == 1 { "1 copy".to_owned() } else { format!("{} copies", self.copies) };
+        (self.remaining_bytes > 0).then(|| {
+            format!(
+                "left to move: {} in {copies} of stars{}",
+                format::bytes(self.remaining_bytes),
+                time.unwrap_or_default()
+            )
+        })
+    }
+}
+
+/// Rounds an estimate up to whole minutes or hours, once it has several of them.
+fn rounded(seconds: u64) -> Duration {
+    let unit = [3600, 60].into_iter().find(|unit| seconds >= 5 * unit).unwrap_or(1);
+    Duration::from_secs(seconds.next_multiple_of(unit))
+}
+
+fn draining_machine(state: &ClusterState, id: ServerId) -> Option<String> {
+    let server = state.server(id).filter(|server| server.standing == Standing::Draining)?;
+    Some(server.machine_name().to_owned())
+}
+
+/// Returns the sizes and absences by which the servers plan.
+fn planner_input(
+    state: &ClusterState,
+    placements: &BTreeMap<ServerId, PlacementStatus>,
+    alive: &BTreeSet<ServerId>,
+) -> Placement {
+    let mut input = Placement::default();
+    let mut active = alive.iter().filter(|id| state.is_active(**id));
+    if active.all(|id| placements.get(id).is_some_and(|own| own.size_bytes > 0)) {
+        input.capacities = placements.iter().map(|(id, own)| (*id, own.size_bytes)).collect();
+    }
+    let waits = || placements.values().flat_map(|own| &own.waits).filter(|wait| !wait.stars.is_empty());
+    let awaited = state.servers.iter().filter(|server| waits().any(|wait| wait.server == server.machine_name()));
+    input.expected = Some(awaited.map(|server| server.id).collect());
+    input
+}
+
+impl WaitingMoves {
+    /// Returns what the operator can do.
+    pub(super) fn advice(&self) -> String {
+        let server = &self.server;
+        let remedy = match self.lacks {
+            Shortage::Disk => format!("free disk space on {server} or run `star disk add` there"),
+            Shortage::Memory => format!("give {server} more memory or a larger [store] capacity_bytes"),
+            Shortage::Keys => format!("give {server} a larger store or run `star index on`"),
+            Shortage::Postponed => format!("give {server} more space and restart it"),
+        };
+        let undo = self.draining.iter().map(|name| format!("; `star server drain {name} --undo` cancels the drain"));
+        format!("{remedy}, add a server, or delete objects{}", undo.collect::<Vec<_>>().concat())
+    }
+}
+
+impl fmt::Display for WaitingMoves {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self.lacks {
+            Shortage::Disk => "has too little disk space",
+            Shortage::Memory => "has too little memory",
+            Shortage::Keys => "has too little memory for the keys",
+            Shortage::Postponed => "has filled up repeatedly, and tries again later",
+        };
+        let stars = star_list(&self.stars);
+        let bytes = format::bytes(self.bytes);
+        write!(f, "the move of {stars} ({bytes}) to {} waits, as that server {why}: {}", self.server, self.advice())
+    }
+}
