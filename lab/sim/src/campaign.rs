@@ -10,7 +10,7 @@ use crate::{
     star::{SESSIONS_FEW, StarSettings},
     world::{
         Failure, Settings, Summary, Trace, World,
-        settings::{ControlBug, DiskBug, SettingsBug, WitnessBug},
+        settings::{ControlBug, DiskBug, MoveBug, SettingsBug, WitnessBug},
     },
 };
 
@@ -46,6 +46,8 @@ pub struct Campaign {
     pub restart_joins: bool,
     /// Whether a star has fewer replicas than there are servers, often moves, and is dropped by its former members.
     pub moves: bool,
+    /// Whether several stars move at once, and one server has space for few of them.
+    pub parallel_moves: bool,
     /// Whether the servers' files have different values of `replicas`, and an operator changes the cluster's.
     pub settings: bool,
     /// Whether there is one more server, which is a witness.
@@ -123,6 +125,8 @@ pub enum Bug {
     Settings(SettingsBug),
     /// In the treatment of a witness.
     Witness(WitnessBug),
+    /// In the planning of moves.
+    Move(MoveBug),
 }
 
 impl Bug {
@@ -135,6 +139,7 @@ impl Bug {
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
         let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
+        let agents = agents.chain(MoveBug::ALL.map(Self::Move));
         protocol.chain(agents).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -160,6 +165,7 @@ impl Bug {
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
+            Self::Move(bug) => format!("{bug:?}"),
             Self::Index(bug) => format!("{bug:?}"),
             Self::Settings(bug) => format!("{bug:?}"),
             Self::Witness(bug) => format!("{bug:?}"),
@@ -243,11 +249,14 @@ impl Campaign {
         if self.restart_joins {
             subject.join_timeout = std::time::Duration::from_millis(random.between(20, 200));
         }
-        if self.moves {
+        if self.moves || self.parallel_moves {
             settings = settings.with_moves(&mut random);
             let mut policy = DropPolicy::new(settings.replicas);
             policy.grace = std::time::Duration::from_millis(random.between(100, 600));
             subject.drop_policy = Some(policy);
+        }
+        if self.parallel_moves {
+            settings = settings.with_parallel_moves(&mut random);
         }
         if self.settings {
             settings = settings.with_differing_files(&mut random);
@@ -255,6 +264,7 @@ impl Campaign {
         match self.bug {
             Some(Bug::Settings(bug)) => settings.settings_bug = Some(bug),
             Some(Bug::Witness(bug)) => settings.witness_bug = Some(bug),
+            Some(Bug::Move(bug)) => settings.move_bug = Some(bug),
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
@@ -316,6 +326,7 @@ impl Campaign {
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),
+            (self.parallel_moves, " --parallel-moves"),
             (self.settings, " --settings"),
             (self.witness, " --witness"),
             (self.disaster, " --disaster"),

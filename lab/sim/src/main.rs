@@ -39,6 +39,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --late          some messages arrive out of order, as after a broken connection
   --restart-joins joins have so short a timeout that they often start again
   --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
+  --parallel-moves  several stars move at once, and one server has space for few of them
   --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
   --witness       one more server is a witness, which must never get a star or count as a copy
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
@@ -152,6 +153,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--objects" => options.campaign.objects = true,
             "--cold-keys" => options.campaign.cold_keys = true,
             "--mixed" => options.campaign.mixed = true,
+            "--parallel-moves" => options.campaign.parallel_moves = true,
             "--moves" => options.campaign.moves = true,
             "--settings" => options.campaign.settings = true,
             "--witness" => options.campaign.witness = true,

@@ -7,7 +7,7 @@ use star_protocol::{
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
-    world::settings::{ControlBug as Control, DiskBug as Disk, SettingsBug, WitnessBug},
+    world::settings::{ControlBug as Control, DiskBug as Disk, MoveBug, SettingsBug, WitnessBug},
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
@@ -151,6 +151,14 @@ const WITH_WITNESS: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Witness(WitnessBug::WitnessCountedAsCopy), Mode::Links, "a witness is no copy", 200),
 ];
 
+/// The bugs of parallel moves.
+const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
+    (Bug::Move(MoveBug::SpaceIgnored), Mode::Links, "a move fits", 20),
+    (Bug::Move(MoveBug::PendingCopiesIgnored), Mode::Churn, "a move fits", 100),
+    (Bug::Move(MoveBug::TwoMembersLeave), Mode::Links, "no move lowers the number of copies", 20),
+    (Bug::Move(MoveBug::ReceiverUnbounded), Mode::Links, "a server receives few stars at once", 60),
+];
+
 /// `star_protocol::journal` has a script for each.
 const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::UnconfirmedMemberIgnored,
@@ -256,6 +264,11 @@ fn each_planted_bug_of_the_witness_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_moves_is_found_by_its_check() {
+    are_found(&WITH_PARALLEL_MOVES, Campaign { parallel_moves: true, ..Campaign::default() });
+}
+
+#[test]
 fn every_bug_is_stated() {
     let stated: Vec<Bug> = STATED
         .iter()
@@ -269,6 +282,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_COLD_KEYS)
         .chain(&WITH_SETTINGS)
         .chain(&WITH_WITNESS)
+        .chain(&WITH_PARALLEL_MOVES)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))

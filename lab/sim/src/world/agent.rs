@@ -73,6 +73,7 @@ impl Steward {
         }
         agent.plant_settings_bug(settings.settings_bug);
         agent.plant_witness_bug(settings.witness_bug);
+        agent.plant_move_bug(settings.move_bug);
         agent.know_store(store);
         agent.plant(settings.control_bug);
         Self { agent, follower, began: now, look: (Time::ZERO, 0), follows: None }
@@ -158,6 +159,8 @@ impl<S: Subject> World<S> {
         let (now, life, word) = (self.server_clock(id), self.server(id).life, self.word(id));
         if let Some(policy) = self.placement_policy() {
             self.server(id).steward.agent.set_placement(policy);
+            let spaces = self.spaces();
+            self.server(id).steward.agent.set_spaces(spaces);
         }
         let server = self.server(id);
         let began = server.steward.began;
@@ -340,6 +343,7 @@ impl<S: Subject> World<S> {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
             self.check_replicas(by, &before.1)?;
             self.check_witness(by, &before.1)?;
+            self.check_moves(by, &before.1)?;
             self.check_recovery(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);
         }

@@ -14,6 +14,7 @@ mod end;
 pub mod faults;
 mod foundations;
 mod loss;
+mod moves;
 mod network;
 mod objects;
 mod parcel;

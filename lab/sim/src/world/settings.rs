@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-pub use star_control::agent::{Bug as ControlBug, SettingsBug, WitnessBug};
 use star_control::{LeaseConfig, PlanConfig};
+pub use star_control::{
+    agent::{Bug as ControlBug, SettingsBug, WitnessBug},
+    plan::MoveBug,
+};
 use star_core::ids::ServerId;
 
 use super::faults::FaultKind;
@@ -82,6 +85,10 @@ pub struct Settings {
     pub disasters: u64,
     /// The settings of the option `--moves`.
     pub moves: Option<MoveSettings>,
+    /// With `--parallel-moves`: for how many stars the last server has space.
+    pub stars_of_last_server: Option<u64>,
+    /// A planted bug in the planning of moves.
+    pub move_bug: Option<MoveBug>,
     /// The clients of objects with chunks and lifetimes, if there are any. Servers have wall clocks only then.
     pub objects: Option<ObjectSettings>,
     /// A mistake of the disks' keepers, put in on purpose.
@@ -249,6 +256,8 @@ impl Settings {
             hides_log_ends: false,
             disasters: 0,
             moves: None,
+            stars_of_last_server: None,
+            move_bug: None,
             objects: None,
             disk_bug: None,
             control_bug: None,
