@@ -50,14 +50,14 @@ fn wait_for_sizes(place: &Place, bytes: usize) {
 
 #[test]
 fn new_servers_copy_at_the_same_time_and_the_status_shows_what_is_left() {
-    const OBJECTS: usize = 40;
+    const OBJECTS: usize = 160;
     let place = Place::new(1).with_cluster("replicas = 1").without_journals();
     let mut running = Cluster::serve(&place);
     fill(&place, OBJECTS);
     wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
-    // At this rate no copy ends during the test.
+    // At this rate each copy takes a minute.
     for name in ["x", "y", "z"] {
-        running.add(name, &free_addr(), &["--set", "replication.copy_bytes_per_second=1024"]);
+        running.add(name, &free_addr(), &["--set", "replication.copy_bytes_per_second=65536"]);
     }
     write_until(&place, "three servers copy", |status| BTreeSet::from_iter(names(status, "learners")).len() == 3);
     write_until(&place, "the status has an estimate", |status| {
@@ -120,7 +120,7 @@ fn fill_the_disk_of_a_receiver() {
     let directory = format!("journal.directory={}", disk.join("journals").display());
     let addr = free_addr();
     let objects = || own_status(&addr)["store"]["objects"].as_u64();
-    running.add("x", &addr, &["--set", &directory, "--set", "replication.copy_bytes_per_second=1024"]);
+    running.add("x", &addr, &["--set", &directory, "--set", "replication.copy_bytes_per_second=65536"]);
     wait_until("the drain begins", || place.run(&["server", "drain", "a", "--no-wait"]).code == Some(0));
     write_until(&place, "x has a part of the star", |_| objects() > Some(0));
 
