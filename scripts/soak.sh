@@ -102,6 +102,11 @@ ageing_test() {
         scripts/python.sh test "${AGEING_PROGRAM:-$target/release/star}" -m soak -k test_ageing --capture=no
 }
 
+# PEER names a program of another release, whose time is then compared.
+growth_test() {
+    "$cargo" build --quiet --workspace --tests && scripts/measure-growth.py "$target/debug/star" ${PEER:+--peer "$PEER"}
+}
+
 alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
@@ -137,6 +142,7 @@ sim/churn/joins simulate 400 --mode churn --restart-joins --objects
 sim/kills/joins simulate 400 --mode kills --restart-joins
 sim/churn/moves simulate 400 --mode churn --moves --objects
 sim/kills/moves simulate 400 --mode kills --moves
+sim/churn/parallel-moves simulate 400 --mode churn --parallel-moves
 sim/churn/settings simulate 400 --mode churn --settings --moves
 sim/kills/witness simulate 400 --mode kills --witness
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
@@ -164,6 +170,7 @@ END
     done
     cat << END
 disks disk_tests
+disks/growth growth_test
 ageing ageing_test
 fuzz submake fuzz FUZZ_SECONDS=$((15 * scale))
 sanitize submake sanitize

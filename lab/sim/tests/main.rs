@@ -5,6 +5,7 @@ mod craq;
 mod disaster;
 mod index_rules;
 mod mixed;
+mod moves;
 mod object_rules;
 mod objects;
 mod planted;

@@ -26,6 +26,7 @@ mod locate;
 mod manual;
 mod manual_servers;
 mod model;
+mod moves;
 mod next_step;
 mod owners;
 mod pause_points;
