@@ -38,7 +38,17 @@ impl Default for ClusterSection {
 
 impl From<ClusterConfig> for ClusterSection {
     fn from(config: ClusterConfig) -> Self {
-        let ClusterConfig { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, stars_setting: _ } = config;
+        let ClusterConfig {
+            name,
+            servers,
+            zones,
+            witnesses,
+            listen,
+            stars,
+            replicas,
+            keys_directory,
+            stars_setting: _,
+        } = config;
         let entry = |ServerInfo { name, addr }| {
             let zone = zones.get(&name).cloned().unwrap_or_default();
             let witness = witnesses.contains(&name);

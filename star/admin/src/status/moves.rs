@@ -51,7 +51,7 @@ impl Moves {
         let mut placements = BTreeMap::<ServerId, PlacementStatus>::new();
         let mut alive = BTreeSet::new();
         for line in cluster.servers.iter().filter(|line| line.own.as_ref().is_some_and(|own| own.lease_ms > 0)) {
-            let Some(server) = state.server_named(&line.name) else { continue };
+            let Some(server) = state.server_named(&line.name).filter(|server| !server.is_witness()) else { continue };
             alive.insert(server.id);
             let placement: Option<PlacementStatus> =
                 texts.get(&line.name).and_then(|text| field(text, PlacementStatus::FIELD));

@@ -239,7 +239,8 @@ impl Agent {
                 let lives = alive.iter().chain(spared).copied().collect();
                 self.plan(&state, &wanted, &lives, &placement).filter(|_| !is_patient)
             });
-        let has_inputs = !(placement.keeps_surplus || placement.adds_no_members || placement.lacks_capacities);
+        let has_inputs = !(placement.keeps_surplus || placement.adds_no_members || placement.lacks_capacities)
+            && placement.spaces.unmeasured.is_empty();
         let is_final = next.is_none() && !is_patient && (has_inputs || now >= self.tending.knows_others_at);
         self.update_spare(&state, &alive, is_final);
         match next {

@@ -341,7 +341,7 @@ async fn drain_progress(
 
 /// Warns if a drain has ended although no server took over, because too few can.
 fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
-    let active = state.present().filter(|server| server.machine.is_empty() && server.standing.is_active());
+    let active = state.data_servers().filter(|server| server.machine.is_empty() && server.standing.is_active());
     let replicas = replicas.unwrap_or_else(|| active.count());
     let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
     if copies < replicas {

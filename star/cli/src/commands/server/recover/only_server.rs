@@ -31,7 +31,7 @@ pub(super) fn recorded_state(config: &Config, name: &str) -> Result<Option<Clust
     if !is_lost || !has_recoverable_data(&journal) {
         return Ok(None);
     }
-    let recorded = OfflineJournal::new(&journal)?.metadata()?.cluster;
+    let recorded = OfflineJournal::with_disks(&journal, &config.journal.data_directories)?.metadata()?.cluster;
     Ok(recorded.filter(|state| state.present().all(|record| record.machine_name() == name)))
 }
 
