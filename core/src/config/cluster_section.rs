@@ -32,7 +32,8 @@ struct ServerEntry {
 
 impl Default for ClusterSection {
     fn default() -> Self {
-        Self { stars: None, ..ClusterConfig::default().into() }
+        let defaults = Self::from(ClusterConfig::default());
+        Self { stars: None, ..defaults }
     }
 }
 

@@ -71,7 +71,7 @@ impl Asker {
             Self::Client(token) if value.len() < OWNED_BYTES_MIN => effects.reply(token, body, &value),
             Self::Client(token) => effects.reply_owned(token, body, vec![value], permit),
             Self::Part { gather, index } => {
-                gathers.answer(effects, (gather, index), body, value.into(), permit.is_some())
+                gathers.answer(effects, (gather, index), body, value.into(), permit.is_some());
             }
         }
     }

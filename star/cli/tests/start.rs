@@ -73,7 +73,7 @@ fn restart_with_space_for_one_store() {
         place.remove_log("a");
         running.start("a", &[]);
         wait_until("the server waits", || place.log("a").contains("to unmap the previous store"));
-        assert!(*held.expect("an object") == [1; 100_000]);
+        assert!(*held.expect("an object") == *vec![1; 100_000]);
         running.wait_until_up();
     }
 }

@@ -48,7 +48,7 @@ fn the_first_views_wait_for_all_others_and_leave_the_witness_out() {
 fn a_witness_replaces_no_dead_server_even_with_consent_to_a_loss() {
     let state = site("0* 1");
     let next = plan(&state, &wanted(1, None), &ids([0, 2])).expect("a plan");
-    assert_eq!(Vec::from_iter(named(&next.stars[0])), [ServerId(0)]);
+    assert_eq!(named(&next.stars[0]).collect::<Vec<_>>(), [ServerId(0)]);
     assert_eq!(plan(&state, &wanted(1, None), &ids([2])), None);
     assert_eq!(given_up(&state, None, &ids([2])), None);
 }

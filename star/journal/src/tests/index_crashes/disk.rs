@@ -141,7 +141,7 @@ impl Disk {
                 Node::Directory { changes, durable } => *durable = changes.len(),
             },
             Operation::CreateDirectory(path) => {
-                _ = self.create(path, Node::Directory { changes: Vec::new(), durable: 0 })
+                _ = self.create(path, Node::Directory { changes: Vec::new(), durable: 0 });
             }
             Operation::Rename(from, to) => {
                 assert_eq!(from.parent(), to.parent());
