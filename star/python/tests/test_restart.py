@@ -55,14 +55,14 @@ def test_workers_unmap_a_retired_store_without_a_further_call(tmp_path: Path) ->
         assert held[0] is not None and held[0].in_place
 
         def check_and_drop(*_: object) -> None:
-            if bytes(held.pop()) != VALUE:
+            if bytes(held.pop() or b"") != VALUE:
                 os._exit(1)
 
         holder = fork(lambda: signal.signal(signal.SIGUSR1, check_and_drop))
         assert all(uses_store(pid, tmp_path) for pid in [*idle, holder])
         cluster.stop()
         wait_until(lambda: not any(uses_store(pid, tmp_path) for pid in idle))
-        assert uses_store(holder, tmp_path) and bytes(held.pop()) == VALUE
+        assert uses_store(holder, tmp_path) and bytes(held.pop() or b"") == VALUE
         wait_until(lambda: not uses_store(os.getpid(), tmp_path))
         os.kill(holder, signal.SIGUSR1)
         wait_until(lambda: not uses_store(holder, tmp_path))
