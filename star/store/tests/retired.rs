@@ -59,6 +59,7 @@ fn held_objects_stay_valid_and_the_last_one_frees_the_store() {
         retire(store);
         wait_for_a_poll();
         assert_eq!(reader.get(&Key::new(key), &mut Vec::new()), Answer::Ask(Reason::Moved));
+        assert_eq!(reader.list(""), Err(Reason::Moved));
         let reader = (!drops_reader).then_some(reader);
         wait_for_a_poll();
         assert!(**held == *expected && is_in_use(&path));

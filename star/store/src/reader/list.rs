@@ -46,6 +46,10 @@ impl Reader {
             // Again each time: a bucket that is split after it was looked at moves keys behind the last one, to where they
             // are met again, and one that was split before has stored so before it closed.
             let end = Extent::load(&self.memory).used().min(self.geometry.buckets);
+            if end == 0 {
+                // A store has at least one bucket, so this one was unmapped.
+                return Err(Reason::Moved);
+            }
             let buckets = first..(first + BUCKETS_AT_ONCE).min(end);
             if buckets.is_empty() {
                 break;
