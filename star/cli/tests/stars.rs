@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use star_test_support::{Cluster, Place, RedisServer, Signal, wait_until};
+use serde_json::{Value, json};
+use star_test_support::{Cluster, Place, RedisServer, Signal, Wire, wait_until};
 
 const ADOPTED: &str = "takes the cluster's number";
 
@@ -67,6 +68,46 @@ fn a_cluster_without_journals_keeps_its_number() {
 fn a_cluster_with_redis_keeps_its_number() {
     let redis = RedisServer::start("");
     keeps_its_number(Place::new(3).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}\"", redis.url())));
+}
+
+/// Restarts the only server of three stars, which has no journal, without that setting. Returns whether it still has its object.
+fn keeps_the_only_copy(bug: &str) -> bool {
+    let place = Place::new(1).without_journals().with_cluster("replicas = 1\nstars = 3");
+    let mut running = Cluster::serve(&place);
+    place.run(&["set", "key", "value"]).expect(0);
+    running.stop("a", Signal::TERM);
+    place.edit_config("stars = 3\n", "");
+    running.start_with("a", |command| _ = command.env("STAR_PLANTED_BUG", bug));
+    let mut status = Value::Null;
+    wait_until("the server has registered", || {
+        status = Wire::ask_once(&place.addrs[0], &json!({ "type": "STATUS" })).unwrap_or_default();
+        status["server"]["cluster"]["stars"].as_array().is_some_and(|stars| stars.len() == 3)
+    });
+    status["server"]["store"]["objects"].as_u64().unwrap() > 0
+}
+
+#[test]
+fn a_store_with_objects_is_not_replaced_for_its_number() {
+    assert!(keeps_the_only_copy(""));
+    assert!(!keeps_the_only_copy("kept-store-removed"));
+}
+
+#[test]
+fn a_witness_takes_the_clusters_number_at_each_start() {
+    let place = Place::new(3).with_cluster("replicas = 2\nstars = 3");
+    place.edit_config("{ name = \"c\", addr", "{ name = \"c\", witness = true, addr");
+    let mut running = Cluster::serve(&place);
+    place.edit_config("stars = 3\n", "");
+    for signal in [Signal::KILL, Signal::TERM] {
+        running.stop("c", signal);
+        place.remove_log("c");
+        running.start("c", &[]);
+        wait_until("the witness has registered", || {
+            let status = Wire::ask_once(&place.addrs[2], &json!({ "type": "STATUS" })).unwrap_or_default();
+            status["server"]["lease_ms"].as_u64() > Some(0)
+        });
+        assert!(place.log("c").contains(ADOPTED) && !place.log("c").contains("must stop"));
+    }
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(super) struct Launcher {
 /// The write threads, with their resources open.
 pub(super) struct PreparedHosts {
     servers: Vec<PreparedServer>,
-    /// Set if a thread has no data that shows the number of stars: its findings, and copies of all listening sockets.
+    /// Set if a thread has no data that shows the number of stars: one finding of each such thread, and copies of all listening sockets.
     retry: Option<(mpsc::Receiver<Finding>, Vec<TcpListener>)>,
 }
 
@@ -119,12 +119,13 @@ pub(super) struct Hosts {
     pub(super) addr: String,
     /// Empty once they are asked to stop.
     running: Arc<Mutex<Vec<Host<Node>>>>,
-    /// Waits for a [`Finding`], or for the end of the threads.
+    /// Waits for each [`Finding`], or for the end of the threads.
     restarter: Option<JoinHandle<()>>,
 }
 
 impl Hosts {
     pub(super) fn start(launcher: Launcher, prepared: PreparedHosts) -> Result<Self, HostError> {
+        let unsure = prepared.servers.iter().filter(|server| server.may_change_stars()).count();
         let started = prepared.servers.into_iter().map(PreparedServer::start).collect::<Result<Vec<_>, _>>()?;
         let mut hosts = Self {
             name: started[0].name().to_owned(),
@@ -135,7 +136,9 @@ impl Hosts {
         let Some((findings, listeners)) = prepared.retry else { return Ok(hosts) };
         let running = Arc::clone(&hosts.running);
         let restart = move || {
-            let Ok(Finding::Other(stars)) = findings.recv() else { return };
+            // One thread may be right and another wrong, if only one of them has found a store.
+            let other = findings.iter().take(unsure).find(|finding| matches!(finding, Finding::Other(_)));
+            let Some(Finding::Other(stars)) = other else { return };
             let mut running = running.lock();
             let failure = launcher.failure.clone();
             if !running.is_empty()

@@ -6,6 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use star_control::Plane;
+use star_core::planted::is_planted;
 use star_host::{HostError, read_star_count};
 use star_objstore::{
     Stat, StoreFile,
@@ -49,7 +50,7 @@ pub(super) fn of_data(
     if let Ok(store) = &store {
         let is_assumed = store.stars() == options.plan.stars && journal.is_none();
         // A server that was killed before it joined has left a store that shows only what it assumed.
-        if is_assumed || !remove_store_if(path, |stat| stat.objects == 0 && stat.whole.is_empty())? {
+        if is_assumed || !remove_store_if(path, |stat| has_held_nothing(stat) || is_planted("kept-store-removed"))? {
             return Ok(Some(store.stars()));
         }
     }
@@ -69,6 +70,10 @@ pub(super) fn of_data(
         (None, Some(_)) => Ok(Some(options.plan.stars)),
         (stars, _) => Ok(stars),
     }
+}
+
+fn has_held_nothing(stat: &Stat) -> bool {
+    stat.objects == 0 && stat.whole.is_empty() && stat.whole_but_for_damage.is_empty()
 }
 
 /// Removes the store of a stopped server if it meets the condition. Returns whether it has.
