@@ -60,7 +60,7 @@ impl Shared {
         time_scale: u32,
         seed: u64,
     ) -> Result<Self, CliError> {
-        let stars = config.cluster.stars;
+        let stars = config.cluster.stars_of_new_cluster();
         let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
         let network = ClientOptions { request_timeout: WRITER_PATIENCE * time_scale, ..config.client_options() };
         let options = Options { network, ..connection::options(config, WRITER_GIVES_UP * time_scale, Transport::Tcp) };

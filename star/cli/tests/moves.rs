@@ -51,7 +51,7 @@ fn wait_for_sizes(place: &Place, bytes: usize) {
 #[test]
 fn new_servers_copy_at_the_same_time_and_the_status_shows_what_is_left() {
     const OBJECTS: usize = 160;
-    let place = Place::new(1).with_cluster("replicas = 1").without_journals();
+    let place = Place::new(1).with_cluster("replicas = 1\nstars = 8").without_journals();
     let mut running = Cluster::serve(&place);
     fill(&place, OBJECTS);
     wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
@@ -74,8 +74,10 @@ fn new_servers_copy_at_the_same_time_and_the_status_shows_what_is_left() {
 #[test]
 fn a_drain_into_too_little_memory_waits_says_why_and_ends_with_another_server() {
     const OBJECTS: usize = 100;
-    let place =
-        Place::new(1).with_cluster("replicas = 1").without_journals().with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let place = Place::new(1)
+        .with_cluster("replicas = 1\nstars = 8")
+        .without_journals()
+        .with("[limits]\nvalue_bytes_max = \"1 MiB\"");
     let mut running = Cluster::serve(&place);
     fill(&place, OBJECTS);
     wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
