@@ -106,7 +106,8 @@ pub struct JournalOptions {
     pub scrub_interval: Duration,
     /// The time within which the scrubber checks every value. Zero for no limit.
     pub scrub_period: Duration,
-    /// After this time without a change of the value files, compaction leaves less garbage.
+    /// After this time without a change of the value files, compaction leaves less garbage. A repair that stalls this long
+    /// continues with other values.
     pub idle_after: Duration,
 }
 

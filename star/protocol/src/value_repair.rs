@@ -207,14 +207,16 @@ impl Replica {
         }
         let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
         let Some(repair) = self.disk.value_repairs.running.get_mut(key).filter(is_awaited) else { return };
-        if let Some(value) = value.filter(|_| fetch_key(cx.store, key, false) == Availability::Ready)
+        // The key may have left memory meanwhile. The copy is then not known to be wrong.
+        let is_unchecked = value.is_some() && fetch_key(cx.store, key, false) != Availability::Ready;
+        if let Some(value) = value.filter(|_| !is_unchecked)
             && let (Some(encoding), Some(summary)) =
                 (cx.store.header_of(key).map(|header| header.encoding), cx.store.summary(key))
         {
             repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
         }
         // A learner searches its value files once it has copied the key.
-        if self.view.learners.contains(&from) {
+        if is_unchecked || self.view.learners.contains(&from) {
             repair.unanswered.push(from);
         }
         self.ask_next_source(cx, key);

@@ -170,6 +170,13 @@ impl MappedStore {
         false
     }
 
+    /// Removes a key with an evicted value from memory, if its index has the same object.
+    pub(in crate::writer) fn evict_stub(&mut self, key: &Key) {
+        if let Some((.., block)) = self.find(key).filter(|(.., block)| block.is_evicted()) {
+            self.evict_key(block, None);
+        }
+    }
+
     /// Removes a block and its key from memory, if its index has the same object.
     fn evict_key(&mut self, block: Block, kept: Option<&Key>) -> bool {
         let Some((position, slot)) = self.slot_of(block) else { return false };

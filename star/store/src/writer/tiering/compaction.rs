@@ -44,7 +44,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 pub(super) struct Compaction {
     /// The garbage that the value log may hold, beside a share of its live values.
     slack_bytes: u64,
-    idle_after: Duration,
+    pub(super) idle_after: Duration,
     /// When a value file or its live records last changed.
     changed_at: Time,
     /// Whether the lowest limit of garbage applies, until it is reached.

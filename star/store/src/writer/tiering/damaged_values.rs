@@ -40,6 +40,9 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_mins(5);
 /// A damaged value keeps its key in memory. So no cold key is marked while there are this many marks.
 const MARKED_KEYS_MAX: usize = 16 << 10;
 
+/// The marks make way for others if less than this fraction of them is repaired in a period.
+const STALLED_DIVISOR: usize = 16;
+
 /// The marks of evicted values that cannot be read.
 #[derive(Debug, Default)]
 pub(in crate::writer) struct Faults {
@@ -53,6 +56,12 @@ pub(in crate::writer) struct Faults {
     next_snapshots: Time,
     /// The walk that marks the values of lost files.
     marking: Option<Walk>,
+    /// Whether a key has lost its mark since that walk began.
+    needs_another_walk: bool,
+    /// When the marks last stopped the walk, and the number of repairs until then.
+    paused: Option<(Time, u64)>,
+    /// Set while marked keys may leave memory.
+    is_releasing: bool,
     /// Counts the lost values without marks, until that walk has ended.
     pub(super) census: Option<Census>,
     pub(super) corrupt: CorruptRecords,
@@ -119,13 +128,18 @@ impl Faults {
 
     fn restart_marking(&mut self) {
         self.marking = Some(Walk::default());
+        self.needs_another_walk = false;
         self.census.get_or_insert_default();
     }
 
-    /// Returns whether a key may leave memory. If reads have added too many marks, it loses its own, and a later walk finds it again.
+    /// Returns whether a key may leave memory. If its mark must make way, it loses that, and a later walk finds it again.
     pub(super) fn release(&mut self, key: &Key, marks_max: usize) -> bool {
-        if self.damaged.len() > 2 * marks_max && self.damaged.remove(key.as_str()) {
-            self.restart_marking();
+        if (self.is_releasing || self.damaged.len() > 2 * marks_max) && self.damaged.remove(key.as_str()) {
+            if self.marking.is_some() {
+                self.needs_another_walk = true;
+            } else {
+                self.restart_marking();
+            }
         }
         self.of(key).is_none()
     }
@@ -198,8 +212,11 @@ impl MappedStore {
             let is_full = store.tiering.faults.damaged.len() >= store.marks_max() || store.awaits_checkpoint();
             is_full && !store.cold.is_unused()
         };
-        if self.tiering.faults.marking.is_none() || is_paused(self) {
+        if self.tiering.faults.marking.is_none() {
             return;
+        }
+        if is_paused(self) {
+            return self.release_stalled_marks();
         }
         let Some(mut walk) = self.tiering.faults.marking.take() else { return };
         let mut has_missed = false;
@@ -221,7 +238,9 @@ impl MappedStore {
                 }
                 Step::End => {
                     let faults = &mut self.tiering.faults;
-                    if faults.marking.is_none() {
+                    if faults.needs_another_walk {
+                        faults.restart_marking();
+                    } else if faults.marking.is_none() {
                         faults.census = None;
                         faults.corrupt = CorruptRecords::default();
                     }
@@ -235,6 +254,30 @@ impl MappedStore {
         }
         self.tiering.faults.marking.get_or_insert(walk);
         self.request_turn();
+    }
+
+    /// Evicts the marked keys if hardly any is being repaired. Otherwise values without a copy would keep all later ones from their repair.
+    #[cold]
+    fn release_stalled_marks(&mut self) {
+        let now = Clock.now();
+        let marks_max = self.marks_max();
+        let faults = &mut self.tiering.faults;
+        if faults.damaged.len() < marks_max {
+            return;
+        }
+        let (since, repairs) = *faults.paused.get_or_insert((now, faults.repairs));
+        if now.since(since) < self.tiering.compaction.idle_after || self.tiering.search.is_pending() {
+            return;
+        }
+        faults.paused = None;
+        if faults.repairs - repairs > (marks_max / STALLED_DIVISOR) as u64 {
+            return;
+        }
+        faults.is_releasing = true;
+        for key in faults.damaged_keys(None, marks_max) {
+            self.evict_stub(&key);
+        }
+        self.tiering.faults.is_releasing = false;
     }
 
     /// Marks a resident key if its value is evicted, and its file is gone or too short.

@@ -1,6 +1,6 @@
 //! Tests that the values of lost files are counted exactly, although only few of their keys fit into memory.
 
-use std::fs;
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use star_core::{
     Key, Version,
@@ -10,7 +10,7 @@ use star_core::{
 use super::{KEYS, few_entries, name, start};
 use crate::beyond_memory::{
     damage::usage,
-    server::{Server, value},
+    server::{NEVER, Server, value},
 };
 
 const BYTES: usize = 1_100;
@@ -19,7 +19,7 @@ const BYTES: usize = 1_100;
 const MARKS_MAX: usize = 256;
 
 /// Returns a server that has lost all value files, and whose log has no values.
-fn without_value_files(is_running: bool) -> Server {
+fn without_value_files(is_running: bool, idle_after: Duration) -> Server {
     let mut server = start(few_entries());
     server.write_all(1, BYTES);
     // These displace the large values from memory.
@@ -32,7 +32,8 @@ fn without_value_files(is_running: bool) -> Server {
         return server;
     }
     server.checkpoint_all();
-    let stopped = server.stop();
+    let mut stopped = server.stop();
+    stopped.settings.idle_after = idle_after;
     remove(stopped.files("values-"));
     start(stopped)
 }
@@ -43,7 +44,7 @@ fn affected(server: &Server) -> u64 {
 }
 
 fn follow_the_count(is_running: bool) {
-    let mut server = without_value_files(is_running);
+    let mut server = without_value_files(is_running, NEVER);
     let mut left = KEYS;
     server.idle_until("all are counted", |server| {
         assert!(affected(server) <= left);
@@ -87,7 +88,7 @@ fn the_count_follows_reads_writes_and_repairs_after_a_loss_while_it_runs() {
 
 #[test]
 fn keys_that_change_during_the_count_are_not_counted() {
-    let mut server = without_value_files(false);
+    let mut server = without_value_files(false, NEVER);
     let repairs_before = usage(&server).repairs;
     for number in (0..KEYS).step_by(4) {
         server.write(&name(number), 2, 100);
@@ -99,6 +100,23 @@ fn keys_that_change_during_the_count_are_not_counted() {
         usage(server).damaged_values == left
     });
     assert!(marks <= MARKS_MAX && usage(&server).repairs == repairs_before, "{marks}");
+}
+
+#[test]
+fn values_without_a_copy_do_not_keep_the_others_from_their_repair() {
+    let mut server = without_value_files(false, Duration::from_millis(20));
+    let mut offered = BTreeSet::new();
+    server.idle_until("each is offered for a repair", |server| {
+        let keys = server.store.damaged_keys(None, usize::MAX);
+        assert!(keys.len() <= MARKS_MAX && affected(server) <= KEYS);
+        offered.extend(keys);
+        offered.len() as u64 + usage(server).repairs >= KEYS
+    });
+    server.idle_until("all are still counted", |server| affected(server) == KEYS);
+    let first = Key::new(name(0));
+    server.idle_until("an earlier one is offered again", |server| {
+        server.store.damaged_keys(None, usize::MAX).contains(&first)
+    });
 }
 
 #[test]
