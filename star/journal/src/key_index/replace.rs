@@ -2,7 +2,7 @@
 //!
 //! The snapshot file names the new index only when that is complete. After a crash before that, the journal is as it was.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeSet, io, sync::Arc};
 
 use star_core::{
     StarId,
@@ -77,32 +77,47 @@ impl Journal {
     /// Opens a star's index as a tool does. Returns `None` if it is intact, if there is none, or if nothing of it is readable.
     fn open_if_damaged(&self, star: StarId) -> io::Result<Option<OpenIndex>> {
         let snapshot = self.snapshots.iter().find(|snapshot| snapshot.star == star);
-        let pointer = if let Some(OpenIndex { tree, .. }) = snapshot.and_then(|snapshot| snapshot.index.as_ref()) {
+        let mut candidates = Vec::new();
+        if let Some(OpenIndex { tree, .. }) = snapshot.and_then(|snapshot| snapshot.index.as_ref()) {
             let is_intact = tree.verify_tables().map_err(fault_into_io)?.is_empty();
-            (!is_intact).then(|| Pointer::to_any_manifest(tree.id))
+            candidates.extend((!is_intact).then(|| Pointer::to_any_manifest(tree.id)));
         } else if let Some(state) = snapshot.and_then(|snapshot| snapshot.stored_state()) {
-            Pointer::decode(state)
+            candidates.extend(Pointer::decode(state));
         } else {
-            self.index_ids(Some(star)).max().map(Pointer::to_any_manifest)
-        };
-        let Some(pointer) = pointer else { return Ok(None) };
-        // Otherwise a missing temporary directory would look like an unreadable index.
-        tempfile::tempdir()
-            .map_err(|error| io::Error::other(format!("{error}. Set TMPDIR to a writable directory")))?;
-        match open(star, pointer, &self.directory.path_of(Name::Index(star, pointer.id)), Access::Read) {
-            Ok(index) => Ok(Some(index)),
-            Err(error) if may_open_later(&error) => Err(error),
-            Err(error) => {
-                warn!(%star, %error, "nothing of a damaged key index is readable");
-                Ok(None)
+            // The latest one may be from a rebuild that a crash has interrupted.
+            candidates.extend(self.index_ids(Some(star)).map(Pointer::to_any_manifest));
+            candidates.sort_by_key(|pointer| Reverse(pointer.id));
+        }
+        for pointer in candidates {
+            // Otherwise a missing temporary directory would look like an unreadable index.
+            tempfile::tempdir()
+                .map_err(|error| io::Error::other(format!("{error}. Set TMPDIR to a writable directory")))?;
+            match open(star, pointer, &self.directory.path_of(Name::Index(star, pointer.id)), Access::Read) {
+                Ok(index) => return Ok(Some(index)),
+                Err(error) if may_open_later(&error) => return Err(error),
+                Err(error) => warn!(%star, %error, "nothing of a damaged key index is readable"),
             }
         }
+        Ok(None)
     }
 
     /// Writes the new index, and makes it the star's snapshot. Returns whether it has all objects.
     fn replace_index(&self, damaged: &OpenIndex, id: u64, stars: u16, state: &[u8]) -> io::Result<bool> {
         let star = damaged.tree.star;
-        let tree = IndexTree::open(star, id, &self.directory.path_of(Name::Index(star, id)))?;
+        let path = self.directory.path_of(Name::Index(star, id));
+        let tree = IndexTree::open(star, id, &path)?;
+        // Otherwise each attempt on a full disk would leave a part of an index.
+        let is_complete = self.copy_objects(damaged, &tree, stars, state).inspect_err(|_| {
+            self.directory.remove(&path).unwrap_or_else(|error| warn!(%error, "an unfinished key index stays"));
+        })?;
+        NewSnapshot::begin(&self.directory, star, &Pointer::to(&tree)?)?.finish(damaged.needed_from)?;
+        self.directory.publish(Name::Snapshot(star))?;
+        self.directory.sync()?;
+        Ok(is_complete)
+    }
+
+    /// Writes the usable objects to an empty index. Returns whether those are all.
+    fn copy_objects(&self, damaged: &OpenIndex, tree: &IndexTree, stars: u16, state: &[u8]) -> io::Result<bool> {
         self.directory.sync()?;
         let source = Source {
             tree: &damaged.tree,
@@ -110,8 +125,7 @@ impl Journal {
             files: (!damaged.tree.lost.is_empty() && !self.values.lacks_disks())
                 .then(|| self.values.lengths().into_keys().collect()),
         };
-        let mut writer =
-            Writer { tree: &tree, checkpoint: None, ascending: Some(String::new()), bytes: 0, checkpoints: 0 };
+        let mut writer = Writer { tree, checkpoint: None, ascending: Some(String::new()), bytes: 0, checkpoints: 0 };
         let mut is_complete = true;
         let mut written = Ok(());
         let gaps = damaged.tree.salvage(&KeyRange::new("", None), |key, record| {
@@ -125,9 +139,6 @@ impl Journal {
         is_complete &= gaps.map_err(fault_into_io)?.is_empty();
         written?;
         writer.finish_checkpoint(damaged.needed_from, state)?;
-        NewSnapshot::begin(&self.directory, star, &Pointer::to(&tree)?)?.finish(damaged.needed_from)?;
-        self.directory.publish(Name::Snapshot(star))?;
-        self.directory.sync()?;
         Ok(is_complete)
     }
 }
