@@ -35,14 +35,19 @@ impl LocalData {
         let threads = state.present().filter(|server| server.machine_name() == name);
         data.copies.extend(threads.map(|server| (server.name.clone(), BTreeSet::new())));
         for (thread, path) in others.chain([(name.to_owned(), first.clone())]) {
-            let stars = if has_journals { data.read_journal(&path, state)? } else { read_store(&path) };
+            let stars = if has_journals { data.read_journal(config, &path, state)? } else { read_store(&path) };
             data.copies.insert(thread, stars);
         }
         Ok(data)
     }
 
-    fn read_journal(&mut self, path: &Path, state: &ClusterState) -> Result<BTreeSet<StarId>, CliError> {
-        let (node, recovered) = match OfflineJournal::with_disks(path, &[])
+    fn read_journal(
+        &mut self,
+        config: &Config,
+        path: &Path,
+        state: &ClusterState,
+    ) -> Result<BTreeSet<StarId>, CliError> {
+        let (node, recovered) = match OfflineJournal::with_disks(path, &config.journal.data_directories)
             .and_then(|one| one.replay_log(state.stars.len() as u16))
         {
             Ok(replayed) => replayed,
