@@ -44,6 +44,8 @@ pub struct CliError {
     exit: Exit,
     error: anyhow::Error,
     hint: Option<String>,
+    /// The flag with which the command continues despite this error.
+    consent_flag: Option<&'static str>,
 }
 
 /// What a command ends with.
@@ -52,7 +54,7 @@ pub type CliResult = Result<Exit, CliError>;
 impl CliError {
     /// The work failed.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { exit: Exit::Error, error: anyhow::Error::msg(message.into()), hint: None }
+        Self { exit: Exit::Error, error: anyhow::Error::msg(message.into()), hint: None, consent_flag: None }
     }
 
     /// The command line is wrong.
@@ -70,6 +72,16 @@ impl CliError {
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Adds what to do next, which ends with a start with this flag.
+    pub(crate) fn hint_with_flag(self, hint: &str, flag: &'static str) -> Self {
+        Self { consent_flag: Some(flag), ..self.hint(hint) }
+    }
+
+    /// Returns the flag of [`Self::hint_with_flag`].
+    pub(crate) fn consent_flag(&self) -> Option<&'static str> {
+        self.consent_flag
     }
 
     /// Returns what to do next.
@@ -168,7 +180,7 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for CliError {
         let error = anyhow::Error::new(error);
         let is_usage =
             error.is::<ConfigError>() || matches!(error.downcast_ref(), Some(StartError::UnknownServer { .. }));
-        Self { exit: if is_usage { Exit::Usage } else { Exit::Error }, hint: hint(&error), error }
+        Self { exit: if is_usage { Exit::Usage } else { Exit::Error }, hint: hint(&error), consent_flag: None, error }
     }
 }
 

@@ -15,7 +15,7 @@ use tracing::debug;
 
 use crate::{args::GlobalArgs, atomic_file::AtomicFile, error::CliError, settings};
 
-/// The flags that consent to a repair, the mildest first.
+/// The flags that consent to a repair.
 const REPAIR_FLAGS: [&str; 2] = ["--repair", "--lose-objects"];
 const OMITTED_FLAGS: [&str; 2] = ["--until-stdin-closes", "--single"];
 /// The callers add these themselves, because their values may come from the environment.
@@ -95,17 +95,16 @@ impl FailureFile {
         fs::remove_file(&self.0).unwrap_or_else(|error| debug!(%error, "no record of a failure was removed"));
     }
 
-    /// Records an error. If its advice names a flag of [`REPAIR_FLAGS`], the result also has the whole command with that flag.
+    /// Records an error. If a flag overcomes it, the result also has the whole command with that flag.
     pub(crate) fn record(&self, error: CliError) -> CliError {
         let Some(command) = start_command() else { return error };
         let hint = error.hint_text().map(str::to_owned);
         let text = [Some(error.message()), hint.clone()].into_iter().flatten().collect::<Vec<_>>().join(": ");
-        let flag = REPAIR_FLAGS.into_iter().find(|flag| text.contains(flag));
-        let step = flag.map(|flag| format!("The command with {flag} is `{command} {flag}`"));
+        let step = error.consent_flag().map(|flag| format!("The command with {flag} is `{command} {flag}`"));
         let advice = match &step {
             // Only the next command is quoted.
             Some(step) => format!("{}. {step}", text.replace('`', "")),
-            None => format!("{text}. Then run `{command}`"),
+            None => format!("{text}. The command that starts the server is `{command}`"),
         };
         self.write(advice).unwrap_or_else(|error| debug!(%error, "the failure is not recorded"));
         match step {

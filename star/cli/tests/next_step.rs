@@ -4,9 +4,10 @@ mod site;
 
 use std::{fs, time::Duration};
 
+use serde_json::json;
 use star::ErrorCode;
 use star_core::{Clock, Key};
-use star_test_support::{Cluster, Place, Signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
 
 use self::site::{KEYS, Site, name, next_commands, value};
 
@@ -152,6 +153,52 @@ fn a_lost_or_damaged_control_directory_of_the_only_server_loses_no_object() {
         assert_eq!(place.run(&["get", "key"]).expect(0).stdout.trim_end(), "value");
     }
     assert!(!place.path().join(".star/failure-test-a").exists());
+}
+
+#[test]
+fn diverged_journals_have_their_own_advice_once_all_disks_are_mounted() {
+    let place = Place::new(1);
+    let disk = place.path().join("disk");
+    fs::create_dir(&disk).unwrap();
+    let place = place.with(&format!("[journal]\ndata_directories = {:?}", [&disk]));
+    let mut running = Cluster::serve(&place);
+    let set = |key: &str| place.run(&["set", key, &"x".repeat(100_000)]).expect(0);
+    set("both");
+    // Both copies must have the same starts, so the server cannot be stopped for this.
+    running.signal("a", Signal::STOP);
+    place.shell("cp -a .star older && cp -a disk older-disk");
+    running.signal("a", Signal::CONT);
+    set("here");
+    running.stop("a", Signal::TERM);
+    place.shell("mv .star first && mv older .star && rm -r disk && mv older-disk disk");
+    running.start("a", &[]);
+    running.wait_until_up();
+    set("there");
+    running.stop("a", Signal::TERM);
+    place.shell("rm -r .star/journal && mv first/journal .star/journal && mv disk unmounted && mkdir disk");
+
+    let wait_for_advice = |text: &str| {
+        let mut line = String::new();
+        wait_until(&format!("the status says {text:?}"), || {
+            place.run(&["status"]).stdout.lines().next().unwrap_or_default().clone_into(&mut line);
+            line.contains(text)
+        });
+        line
+    };
+    running.start("a", &[]);
+    let advice = wait_for_advice("cannot use its disk");
+    assert!(advice.contains("disk move") && !advice.contains("--lose-objects"), "{advice}");
+    running.stop("a", Signal::TERM);
+    place.shell("rm -r disk && mv unmounted disk");
+
+    running.start("a", &[]);
+    let [command]: [String; 1] = next_commands(&wait_for_advice("have diverged")).try_into().unwrap();
+    let answer = Wire::ask_once(&place.addrs[0], &json!({"type": "GET", "key": "both"})).unwrap();
+    assert_eq!(answer["code"], "NOT_SERVING");
+    running.stop("a", Signal::TERM);
+    running.spawn("a", site::pasted(&command));
+    wait_until("the stars resume", || place.run(&["status"]).code == Some(0));
+    place.run(&["get", "both"]).expect(0);
 }
 
 #[test]

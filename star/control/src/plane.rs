@@ -100,7 +100,8 @@ pub enum PlaneError {
     },
     /// A document has an older revision than one that was seen before: the plane has lost memory.
     #[error(
-        "the control plane lost its state: document {key:?} went back from revision {known} to {found}; {way_out}",
+        "{lost}: document {key:?} went back from revision {known} to {found}; {way_out}",
+        lost = star_core::damage::LOST_STATE,
         way_out = WAY_OUT
     )]
     WentBack {

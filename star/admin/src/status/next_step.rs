@@ -2,15 +2,12 @@
 
 use star_core::{
     ClusterState, StarId, View,
-    damage::{JournalFindings, shell_quoted},
+    damage::{JournalFindings, LOST_STATE, shell_quoted},
     health::{Assessment, Problem, ProblemKind},
-    storage::DiskState,
+    storage::{DiskState, DiskStatus},
 };
 
 use super::{ClusterStatus, newest, storage::Storage};
-
-/// The beginning of a server's note if its control plane is older than its journal. The status has only that text.
-pub const LOST_STATE: &str = "the control plane lost its state";
 
 const SAVED: &str = "saved.bak";
 const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged files. Then restore your latest backup";
@@ -88,7 +85,7 @@ impl Advisor<'_> {
 
     /// Returns the command that merges the readable parts of all journals.
     fn salvage(&self) -> String {
-        let names = self.state.present().map(|record| record.name.as_str());
+        let names = self.state.data_servers().map(|record| record.name.as_str());
         let path =
             |name| self.findings(name).map_or_else(|| format!("JOURNAL_OF_{name}"), |it| shell_quoted(&it.directory));
         let paths: Vec<String> = names.map(path).collect();
@@ -108,6 +105,18 @@ impl Advisor<'_> {
         view.last_holders.iter().filter_map(|id| Some(self.state.server(*id)?.name.as_str()))
     }
 
+    /// Returns the advice for a write thread that lacks a data disk. That comes before any loss is accepted.
+    fn for_failed_disk(&self, name: &str) -> Option<String> {
+        let disks = self.storage.disks_of_threads.get(name)?;
+        let DiskStatus { directory, .. } = disks.iter().find(|disk| disk.state == DiskState::Failed)?;
+        let (star, machine, disk) = (self.star, self.machine(name), shell_quoted(directory));
+        Some(format!(
+            "{machine} cannot use its disk {directory}. Mount the newest copies of that disk and of the journal, and restart the server. \
+             If the disk has a new path, first run `{star} disk move {disk} NEW --name {machine}`. If it is broken, run \
+             `{star} disk remove {disk} --name {machine}`, and then follow the status again"
+        ))
+    }
+
     fn for_blocked_stars(&self, problem: &Problem) -> Option<String> {
         let views: Vec<&View> =
             self.blocked().filter(|(_, why)| *why == problem.action).map(|(view, _)| view).collect();
@@ -119,6 +128,10 @@ impl Advisor<'_> {
                 self.start_command(down),
                 self.star
             ));
+        }
+        let mut all_holders = views.iter().flat_map(|view| self.last_holders(view));
+        if let Some(action) = all_holders.find_map(|name| self.for_failed_disk(name)) {
+            return Some(action);
         }
         let find = |has: fn(&JournalFindings) -> bool| {
             holders.iter().find_map(|name| Some((*name, self.findings(name).filter(|findings| has(findings))?)))
@@ -155,7 +168,7 @@ impl Advisor<'_> {
                 format!("the journals of {} are damaged or missing. Wait a minute for their repair", holders.join(" "))
             }
         };
-        Some(format!("{what}. If you can put the files back, do that and restart. Otherwise {step}"))
+        Some(format!("{what}. If you can mount its disk or put the files back, do that and restart. Otherwise {step}"))
     }
 
     fn for_damaged_journal(&self, problem: &Problem) -> Option<String> {
@@ -180,7 +193,7 @@ impl Advisor<'_> {
                 self.salvage()
             ));
         }
-        let is_only_server = self.state.present().all(|record| record.machine_name() == self.machine(name));
+        let is_only_server = self.state.data_servers().all(|record| record.machine_name() == self.machine(name));
         let star = self.star;
         is_only_server.then(|| match journal.damaged_values {
             0 => format!("keep it running, because it writes the damaged files again, and run `{star} backup {SAVED}`"),

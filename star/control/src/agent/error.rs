@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use star_core::damage::LOST_STATE;
+
 use crate::plane::{PlaneError, WAY_OUT};
 
 /// An error that stops an agent or blocks its work.
@@ -14,10 +16,10 @@ pub enum AgentError {
     #[error("the control plane did not respond within {0:?}; retrying")]
     Slow(Duration),
     /// The control plane's state cannot be a successor of the state that this server has seen.
-    #[error("the control plane lost its state: {0}; {way_out}", way_out = WAY_OUT)]
+    #[error("{lost}: {0}; {way_out}", lost = LOST_STATE, way_out = WAY_OUT)]
     Forgot(String),
     /// The control plane lost its state, and the operator has passed `--lose-objects`: the server sets its journal aside.
-    #[error("the control plane lost its state: {0}; --lose-objects sets the journal aside")]
+    #[error("{lost}: {0}; --lose-objects sets the journal aside", lost = LOST_STATE)]
     GivenUp(String),
     /// The journal has committed writes that the other servers lacked when they resumed. The server stops and keeps the journal.
     #[error(

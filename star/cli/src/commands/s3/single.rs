@@ -148,7 +148,7 @@ async fn failure(server: &StarServer, data: &Path) -> CliError {
     // The mapped store of each start has a new path, so the server takes an outdated journal for another machine's.
     if why.as_ref().is_some_and(|why| why.contains("Move that store here")) {
         let why = format!("{}/journal is an older copy, or has lost its end", data.display());
-        return CliError::new(why).hint(LOSE_OBJECTS_HINT);
+        return CliError::new(why).hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects");
     }
     let why = why.as_deref().unwrap_or("its thread exited unexpectedly");
     with_settings_hint(CliError::new(format!("the server failed: {why}")))

@@ -54,7 +54,7 @@ impl DataDirectory {
         let has_lost_marker = !has(&MARKER) && is_single_directory(&path);
         if has_lost_marker && consent == Consent::None {
             return Err(CliError::new(format!("{} is missing", path.join(MARKER).display()))
-                .hint("if `star s3 --single` created this directory, start once with --repair"));
+                .hint_with_flag("if `star s3 --single` created this directory, start once with --repair", "--repair"));
         }
         if let Some(name) = names.into_iter().find(has).filter(|_| !has(&MARKER) && !has_lost_marker) {
             let why = format!("{} exists, and `star s3 --single` did not create it", path.join(name).display());
@@ -135,8 +135,9 @@ impl DataDirectory {
                     return Ok(key);
                 }
                 if consent == Consent::None {
-                    return Err(CliError::new(format!("{} is damaged", path.display())).hint(
+                    return Err(CliError::new(format!("{} is damaged", path.display())).hint_with_flag(
                         "restore it from a copy of the data directory, or start once with --repair to get a new key",
+                        "--repair",
                     ));
                 }
                 self.set_aside(&path, GENERATED_KEY)?;

@@ -2,8 +2,12 @@
 
 use std::{path::Path, time::Duration};
 
-use star_admin::status::next_step::LOST_STATE;
-use star_core::{Clock, damage::start_command, network::TcpClient, status::ServerStatus};
+use star_core::{
+    Clock,
+    damage::{LOST_STATE, start_command},
+    network::TcpClient,
+    status::ServerStatus,
+};
 use star_s3::StartingGateway;
 use tracing::warn;
 

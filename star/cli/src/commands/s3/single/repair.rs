@@ -52,7 +52,8 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
         return Ok(());
     }
     if !has_journal && consent < Consent::LoseObjects {
-        return Err(CliError::new(format!("the journal {} is missing", journal.display())).hint(LOSE_OBJECTS_HINT));
+        return Err(CliError::new(format!("the journal {} is missing", journal.display()))
+            .hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects"));
     }
     let options = raft_options(config);
     let control = options.directory.display();
@@ -60,7 +61,7 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
     let client_keys = stored.as_ref().ok().and_then(|stored| stored.client_keys.as_ref());
     let key_damage = KeyDamage::find(data, client_keys.map(|found| &found.value[..]))?;
     if let Some(damage) = key_damage.as_ref().filter(|_| consent == Consent::None) {
-        return Err(CliError::new(damage.to_string()).hint(REPAIR_HINT));
+        return Err(CliError::new(damage.to_string()).hint_with_flag(REPAIR_HINT, "--repair"));
     }
     let has_cluster = stored.as_ref().is_ok_and(|stored| stored.cluster.is_some());
     if has_cluster && consent == Consent::None {
@@ -81,10 +82,10 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
         if recorded.is_none() && consent < Consent::LoseObjects {
             return Err(error
                 .context("the journal has no readable record of the server either")
-                .hint(LOSE_OBJECTS_HINT));
+                .hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects"));
         }
         if consent == Consent::None {
-            return Err(error.hint(REPAIR_HINT));
+            return Err(error.hint_with_flag(REPAIR_HINT, "--repair"));
         }
     }
 
