@@ -199,10 +199,10 @@ impl Engine {
         storage
     }
 
-    /// Measures the free space of the fullest kind of disk, and returns it with the reserve.
+    /// Measures the free space for further objects, and returns it with the reserve.
     #[doc(hidden)]
     pub fn free_and_reserved_bytes(&self) -> (u64, u64) {
-        (self.shared.scarcest_volume().map_or(u64::MAX, |volume| volume.free_bytes), self.shared.reserved_bytes())
+        (self.shared.free_bytes_for_objects(), self.shared.reserved_bytes())
     }
 
     /// Returns the options with which the journal was opened.

@@ -65,10 +65,20 @@ impl Shared {
     }
 
     /// Measures the log's disk. The free bytes are those of the data disks if they have fewer.
-    pub(crate) fn scarcest_volume(&self) -> Option<Volume> {
+    fn scarcest_volume(&self) -> Option<Volume> {
         let log = self.volume()?;
         let for_values = if self.values.has_data_disks() { self.values.free_bytes() } else { u64::MAX };
         Some(Volume { free_bytes: log.free_bytes.min(for_values), ..log })
+    }
+
+    /// Returns the free space for further objects. Data disks take the values, so the log's disk counts only once it is nearly full.
+    pub(crate) fn free_bytes_for_objects(&self) -> u64 {
+        let for_log = self.log_free_bytes();
+        if !self.values.has_data_disks() {
+            return for_log;
+        }
+        let for_values = self.values.free_bytes();
+        if for_log < self.recovered_bytes() { for_log.min(for_values) } else { for_values }
     }
 
     /// Returns this journal's share of the free space, with its ballast.

@@ -285,6 +285,11 @@ impl Table {
     }
 }
 
+/// Returns how many keys beyond `entries_max` the writes that free space may add.
+pub(crate) fn reserve_entries(entries_max: u64) -> u64 {
+    entries_max / 16 + 8
+}
+
 /// The writer's side of the index.
 #[derive(Debug)]
 pub(crate) struct Index {
@@ -342,7 +347,7 @@ impl Index {
 
     /// Returns whether a new key may take an entry of the reserve, which is half of the extra space for marks.
     pub(crate) fn has_room_in_reserve(&self, reserved: u64) -> bool {
-        self.has_room(reserved, self.entries_max + self.entries_max / 16 + 8)
+        self.has_room(reserved, self.entries_max + reserve_entries(self.entries_max))
     }
 
     fn has_room(&self, reserved: u64, limit: u64) -> bool {

@@ -199,7 +199,9 @@ impl Spaces {
     fn is_return(&self, star: StarId, space: &Space) -> bool {
         let size = self.size(star);
         let is_former = |role| matches!(role, CopyRole::Outdated | CopyRole::Complete);
-        size.keys == 0 || space.copy(star).is_some_and(|copy| is_former(copy.role) && copy.size.bytes >= size.bytes / 2)
+        // Each server estimates the bytes from its own stars. The keys are counted.
+        let has_most = |own: Amount| own.bytes >= size.bytes / 2 || own.keys >= size.keys - size.keys / ERROR_DIVISOR;
+        size.keys == 0 || space.copy(star).is_some_and(|copy| is_former(copy.role) && has_most(copy.size))
     }
 }
 

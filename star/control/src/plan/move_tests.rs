@@ -215,7 +215,9 @@ fn a_full_cluster_restores_its_replicas_on_an_equal_server() {
     let mut outdated = measured(&state, &[1 << 30, 1 << 30, 0]);
     let copies = outdated["s0"].copies.iter().map(|copy| StarCopy { role: CopyRole::Outdated, ..*copy }).collect();
     outdated.get_mut("s2").expect("a server").copies = copies;
-    for spaces in [empty, outdated] {
+    let mut underestimated = outdated.clone();
+    underestimated.get_mut("s2").expect("a server").copies.iter_mut().for_each(|copy| copy.size.bytes = 1);
+    for spaces in [empty, outdated, underestimated] {
         assert_eq!(stars_of(&run(state.clone(), 3, &limited(&state, &spaces), 0).state, 2), 8);
     }
 }

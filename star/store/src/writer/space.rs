@@ -9,12 +9,10 @@ use star_core::{
 };
 
 use super::MappedStore;
+use crate::index::reserve_entries;
 
 /// The headroom on a disk is this fraction of its reserve. A disk that was nearly full needs as much to count as usable again.
 const DISK_HEADROOM_DIVISOR: u64 = 4;
-
-/// The headroom of keys is this fraction of their limit.
-const KEY_HEADROOM_DIVISOR: u64 = 64;
 
 /// Returns the share of `total` that belongs to `part` of `whole` items.
 fn share(total: u64, part: u64, whole: u64) -> u64 {
@@ -37,7 +35,7 @@ impl MappedStore {
         let mut headroom = Amount {
             bytes: self.memory_reserve(),
             resident_bytes: self.memory_reserve(),
-            keys: self.geometry.entries_max / KEY_HEADROOM_DIVISOR,
+            keys: reserve_entries(self.geometry.entries_max),
         };
         if let Some(journaling) = self.journaling.as_ref().filter(|_| is_disk) {
             let (free_bytes, reserved_bytes) = journaling.engine.free_and_reserved_bytes();
