@@ -106,6 +106,11 @@ impl Spaces {
         self.sizes.get(&star).copied().unwrap_or_default()
     }
 
+    /// Returns whether the members of a star have measured that it has no objects.
+    pub(super) fn is_empty_star(&self, star: StarId) -> bool {
+        self.sizes.get(&star).is_some_and(|size| size.keys == 0)
+    }
+
     /// Returns what a server lacked of a star when it measured its free space. So an old measurement still gives the right sum.
     pub(super) fn missing(&self, star: StarId, id: ServerId) -> Amount {
         match self.known.get(&id).and_then(|space| space.copy(star)) {

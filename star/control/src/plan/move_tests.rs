@@ -124,6 +124,22 @@ fn five_new_servers_copy_at_once_and_no_star_moves_needlessly() {
 }
 
 #[test]
+fn the_empty_stars_of_a_new_cluster_move_all_at_once() {
+    let state = founded(2, 2, 64, 1);
+    let mut spaces = measured(&state, &[1 << 30; 2]);
+    spaces.values_mut().flat_map(|space| &mut space.copies).for_each(|copy| copy.size = Amount::default());
+    let capacities = BTreeMap::from([(ServerId(0), 1000), (ServerId(1), 1)]);
+    let placement = Placement { capacities, ..limited(&state, &spaces) };
+    let mut begun = state.clone();
+    for _ in 0..2 {
+        begun = plan_with(&begun, &wanted(64, Some(1)), &ids(2), &placement).expect("a plan");
+    }
+    assert_eq!(begun.stars.iter().filter(|view| view.learners == [ServerId(0)]).count(), 32);
+    let Outcome { state, copies, .. } = run(begun, 1, &placement, 0);
+    assert_eq!([stars_of(&state, 0), copies], [64, 32]);
+}
+
+#[test]
 fn moves_end_with_any_zones_sizes_and_write_threads() {
     for seed in 0..60_u64 {
         let servers = 4 + (seed % 6) as u16;

@@ -3,7 +3,7 @@
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
 };
 
 use star_core::ids::ServerId;
@@ -20,6 +20,9 @@ use super::{
     wanted_members,
 };
 use crate::view::{ClusterState, View};
+
+/// How often one plan gives a server a further star after an empty one. This bounds the time of a plan.
+const EMPTY_MOVES_MAX: usize = 16;
 
 /// Whether somebody is on the way in or out of a view and can get there. Where nobody lives who has the objects all wait,
 /// maybe for good, and the other stars do not wait for that.
@@ -128,11 +131,14 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
     let mut takers: Vec<ServerId> = alive.iter().copied().filter(|id| takes_replicas(state, *id)).collect();
     let shares = loads.balanced(&takers);
     takers.sort_by_key(|id| (loads.of_taker(*id), *id));
-    for taker in takers {
+    let mut takers = VecDeque::from(takers);
+    let is_empty = |view: &View| goal.placement.spaces.is_empty_star(view.star);
+    let has_empty_star = state.stars.iter().any(is_empty);
+    let mut empty_moves = 0;
+    while let Some(taker) = takers.pop_front() {
         let is_first = !state.stars.iter().any(|view| is_moving(view, alive));
-        if !is_first
-            && (loads.stars(taker) >= shares.stars(taker) || incoming(state, taker, alive) > 0 && !is_unbounded)
-        {
+        let is_busy = incoming(state, taker, alive) > 0 && !is_unbounded;
+        if !is_first && (loads.stars(taker) >= shares.stars(taker) || is_busy && !has_empty_star) {
             continue;
         }
         let is_neighbour = |id: &ServerId| state.is_active(*id) && state.share_machine(*id, taker);
@@ -147,6 +153,7 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
         let fits = |(view, giver): &(&View, ServerId)| {
             loads.is_uneven(*giver, taker)
                 && (is_first || loads.stars(*giver) > shares.stars(*giver))
+                && (!is_busy || is_empty(view))
                 && view.is_settled()
                 && !view.is_member(taker)
                 && view.members.iter().all(|id| alive.contains(id))
@@ -162,6 +169,10 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
         if let Some(star) = moves.into_iter().map(|(view, _)| view).find(may_move).map(|view| view.star) {
             add_learner(&mut state.stars[usize::from(star.0)], taker);
             loads = Projection::new(state, goal, wanted, &led).loads;
+            if goal.placement.spaces.is_empty_star(star) && empty_moves < EMPTY_MOVES_MAX {
+                empty_moves += 1;
+                takers.push_back(taker);
+            }
         }
     }
 }

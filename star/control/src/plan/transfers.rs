@@ -26,7 +26,7 @@ pub(super) fn incoming(state: &ClusterState, id: ServerId, alive: &BTreeSet<Serv
     views.filter(|view| view.holders().any(|holder| alive.contains(&holder))).count()
 }
 
-/// Returns whether `receiver` and the members of a star can take part in another move now.
+/// Returns whether `receiver` and the members of a star can take part in another move now. An empty star needs no bandwidth.
 pub(super) fn may_begin(
     state: &ClusterState,
     view: &View,
@@ -39,6 +39,7 @@ pub(super) fn may_begin(
         state.stars.iter().filter(|view| view.serves(source)).map(|view| receivers(view).count() * share(view)).sum()
     };
     goal.placement.spaces.has_bug(MoveBug::ReceiverUnbounded)
+        || goal.placement.spaces.is_empty_star(view.star)
         || incoming(state, receiver, alive) < INCOMING_MAX
             && view.serving().all(|source| outgoing(source) + share(view) <= OUTGOING_MAX * SHARES)
 }
