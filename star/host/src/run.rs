@@ -262,8 +262,15 @@ impl Run {
             );
             let (set_spaces, spaces) = watch::channel(Some(SpaceDocument::new()));
             agent = agent.with_spaces(spaces);
-            let space =
-                space::follow(plane.clone(), name.clone(), space, states.clone(), set_spaces, placement.clone());
+            let space = space::follow(
+                plane.clone(),
+                name.clone(),
+                space,
+                states.clone(),
+                settings.subscribe(),
+                set_spaces,
+                placement.clone(),
+            );
             let file = Values::new(options.plan.replicas, options.placement.replace_after);
             let settings = settings::follow(plane.clone(), name.clone(), file, states, settings, placement);
             documents = Some(async { tokio::join!(sizes, space, settings) });

@@ -239,9 +239,7 @@ pub(super) fn cancel_overfull(state: &mut ClusterState, goal: &Goal<'_>, alive: 
     let Some(replicas) = goal.replicas.filter(|_| !goal.placement.keeps_surplus) else { return };
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
-        let Some(id) = newest_member(view).filter(|_| view.members.len() > replicas && view.leaving.is_empty()) else {
-            continue;
-        };
+        let Some(id) = extra_member(view, replicas).filter(|_| view.leaving.is_empty()) else { continue };
         let staying = view.serving().filter(|other| *other != id && alive.contains(other));
         if machines(state, staying) >= replicas && is_short(state, star, id) {
             ask_to_leave(state, star, &BTreeSet::from([id]), &leaderships(state));
@@ -249,8 +247,8 @@ pub(super) fn cancel_overfull(state: &mut ClusterState, goal: &Goal<'_>, alive: 
     }
 }
 
-/// Returns the member that the latest change of members has added, if it has added one.
-fn newest_member(view: &View) -> Option<ServerId> {
+/// Returns the member that the latest change of members has added, while the one that it replaces is still there.
+pub(crate) fn extra_member(view: &View, replicas: usize) -> Option<ServerId> {
     let before = view.past.iter().rev().find(|past| past.members != view.members)?;
-    view.members.iter().copied().find(|id| !before.members.contains(id))
+    view.members.iter().copied().find(|id| view.members.len() > replicas && !before.members.contains(id))
 }

@@ -14,10 +14,12 @@ use star_core::{
 use tokio::sync::watch;
 use tracing::warn;
 
-use self::receiver::Receiver;
+use self::receiver::{Assigned, Receiver};
 use crate::{
-    CasOutcome, ClusterState, ControlPlane, PlaneError, Revision, Standing, clock::PlaneClock, plan::Spaces,
-    settings::KnownState,
+    CasOutcome, ClusterState, ControlPlane, PlaneError, Revision, Standing,
+    clock::PlaneClock,
+    plan::{Spaces, extra_member},
+    settings::{ClusterSettings, KnownState},
 };
 
 const KEY: &str = "space";
@@ -53,7 +55,8 @@ fn differs(old: &Space, new: &Space) -> bool {
         || old.headroom.exceeds(old.free) != new.headroom.exceeds(new.free)
         || shape(old) != shape(new)
         || is_far(old.free, new.free)
-        || old.copies.iter().zip(&new.copies).any(|(old, new)| is_far(old.size, new.size))
+        // On a full disk the stars can only shrink, and the control plane's file may be unable to grow.
+        || new.free.bytes > 0 && old.copies.iter().zip(&new.copies).any(|(old, new)| is_far(old.size, new.size))
 }
 
 /// One server's entry in the document.
@@ -69,19 +72,27 @@ impl Publisher {
         &mut self,
         plane: &impl ControlPlane,
         state: &ClusterState,
+        replicas: Option<usize>,
         space: &mut Space,
     ) -> Result<SpaceDocument, PlaneError> {
         let now = PlaneClock::now();
         let (mut revision, mut document) = read(plane).await?;
         let Some(me) = state.server_named(&self.name) else { return Ok(document) };
         space.incarnation = me.incarnation;
-        let is_overcommitted = space.is_receiving() && {
+        let mut assigned = Assigned::default();
+        for view in state.stars.iter().filter(|view| view.is_member(me.id) || view.learners.contains(&me.id)) {
+            assigned.all.insert(view.star);
+            if replicas.and_then(|replicas| extra_member(view, replicas)) == Some(me.id) {
+                assigned.extra.insert(view.star);
+            }
+        }
+        let is_overcommitted = (space.is_receiving() || !assigned.extra.is_empty()) && {
             let mut current = document.clone();
             current.insert(self.name.clone(), space.clone());
             let members = state.stars.iter().flat_map(|view| &view.members).copied().chain([me.id]).collect();
             Spaces::new(state, &members, &current).is_overcommitted(state, me.id)
         };
-        self.receiver.update(now, space, is_overcommitted);
+        self.receiver.update(now, space, &assigned, is_overcommitted);
         let is_due = now.since(self.published_at) >= SMALL_CHANGE_DELAY;
         while document.get(&self.name).is_none_or(|old| differs(old, space) || is_due && old.copies != space.copies) {
             // A server that this state lacks may have registered since.
@@ -106,6 +117,7 @@ pub async fn follow(
     name: String,
     mut measurements: watch::Receiver<Option<Space>>,
     mut cluster: watch::Receiver<KnownState>,
+    settings: watch::Receiver<Option<ClusterSettings>>,
     spaces: watch::Sender<Option<SpaceDocument>>,
     status: watch::Sender<PlacementStatus>,
 ) {
@@ -116,7 +128,8 @@ pub async fn follow(
     loop {
         let latest = cluster.borrow().clone().zip(measurements.borrow().clone());
         if let Some(((_, state), mut space)) = latest {
-            match publisher.publish(&plane, &state, &mut space).await {
+            let replicas = settings.borrow().as_ref().and_then(ClusterSettings::sufficient_replicas);
+            match publisher.publish(&plane, &state, replicas, &mut space).await {
                 Ok(document) => {
                     spaces.send_if_modified(|known| known.replace(document) != *known);
                     status.send_modify(|status| status.space = Some(space));

@@ -1,6 +1,9 @@
 //! What a server learns from its own copies: how fast they are, and which stars keep filling it although their sizes seem to fit.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use star_core::{
     ids::StarId,
@@ -26,6 +29,14 @@ struct Failures {
     retry_at: Time,
 }
 
+/// The stars whose views name a server.
+#[derive(Debug, Default)]
+pub(super) struct Assigned {
+    pub(super) all: BTreeSet<StarId>,
+    /// Those in which it is a new member, and leaves again if it fills up.
+    pub(super) extra: BTreeSet<StarId>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Receiver {
     failures: BTreeMap<StarId, Failures>,
@@ -37,10 +48,10 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Adds the postponed stars to a measurement, and replaces its rate limit by the actual rate.
-    pub(super) fn update(&mut self, now: Time, space: &mut Space, is_overcommitted: bool) {
+    pub(super) fn update(&mut self, now: Time, space: &mut Space, assigned: &Assigned, is_overcommitted: bool) {
         let arriving = space.copies.iter().filter(|copy| copy.role == CopyRole::Arriving);
         let arriving: BTreeMap<StarId, u64> = arriving.map(|copy| (copy.star, copy.size.bytes)).collect();
-        self.count_failures(now, space, &arriving, is_overcommitted);
+        self.count_failures(now, space, assigned, is_overcommitted);
         space.postponed = self.failures.iter().filter(|(_, one)| now < one.retry_at).map(|(star, _)| *star).collect();
 
         let gains = arriving.iter().filter_map(|(star, bytes)| Some(bytes.saturating_sub(*self.arriving.get(star)?)));
@@ -55,15 +66,17 @@ impl Receiver {
         self.arriving = arriving;
     }
 
-    fn count_failures(&mut self, now: Time, space: &Space, arriving: &BTreeMap<StarId, u64>, is_overcommitted: bool) {
-        self.failures.retain(|star, _| space.copy(*star).is_none_or(|copy| copy.role != CopyRole::Complete));
-        for star in arriving.keys() {
-            self.failures.entry(*star).or_default().is_failing = is_overcommitted;
+    fn count_failures(&mut self, now: Time, space: &Space, assigned: &Assigned, is_overcommitted: bool) {
+        for star in &assigned.all {
+            let role = space.copy(*star).map(|copy| copy.role);
+            if role == Some(CopyRole::Arriving) || assigned.extra.contains(star) {
+                self.failures.entry(*star).or_default().is_failing = is_overcommitted;
+            } else if role == Some(CopyRole::Complete) {
+                self.failures.remove(star);
+            }
         }
         for (star, failures) in &mut self.failures {
-            // A copy that has become a joining member's is outdated, and was not cancelled.
-            let is_cancelled = space.copy(*star).is_none_or(|copy| copy.role == CopyRole::Abandoned);
-            if !is_cancelled || !std::mem::take(&mut failures.is_failing) {
+            if assigned.all.contains(star) || !std::mem::take(&mut failures.is_failing) {
                 continue;
             }
             failures.count += 1;
@@ -83,7 +96,11 @@ mod tests {
     fn measure(receiver: &mut Receiver, second: u64, (role, bytes): (CopyRole, u64), is_overcommitted: bool) -> Space {
         let copy = StarCopy { star: StarId(3), role, size: Amount { bytes, ..Amount::default() } };
         let mut space = Space { copies: vec![copy], bytes_per_second: 1000, ..Space::default() };
-        receiver.update(Time::ZERO + Duration::from_secs(second), &mut space, is_overcommitted);
+        let star_if = |is_so: bool| is_so.then_some(StarId(3)).into_iter().collect();
+        let is_complete = role == CopyRole::Complete;
+        let assigned =
+            Assigned { all: star_if(is_complete || role == CopyRole::Arriving), extra: star_if(is_complete) };
+        receiver.update(Time::ZERO + Duration::from_secs(second), &mut space, &assigned, is_overcommitted);
         space
     }
 
@@ -98,6 +115,17 @@ mod tests {
             }
         }
         assert_eq!(attempts, [0, 1, 12, 33, 74, 155]);
+    }
+
+    #[test]
+    fn a_star_that_fills_the_server_once_it_is_a_member_is_postponed_too() {
+        let mut receiver = Receiver::default();
+        let attempt = |second: u64| {
+            measure(&mut receiver, second, (CopyRole::Arriving, 1), false);
+            measure(&mut receiver, second + 1, (CopyRole::Complete, 1), true);
+            measure(&mut receiver, second + 2, (CopyRole::Outdated, 1), false).postponed.len()
+        };
+        assert_eq!([0, 10].map(attempt), [0, 1]);
     }
 
     #[test]
