@@ -5,12 +5,18 @@ use std::collections::BTreeSet;
 use star_core::ids::ServerId;
 
 use super::Agent;
-use crate::view::{ClusterState, View};
+use crate::view::{ClusterState, ServerRecord, View};
 
 /// Returns whether server `me` is in no view, although nothing keeps it out of the stars.
-fn is_available(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> bool {
+///
+/// A server without which a star can never have its replicas is no spare. It may be waiting for space.
+fn is_available(state: &ClusterState, me: ServerId, replicas: Option<usize>, alive: &BTreeSet<ServerId>) -> bool {
+    let others = state.data_servers().filter(|other| !state.share_machine(other.id, me));
+    let machines: BTreeSet<&str> = others.map(ServerRecord::machine_name).collect();
+    let has_enough_others = replicas.is_some_and(|replicas| machines.len() >= replicas);
     let could_join = |view: &View| {
-        !view.is_member(me)
+        (has_enough_others || view.members.iter().any(|id| state.share_machine(*id, me)))
+            && !view.is_member(me)
             && !view.learners.contains(&me)
             && view.holders().any(|id| alive.contains(&id))
             && view.members.iter().all(|id| state.reach(*id, me))
@@ -22,12 +28,36 @@ impl Agent {
     /// Records the outcome of a poll. `is_final`: the planner has changed nothing, and had all its inputs or time to get them.
     ///
     /// A spare stays one while the planner changes the views of other servers.
-    pub(super) fn update_spare(&mut self, state: &ClusterState, alive: &BTreeSet<ServerId>, is_final: bool) {
-        self.is_spare = (self.is_spare || is_final) && is_available(state, self.me.id, alive);
+    pub(super) fn update_spare(
+        &mut self,
+        state: &ClusterState,
+        replicas: Option<usize>,
+        alive: &BTreeSet<ServerId>,
+        is_final: bool,
+    ) {
+        self.is_spare = (self.is_spare || is_final) && is_available(state, self.me.id, replicas, alive);
     }
 
     /// Returns whether the server is in no star because the planner has none for it.
     pub(crate) fn is_spare(&self) -> bool {
         self.is_spare
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_the_replicas_need_is_no_spare() {
+        let record = |id: u16| ServerRecord { id: ServerId(id), name: format!("s{id}"), ..ServerRecord::default() };
+        let state = ClusterState {
+            servers: (0..3).map(record).collect(),
+            stars: vec![View { members: vec![ServerId(0), ServerId(1)], ..View::default() }],
+            ..ClusterState::new("test-1", 1)
+        };
+        let alive: BTreeSet<ServerId> = (0..3).map(ServerId).collect();
+        let is_spare = |replicas: Option<usize>| is_available(&state, ServerId(2), replicas, &alive);
+        assert_eq!([Some(2), Some(3), None].map(is_spare), [true, false, false]);
     }
 }

@@ -239,10 +239,10 @@ impl Agent {
                 let lives = alive.iter().chain(spared).copied().collect();
                 self.plan(&state, &wanted, &lives, &placement).filter(|_| !is_patient)
             });
-        let has_inputs = !(placement.keeps_surplus || placement.adds_no_members || placement.lacks_capacities)
-            && placement.spaces.unmeasured.is_empty();
-        let is_final = next.is_none() && !is_patient && (has_inputs || now >= self.tending.knows_others_at);
-        self.update_spare(&state, &alive, is_final);
+        let has_inputs = !(placement.keeps_surplus || placement.adds_no_members || placement.lacks_capacities);
+        let waits = is_patient || !placement.spaces.unmeasured.is_empty();
+        let is_final = next.is_none() && !waits && (has_inputs || now >= self.tending.knows_others_at);
+        self.update_spare(&state, wanted.replicas, &alive, is_final);
         match next {
             Some(next) => {
                 let next = bug::state_to_install(self.planted.bug(), &state, next);
