@@ -69,6 +69,14 @@ fn maintenance_extends_the_wait_until_it_is_ended() {
 }
 
 #[test]
+fn the_status_shows_maintenance_where_every_server_holds_every_star() {
+    let place = Place::new(1);
+    let _running = Cluster::serve(&place);
+    place.run(&["server", "maintenance", "a", "--for", "2h"]).expect(0);
+    wait_for_status(&place, "a is in maintenance until");
+}
+
+#[test]
 fn old_servers_free_the_space_of_the_stars_that_new_ones_take() {
     const OBJECTS: usize = 400;
     let place = Place::new(3).with_cluster("replicas = 3\nstars = 8").with("[journal]\ncapacity_bytes = \"1 GiB\"");

@@ -64,12 +64,23 @@ pub(crate) async fn follow_document(
     loop {
         let values = limited_values(&settings.borrow());
         let Some(values) = values else {
-            // Where every server has every star, there is nothing to place.
-            policy.send_replace(options.first_policy(false));
-            if settings.wait_for(|settings| limited_values(settings).is_some()).await.is_err() {
-                return;
+            // Where every server has every star, there is nothing to place. Only the status needs the maintenance.
+            let has_settings = settings.borrow().is_some();
+            if has_settings && let Ok(document) = PlacementDocument::update(&plane, |_| {}).await {
+                policy.send_modify(|policy| {
+                    document.apply(policy, PlaneClock::now());
+                    policy.is_unread = true;
+                    policy.capacities = None;
+                });
+            } else {
+                policy.send_replace(options.first_policy(false));
             }
-            policy.send_replace(options.first_policy(true));
+            let limited = settings.wait_for(|settings| limited_values(settings).is_some());
+            match tokio::time::timeout(POLL_INTERVAL, limited).await {
+                Ok(Ok(_)) => drop(policy.send_replace(options.first_policy(true))),
+                Ok(Err(_)) => return,
+                Err(_) => {}
+            }
             continue;
         };
         let now = PlaneClock::now();

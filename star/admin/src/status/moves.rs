@@ -137,6 +137,9 @@ fn planner_input(
     let waits = || placements.values().flat_map(|own| &own.waits).filter(|wait| !wait.stars.is_empty());
     let awaited = state.servers.iter().filter(|server| waits().any(|wait| wait.server == server.machine_name()));
     input.expected = Some(awaited.map(|server| server.id).collect());
+    let forbids_copy = |machine: &str| waits().any(|wait| wait.no_copy && wait.server == machine);
+    input.no_copy =
+        state.present().filter(|server| forbids_copy(server.machine_name())).map(|server| server.id).collect();
     input
 }
 

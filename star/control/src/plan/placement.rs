@@ -22,7 +22,8 @@ pub struct Placement {
     /// Whether new stars and learners are left to other servers' planners, which may have another number of replicas.
     pub(crate) adds_no_members: bool,
     /// The servers for which even a star with only one copy left waits, as the operator has chosen.
-    pub(crate) no_copy: BTreeSet<ServerId>,
+    #[doc(hidden)]
+    pub no_copy: BTreeSet<ServerId>,
     /// The sizes of the stars, and the free space of the servers.
     pub(crate) spaces: Spaces,
 }
