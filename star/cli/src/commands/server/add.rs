@@ -36,6 +36,8 @@ use crate::{
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long the replacement of a server waits for the control plane before it starts without that server's record.
 const ELECTION_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -120,6 +122,8 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     }
     if let Some(state) = &state {
         runtime.block_on(check_new_server(&config, state, name, &addr))?;
+    }
+    if let Some(state) = &state.clone().or_else(|| runtime.block_on(last_known_state(&others))) {
         inherit_zone(&mut config, state, name);
         adopt_witnesses(&mut config, state, name)?;
     }
@@ -249,6 +253,13 @@ async fn read_state(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Returns the newest state that a running server remembers. That needs no control plane.
+async fn last_known_state(others: &Config) -> Option<ClusterState> {
+    let servers: Vec<_> = others.cluster.servers.iter().map(|one| (one.name.clone(), one.addr.clone())).collect();
+    let found = status::gather_with(&servers, STATUS_TIMEOUT, &others.admin_credentials()).await;
+    status::newest(&found.servers).cloned()
 }
 
 /// Refuses a name or an address that cannot work in this cluster.
