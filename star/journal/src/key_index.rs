@@ -19,6 +19,8 @@ mod scan;
 mod schedule;
 mod step;
 mod table_writer;
+#[cfg(test)]
+pub(crate) mod test_hooks;
 mod totals;
 mod tree;
 

@@ -44,7 +44,7 @@ struct Step {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Action {
+pub(super) enum Action {
     /// The tables overlap none of the older run, and join it as they are.
     #[default]
     Move,
@@ -158,6 +158,8 @@ impl IndexTree {
             let drops_tombstones = step.action == Action::Merge && is_bottom;
             self.rewrite(&step, drops_tombstones, TableWriter::new(&self.tree, 0, even_bytes, claim_space))?
         };
+        #[cfg(test)]
+        super::test_hooks::count_step(step.action);
         // A step that writes no table may fit although this fails. The manifest's own writes decide.
         let _ = claim_space();
         let target = if step.action == Action::Split { newer.id } else { older.id };

@@ -158,7 +158,10 @@ impl Tree {
             path: path.to_owned(),
             id: opened.id(),
             next_table_id: opened.next_table_id().into(),
+            #[cfg(not(test))]
             table_bytes_min: TABLE_BYTES_MIN,
+            #[cfg(test)]
+            table_bytes_min: super::test_hooks::TABLE_BYTES_MIN.get().copied().unwrap_or(TABLE_BYTES_MIN),
             current: RwLock::new(Arc::new(Version { number: version.id(), runs })),
             commits: Mutex::new(Commits { last_number: version.id(), unconfirmed: Vec::new() }),
         })

@@ -122,8 +122,9 @@ fn under_strace_a_crash_at_any_call_loses_no_key_and_needs_each_kind_of_sync() {
     operations.iter().filter_map(synced_role).for_each(|role| *counts.entry(role).or_default() += 1);
     // The rare ones belong to the creation of a tree. Its first checkpoint replaces those files.
     let roles: BTreeSet<String> = counts.into_iter().filter(|it| it.1 >= STEPS.len() - 2).map(|it| it.0).collect();
-    let expected = ["", "index--", "index--/manifest.new", "index--/tables", "index--/tables/", "star-.new"];
-    assert!(expected.iter().all(|role| roles.contains(*role)), "{roles:?}");
+    let in_index =
+        ["", "/current.new", "/manifest.new", "/tables", "/tables/", "/v"].map(|role| format!("index--{role}"));
+    assert!(in_index.iter().map(String::as_str).chain(["", "star-.new"]).all(|role| roles.contains(role)), "{roles:?}");
     for role in roles {
         let others = operations.iter().filter(|operation| synced_role(operation).as_ref() != Some(&role));
         let failure = crash_everywhere(others, &mut opened).err();

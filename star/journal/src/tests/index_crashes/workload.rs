@@ -12,6 +12,7 @@ use star_core::{Key, StarId, Version, store::StoredEncoding};
 
 use crate::{
     Body, Engine, Entry, IndexChange, IndexTree, Journal, JournalOptions, Piece, Record,
+    key_index::test_hooks,
     tests::{options, wait_until},
 };
 
@@ -23,13 +24,16 @@ pub(super) const ACKNOWLEDGED: &str = "acknowledged-";
 const STAR: StarId = StarId(0);
 const VALUE: [u8; 200] = [7; 200];
 
+/// A table then has ten objects, and a merge takes fewer than eighty.
+const TABLE_BYTES: u64 = 2 << 10;
+
 /// The version of each key. That is the number of the step that wrote it.
 pub(super) type Objects = BTreeMap<String, u64>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Checkpoint,
-    /// A checkpoint, and then a wait until compaction has freed half of the index.
+    /// A checkpoint, and then a full compaction.
     Compacted,
     /// A checkpoint of a star that is being repaired. It goes to a copy of the index, and is no snapshot.
     Repair,
@@ -42,9 +46,11 @@ pub(super) enum Kind {
 /// Each step writes one range of keys, deletes another, and takes a snapshot. The first is number 1.
 pub(super) const STEPS: [(Kind, Range<u32>, Range<u32>); 11] = [
     (Kind::Checkpoint, 0..60, 0..0),
-    (Kind::Checkpoint, 50..90, 0..3),
+    // The tables with only new keys are moved.
+    (Kind::Compacted, 50..90, 0..3),
     (Kind::Checkpoint, 90..100, 52..54),
     (Kind::Checkpoint, 1..2, 95..97),
+    // The table of tombstones is split.
     (Kind::Compacted, 0..0, 10..90),
     (Kind::Repair, 20..25, 4..6),
     (Kind::Checkpoint, 25..30, 6..7),
@@ -99,9 +105,9 @@ fn start(root: &Path) -> (Engine, Option<Arc<IndexTree>>) {
 #[ignore = "child process"]
 fn run() {
     let root = PathBuf::from(std::env::var_os(ROOT_VARIABLE).expect("the parent sets it"));
+    test_hooks::TABLE_BYTES_MIN.set(TABLE_BYTES).unwrap();
     let (mut engine, mut index) = start(&root);
     let mut turn = 0;
-    let mut largest_bytes = 0;
     for (step, (kind, ..)) in (1..).zip(STEPS) {
         if kind == Kind::Restarted {
             drop((engine, index));
@@ -128,8 +134,10 @@ fn run() {
         if kind != Kind::Repair {
             fs::create_dir(root.join(format!("{ACKNOWLEDGED}{step}"))).unwrap();
         }
-        let bytes = || index.as_ref().map_or(0, |index| index.bytes());
-        largest_bytes = largest_bytes.max(bytes());
-        wait_until(|| kind != Kind::Compacted || bytes() < largest_bytes / 2);
+        if let Some(index) = index.as_ref().filter(|_| kind == Kind::Compacted) {
+            wait_until(|| index.request_compaction(step as u64));
+        }
     }
+    let steps = test_hooks::steps();
+    assert!(!steps.contains(&0), "moves, merges and splits: {steps:?}");
 }
