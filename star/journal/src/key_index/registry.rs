@@ -37,6 +37,8 @@ struct State {
     published: BTreeMap<StarId, u64>,
     /// The stars that the server serves from intact files.
     intact: BTreeSet<StarId>,
+    /// The highest id so far. No directory gets the id of a removed one, because the last handle of a merged table removes its file by path.
+    last_id: u64,
 }
 
 impl Registry {
@@ -45,10 +47,12 @@ impl Registry {
         for name in names {
             if let Name::Index(star, id) = name {
                 state.directories.insert((*star, *id), None);
+                state.last_id = state.last_id.max(*id);
             }
         }
         for index in published {
             state.published.insert(index.star, index.id);
+            state.last_id = state.last_id.max(index.id);
             state.directories.insert((index.star, index.id), Some(index));
         }
         Self { state: Mutex::new(state), result: Mutex::default() }
@@ -112,7 +116,8 @@ impl Registry {
         directory.sync()?;
 
         let mut state = self.state.lock();
-        let id = state.directories.keys().map(|(_, id)| id + 1).max().unwrap_or(DAMAGED_ID + 1);
+        state.last_id += 1;
+        let id = state.last_id;
         state.directories.insert((star, id), None);
         drop(state);
         let index = create(directory, star, id, request.base.as_deref()).map(Arc::new);
@@ -174,6 +179,11 @@ impl Registry {
         index.iter().for_each(|index| index.is_closed.store(true, Relaxed));
         let _exclusive = index.as_ref().map(|index| index.writing.write());
         directory.remove(&directory.path_of(Name::Index(star, id)))?;
+        // The scrubber may keep the tree for hours.
+        if let Some(index) = &index {
+            *index.copied.lock() = None;
+            index.tree.close_files();
+        }
         self.state.lock().directories.remove(&(star, id));
         Ok(())
     }

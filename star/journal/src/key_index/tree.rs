@@ -217,10 +217,23 @@ impl Tree {
         Ok(())
     }
 
+    /// Closes the descriptors of its tables. The shared cache would keep them, and so the space of removed files.
+    pub(super) fn close_files(&self) {
+        self.current_version()
+            .iter_tables()
+            .for_each(|table| OPEN_FILES.remove_for_table(&(self.id, table.id()).into()));
+    }
+
     fn remove_manifest(&self, number: u64) {
         if let Err(error) = fs::remove_file(self.path.join(format!("v{number}"))) {
             debug!(directory = %self.path.display(), %error, "an unused manifest stays until the next start");
         }
+    }
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        self.close_files();
     }
 }
 

@@ -248,6 +248,16 @@ fn an_unreadable_table_is_damage_and_stays() {
     assert!(model.index.damaged_since().is_some() && path.exists());
 }
 
+#[test]
+fn a_dropped_index_has_no_open_file() {
+    let model = Model::filled();
+    model.check(&model.index);
+    let directory = model.directory.path().canonicalize().unwrap();
+    drop(model.index);
+    let mut open_files = fs::read_dir("/proc/self/fd").unwrap().flat_map(|entry| fs::read_link(entry?.path()));
+    assert_eq!(open_files.find(|path| path.starts_with(&directory)), None);
+}
+
 /// Release 0.2.0 has the library compact an index, which spreads its tables over several levels.
 #[test]
 fn the_library_and_star_continue_each_others_compactions() {

@@ -108,6 +108,8 @@ fn run() {
     test_hooks::TABLE_BYTES_MIN.set(TABLE_BYTES).unwrap();
     let (mut engine, mut index) = start(&root);
     let mut turn = 0;
+    // It stays alive, as it does during a scrub.
+    let mut removed = None;
     for (step, (kind, ..)) in (1..).zip(STEPS) {
         if kind == Kind::Restarted {
             drop((engine, index));
@@ -117,7 +119,7 @@ fn run() {
         turn += 1;
         let state = [step as u8];
         if kind == Kind::File {
-            index = None;
+            removed = index.take();
             engine.begin_snapshot(STAR, state.to_vec(), turn);
             engine.add_to_snapshot(objects(step));
         } else {
@@ -138,6 +140,10 @@ fn run() {
             wait_until(|| index.request_compaction(step as u64));
         }
     }
+    let removed = removed.expect("a snapshot file has replaced an index");
+    assert!(!removed.path().exists(), "a later index has its directory");
+    let mut open_files = fs::read_dir("/proc/self/fd").unwrap().flat_map(|entry| fs::read_link(entry?.path()));
+    assert_eq!(open_files.find(|path| path.starts_with(removed.path())), None, "its space is not free");
     let steps = test_hooks::steps();
     assert!(!steps.contains(&0), "moves, merges and splits: {steps:?}");
 }
