@@ -119,7 +119,10 @@ impl MappedStore {
         if self.cold.stars.values().any(|index| index.flush != Flush::Unneeded) {
             reclaim.round_duration = now.since(reclaim.round_begun);
         }
-        let is_waiting = |index: &StarIndex| index.flush == Flush::Unneeded && !index.changed.is_empty();
+        // A damaged tree is not compacted, and takes only a limited number of further checkpoints.
+        let is_damaged = |index: &StarIndex| index.tree.as_ref().is_some_and(|tree| tree.damaged_since().is_some());
+        let is_waiting =
+            |index: &StarIndex| index.flush == Flush::Unneeded && !index.changed.is_empty() && !is_damaged(index);
         let waiting = self.cold.stars.values().filter(|index| is_waiting(index));
         if waiting.map(StarIndex::pending_deletes).sum::<usize>() < deletes_min {
             reclaim.waiting_since = None;
