@@ -217,6 +217,7 @@ mod tests {
         let error = |above: &'static str| CliError {
             error: anyhow::Error::new(io::Error::other("no room")).context(above),
             exit: Exit::Error,
+            consent_flag: None,
             hint: None,
         };
         assert_eq!(error("cannot write f: no room").reasons(), ["cannot write f: no room"]);
