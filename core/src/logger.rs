@@ -31,7 +31,7 @@ use self::repeats::RepeatFilter;
 use crate::config::{LogConfig, LogFormat};
 
 /// Libraries that speak of every step they take, also where nothing is wrong: silent unless they are asked for by name.
-const SILENT: &str = "openraft=off,lsm_tree=off,";
+const SILENT: &str = "openraft=off,lsm_tree=off,sfa=off,";
 
 /// The environment variable with the path of the file that standard error goes to. A program that is started with it
 /// rotates this file: see [`FILE_BYTES_MAX`] and [`FILES_KEPT`].

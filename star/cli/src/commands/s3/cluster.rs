@@ -75,7 +75,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let buckets = args.buckets.clone();
         let backend = Backend { addrs, options, keys, metrics, deny_rules, stored_rules };
         let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
-        Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false }))
+        Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false, is_ready: true }))
     };
     let background = async {
         if let Some(later) = later {

@@ -17,6 +17,8 @@ pub(super) struct Report {
     /// The data directory of `--single`.
     pub(super) directory: Option<PathBuf>,
     pub(super) is_temporary: bool,
+    /// False if a damaged journal blocks some keys.
+    pub(super) is_ready: bool,
 }
 
 impl Report {
@@ -34,6 +36,9 @@ impl Report {
             line["key_file"] = directory.join(single::KEY_FILE).to_string_lossy().into();
             line["config"] = directory.join(single::CONFIG_FILE).to_string_lossy().into();
         }
+        if !self.is_ready {
+            line["ready"] = false.into();
+        }
         if let Some(url) = console {
             line["console"] = url.into();
         }
@@ -42,7 +47,14 @@ impl Report {
 
     /// Returns comments and `export` commands, so that a shell can source the whole output.
     fn shell_lines(&self, console: Option<&str>) -> Vec<String> {
-        let mut lines = vec![format!("# S3 is ready at {}", self.endpoint)];
+        let mut lines = vec![if self.is_ready {
+            format!("# S3 is ready at {}", self.endpoint)
+        } else {
+            format!(
+                "# S3 listens at {}, but is not ready: its journal is damaged. The log names the next step.",
+                self.endpoint
+            )
+        }];
         lines.extend(console.map(|url| format!("# Web console: {url}")));
         if !self.buckets.is_empty() {
             lines.push(format!("# Buckets: {}", self.buckets.join(", ")));

@@ -99,7 +99,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         cluster_keys::follow(config.clone(), followers, None).await?;
         let client = status::single_client(&addr, STATUS_TIMEOUT, &config.admin_credentials());
         let is_ready = |status: &ServerStatus| matches!(status.readiness(), Readiness::Ready { .. });
-        wait_for(&client, data.path(), consent, Some(&starting), is_ready).await;
+        let is_ready = wait_for(&client, data.path(), consent, Some(&starting), is_ready).await;
 
         let mut buckets = args.buckets.clone();
         if buckets.is_empty() && !data.is_initialized() {
@@ -122,7 +122,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         }
         let region = args.region.clone();
         let directory = Some(data.path().to_owned());
-        Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary }))
+        Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary, is_ready }))
     };
     process.serve(global.json, admin, start, failure(&server, data.path()))
 }

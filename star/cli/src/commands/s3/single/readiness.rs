@@ -31,19 +31,21 @@ enum Damage {
 }
 
 /// Polls the server's status until it meets a condition. A `starting` gateway also ends its wait if a damaged journal blocks stars.
+///
+/// Returns whether the condition is met.
 pub(super) async fn wait_for(
     client: &TcpClient,
     data: &Path,
     consent: Consent,
     starting: Option<&StartingGateway>,
     condition: impl Fn(&ServerStatus) -> bool,
-) {
+) -> bool {
     let mut damage = None;
     let mut log_at = Clock.now() + SLOW_AFTER;
     loop {
         let status = status::ask_through(client).await.ok();
         if status.as_ref().is_some_and(&condition) {
-            return;
+            return true;
         }
         if let Some(found) = status.map(|status| Damage::of(&status)).filter(|found| *found != damage) {
             damage = found;
@@ -56,7 +58,7 @@ pub(super) async fn wait_for(
                 Some(damage) => {
                     warn!("{}", damage.advice(data));
                     if damage == Damage::Journal && starting.is_some() {
-                        return;
+                        return false;
                     }
                 }
                 None => {
