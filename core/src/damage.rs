@@ -2,7 +2,7 @@
 //!
 //! Only Star's own crates use this module.
 
-use std::sync::OnceLock;
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,12 @@ pub struct JournalFindings {
     pub has_unusable_index: bool,
     /// Whether a table of a key index was removed. The running server may still have it open.
     pub has_removed_table: bool,
+    /// Whether a read has failed with an I/O error since the start. The data may then be intact.
+    pub has_io_error: bool,
+    /// The paths at which the start has found other copies of the data disks in use. Damaged values are repaired from those.
+    pub unused_copies: Vec<String>,
+    /// While the disk is nearly full: the directories `*.damaged-N`, each with the bytes of its files.
+    pub archives: BTreeMap<String, u64>,
 }
 
 impl ClusterState {

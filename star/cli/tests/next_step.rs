@@ -2,7 +2,7 @@
 
 mod site;
 
-use std::{fs, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use serde_json::json;
 use star::ErrorCode;
@@ -104,6 +104,66 @@ fn a_bad_block_costs_only_its_keys_and_their_versions_are_not_used_again() {
 #[cfg(debug_assertions)]
 fn versions_that_are_used_again_after_a_bad_block_are_found() {
     assert!(!versions_jump_after_a_bad_block("index-rebuilt-with-old-versions"));
+}
+
+#[test]
+fn an_io_error_leads_to_a_restart_first_and_a_rebuild_says_what_it_drops() {
+    let mut site = Site::with_gateway();
+    site.pause_compaction();
+    site.stop();
+    let library = site.place.path().join("failing_reads.so");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/failing_reads.c");
+    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").status();
+    assert!(built.expect("this test needs a C compiler (cc)").success());
+    let start_failing = |site: &mut Site, flags: &[&str]| {
+        let tables = site.index().join("tables/");
+        site.servers.start_with("a", |command| {
+            _ = command.args(flags).env("LD_PRELOAD", &library).env("FAILING_PATH", &tables)
+        });
+    };
+    start_failing(&mut site, &[]);
+    site.wait_for_command("--lose-objects");
+    let status = site.status();
+    assert!(status.find("I/O error").unwrap() < status.find("--lose-objects").unwrap(), "{status}");
+    wait_until("the log advises a restart", || site.log().contains("and may be intact"));
+    site.stop();
+    site.start();
+    site.servers.wait_until_up();
+    assert!(site.missing_keys().is_empty());
+    site.stop();
+    start_failing(&mut site, &["--lose-objects"]);
+    wait_until("the index is rebuilt", || site.log().contains("the key index is rebuilt"));
+    assert!(site.log().contains("for which the disk has returned an I/O error"), "{}", site.log());
+}
+
+#[test]
+fn a_value_file_whose_missing_end_nothing_needs_is_no_damage() {
+    let mut site = Site::with_gateway();
+    let names: Vec<String> = (0..40).map(|number| format!("large-{number}")).collect();
+    let client = site.client();
+    names.iter().for_each(|name| _ = client.set(name, vec![7; 70_000]).unwrap());
+    site.shorten_log();
+    site.stop();
+    let files = fs::read_dir(site.journal()).unwrap().map(|entry| entry.unwrap());
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("values-"));
+    let file = files.max_by_key(|file| file.metadata().unwrap().len()).unwrap().path();
+    let file = fs::File::options().write(true).open(file).unwrap();
+    file.set_len(file.metadata().unwrap().len() - 20_000).unwrap();
+    let verify = |site: &Site| site.place.run(&["store", "verify", site.journal().to_str().unwrap()]);
+    assert!(verify(&site).expect(1).stdout.contains("the file ends there"));
+
+    site.start();
+    site.servers.wait_until_up();
+    let client = site.client();
+    let lost: Vec<_> = names.iter().filter(|name| client.get(name).is_err()).collect();
+    assert_eq!(lost.len(), 1);
+    client.set(lost[0], "short").unwrap();
+    site.shorten_log();
+    site.stop();
+    verify(&site).expect(0);
+    site.start();
+    site.servers.wait_until_up();
+    assert!(!site.log().contains("damaged"), "{}", site.log());
 }
 
 #[test]

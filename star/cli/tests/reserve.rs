@@ -15,7 +15,7 @@ use star_core::{
     message::{Request, RequestBody, ResponseBody},
     network::TcpClient,
 };
-use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs, time_limit};
+use star_test_support::{Cluster, Place, Signal, block_on, run_on_tmpfs, time_limit, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -230,6 +230,32 @@ fn delete_on_a_full_disk(take_all: fn(&Path)) {
         fs::remove_dir_all(foreign).expect("the other program's files");
         wait_until_writes_are_accepted(&client).await;
     });
+}
+
+#[test]
+fn a_preserved_journal_is_named_before_deletes_on_a_small_disk() {
+    run_on_tmpfs("reserve::beside_an_archive", 150);
+}
+
+#[test]
+#[ignore = "child process"]
+fn beside_an_archive() {
+    let (mut cluster, foreign) = on_the_small_disk(1);
+    cluster.stop_all(Signal::TERM);
+    let archive = foreign.with_file_name("star/journal/test/a.damaged-1");
+    fs::create_dir_all(archive.join("index-0-1")).expect("a directory");
+    fs::write(archive.join("index-0-1/table"), vec![1; 3 * MIB]).expect("a file");
+    cluster.start("a", &[]);
+    cluster.wait_until_up();
+    take_all_bytes(&foreign);
+    block_on(async { fill_disk(&connect(&cluster.addrs).await, &[10]).await });
+    let summary = || cluster.place.run(&["status"]).stdout.lines().next().unwrap_or_default().to_owned();
+    wait_until("the disk is full", || summary().contains("delete objects"));
+    let advice = summary();
+    assert!(advice.find("a.damaged-1 (up to 3").expect(&advice) < advice.find("delete objects").unwrap());
+    wait_until("the log names it", || cluster.log("a").contains("a.damaged-1"));
+    fs::remove_dir_all(archive).expect("the archive");
+    assert!(!summary().contains("damaged-1"));
 }
 
 #[test]

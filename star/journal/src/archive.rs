@@ -2,7 +2,8 @@
 //! `<directory>.damaged-N`, or keep a copy there.
 
 use std::{
-    io,
+    collections::BTreeMap,
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -137,7 +138,33 @@ impl Directory {
     }
 }
 
+/// Iterates over the entries of a directory. Sizes are only advice, so it omits what cannot be read.
+fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// Returns the bytes of a file, or of all files under a directory. It follows no symbolic link.
+fn bytes_of(entry: &fs::DirEntry) -> u64 {
+    let of_directory = || entries(&entry.path()).map(|entry| bytes_of(&entry)).sum();
+    entry.metadata().map_or(0, |found| if found.is_dir() { of_directory() } else { found.len() })
+}
+
 impl Journal {
+    /// Returns the archives in and beside the journal and beside its data directories, each with the bytes of its files.
+    pub(crate) fn archives(&self) -> BTreeMap<String, u64> {
+        let directories = self.values.directories();
+        let parents = directories.iter().filter_map(|directory| directory.parent());
+        let is_archive = |entry: &fs::DirEntry| {
+            entry.file_name().to_string_lossy().rsplit('.').next().is_some_and(|end| end.starts_with("damaged-"))
+        };
+        let archives = parents.chain([self.directory.path.as_path()]).flat_map(entries).filter(is_archive);
+        let describe = |entry: fs::DirEntry| {
+            let path = entry.path();
+            (std::path::absolute(&path).unwrap_or(path).display().to_string(), bytes_of(&entry))
+        };
+        archives.map(describe).collect()
+    }
+
     /// Copies the journal's current files to `<directory>.damaged-N`, and returns that path. Later writes do not change them.
     ///
     /// A mount point gets a folder `damaged-N` inside. Snapshots and value files are hard links, and the log is copied. Each data

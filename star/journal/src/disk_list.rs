@@ -132,7 +132,7 @@ impl DiskList {
     /// Returns the paths to add to a new journal of the same server: those in use and mounted, and those of `configured` that are new.
     pub fn roots_for_new_journal(&self, configured: &[PathBuf]) -> Vec<PathBuf> {
         let mut list = Self { journal: self.journal.clone(), entries: self.entries.clone(), ..*self };
-        if let Err(error) = list.locate(configured) {
+        if let Err(error) = list.locate_any(configured) {
             warn!(%error, "the listed paths of the data disks are used");
         }
         let root_of = |entry: &DiskEntry| match &entry.directory {

@@ -1,6 +1,7 @@
 //! Finds a journal's data directories by their random names, under all paths that the list or the configuration names.
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{self, Path, PathBuf},
     sync::Arc,
@@ -12,8 +13,16 @@ use crate::{
     DiskEntry, DiskList, DiskRole, JournalError,
     directory::Directory,
     fs::{Stat, is_shortage},
-    value_log::best_copies,
+    value_log::{UnusedCopy, best_copies, is_older_copy},
 };
+
+/// Which copy a search may take in place of a disk that is missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Substitute {
+    /// No older one, so that the list keeps the path that must be mounted.
+    Current,
+    Any,
+}
 
 /// A root under which a data directory was found.
 struct Place {
@@ -39,7 +48,33 @@ impl DiskList {
     /// Of several copies, the newest complete one counts. It fails if they have diverged.
     #[doc(hidden)]
     pub fn locate(&mut self, configured: &[PathBuf]) -> Result<bool, JournalError> {
-        self.search(configured, None).map_err(JournalError::io("choose the data disks for", &self.journal.path))
+        self.locate_with(configured, Substitute::Current)
+    }
+
+    /// Like [`Self::locate`], but an older copy stands in for a missing disk. Only for a list that is not saved.
+    pub(crate) fn locate_any(&mut self, configured: &[PathBuf]) -> Result<bool, JournalError> {
+        self.locate_with(configured, Substitute::Any)
+    }
+
+    fn locate_with(&mut self, configured: &[PathBuf], substitute: Substitute) -> Result<bool, JournalError> {
+        self.search(configured, None, substitute)
+            .map_err(JournalError::io("choose the data disks for", &self.journal.path))
+    }
+
+    /// Returns the other copies of the data disks that are visible under the listed and the `configured` paths.
+    pub(crate) fn unused_copies(&self, configured: &[PathBuf]) -> Vec<UnusedCopy> {
+        // A path that cannot be examined has no copy that could be read.
+        let stat = |path: &Path| self.journal.fs.stat(path).ok();
+        let listed = self.entries.iter().filter(|entry| entry.directory.is_some()).map(|entry| entry.root.clone());
+        let roots: BTreeSet<PathBuf> = listed.chain(configured.iter().flat_map(path::absolute)).collect();
+        let copy_under = |entry: &DiskEntry, root: &PathBuf| {
+            let of = entry.directory.clone().filter(|_| entry.is_data_disk() && entry.root != *root)?;
+            let directory = entry.directory_under(root)?;
+            let found = stat(&directory)?;
+            let is_copy = stat(&of).is_none_or(|used| !used.is_same_file(&found));
+            is_copy.then(|| UnusedCopy { of, root: root.clone(), directory })
+        };
+        self.entries.iter().flat_map(|entry| roots.iter().filter_map(|root| copy_under(entry, root))).collect()
     }
 
     /// Makes the present paths of the disks durable, before a server opens them.
@@ -78,7 +113,7 @@ impl DiskList {
         self.check_root(&new)?;
         let moved = self.entries.iter().filter(|entry| entry.is_data_disk() && entry.root == old);
         let targets: Vec<PathBuf> = moved.filter_map(|entry| entry.directory_under(&new)).collect();
-        self.search(&[], Some(&new))?;
+        self.search(&[], Some(&new), Substitute::Current)?;
         let mut is_found = false;
         for target in targets {
             let is_moved = |entry: &DiskEntry| entry.directory_under(&new).as_ref() == Some(&target);
@@ -103,7 +138,7 @@ impl DiskList {
     }
 
     /// Implements [`Self::locate`]. `wanted` is one more root, which is preferred among equal copies.
-    fn search(&mut self, configured: &[PathBuf], wanted: Option<&Path>) -> io::Result<bool> {
+    fn search(&mut self, configured: &[PathBuf], wanted: Option<&Path>, substitute: Substitute) -> io::Result<bool> {
         let configured = configured.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
         let listed = self.entries.iter().filter(|entry| entry.directory.is_some()).map(|entry| entry.root.as_path());
         let mut roots: Vec<&Path> = listed.chain(configured.iter().map(PathBuf::as_path)).chain(wanted).collect();
@@ -112,7 +147,14 @@ impl DiskList {
         let mut moves = Vec::new();
         let mut missing = Vec::new();
         for (position, entry) in self.entries.iter().enumerate().filter(|(_, entry)| entry.is_data_disk()) {
-            let places = self.best_places(entry, &roots)?;
+            let mut places = self.best_places(entry, &roots)?;
+            let is_missing = || entry.directory.as_ref().is_some_and(|path| self.journal.fs.stat(path).is_err());
+            if substitute == Substitute::Current && places.iter().all(|place| place.root != entry.root) && is_missing()
+            {
+                places.retain(|place| {
+                    Some(place.root.as_path()) == wanted || !is_older_copy(&self.journal, &place.directory)
+                });
+            }
             let own = places.iter().find(|place| place.root == entry.root);
             // A new path in the configuration shows that the operator wants that copy, unless it only adds a second name.
             let is_second_name = |place: &Place| {

@@ -132,6 +132,14 @@ pub(crate) fn is_damage(error: &io::Error) -> bool {
         || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA))
 }
 
+/// Returns whether the disk has failed to deliver bytes. Unlike a wrong checksum, that does not show that they are lost.
+pub(crate) fn is_io_error(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let is_unreachable =
+        |errno| [Errno::NXIO, Errno::NODEV, Errno::STALE, Errno::TIMEDOUT, Errno::NOTCONN].contains(&errno);
+    Errno::from_io_error(error).is_some_and(|errno| is_damage(error) || is_unreachable(errno))
+}
+
 /// Returns whether the process or the machine is out of file descriptors.
 pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
     use rustix::io::Errno;

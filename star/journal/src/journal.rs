@@ -14,6 +14,7 @@ use crate::{
     error::{Damage, DamageKind, JournalError},
     fs::{File, FileSystem, Mode, Os},
     key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
+    short_files::short_files,
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
     value_log::{DIVERGED_JOURNAL, FileHold, OLDER_JOURNAL, Rollback, ValueLog},
     wal::recovery::{Evidence, Recovered},
@@ -138,9 +139,9 @@ impl Journal {
         let values = ValueLog::open(directory.clone(), &value_files, referenced).map_err(failed())?;
         let mut list = DiskList::load(&directory)?;
         if access == Access::Read {
-            list.locate(&options.data_directories)?;
+            list.locate_any(&options.data_directories)?;
         }
-        let (disk_damage, disks) = values.load_disks(&list, access == Access::Read)?;
+        let (disk_damage, disks) = values.load_disks(&list, &options.data_directories, access == Access::Read)?;
         let is_incomplete = listing.names.contains(&Name::Incomplete);
         let has_values = !value_files.is_empty() || (values.bytes() > 0 && !is_incomplete);
         let evidence = Evidence {
@@ -174,12 +175,13 @@ impl Journal {
         damage.extend(snapshots.iter().filter_map(|snapshot| snapshot.damage.clone()));
         damage.extend(disk_damage);
         let lengths = values.lengths();
+        let short = short_files(&snapshots, &lengths, access);
         damage.extend(ends.into_iter().filter_map(|(file, end)| {
             let (at, what) = match lengths.get(&file) {
                 // A missing disk is reported once, and not for each of its files.
                 None if values.lacks_disks() => return None,
                 None => (0, "the file is missing, and a snapshot needs it".to_owned()),
-                Some(bytes) if *bytes < end => {
+                Some(bytes) if *bytes < end && short.contains(&file) => {
                     (*bytes, format!("the file ends there, and a snapshot needs {end} bytes"))
                 }
                 Some(_) => return None,

@@ -25,6 +25,7 @@ mod totals;
 mod tree;
 
 use std::{
+    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
     sync::{
@@ -61,7 +62,7 @@ pub(crate) use self::{
     recovery::{OpenIndex, Pointer, attach_indexes, open_replaced_indexes},
     registry::Registry,
 };
-use crate::fs::is_out_of_descriptors;
+use crate::fs::{is_io_error, is_out_of_descriptors};
 
 /// The longest key that an index can have. The tree's own limit is a little higher.
 pub const INDEXED_KEY_BYTES_MAX: usize = 65_000;
@@ -119,6 +120,8 @@ pub struct IndexTree {
     totals: Mutex<Totals>,
     bytes: AtomicU64,
     damaged_since: OnceLock<Time>,
+    /// Whether the disk has returned an I/O error. What it has not delivered may be intact.
+    has_io_error: AtomicBool,
     /// The keys, with their tags, that tables have lost which a tool has [rebuilt](rebuild). Older entries of them may remain.
     lost: Vec<KeyRange>,
     /// Shared while tables are written, and exclusive while the directory must not change.
@@ -180,6 +183,7 @@ impl IndexTree {
             tree,
             totals: Mutex::default(),
             damaged_since: OnceLock::new(),
+            has_io_error: AtomicBool::default(),
             lost: Vec::new(),
             writing: RwLock::default(),
             copied: Mutex::default(),
@@ -217,12 +221,23 @@ impl IndexTree {
         self.damaged_since.get().copied()
     }
 
+    pub(crate) fn has_io_error(&self) -> bool {
+        self.has_io_error.load(Relaxed)
+    }
+
     /// Classifies the error of a read, and records damage.
     fn fault(&self, error: &io::Error) -> ValueFault {
         if is_transient(error) {
             return ValueFault::Inaccessible(format!("{}: {error}", self.path.display()));
         }
-        if !self.is_closed.load(Relaxed) && self.damaged_since.set(Clock.now()).is_ok() {
+        self.has_io_error.fetch_or(is_io_error(error), Relaxed);
+        if self.is_closed.load(Relaxed) || self.damaged_since.set(Clock.now()).is_err() {
+            return ValueFault::Damaged;
+        }
+        if is_io_error(error) {
+            warn!(directory = %self.path.display(), %error, "a key index cannot be read because of an I/O error, and may be intact. \
+                Check the disk and the kernel's log, and restart this server. If the error stays, follow `star status`");
+        } else {
             warn!(directory = %self.path.display(), %error, "a key index is damaged. This server copies the star again if other \
                 servers can serve it meanwhile; check the kernel's log for disk errors. Otherwise follow `star status`, whose last \
                 resort is: {}", star_core::damage::last_resort());
@@ -255,6 +270,22 @@ impl IndexTree {
             Err(_) if is_planted("index-damage-reads-as-absent") => Ok(None),
             found => found.map_err(|error| self.fault(&error)),
         }
+    }
+
+    /// Returns those of the value files in which an object ends beyond the given length. After an unreadable block, that is all.
+    pub(crate) fn files_needed_beyond(&self, mut lengths: BTreeMap<u32, u64>) -> Vec<u32> {
+        let mut needed = Vec::new();
+        let mut objects = self.objects(&[], &[0xff]);
+        while !lengths.is_empty() {
+            let Some(object) = objects.next() else { break };
+            let Ok((key, record)) = object else { return needed.into_iter().chain(lengths.into_keys()).collect() };
+            let Some(stored) = record.stored() else { continue };
+            if lengths.get(&stored.spot.file).is_some_and(|length| *length < stored.end(key.len())) {
+                lengths.remove(&stored.spot.file);
+                needed.push(stored.spot.file);
+            }
+        }
+        needed
     }
 
     /// Reads the totals and the runs into a catalog.

@@ -50,6 +50,7 @@ mod retention;
 mod scrub_position;
 mod scrubber;
 mod shared;
+mod short_files;
 mod snapshot;
 mod snapshot_writer;
 mod space;

@@ -136,6 +136,7 @@ impl Shared {
             return;
         }
         self.health.set_nearly_full(Some(Clock.now()));
+        self.warn_of_archives();
         let directory = self.directory.path.display();
         let lacks = if volume.free_inodes < KEPT_FREE_INODES * self.journals_on_disk() {
             "inodes"

@@ -17,6 +17,7 @@ mod rollback;
 mod search;
 mod spare;
 mod stripes;
+mod unused_copies;
 mod write;
 
 use std::{
@@ -31,10 +32,11 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 
 pub(crate) use self::{
-    copies::best_copies,
+    copies::{best_copies, is_older_copy},
     generation::Rollback,
     location::FILE_NUMBER_MAX,
     rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, generation_name},
+    unused_copies::UnusedCopy,
 };
 use self::{
     disk::{Disk, JOURNAL_DISK},
@@ -103,6 +105,10 @@ struct State {
     reported: BTreeSet<u32>,
     /// Files that another program has removed, replaced or truncated, or whose disk has failed, until [`ValueLog::take_lost`].
     lost: Vec<u32>,
+    /// The other copies of the disks that the start has opened.
+    unused_copies: Vec<UnusedCopy>,
+    /// Whether the disk has returned an I/O error for a value.
+    has_io_error: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -226,6 +232,11 @@ impl ValueLog {
     /// Returns whether [`ValueLog::take_lost`] has files. Until they are handled, a record that counts as written may not exist.
     pub fn has_lost(&self) -> bool {
         self.has_lost.load(SeqCst)
+    }
+
+    /// Returns whether a read has failed with an I/O error since the start.
+    pub(crate) fn has_io_error(&self) -> bool {
+        self.state.lock().has_io_error
     }
 
     fn report_lost(&self, state: &mut State, number: u32) {

@@ -10,6 +10,9 @@ use star_core::{
 use super::{ClusterStatus, newest, storage::Storage};
 
 const SAVED: &str = "saved.bak";
+const AFTER_LOGGED_IO_ERROR: &str = "If its log shows an I/O error, check the disk and restart first";
+const AFTER_IO_ERROR: &str =
+    "its disk has returned an I/O error, and the data may be intact. Check the disk, and restart the server first";
 const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged files. Then restore your latest backup";
 
 /// Replaces the advice for damaged journals. `star` is the program with the flags that lead to this cluster.
@@ -23,7 +26,9 @@ pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage
         let problem = &health.problems[number];
         let action = match problem.kind {
             ProblemKind::Unserved => advisor.for_blocked_stars(problem),
-            ProblemKind::Disk => advisor.for_damaged_journal(problem),
+            ProblemKind::Disk => {
+                advisor.for_damaged_journal(problem).map(|action| advisor.after_io_error(problem, action))
+            }
             _ => None,
         };
         action.into_iter().for_each(|action| set_action(health, number, action));
@@ -168,7 +173,34 @@ impl Advisor<'_> {
                 format!("the journals of {} are damaged or missing. Wait a minute for their repair", holders.join(" "))
             }
         };
-        Some(format!("{what}. If you can mount its disk or put the files back, do that and restart. Otherwise {step}"))
+        Some(format!(
+            "{what}. {AFTER_LOGGED_IO_ERROR}. If you can mount its disk or put the files back, do that and restart. Otherwise {step}"
+        ))
+    }
+
+    /// Puts a restart before the advice for a damaged journal, if that may be enough.
+    fn after_io_error(&self, problem: &Problem, action: String) -> String {
+        let findings = problem.servers.first().and_then(|name| self.findings(name));
+        if findings.is_some_and(|findings| findings.has_io_error) {
+            format!("{AFTER_IO_ERROR}. If the error stays: {action}")
+        } else {
+            action
+        }
+    }
+
+    /// Returns the advice on the original of a copied data disk, which comes before a restore.
+    fn for_copied_disks(&self, name: &str) -> String {
+        let copies = self.findings(name).map(|findings| findings.unused_copies.join(" and ")).unwrap_or_default();
+        let has_data_disks = self.storage.disks_of_threads.get(name).is_some_and(|disks| disks.len() > 1);
+        if !copies.is_empty() {
+            format!(
+                "keep {copies} mounted: the server repairs values from that unused copy of its disk. If some stay damaged, "
+            )
+        } else if has_data_disks {
+            "if a data disk was copied, mount the original at a path in data_directories, and restart the server. Otherwise ".to_owned()
+        } else {
+            String::new()
+        }
     }
 
     fn for_damaged_journal(&self, problem: &Problem) -> Option<String> {
@@ -198,8 +230,9 @@ impl Advisor<'_> {
         is_only_server.then(|| match journal.damaged_values {
             0 => format!("keep it running, because it writes the damaged files again, and run `{star} backup {SAVED}`"),
             _ => format!(
-                "run `{star} restore BACKUP --damaged` with your latest backup. Without one, `{star} backup {SAVED}` lists the damaged \
-                 keys: write them again, or delete them"
+                "{}run `{star} restore BACKUP --damaged` with your latest backup. Without one, `{star} backup {SAVED}` lists the damaged \
+                 keys: write them again, or delete them",
+                self.for_copied_disks(name)
             ),
         })
     }

@@ -147,10 +147,13 @@ impl Storage {
                 ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
                     Some("that is planned maintenance".to_owned())
                 }
-                ProblemKind::Disk => problem
-                    .servers
-                    .first()
-                    .and_then(|name| disk_advice(self.disks.get(machine_of(name))?, &problem.cause)),
+                ProblemKind::Disk => problem.servers.first().and_then(|name| {
+                    let action = disk_advice(self.disks.get(machine_of(name))?, &problem.cause);
+                    let archives = self.archive_advice(name).filter(|_| problem.cause.ends_with("nearly full"));
+                    archives
+                        .map(|first| format!("{first}. Then: {}", action.as_ref().unwrap_or(&problem.action)))
+                        .or(action)
+                }),
                 ProblemKind::Joining if self.moves.copies == 0 => {
                     let waiting = self.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
                     waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
@@ -165,6 +168,19 @@ impl Storage {
         }
     }
 
+    /// Names the copies from before a repair that take space on a nearly full disk.
+    fn archive_advice(&self, name: &str) -> Option<String> {
+        let archives = self.findings.get(name)?.archives.iter();
+        let archives: Vec<String> =
+            archives.map(|(path, bytes)| format!("{path} (up to {})", format::bytes(*bytes))).collect();
+        (!archives.is_empty()).then(|| {
+            format!(
+                "first move {} to another disk, because such a copy from before a repair also holds the space of deleted objects",
+                archives.join(" and ")
+            )
+        })
+    }
+
     /// Returns the sentences for `star status` and the console.
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
@@ -173,6 +189,7 @@ impl Storage {
         lines.extend(self.waits.iter().map(wait_line));
         lines.extend(self.moves.progress().into_iter().chain(self.moves.waiting.iter().map(ToString::to_string)));
         for (name, disks) in &self.disks {
+            lines.extend(self.archive_advice(name).map(|advice| format!("{name}: to free space, {advice}")));
             lines.extend(space_line(name, disks));
             let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
             lines.extend(draining.map(|disk| {

@@ -1,11 +1,11 @@
 //! Tests of real servers whose data disks get other paths.
 
-use std::fs;
+use std::{fs, os::unix::fs::FileExt};
 
 use serde_json::json;
 use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
 
-use super::{check, disks, fill, small_place, state_of};
+use super::{VALUE_BYTES, check, data_directory, disks, fill, small_place, state_of};
 
 const OBJECTS: usize = 24;
 
@@ -76,6 +76,37 @@ fn a_path_that_nothing_names_is_given_to_move_or_to_add() {
     running.stop_all(Signal::TERM);
     // The setting still names `one`, which does not exist.
     start_on(&place, &mut running, ["elsewhere", "two", "larger"]);
+}
+
+#[test]
+fn a_hole_in_a_copied_disk_is_repaired_from_the_original() {
+    let place = small_place(1);
+    // A short log soon has no values.
+    let mut running = Cluster::serve_with(&place, |_, command| _ = command.env("TEST_STAR_SEGMENT_BYTES", "65536"));
+    fill(&place, OBJECTS);
+    running.stop_all(Signal::TERM);
+    place.shell("cp -a one copy && cp -a one before");
+    let files = fs::read_dir(data_directory(&place, "copy", "a")).unwrap().map(|entry| entry.unwrap().path());
+    let file = files.max_by_key(|file| file.metadata().unwrap().len()).unwrap();
+    fs::File::options().write(true).open(file).unwrap().write_all_at(&vec![0xff; VALUE_BYTES], 4096).unwrap();
+    place.run(&["disk", "move", "one", "copy"]).expect(0);
+    place.run(&["store", "verify", ".star/journal/test/a"]).expect(1);
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], OBJECTS);
+    wait_until("nothing is damaged", || place.run(&["status"]).stdout.starts_with("All is well"));
+    running.stop_all(Signal::TERM);
+    let refusal = place.run(&["disk", "move", "copy", "one"]).expect(1).stderr;
+    assert!(refusal.contains("keep both") && !refusal.contains("delete"), "{refusal}");
+    place.shell("diff -r one before");
+
+    // The original does not hide which disk is missing.
+    place.shell("mv copy unmounted");
+    running.start("a", &[]);
+    let copy = place.path().join("copy");
+    wait_until("the copy has failed", || state_of(&place, "a", &copy).is_some_and(|state| state == "failed"));
+    let list = place.run(&["disk", "list"]).expect(0).stdout;
+    assert!(list.contains(&format!("one has only an older copy, so mount {}", copy.display())), "{list}");
 }
 
 #[test]

@@ -100,6 +100,19 @@ impl Site {
         self
     }
 
+    /// Writes until the indexes have all earlier writes.
+    pub(super) fn shorten_log(&self) {
+        let files = fs::read_dir(self.journal()).unwrap().map(|entry| entry.unwrap().file_name());
+        let last = files.filter_map(|name| name.to_str()?.strip_prefix("log-")?.parse::<u32>().ok()).max().unwrap();
+        let client = self.client();
+        let keys: Vec<String> = (0..100).map(|number| format!("filler-{number}")).collect();
+        let batch: Vec<_> = keys.iter().map(|key| (key.as_str(), Bytes::from(vec![1; 900]))).collect();
+        wait_until("the log file is freed", || {
+            client.set_many(&batch).unwrap();
+            !self.journal().join(format!("log-{last}")).exists()
+        });
+    }
+
     fn gateway_command(&self, flags: &[&str]) -> Command {
         let args = ["s3", "--listen", &self.endpoint, "--bucket", &BUCKET, "--threads", "1", "--until-stdin-closes"];
         let mut command = star(self.place.path(), &args);

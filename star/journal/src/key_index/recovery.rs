@@ -16,6 +16,7 @@ use super::{
 use crate::{
     Damage, DamageKind, JournalError,
     directory::{Directory, Name},
+    fs::is_io_error,
     journal::Access,
     snapshot::SnapshotFile,
 };
@@ -202,6 +203,9 @@ pub(super) fn open_tree(
     let names: Vec<String> = damaged.iter().map(|table| format!("{}/{table}", files::TABLES)).collect();
     let what = match &names[..] {
         [] => return Err(error),
+        names if is_io_error(&error) => {
+            format!("an I/O error hides {}, which may be intact: {error}", names.join(", "))
+        }
         [name] => format!("{name} is missing or not intact"),
         names => format!("{} are missing or not intact", names.join(", ")),
     };
@@ -212,5 +216,6 @@ pub(super) fn open_tree(
     let mut tree = IndexTree::open(star, id, path)?;
     tree.lost = if is_planted("index-lost-table-unreported") { Vec::new() } else { lost };
     tree.damaged_since = Clock.now().into();
+    tree.has_io_error = is_io_error(&error).into();
     Ok((tree, Some(what)))
 }

@@ -53,6 +53,10 @@ impl Journal {
             next_id += 1;
             if self.replace_index(&damaged, next_id, stars, &state).map_err(failed())? {
                 warn!(%star, "the key index is rebuilt, and has lost no object");
+            } else if damaged.tree.has_io_error() {
+                warn!(%star, kept = %kept.display(), "the key index is rebuilt without the keys of blocks for which the disk has returned an \
+                    I/O error. Those keys may be missing, outdated, or back after a delete. They may be intact in the kept copy. Once the \
+                    disk works, `star restore` of that directory adds the missing ones");
             } else {
                 warn!(%star, "the key index is rebuilt. Keys of its unreadable parts may be missing, outdated, or back after a delete. \
                     `star restore` of your latest backup adds the missing ones");

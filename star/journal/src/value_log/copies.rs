@@ -20,7 +20,7 @@ use crate::{
 };
 
 struct DirectoryCopy<'p> {
-    path: &'p PathBuf,
+    path: &'p Path,
     generation: Found,
     /// The length of each value file.
     files: BTreeMap<u32, u64>,
@@ -29,7 +29,7 @@ struct DirectoryCopy<'p> {
 }
 
 impl<'p> DirectoryCopy<'p> {
-    fn read(journal: &Directory, path: &'p PathBuf) -> io::Result<Self> {
+    fn read(journal: &Directory, path: &'p Path) -> io::Result<Self> {
         let directory = Directory::open(Arc::clone(&journal.fs), path)?;
         let is_in_use = match directory.try_lock(true) {
             Ok(()) => false,
@@ -75,7 +75,7 @@ pub(crate) fn best_copies(journal: &Directory, paths: &[PathBuf]) -> io::Result<
         return Ok(paths.to_vec());
     }
     if copies.iter().any(|copy| copy.is_in_use) {
-        return Ok(copies.iter().filter(|copy| copy.is_in_use).map(|copy| copy.path.clone()).collect());
+        return Ok(copies.iter().filter(|copy| copy.is_in_use).map(|copy| copy.path.to_owned()).collect());
     }
     let own = Found::read(journal, generation_name(paths.first().map_or(Path::new(""), PathBuf::as_path)))?;
     // A copy that is ahead of the journal stays, and wins. The start then detects that the journal is older.
@@ -83,5 +83,13 @@ pub(crate) fn best_copies(journal: &Directory, paths: &[PathBuf]) -> io::Result<
         copies.retain(|copy| copy.order(&own) != Order::DiskIsOlder);
     }
     let best = copies.iter().filter(|copy| copies.iter().all(|other| copy.covers(other)));
-    Ok(best.map(|copy| copy.path.clone()).collect())
+    Ok(best.map(|copy| copy.path.to_owned()).collect())
+}
+
+/// Returns whether a data directory is known to be older than the journal. The start reports one that cannot be read.
+pub(crate) fn is_older_copy(journal: &Directory, path: &Path) -> bool {
+    let copy = DirectoryCopy::read(journal, path).ok().filter(|copy| !copy.is_in_use);
+    copy.is_some_and(|copy| {
+        Found::read(journal, generation_name(path)).is_ok_and(|own| copy.order(&own) == Order::DiskIsOlder)
+    })
 }

@@ -58,11 +58,13 @@ impl ValueLog {
     pub(crate) fn load_disks(
         &self,
         list: &DiskList,
+        configured: &[PathBuf],
         is_shared: bool,
     ) -> Result<(Vec<Damage>, Comparison), JournalError> {
         let mut damage = Vec::new();
         let mut comparison = Comparison::default();
         let mut last_files = Vec::new();
+        let mut copies = list.unused_copies(configured);
         if list.is_unreadable {
             let path = self.directory.path_of(Name::DiskList);
             damage.push(Damage::new(
@@ -94,8 +96,22 @@ impl ValueLog {
                     return Err(JournalError::InUse { path: path.clone() });
                 }
                 Err(error) if is_shortage(&error) => return Err(JournalError::io("read", path)(error)),
-                Err(error) => close(format!("its directory cannot be read, so it may not be mounted: {error}")),
+                Err(error) => {
+                    let older = copies.iter().find(|copy| copy.of == *path).map(|copy| {
+                        let [root, older] = [root, &copy.root].map(|path| path.display());
+                        format!(
+                            ". {older} has only an older copy, so mount {root}. If that is gone, run `star disk move {root} {older}`, \
+                             and start once with --lose-objects"
+                        )
+                    });
+                    close(format!(
+                        "its directory cannot be read, so it may not be mounted: {error}{}",
+                        older.unwrap_or_default()
+                    ))
+                }
             };
+            // A disk that is only unmounted must not be copied onto the others.
+            copies.retain(|copy| disk.is_open() || copy.of != *path);
             last_files.push(files.last().map_or(0, |(number, _)| *number));
             *disk.role.lock() = *role;
             self.adopt(disk, files);
@@ -103,6 +119,7 @@ impl ValueLog {
         let mut state = self.state.lock();
         state.choose_disks();
         state.lacks_disks = !damage.is_empty();
+        state.unused_copies = copies;
         state.first_recent_file = last_files.into_iter().min();
         let gap = if state.lacks_disks || comparison.is_unproven {
             NUMBER_GAP
@@ -182,6 +199,11 @@ impl ValueLog {
 
     pub(super) fn disks(&self) -> Vec<Arc<Disk>> {
         self.state.lock().disks.clone()
+    }
+
+    /// Returns the directories of the open disks, including the journal's own.
+    pub(crate) fn directories(&self) -> Vec<PathBuf> {
+        self.disks().iter().filter(|disk| disk.is_open()).map(|disk| disk.path.clone()).collect()
     }
 
     /// Finds the data disks that have failed. `reads`: also read a block from each.

@@ -15,7 +15,7 @@ use super::{Spot, Stored, ValueLog, location};
 use crate::{
     contents::Uncached,
     directory::Name,
-    fs::{File, Mode, is_damage},
+    fs::{File, Mode, is_damage, is_io_error},
 };
 
 impl ValueLog {
@@ -95,6 +95,7 @@ impl ValueLog {
     fn fault(&self, spot: Spot, error: &io::Error, is_damage: bool) -> ValueFault {
         let path = self.path_of(spot.file);
         let has_disk_failed = !self.check_disk(&self.disk_of(spot.file), true);
+        self.state.lock().has_io_error |= is_io_error(error) && !has_disk_failed;
         // Another thread may have noticed the failure first.
         let is_listed = self.state.lock().files.get(spot.file).is_some();
         if is_damage || has_disk_failed || (!is_listed && self.has_failed_disks()) {

@@ -8,7 +8,6 @@ use star_core::{
     Clock, Key, StarId, Time, Version,
     store::{JournalUsage, Modified, NoSpace, Store, StoredEncoding},
 };
-use tracing::warn;
 
 use super::{
     MappedStore,
@@ -154,10 +153,7 @@ impl MappedStore {
         notify: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<(), JournalError> {
         self.end_rebuild();
-        let values = self.tiering.faults.damaged_count();
-        if values > 0 {
-            warn!(values, "value files are missing or too short. Their values are fetched from other servers");
-        }
+        self.tiering.faults.log_start();
         let options = journal.options().clone();
         let notify = Arc::new(notify);
         let engine_notify = Arc::clone(&notify);

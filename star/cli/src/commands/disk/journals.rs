@@ -182,7 +182,10 @@ impl Journals {
         }
         let failed = |error: io::Error| {
             refusal(error.to_string())
-                .hint("stop the server, and copy the whole disk again. To use that path as a further disk, delete the copy there")
+                .hint(
+                    "keep both, because either may have the last intact copy of a value. The server repairs damaged values from an \
+                     unused copy that is mounted at its start. To move the disk, stop the server, and copy it to an empty directory",
+)
         };
         let mut is_found = false;
         for journal in &self.paths {

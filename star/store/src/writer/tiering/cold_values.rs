@@ -17,6 +17,12 @@ impl Tiering {
             if lengths.get(file).is_none_or(|length| length < end) {
                 self.faults.start_marking();
             }
+            // An index keeps a file's greatest length while it references the file. Once that is emptied, no start walks again.
+            if lengths.get(file).is_some_and(|length| length < end)
+                && self.files().is_some_and(|files| !files.may_return(*file))
+            {
+                self.compaction.add_sources(&[*file].into());
+            }
         }
     }
 

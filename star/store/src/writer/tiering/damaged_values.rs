@@ -12,7 +12,7 @@ use star_core::{
     storage::{DiskState, DiskStatus},
     store::{Modified, NoSpace, Object, StoredEncoding, Summary, ValueFault},
 };
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     Reach, Step, Walk,
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     block::Block,
-    journal::{Stored, VALUE_BYTES_MIN},
+    journal::{Stored, VALUE_BYTES_MIN, ValueLog},
     writer::{MappedStore, is_dirty},
 };
 
@@ -84,6 +84,16 @@ impl Faults {
     pub(in crate::writer) fn damaged_count(&self) -> u64 {
         let unmarked = self.census.as_ref().map_or(0, Census::count);
         (self.damaged.len() as u64 + unmarked).max(self.marking.is_some().into())
+    }
+
+    /// Logs what a start knows of the values in missing or short files.
+    pub(in crate::writer) fn log_start(&self) {
+        let at_least = self.damaged.len();
+        if at_least > 0 {
+            warn!(at_least, "values are damaged, because their files are missing or too short. Follow `star status`");
+        } else if self.marking.is_some() {
+            info!("value files are missing or have become shorter. The server checks whether that affects any object");
+        }
     }
 
     /// Adds to the failed disks whether their values are still being counted.
@@ -168,7 +178,8 @@ impl MappedStore {
     /// Marks an evicted value as damaged, and searches this server's files for another copy.
     pub(super) fn mark_damaged(&mut self, key: &Key, stored: Stored) {
         self.tiering.faults.damaged.insert(key.as_str().into());
-        self.tiering.search.add(key, stored);
+        let has_unused_copies = self.tiering.files().is_some_and(ValueLog::has_unused_copies);
+        self.tiering.search.add(key, stored, has_unused_copies);
     }
 
     /// Handles a damaged disk copy: it is rewritten if the value is in memory, and marked otherwise.

@@ -1,7 +1,7 @@
 //! Recovers a damaged value from this server's own files, by searching them for its checksum.
 //!
 //! The write-ahead log may still have the value. An object without a location may also be in a value file, if this server has lost the
-//! snapshot that referenced it. No value file is removed until the search has ended.
+//! snapshot that referenced it. An unused copy of a data disk may have it too. No value file is removed until the search has ended.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,9 @@ use crate::{
     writer::MappedStore,
 };
 
+/// One search returns about this many bytes of values that are too large for the log.
+const LARGE_BYTES_MAX: usize = 64 << 20;
+
 #[derive(Debug, Default)]
 pub(super) struct Search {
     queued: BTreeSet<Key>,
@@ -21,9 +24,9 @@ pub(super) struct Search {
 
 impl Search {
     /// Queues a key whose value is damaged, unless only another server can have a copy.
-    pub(super) fn add(&mut self, key: &Key, stored: Stored) {
+    pub(super) fn add(&mut self, key: &Key, stored: Stored, has_unused_copies: bool) {
         let may_be_logged = (stored.value_bytes as usize) < REFERENCED_BYTES_MIN;
-        self.queued.extend((may_be_logged || stored.spot.file == 0).then(|| key.clone()));
+        self.queued.extend((may_be_logged || has_unused_copies || stored.spot.file == 0).then(|| key.clone()));
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -50,15 +53,31 @@ impl MappedStore {
                     self.set_found_location(read);
                 }
             }
+            if !self.tiering.search.queued.is_empty() {
+                self.request_turn();
+            }
             return;
         }
         let request = |key: &Key| {
             let (block, stored) = self.disk_copy(key).filter(|_| self.tiering.faults.is_damaged(key))?;
             Some(ValueRead::new(key.clone(), block.version(&self.memory), block.told_encoding(), stored))
         };
-        let wanted: Vec<ValueRead> = self.tiering.search.queued.iter().filter_map(request).collect();
+        let mut wanted = Vec::new();
+        let mut queued = BTreeSet::new();
+        let mut large_bytes = 0;
+        for read in self.tiering.search.queued.iter().filter_map(request) {
+            let bytes = read.stored.value_bytes as usize;
+            if bytes >= REFERENCED_BYTES_MIN && read.stored.spot.file > 0 {
+                if large_bytes >= LARGE_BYTES_MAX {
+                    queued.insert(read.key);
+                    continue;
+                }
+                large_bytes += bytes;
+            }
+            wanted.push(read);
+        }
         let in_flight = wanted.iter().map(|read| read.key.clone()).collect();
-        self.tiering.search = Search { queued: BTreeSet::new(), in_flight };
+        self.tiering.search = Search { queued, in_flight };
         if !wanted.is_empty() {
             io_pool.search(wanted);
         }

@@ -1,0 +1,68 @@
+//! Repairs damaged values from a copy of a data disk that is not in use, such as the original of a disk that was copied badly.
+
+use std::{io, path::PathBuf};
+
+use star_core::store::Object;
+
+use super::ValueLog;
+use crate::{
+    ValueRead,
+    directory::Name,
+    fs::{Mode, is_shortage},
+};
+
+/// A copy of a data directory that the journal does not use, and never changes.
+#[derive(Clone, Debug)]
+pub(crate) struct UnusedCopy {
+    /// The listed directory.
+    pub(crate) of: PathBuf,
+    pub(crate) root: PathBuf,
+    pub(crate) directory: PathBuf,
+}
+
+impl ValueLog {
+    /// Returns whether the start has found another copy of a data disk in use.
+    #[doc(hidden)]
+    pub fn has_unused_copies(&self) -> bool {
+        !self.state.lock().unused_copies.is_empty()
+    }
+
+    /// Returns the paths at which those are mounted.
+    pub(crate) fn unused_roots(&self) -> Vec<String> {
+        self.state.lock().unused_copies.iter().map(|copy| copy.root.display().to_string()).collect()
+    }
+
+    /// Gives each request its value, if an unused copy has that intact at the same location.
+    pub(crate) fn search_unused_copies(&self, wanted: &mut [ValueRead]) -> io::Result<()> {
+        let copies = self.state.lock().unused_copies.clone();
+        for copy in &copies {
+            let is_open = |read: &&mut ValueRead| {
+                read.stored.spot.file > 0 && !is_intact(read, read.value.as_deref().unwrap_or_default())
+            };
+            for read in wanted.iter_mut().filter(is_open) {
+                match self.read_from(copy, read) {
+                    Ok(value) if is_intact(read, &value) => read.value = Ok(value),
+                    Err(error) if is_shortage(&error) => return Err(error),
+                    // The copy may be older than the value, damaged too, or unmounted by now.
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_from(&self, copy: &UnusedCopy, ValueRead { key, stored, .. }: &ValueRead) -> io::Result<Vec<u8>> {
+        let path = copy.directory.join(Name::Values(stored.spot.file).text());
+        let file = self.directory.fs.open(&path, Mode::Read)?;
+        if file.stat()?.bytes < stored.end(key.len()) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut value = vec![0; stored.value_bytes as usize];
+        file.read_exact_at(&mut value, u64::from(stored.spot.at) + key.len() as u64)?;
+        Ok(value)
+    }
+}
+
+fn is_intact(read: &ValueRead, value: &[u8]) -> bool {
+    Object { value, encoding: read.encoding, version: read.version }.digest() == read.stored.digest
+}
