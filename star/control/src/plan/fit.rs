@@ -174,22 +174,27 @@ impl Spaces {
         }
         let objects = space.used().plus(needed);
         let margin = space.headroom.plus(objects.part(ERROR_DIVISOR));
-        let free_of_others = |pick: fn(u64, u64) -> u64| {
-            let free = others().map(|other| self.known.get(&other).map_or(Amount::UNLIMITED, |space| space.free));
-            free.reduce(|one, other| one.zip(other, pick)).unwrap_or(Amount::UNLIMITED)
-        };
         let is_optional = machines(state, others().filter(|other| state.is_active(*other))) >= replicas;
-        // A star whose members are all nearly full may get another one that is as full. It refuses no write that they would accept.
+        // A server may become as full as all the members with which it shares a star. It then refuses no write that they would accept.
+        let shared = || state.stars.iter().filter(|other| named(other).any(|server| server == id)).chain([view]);
+        let of_peers =
+            || shared().fold(Amount::default(), |most, view| most.zip(self.free(view, id, u64::max), u64::max));
+        // Errors of the estimates are tolerated only beside members that are full already. Otherwise two servers could fill each other.
+        let if_full =
+            |free: Amount, amount: Amount| free.zip(amount, |free, amount| if free == 0 { amount } else { 0 });
         let (left, tolerance) = match step {
             Step::Begin if is_optional => {
-                let for_growth = objects.part(GROWTH_DIVISOR).zip(free_of_others(u64::min), u64::min);
+                let for_growth = objects.part(GROWTH_DIVISOR).zip(self.free(view, id, u64::min), u64::min);
                 (margin.zip(for_growth, u64::max), Amount::default())
             }
             Step::Continue if is_optional => (space.headroom, Amount::default()),
-            Step::Begin => (margin.plus(margin).zip(free_of_others(u64::max), u64::min), margin),
+            Step::Begin => {
+                let free = of_peers();
+                (margin.zip(free, u64::min), if_full(free, margin))
+            }
             Step::Continue => {
-                let tolerance = margin.plus(margin);
-                (space.headroom.plus(tolerance).zip(free_of_others(u64::max), u64::min), tolerance)
+                let free = of_peers();
+                (space.headroom.zip(free.part(2), u64::min), if_full(free, margin.plus(margin)))
             }
         };
         match needed.plus(left).minus(space.free.plus(tolerance)) {
@@ -198,6 +203,13 @@ impl Spaces {
             _ if space.is_disk => Some(Shortage::Disk),
             _ => Some(Shortage::Memory),
         }
+    }
+
+    /// Returns the least or the most free space of a star's serving members other than `id`. It is unlimited if there are none.
+    fn free(&self, view: &View, id: ServerId, pick: fn(u64, u64) -> u64) -> Amount {
+        let others = view.serving().filter(|other| *other != id);
+        let free = others.map(|other| self.known.get(&other).map_or(Amount::UNLIMITED, |space| space.free));
+        free.reduce(|one, other| one.zip(other, pick)).unwrap_or(Amount::UNLIMITED)
     }
 
     /// Returns whether a server has most of a star from before. It may always catch up, because the deletes that it missed free space.

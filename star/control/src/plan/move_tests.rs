@@ -239,6 +239,25 @@ fn a_full_cluster_restores_its_replicas_on_an_equal_server() {
 }
 
 #[test]
+fn survivors_that_are_equally_short_of_space_do_not_fill_each_other() {
+    let state = founded(3, 3, 12, 2);
+    let wanted = wanted(12, Some(2));
+    let learners = |free_bytes: [u64; 2]| {
+        let spaces = Spaces::new(&state, &ids(2), &measured(&state, &free_bytes));
+        let placement = Placement { spaces, ..Placement::default() };
+        let mut state = state.clone();
+        while let Some(next) = plan_with(&state, &wanted, &ids(2), &placement) {
+            state = next;
+        }
+        state.stars.iter().map(|view| view.learners.len()).sum::<usize>()
+    };
+    assert_eq!(learners([1 << 30; 2]), 8);
+    assert_eq!(learners([2 * STAR_BYTES; 2]), 2);
+    assert_eq!(learners([STAR_BYTES; 2]), 0);
+    assert_eq!(learners([STAR_BYTES, 0]), 0, "the only copy of other stars would refuse writes");
+}
+
+#[test]
 fn a_drain_waits_for_a_server_whose_disk_is_full() {
     let mut state = drained(&founded(2, 3, 2, 2), 0);
     state.servers[2].unreachable.insert(ServerId(2));
