@@ -257,8 +257,8 @@ fn diverged_journals_have_their_own_advice_once_all_disks_are_mounted() {
     assert_eq!(answer["code"], "NOT_SERVING");
     running.stop("a", Signal::TERM);
     running.spawn("a", site::pasted(&command));
-    wait_until("the stars resume", || place.run(&["status"]).code == Some(0));
-    place.run(&["get", "both"]).expect(0);
+    wait_until("the stars resume", || place.run(&["get", "both"]).code == Some(0));
+    assert_eq!(place.run(&["get", "both"]).expect(0).stdout.trim(), "x".repeat(100_000));
 }
 
 #[test]

@@ -98,15 +98,19 @@ fn a_witness_takes_the_clusters_number_at_each_start() {
     place.edit_config("{ name = \"c\", addr", "{ name = \"c\", witness = true, addr");
     let mut running = Cluster::serve(&place);
     place.edit_config("stars = 3\n", "");
-    for signal in [Signal::KILL, Signal::TERM] {
-        running.stop("c", signal);
+    for keeps_store in [true, false] {
+        running.kill("c");
+        if !keeps_store {
+            fs::remove_file(place.path().join("stores/test/c.witness")).unwrap();
+        }
         place.remove_log("c");
         running.start("c", &[]);
         wait_until("the witness has registered", || {
             let status = Wire::ask_once(&place.addrs[2], &json!({ "type": "STATUS" })).unwrap_or_default();
             status["server"]["lease_ms"].as_u64() > Some(0)
         });
-        assert!(place.log("c").contains(ADOPTED) && !place.log("c").contains("must stop"));
+        assert_eq!(place.log("c").contains(ADOPTED), !keeps_store);
+        assert!(!place.log("c").contains("must stop"));
     }
 }
 
