@@ -245,6 +245,7 @@ fn a_start_that_fails_stops_what_it_has_started() {
     assert!(failed.stderr.contains("its last") && failed.stderr.contains("logs/b.log"), "{failed:#?}");
     assert!(failed.stderr.contains("stopping the new processes"), "{failed:#?}");
     fs::remove_dir_all(place.stores()).expect("it can be removed");
+    fs::remove_file(place.services().join("failure-test-b")).expect("the error is kept for the status");
     place.assert_nothing_left(&[]);
 
     // A value that no configuration allows is refused before anything is started.

@@ -69,7 +69,9 @@ impl<S: Subject> World<S> {
             let fail = |property: &str| Err(format!("{property}: server {by} installed {}", view_line(new)));
             let has_no_fault = old.members.iter().filter_map(|id| after.server(*id)).all(is_healthy);
             let is_same_star = new.members == old.members && new.history() == old.history();
-            let loses_copy = is_same_star && new.serving().count() < old.serving().count();
+            // After a full stop, a member with a shorter log joins again. That is no move.
+            let is_recovery = new.joining.iter().any(|id| !old.joining.contains(id));
+            let loses_copy = is_same_star && !is_recovery && new.serving().count() < old.serving().count();
             if has_no_fault && loses_copy && new.serving().count() < replicas {
                 return fail("no move lowers the number of copies");
             }
