@@ -118,7 +118,7 @@ fn an_io_error_leads_to_a_restart_first_and_a_rebuild_says_what_it_drops() {
     let start_failing = |site: &mut Site, flags: &[&str]| {
         let tables = site.index().join("tables/");
         site.servers.start_with("a", |command| {
-            _ = command.args(flags).env("LD_PRELOAD", &library).env("FAILING_PATH", &tables)
+            _ = command.args(flags).env("LD_PRELOAD", &library).env("FAILING_PATH", &tables);
         });
     };
     start_failing(&mut site, &[]);
