@@ -8,16 +8,16 @@ use star_core::{
     space::{Amount, CopyRole, Space},
 };
 
-use super::{Goal, ask_to_leave, leaderships, machines, named};
-use crate::view::{ClusterState, View};
+use super::{Goal, ask_to_leave, leaderships, machines, named, placement::is_draining};
+use crate::view::{ClusterState, ServerRecord, View};
 
-/// The first [`crate::ServerRecord::level`] that publishes its space, and whose planner respects that of others.
+/// The first [`ServerRecord::level`] that publishes its space, and whose planner respects that of others.
 pub(crate) const SPACE_LEVEL: u32 = 5;
 
 /// Sizes are estimates, so a move must leave this fraction of the receiver's objects free, beside its headroom.
 const ERROR_DIVISOR: u64 = 32;
 
-/// A move for balance or zones leaves this fraction free, unless the star's members have less.
+/// A move for balance, for zones or for a drain that cannot end leaves this fraction free, unless the star's members have less.
 const GROWTH_DIVISOR: u64 = 4;
 
 /// A deliberate mistake in the planning of moves. It has an effect only with the cargo feature `planted-bugs`.
@@ -174,7 +174,11 @@ impl Spaces {
         }
         let objects = space.used().plus(needed);
         let margin = space.headroom.plus(objects.part(ERROR_DIVISOR));
-        let is_optional = machines(state, others().filter(|other| state.is_active(*other))) >= replicas;
+        let is_optional = machines(state, others().filter(|other| state.is_active(*other))) >= replicas
+            || step == Step::Begin
+                && machines(state, others()) >= replicas
+                && others().any(|other| is_draining(state, other))
+                && !self.drain_may_end(state, replicas);
         // A server may become as full as all the members with which it shares a star. It then refuses no write that they would accept.
         let shared = || state.stars.iter().filter(|other| named(other).any(|server| server == id)).chain([view]);
         let of_peers =
@@ -203,6 +207,24 @@ impl Spaces {
             _ if space.is_disk => Some(Shortage::Disk),
             _ => Some(Shortage::Memory),
         }
+    }
+
+    /// Returns whether the other servers together have the space for all stars of the draining ones.
+    fn drain_may_end(&self, state: &ClusterState, replicas: usize) -> bool {
+        let stays = |id: &ServerId| !is_draining(state, *id);
+        let mut needed = Amount::default();
+        for view in &state.stars {
+            needed = named(view).filter(stays).fold(needed, |sum, id| sum.plus(self.missing(view.star, id)));
+            let draining = view.members.iter().filter(|id| !stays(id)).count();
+            let lacking = replicas.saturating_sub(named(view).filter(stays).count()).min(draining);
+            needed = (0..lacking).fold(needed, |sum, _| sum.plus(self.size(view.star)));
+        }
+        let mut disks = BTreeSet::new();
+        let free = self.known.iter().filter(|(id, _)| stays(id)).fold(Amount::default(), |sum, (id, space)| {
+            let is_counted = space.is_disk && !disks.insert(state.server(*id).map(ServerRecord::machine_name));
+            sum.plus(if is_counted { Amount { bytes: 0, ..space.free } } else { space.free })
+        });
+        !needed.exceeds(free)
     }
 
     /// Returns the least or the most free space of a star's serving members other than `id`. It is unlimited if there are none.

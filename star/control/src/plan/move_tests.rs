@@ -175,12 +175,22 @@ fn a_drain_uses_all_receivers_within_the_bounds() {
 #[test]
 fn a_drain_moves_only_the_stars_that_fit_together_and_the_forecast_names_the_rest() {
     let state = drained(&founded(1, 2, 8, 1), 0);
-    let spaces = measured(&state, &[1 << 30, 3 * STAR_BYTES + 500]);
+    let spaces = measured(&state, &[1 << 30, 3 * STAR_BYTES + 800]);
     let end = run(state.clone(), 1, &limited(&state, &spaces), 0).state;
     assert_eq!([0, 1].map(|id| stars_of(&end, id)), [5, 3]);
     let moves = forecast(&state, Some(1), &ids(2), &Placement::default(), &spaces);
     let count = |shortage| moves.iter().filter(|one| one.shortage == shortage && one.bytes == STAR_BYTES).count();
     assert_eq!([count(None), count(Some(Shortage::Disk))], [3, 5]);
+}
+
+#[test]
+fn a_drain_uses_the_space_for_growth_only_if_it_can_end() {
+    let state = drained(&founded(1, 2, 8, 1), 0);
+    let moved = |free_bytes: u64| {
+        let placement = limited(&state, &measured(&state, &[1 << 30, free_bytes]));
+        stars_of(&run(state.clone(), 1, &placement, 0).state, 1)
+    };
+    assert_eq!([7 * STAR_BYTES + 400, 8 * STAR_BYTES + 400].map(moved), [5, 8]);
 }
 
 #[test]
@@ -203,7 +213,7 @@ fn growth_zone_repair_and_replacement_pass_over_a_server_without_space() {
 fn the_write_threads_of_a_server_share_its_disk() {
     let mut state = drained(&founded(1, 3, 8, 1), 0);
     state.servers[2].machine = state.servers[1].name.clone();
-    let placement = limited(&state, &measured(&state, &[1 << 30, 3500, 3500]));
+    let placement = limited(&state, &measured(&state, &[1 << 30, 3800, 3800]));
     assert_eq!(stars_of(&run(state, 1, &placement, 0).state, 0), 5);
 }
 
