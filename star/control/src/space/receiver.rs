@@ -7,7 +7,7 @@ use std::{
 
 use star_core::{
     ids::StarId,
-    space::{CopyRole, Space},
+    space::{CopyRole, Space, StarCopy},
     time::Time,
 };
 use tracing::warn;
@@ -40,30 +40,28 @@ pub(super) struct Assigned {
 #[derive(Debug, Default)]
 pub(super) struct Receiver {
     failures: BTreeMap<StarId, Failures>,
-    /// The previous measurement: its time, and the bytes of each arriving copy.
-    measured_at: Time,
-    arriving: BTreeMap<StarId, u64>,
-    bytes_per_second: Option<u64>,
+    /// The previous measurement, and its time.
+    previous: Option<(Time, Space)>,
+    /// The bytes that have arrived recently, and the milliseconds that they took.
+    recent_bytes: u64,
+    recent_millis: u64,
 }
 
 impl Receiver {
     /// Adds the postponed stars to a measurement, and replaces its rate limit by the actual rate.
     pub(super) fn update(&mut self, now: Time, space: &mut Space, assigned: &Assigned, is_overcommitted: bool) {
-        let arriving = space.copies.iter().filter(|copy| copy.role == CopyRole::Arriving);
-        let arriving: BTreeMap<StarId, u64> = arriving.map(|copy| (copy.star, copy.size.bytes)).collect();
         self.count_failures(now, space, assigned, is_overcommitted);
         space.postponed = self.failures.iter().filter(|(_, one)| now < one.retry_at).map(|(star, _)| *star).collect();
 
-        let gains = arriving.iter().filter_map(|(star, bytes)| Some(bytes.saturating_sub(*self.arriving.get(star)?)));
-        let millis = now.since(self.measured_at).as_millis() as u64;
-        if let Some(rate) = gains.reduce(u64::saturating_add).and_then(|bytes| (bytes * 1000).checked_div(millis)) {
-            // Without a limit, the first sample is the best guess.
-            let before = self.bytes_per_second.or(Some(space.bytes_per_second).filter(|limit| *limit > 0));
-            self.bytes_per_second = Some((before.unwrap_or(rate) * (RATE_SAMPLES - 1) + rate) / RATE_SAMPLES);
+        if let Some((then, before)) = self.previous.replace((now, space.clone()))
+            && let Some(bytes) = received_bytes(&before, space)
+        {
+            self.recent_bytes = self.recent_bytes - self.recent_bytes / RATE_SAMPLES + bytes;
+            self.recent_millis =
+                self.recent_millis - self.recent_millis / RATE_SAMPLES + now.since(then).as_millis() as u64;
         }
-        space.bytes_per_second = self.bytes_per_second.unwrap_or(space.bytes_per_second);
-        self.measured_at = now;
-        self.arriving = arriving;
+        let rate = (self.recent_bytes * 1000).checked_div(self.recent_millis).filter(|rate| *rate > 0);
+        space.bytes_per_second = rate.unwrap_or(space.bytes_per_second);
     }
 
     fn count_failures(&mut self, now: Time, space: &Space, assigned: &Assigned, is_overcommitted: bool) {
@@ -87,9 +85,25 @@ impl Receiver {
     }
 }
 
+/// Returns what new copies have gained between two measurements; `None` if there was no such copy.
+///
+/// A small star begins and ends between two measurements. It counts too, because then the steps of a join limit the rate.
+fn received_bytes(before: &Space, after: &Space) -> Option<u64> {
+    let gain = |copy: &StarCopy| {
+        let old = before.copy(copy.star);
+        let is_new = match old {
+            Some(old) if old.role == CopyRole::Arriving => true,
+            None if copy.role == CopyRole::Complete => copy.size.keys > 0,
+            _ => copy.role == CopyRole::Arriving,
+        };
+        is_new.then(|| copy.size.bytes.saturating_sub(old.map_or(0, |old| old.size.bytes)))
+    };
+    after.copies.iter().filter_map(gain).reduce(u64::saturating_add)
+}
+
 #[cfg(test)]
 mod tests {
-    use star_core::space::{Amount, StarCopy};
+    use star_core::space::Amount;
 
     use super::*;
 
@@ -138,12 +152,25 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_begins_at_the_limit_and_approaches_the_actual_one() {
+    fn the_rate_begins_at_the_limit_and_then_is_the_actual_one() {
         let mut receiver = Receiver::default();
         let mut rate =
             |second| measure(&mut receiver, second, (CopyRole::Arriving, second * 400), false).bytes_per_second;
         let rates: Vec<u64> = (0..100).map(&mut rate).collect();
         assert_eq!(rates[0], 1000);
-        assert!((390..=410).contains(&rates[99]), "{rates:?}");
+        assert!(rates[1..].iter().all(|rate| (390..=410).contains(rate)), "{rates:?}");
+    }
+
+    #[test]
+    fn stars_that_arrive_between_two_measurements_count_towards_the_rate() {
+        let mut receiver = Receiver::default();
+        let size = Amount { bytes: 50, keys: 1, ..Amount::default() };
+        let rate = |second: u16| {
+            let copies = (0..second).map(|star| StarCopy { star: StarId(star), role: CopyRole::Complete, size });
+            let mut space = Space { copies: copies.collect(), bytes_per_second: 1000, ..Space::default() };
+            receiver.update(Time::ZERO + Duration::from_secs(second.into()), &mut space, &Assigned::default(), false);
+            space.bytes_per_second
+        };
+        assert_eq!([0, 1, 2].map(rate), [1000, 50, 50]);
     }
 }
