@@ -11,7 +11,11 @@ use star_control::{
     ClusterState, Standing,
     plan::{Placement, Shortage, forecast},
 };
-use star_core::{ServerId, StarId, status::field, storage::PlacementStatus};
+use star_core::{
+    ServerId, StarId,
+    status::field,
+    storage::{DiskState, DiskStatus, PlacementStatus, StorageStatus},
+};
 
 use super::{ClusterStatus, storage::star_list};
 use crate::format;
@@ -43,6 +47,9 @@ pub struct WaitingMoves {
     lacks: Shortage,
     /// The servers whose drain waits for these moves.
     draining: BTreeSet<String>,
+    /// The journal's disk, if that limits the server although it has data disks.
+    #[serde(skip)]
+    log_disk: Option<DiskStatus>,
 }
 
 impl Moves {
@@ -77,6 +84,7 @@ impl Moves {
                     bytes: 0,
                     lacks,
                     draining: BTreeSet::new(),
+                    log_disk: texts.get(&name(one.receiver)).and_then(|text| limiting_log_disk(text)),
                 });
                 group.stars.push(one.star);
                 group.bytes += one.bytes;
@@ -118,6 +126,15 @@ fn rounded(seconds: u64) -> Duration {
     Duration::from_secs(seconds.next_multiple_of(unit))
 }
 
+/// Returns the disk of a server's journal, if the free space that the server has published is that disk's.
+fn limiting_log_disk(text: &str) -> Option<DiskStatus> {
+    let space = field::<PlacementStatus>(text, PlacementStatus::FIELD)?.space?;
+    let disks = field::<StorageStatus>(text, StorageStatus::FIELD)?.disks;
+    let for_values: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
+    let log = disks.into_iter().find(|disk| disk.state == DiskState::LogOnly)?;
+    (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then_some(log)
+}
+
 fn draining_machine(state: &ClusterState, id: ServerId) -> Option<String> {
     let server = state.server(id).filter(|server| server.standing == Standing::Draining)?;
     Some(server.machine_name().to_owned())
@@ -148,7 +165,13 @@ impl WaitingMoves {
     pub(super) fn advice(&self) -> String {
         let server = &self.server;
         let remedy = match self.lacks {
-            Shortage::Disk => format!("free disk space on {server} or run `star disk add` there"),
+            Shortage::Disk => match &self.log_disk {
+                Some(DiskStatus { directory, value_bytes: 1.., .. }) => {
+                    format!("run `star disk drain {directory}` on {server} to free the disk of its journal")
+                }
+                Some(DiskStatus { directory, .. }) => format!("free space for the journal {directory} on {server}"),
+                None => format!("free disk space on {server} or run `star disk add` there"),
+            },
             Shortage::Memory => format!("give {server} more memory or a larger [store] capacity_bytes"),
             Shortage::Keys => format!("give {server} a larger store or run `star index on`"),
             Shortage::Postponed => format!("give {server} more space and restart it"),
