@@ -150,10 +150,16 @@ fn a_server_becomes_a_witness_only_after_a_drain_and_can_return_to_holding_stars
     assert_eq!(running.wait_for_exit("c").code(), Some(1));
     assert!(place.log("c").contains("`star server drain c` first"), "{}", place.log("c"));
 
-    place.run(&["server", "drain", "c"]).expect(0);
+    let warning = place.run(&["server", "drain", "c"]).expect(0).stderr;
+    assert!(warning.contains("only one voter"), "{warning}");
     running.start("c", &[]);
     wait_until_well(&place, 3, "c");
     assert_eq!(listed(&place, "c")["witness"], true);
+    for name in ["a", "c"] {
+        let warnings = place.run(&["server", "maintenance", name]).expect(0).stderr;
+        assert!(!warnings.contains("is copied at once"), "no server could take a copy: {warnings}");
+        place.run(&["server", "maintenance", name, "--end"]).expect(0);
+    }
     assert!(has_journal(place.path(), "c"));
     place.run(&["del", "key-0"]).expect(0);
     fill(&place, OBJECTS + 2);
@@ -226,6 +232,11 @@ fn maintenance_without_copies_leaves_stars_with_one_copy_until_it_expires() {
     assert_eq!(listed(&place, "c")["maintenance"]["no_copy"], true);
     check(&place.addrs[0], OBJECTS);
     assert_eq!(single_copies(), 2);
+
+    announce(&["--no-copy", "--for", "5min"]);
+    wait_until("the wait ends with the maintenance, before `replace_after_ms`", || {
+        place.status()["storage"]["waits"][0]["remaining_ms"].as_u64().is_some_and(|left| left <= 300_000)
+    });
 
     announce(&["--no-copy", "--for", "1s"]);
     wait_until("the stars are copied", || single_copies() == 0);

@@ -100,9 +100,14 @@ impl Absences {
             .iter()
             .filter(|(_, end)| **end > now)
             .for_each(|(name, end)| add(name.as_str(), *end, &[]));
+        let after_maintenance = Placement { expected: placement.expected.clone(), ..Placement::default() };
+        let still_waiting = after_maintenance.waiting_stars(state, replicas, alive);
         for (id, stars) in placement.waiting_stars(state, replicas, alive) {
             if let Some((server, end)) = state.server(id).zip(deadlines.get(&id)) {
-                add(server.machine_name(), *end, &stars);
+                // A star with only one copy waits no longer than the maintenance lasts.
+                let ends_early = placement.no_copy.contains(&id) && still_waiting.get(&id) != Some(&stars);
+                let until = self.policy.maintenance.get(server.machine_name()).filter(|_| ends_early);
+                add(server.machine_name(), *until.unwrap_or(end).min(end), &stars);
             }
         }
         self.waits = waits.into_values().collect();

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use star_control::{
-    ClusterState, Plane, Standing,
+    ClusterState, Plane, ServerRecord, Standing, View,
     placement::{PlacementDocument, unix_time},
 };
 use star_core::{
@@ -113,16 +113,25 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     } else {
         output::line(format!("server {name} is in maintenance until {}", deadline(*duration)))?;
     }
-    if *no_copy {
+    let is_witness = state.server_named(name).is_some_and(ServerRecord::is_witness);
+    if *no_copy && !is_witness {
         output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
     } else if !end && state.level() < 4 {
         output::note("warning: servers of releases before 0.2.0 ignore this, and replace an absent server at once");
-    } else if !end && state.stars.iter().any(|view| view.members.len() == 2) {
+    } else if !end && state.stars.iter().any(|view| is_copied_at_once(&state, view, name)) {
         output::note(
             "warning: a star with only one copy left is copied at once, also during maintenance; see --no-copy",
         );
     }
     Ok(Exit::Done)
+}
+
+/// Returns whether a star has only one copy without server `name`, and another server can take a second.
+fn is_copied_at_once(state: &ClusterState, view: &View, name: &str) -> bool {
+    let members: Vec<&str> =
+        view.members.iter().filter_map(|id| state.server(*id)).map(ServerRecord::machine_name).collect();
+    let can_take = |server: &ServerRecord| server.standing.is_active() && !members.contains(&server.machine_name());
+    members.len() == 2 && members.contains(&name) && state.data_servers().any(can_take)
 }
 
 /// Waits until every running server knows of `--no-copy`. One that does not would start a copy as soon as server `name` stops.

@@ -280,7 +280,15 @@ async fn drain(
             return done(global, name, standing, true);
         }
         if left == 0 && vote == Vote::None {
-            warn_of_few_copies(replicas, &state);
+            if !state.server(id).is_some_and(ServerRecord::is_witness) {
+                warn_of_few_copies(replicas, &state);
+            }
+            let active = state.present().filter(|server| server.machine.is_empty() && server.standing.is_active());
+            if matches!(plane, Plane::Embedded(_)) && active.count() == 2 {
+                output::note(
+                    "warning: the two servers that are left have only one voter, which must not fail; add a witness",
+                );
+            }
             return done(global, name, standing, true);
         }
         let role = if left == 0 {
@@ -342,12 +350,15 @@ async fn drain_progress(
 /// Warns if a drain has ended although no server took over, because too few can.
 fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
     let active = state.data_servers().filter(|server| server.machine.is_empty() && server.standing.is_active());
+    let is_on_all = replicas.is_none();
     let replicas = replicas.unwrap_or_else(|| active.count());
     let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
     if copies < replicas {
         output::note(format!(
             "warning: some stars now have {copies} of {replicas} replicas, because no other server can take them; see `star status`"
         ));
+    } else if copies == 1 && is_on_all {
+        output::note("warning: each object now has only one copy");
     }
 }
 
