@@ -24,6 +24,23 @@ pub(super) fn random_id() -> RunId {
     RunId::from(u128::from(random_number()) << 64 | u128::from(random_number()))
 }
 
+/// Calls `renew` after `delay`, and then regularly. It never returns.
+async fn renew_repeatedly<F>(delay: Duration, renew: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), ClientError>>,
+{
+    sleep(delay).await;
+    loop {
+        // The hold's lifetime starts when a server receives the write, so the wait for the response counts towards the interval.
+        let interval = sleep(RENEW_EVERY);
+        if renew().await.is_ok() {
+            interval.await;
+        } else {
+            sleep(RETRY_AFTER).await;
+        }
+    }
+}
+
 /// A hold that a background task renews. Dropping it releases the hold in the background.
 #[derive(Debug)]
 pub(super) struct Hold {
@@ -69,15 +86,12 @@ impl Hold {
     }
 
     /// Takes a hold in the background, if this value still exists after `delay`.
-    pub(super) fn take_after(client: StarClient, key: Key, runs: Vec<RunId>, mut delay: Duration) -> Self {
+    pub(super) fn take_after(client: StarClient, key: Key, runs: Vec<RunId>, delay: Duration) -> Self {
         let state = Arc::new(State { client, key, id: random_id(), runs, may_exist: AtomicBool::new(false) });
         let renewing = Arc::clone(&state);
         let runtime = Handle::current();
         let renewals = runtime.spawn(async move {
-            loop {
-                sleep(delay).await;
-                delay = if renewing.write(renewing.runs.clone()).await.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
-            }
+            renew_repeatedly(delay, || renewing.write(renewing.runs.clone())).await;
         });
         Self { state, renewals: renewals.abort_handle(), runtime }
     }
@@ -96,5 +110,37 @@ impl Drop for Hold {
             let state = Arc::clone(&self.state);
             self.runtime.spawn(async move { state.release().await });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+
+    /// Returns the seconds at which renewals start, if each takes `latency_s`.
+    async fn renewal_starts(latency_s: u64, succeeds: bool) -> Vec<u64> {
+        let began = Instant::now();
+        let starts = RefCell::new(Vec::new());
+        let renew = || {
+            starts.borrow_mut().push(began.elapsed().as_secs());
+            async move {
+                sleep(Duration::from_secs(latency_s)).await;
+                if succeeds { Ok(()) } else { Err(ClientError::unexpected("a failure")) }
+            }
+        };
+        timeout(Duration::from_secs(50), renew_repeatedly(Duration::from_secs(2), renew)).await.unwrap_err();
+        starts.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_renewal_does_not_postpone_the_next() {
+        assert_eq!(renewal_starts(0, true).await, [2, 17, 32, 47]);
+        assert_eq!(renewal_starts(10, true).await, [2, 17, 32, 47]);
+        assert_eq!(renewal_starts(20, true).await, [2, 22, 42]);
+        assert_eq!(renewal_starts(10, false).await, [2, 13, 24, 35, 46]);
     }
 }
