@@ -53,7 +53,12 @@ def request(
 
 def metric(addr: str, name: str, **labels: str) -> float:
     """Returns the sum of a metric's samples that have these labels."""
-    samples = re.findall(rf"^{name}{{(.*)}} (\S+)$", request(addr, "/metrics")[1], re.MULTILINE)
+    return metric_in(request(addr, "/metrics")[1], name, **labels)
+
+
+def metric_in(text: str, name: str, **labels: str) -> float:
+    """Like `metric`, for one response of /metrics."""
+    samples = re.findall(rf"^{name}{{(.*)}} (\S+)$", text, re.MULTILINE)
     return sum(float(value) for found, value in samples if all(f'{k}="{v}"' in found for k, v in labels.items()))
 
 

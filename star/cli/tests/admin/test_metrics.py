@@ -9,7 +9,7 @@ from pathlib import Path
 
 import boto3
 import pytest
-from deployment import REPOSITORY, Deployment, eventually, metric, program, request
+from deployment import REPOSITORY, Deployment, eventually, metric, metric_in, program, request
 
 
 def checked_names(addr: str) -> set[str]:
@@ -23,8 +23,12 @@ def checked_names(addr: str) -> set[str]:
 
 def test_each_request_counts_once_on_any_thread(star: Deployment, open_server: str) -> None:
     def totals() -> list[float]:
+        text = request(open_server, "/metrics")[1]
+        # A client probes a slow server with a GET of the empty key. No other request here gets this error.
+        probes = metric_in(text, "star_request_errors_total", op="get", code="BAD_REQUEST")
         names = ("requests_total", "request_duration_seconds_count", "received_bytes_total", "sent_bytes_total")
-        return [metric(open_server, f"star_{name}", op=op) for op in ("set", "get") for name in names]
+        counted = [metric_in(text, f"star_{name}", op=op) for op in ("set", "get") for name in names]
+        return [value - extra for value, extra in zip(counted, [0, 0, 0, 0, probes, probes, 0, 0])]
 
     before = totals()
     script = "".join(f"set k{number} 12345\n" for number in range(20)) + "get k1\n" * 50
@@ -39,7 +43,7 @@ def test_each_request_counts_once_on_any_thread(star: Deployment, open_server: s
         assert len(points) == 120
         return int(round(sum(point["reads"] for point in points) * 5))
 
-    eventually(charted_reads, metric(open_server, "star_requests_total", op="get"))
+    eventually(lambda: charted_reads() - metric(open_server, "star_requests_total", op="get"), 0)
 
 
 def test_write_threads_are_a_label_and_request_metrics_can_be_off(star: Deployment) -> None:
