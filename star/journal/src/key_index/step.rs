@@ -1,6 +1,6 @@
 //! One step of a compaction: it takes the first tables of a run into the next older run, and needs a bounded amount of free space.
 //!
-//! Each key belongs to one table of the older run: the first that ends at or after it, or else the last. A merge rewrites exactly those
+//! Each key belongs to one table of the older run: the first that ends at or after it, or else the last. A merge rewrites all
 //! tables to which a key of the newer ones belongs. So it sees every entry of the older run that a tombstone hides.
 
 use std::{collections::BTreeSet, io, ops::Bound, sync::atomic::Ordering::Relaxed};
@@ -19,6 +19,9 @@ const TABLES_MAX: u64 = 8;
 
 /// The disk's reserve for a step. The other half is for the checkpoints and deletes that arrive meanwhile.
 pub(super) const RESERVE_BYTES_MAX: u64 = 2 * TABLES_MAX * TABLE_BYTES_MAX;
+
+/// A table is small below this fraction of the size of new ones.
+const SMALL_DIVISOR: u64 = 4;
 
 /// A split makes at most this many pieces. A piece may be split again.
 const PIECES_MAX: usize = 16;
@@ -73,13 +76,30 @@ fn affected_tables(table: &Table, older: &Run) -> io::Result<Vec<usize>> {
     Ok(positions)
 }
 
+/// Adds the small tables that adjoin `positions`, as far as they fit into `spare_bytes`.
+///
+/// Deletes leave small tables, to which no later key may ever belong. This keeps those from accumulating side by side.
+fn add_small_neighbours(positions: &mut BTreeSet<usize>, older: &Run, small_bytes: u64, mut spare_bytes: u64) {
+    let mut unvisited: Vec<usize> = positions.iter().copied().collect();
+    while let Some(position) = unvisited.pop() {
+        for neighbour in [position.saturating_sub(1), position + 1] {
+            let Some(bytes) = older.tables.get(neighbour).map(|table| table.metadata.file_size) else { continue };
+            if bytes < small_bytes && bytes <= spare_bytes && positions.insert(neighbour) {
+                spare_bytes -= bytes;
+                unvisited.push(neighbour);
+            }
+        }
+    }
+}
+
 impl Step {
     /// Chooses the next step. It exceeds `bytes_max` only if one table of each run does.
     fn plan(newer: &Run, older: &Run, is_last_run: bool, table_bytes: u64, bytes_max: u64) -> io::Result<Self> {
+        let small_bytes = table_bytes / SMALL_DIVISOR;
         let can_move = |table: &&Table| {
             let next = older.tables.get(older.position(first_key(table)));
             next.is_none_or(|next| first_key(next) > last_key(table))
-                && table.metadata.file_size >= table_bytes / 4
+                && table.metadata.file_size >= small_bytes
                 && !(is_last_run && table.tombstone_count() > 0)
         };
         let movable: Vec<Table> = newer.tables.iter().filter(can_move).cloned().collect();
@@ -92,7 +112,8 @@ impl Step {
             let affected = affected_tables(table, older)?;
             let all: BTreeSet<usize> = positions.iter().chain(&affected).copied().collect();
             let older_bytes = bytes_of(all.iter().map(|position| &older.tables[*position]));
-            if bytes_of(step.newer.iter().chain([table])) + older_bytes > bytes_max {
+            let bytes = bytes_of(step.newer.iter().chain([table])) + older_bytes;
+            if bytes > bytes_max {
                 if !step.newer.is_empty() {
                     break;
                 } else if affected.len() > 1 {
@@ -101,6 +122,7 @@ impl Step {
             }
             step.newer.push(table.clone());
             positions = all;
+            add_small_neighbours(&mut positions, older, small_bytes, bytes_max.saturating_sub(bytes));
         }
         for position in &positions {
             step.older.push(older.tables[*position].clone());

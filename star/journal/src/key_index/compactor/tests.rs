@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::*;
 use crate::{
     Body,
-    key_index::{Checkpoint, IndexChange, Record, RemovedKeys, cursor::Cursor, files::TABLES, link_copy, tag},
+    key_index::{Checkpoint, IndexChange, Record, RemovedKeys, cursor::Cursor, files::TABLES, link_copy, tag, tagged},
 };
 
 const KEYS: u64 = 3_000;
@@ -171,6 +171,24 @@ fn a_compaction_rewrites_only_the_tables_that_have_changes() {
     model.settle(Effort::Spare, u64::MAX);
     assert_eq!(model.count_entries(), KEYS - 70 + 2);
     assert!(model.status().processed_entries < KEYS / 3, "{:?}", model.status());
+    model.check_with_restart();
+}
+
+#[test]
+fn repeated_deletes_leave_few_small_tables() {
+    let mut model = Model::filled();
+    let version = model.index.tree.current_version();
+    let table_of = |number: u64| version.runs[0].position(&tagged(tag::OBJECT, name(number).as_bytes()));
+    let numbers: Vec<u64> = (0..KEYS).collect();
+    let tables: Vec<&[u64]> = numbers.chunk_by(|one, next| table_of(*one) == table_of(*next)).collect();
+    assert!(tables.len() > 10);
+    // Each round leaves one object of a table, and no later round has a key in that range.
+    for table in tables {
+        model.delete(table[1..].iter().copied());
+        model.settle(Effort::Utmost, u64::MAX);
+    }
+    let count = model.index.tree.current_version().iter_tables().count();
+    assert!(count <= 6, "{count} tables");
     model.check_with_restart();
 }
 
