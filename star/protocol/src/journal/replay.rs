@@ -3,15 +3,18 @@
 //! Records are applied up to the first gap in which the star has lost one. Later writes are kept as
 //! [salvaged entries](super::salvaged_entries), for a repair.
 
+mod earlier_changes;
+
 use star_core::{ids::Incarnation, protocol::Effects, store::Store, view::Replayed};
 
+use self::earlier_changes::EarlierChanges;
 use super::{
     Attachment, Change, JournalBug, RecoverError,
     position::{DISCONTINUITY, Position},
     salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
-use crate::{context::Context, message::Message, replica::Replica};
+use crate::{context::Context, message::Message, recent_changes::Retention, replica::Replica};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Mode {
@@ -39,6 +42,7 @@ pub(super) struct StarReplay<'b> {
     /// The records since the last position that are not applied.
     pending: Vec<(Change<'b>, &'b [u8])>,
     collector: Collector,
+    earlier: EarlierChanges,
 }
 
 impl<'b> StarReplay<'b> {
@@ -58,6 +62,12 @@ impl<'b> StarReplay<'b> {
             mode => mode,
         };
         self.pending.clear();
+        self.earlier = EarlierChanges::default();
+    }
+
+    /// Passes over the pending records, which are already in the snapshot.
+    fn skip_pending(&mut self, retention: Retention) {
+        self.pending.drain(..).for_each(|(change, _)| self.earlier.take_change(&change, retention));
     }
 
     pub(super) fn take_change<S: Store, E: Effects<Message>>(
@@ -70,7 +80,9 @@ impl<'b> StarReplay<'b> {
         match (self.mode, &change) {
             (Mode::Skipping(snapshot), Change::Snapshot(here)) if *here == snapshot => {
                 self.mode = Mode::Applying;
-                self.pending.clear();
+                let retention = replica.changes_retained(cx.config);
+                self.skip_pending(retention);
+                std::mem::take(&mut self.earlier).restore(replica, retention);
             }
             (Mode::Skipping(_), _) if !self.is_counted => {}
             (Mode::Skipping(_) | Mode::Unsure, _) => self.pending.push((change, value)),
@@ -100,7 +112,12 @@ impl<'b> StarReplay<'b> {
             Mode::Skipping(snapshot)
                 if self.is_counted && (incarnation < snapshot.run || position.records < self.records) =>
             {
-                self.pending.clear();
+                if incarnation == snapshot.run {
+                    self.skip_pending(replica.changes_retained(cx.config));
+                } else {
+                    self.pending.clear();
+                    self.earlier = EarlierChanges::default();
+                }
                 return Ok(());
             }
             // The batch in which the snapshot was taken is lost.

@@ -1,5 +1,6 @@
 //! Tests of write-ahead logging and of recovery from the log, with scripted message sequences that the random simulation rarely reaches.
 
+mod earlier_changes;
 mod invariants;
 mod repair;
 

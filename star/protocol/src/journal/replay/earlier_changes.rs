@@ -1,0 +1,57 @@
+//! Restores the list of recently changed keys from the log records that a snapshot has made unnecessary.
+//!
+//! A journal records a commit only with its next batch. So a restarted replica can be slightly behind another one's snapshot, although
+//! both have the same writes. Without this list it would have to scan the whole star, which a damaged key index does not allow.
+
+use star_core::ids::Seq;
+
+use crate::{
+    journal::Change,
+    message::{Stamp, WriteHead},
+    recent_changes::{RecentChanges, Retention},
+    replica::Replica,
+};
+
+/// The consecutive writes that one incarnation has recorded directly before a snapshot.
+#[derive(Debug, Default)]
+pub(super) struct EarlierChanges {
+    writes: u64,
+    /// The writes are numbered from 1, because only the snapshot tells their seqs.
+    changes: RecentChanges,
+}
+
+impl EarlierChanges {
+    /// Takes the star's next record.
+    pub(super) fn take_change(&mut self, change: &Change<'_>, retention: Retention) {
+        match change {
+            Change::Ready(stamp, head) => self.add_write(stamp, head.as_deref(), retention),
+            Change::ReadyByReference(stamp, head, _) => self.add_write(stamp, Some(head.as_ref()), retention),
+            Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) | Change::Superseded { .. } => {}
+            // The others change objects or seqs without a write.
+            _ => *self = Self::default(),
+        }
+    }
+
+    fn add_write(&mut self, stamp: &Stamp, head: Option<&WriteHead>, retention: Retention) {
+        self.writes += 1;
+        if let Some(head) = head.filter(|_| stamp.effect().is_some()) {
+            self.changes.push(Seq(self.writes), &head.key, retention);
+        }
+    }
+
+    /// Gives the committed changes to a replica that has the snapshot's state. The last write is the last one that is ready there.
+    pub(super) fn restore(self, replica: &mut Replica, retention: Retention) {
+        let Some(start) = replica.ready.0.checked_sub(self.writes) else { return };
+        let forgotten = Seq(start + self.changes.forgotten().0);
+        let committed = replica.committed;
+        // An unfinished copy may have objects that are newer than its committed seq.
+        if forgotten >= committed || replica.copy.recent.forgotten() > committed {
+            return;
+        }
+        replica.copy.recent = RecentChanges::after(forgotten);
+        let changes = self.changes.after_seq(Seq(0)).map(|(number, key)| (Seq(start + number.0), key));
+        for (seq, key) in changes.take_while(|(seq, _)| *seq <= committed) {
+            replica.copy.recent.push(seq, &key, retention);
+        }
+    }
+}
