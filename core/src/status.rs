@@ -252,7 +252,7 @@ impl ServerStatus {
             return Readiness::NoLease;
         }
         let serves = |view: &&&View| self.stars.iter().any(|own| own.id == view.star && own.serving);
-        let mine: Vec<&View> = stars.iter().filter(|view| self.belongs_to(view)).collect();
+        let mine: Vec<&View> = stars.iter().filter(|view| self.belongs_to(view, None)).collect();
         let serving = mine.iter().filter(serves).count();
         // A server that is in no star yet waits for its first ones, unless it is drained.
         let is_active = self.cluster.as_ref().is_some_and(|cluster| cluster.is_active(self.id));
@@ -268,9 +268,10 @@ impl ServerStatus {
     /// Only the JSON says whether the planner has no star for a server. [`Self::readiness`] takes such a server for joining.
     pub fn readiness_with(&self, status_json: &str) -> Readiness {
         let is_spare = || {
+            let Some(own) = field::<PlacementStatus>(status_json, PlacementStatus::FIELD) else { return false };
             let mut views = self.cluster.iter().flat_map(|cluster| &cluster.stars);
-            !views.any(|view| view.is_member(self.id) || view.learners.contains(&self.id))
-                && field(status_json, PlacementStatus::FIELD).is_some_and(|own: PlacementStatus| own.is_spare)
+            // In a rolling upgrade, the server's own planner adds no members, and so has no star for it although some lack it.
+            own.is_spare && !views.any(|view| self.belongs_to(view, Some(own.replicas)))
         };
         match self.readiness() {
             Readiness::Joining { .. } if is_spare() => Readiness::Ready { serving: 0, leading: 0 },
@@ -279,7 +280,9 @@ impl ServerStatus {
     }
 
     /// Whether this server is in the star, or must come into it: the planner takes servers into one star after another.
-    fn belongs_to(&self, view: &View) -> bool {
+    ///
+    /// Without `replicas`, the other stars show how many members a star is to have.
+    fn belongs_to(&self, view: &View, replicas: Option<usize>) -> bool {
         let places = |view: &View| view.members.len() + view.learners.len();
         if view.is_member(self.id) || view.learners.contains(&self.id) {
             return true;
@@ -289,7 +292,8 @@ impl ServerStatus {
         let fits = |member: &ServerId| cluster.reach(*member, self.id) && !cluster.share_machine(*member, self.id);
         let may_come = cluster.is_active(self.id) && view.members.iter().all(fits);
         // A star that is moving has one place too many.
-        let wanted = cluster.stars.iter().filter(|other| other.is_settled()).map(places).max().unwrap_or_default();
+        let settled = cluster.stars.iter().filter(|other| other.is_settled());
+        let wanted = replicas.or_else(|| settled.map(places).max()).unwrap_or_default();
         let lacking = wanted.saturating_sub(places(view));
         // The star may be waiting for the members that have left it last.
         let mut former = Vec::new();
@@ -385,6 +389,20 @@ mod tests {
         assert_eq!(readiness(vec![view(0, &[0, 1], 0), left_by(1)]), Readiness::Joining { serving: 1, wanted: 2 });
         let moving = View { learners: vec![ServerId(2)], ..view(0, &[0, 1], 0) };
         assert_eq!(readiness(vec![moving, view(1, &[0, 2], 0)]), ready);
+    }
+
+    #[test]
+    fn a_server_that_a_star_waits_for_is_no_spare() {
+        let readiness = |replicas, former| {
+            let past = vec![crate::view::Past { epoch: Epoch(0), members: vec![ServerId(0), ServerId(former)] }];
+            let status = status(500, &[false], vec![View { past, ..view(0, &[0], 0) }]);
+            let placement = PlacementStatus { replicas, is_spare: true, ..PlacementStatus::default() };
+            status.readiness_with(&with_field(&status.to_json(), PlacementStatus::FIELD, &placement).unwrap())
+        };
+        let ready = Readiness::Ready { serving: 0, leading: 0 };
+        assert_eq!(readiness(2, 1), Readiness::Joining { serving: 0, wanted: 1 });
+        assert_eq!(readiness(2, 2), ready, "the star waits for another server");
+        assert_eq!(readiness(1, 1), ready, "the star has moved away");
     }
 
     #[test]

@@ -14,6 +14,9 @@ use crate::{
     view::{ServerRecord, Standing},
 };
 
+/// The first [`ServerRecord::level`] whose servers report whether they are spares.
+const SPARE_LEVEL: u32 = 5;
+
 /// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
 pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
     let has_outage = !problems.is_empty();
@@ -237,6 +240,11 @@ fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
 
 /// Returns the problem of a server that holds a lease, but is not ready or has a warning.
 fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
+    // It is ready without any star, because it has left them all.
+    if cluster.record(name).is_some_and(|record| record.standing == Standing::Stopping) {
+        let action = "start it again once it has stopped";
+        return Some(Problem::new(ProblemKind::Down, &[name], format!("{name} is stopping"), action));
+    }
     let is_ready = matches!(own.readiness(), Readiness::Ready { .. })
         || cluster.probes.iter().any(|probe| probe.name == name && probe.is_ready)
         || cluster.record(name).is_some_and(|record| is_spare(cluster, record));
@@ -249,6 +257,11 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
 
 /// Returns whether a server is in no star because the cluster, or its zone, has more servers than replicas.
 fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
+    // The views do not show whether a former member is about to return, so its own report decides.
+    let mut past = cluster.views().iter().flat_map(|view| &view.past);
+    if record.level >= SPARE_LEVEL && past.any(|past| past.members.contains(&record.id)) {
+        return false;
+    }
     let most = |zone: Option<&str>| {
         let peers = cluster.records().filter(|other| zone.is_none_or(|zone| other.zone_name() == zone));
         peers.map(|other| cluster.memberships(other)).max()

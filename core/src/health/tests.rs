@@ -296,6 +296,7 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
         ),
         (without_c().no_lease("c").note("c", "do this"), NoLease, 0, "c holds no lease", "do this"),
         (without_c(), Joining, 1, "c is still joining its stars", "wait until it has caught up"),
+        (without_c().standing(2, Standing::Stopping), Down, 1, "c is stopping", "start it again once it has stopped"),
         (three().note("b", "do this"), Warning, 1, "b reports a problem", "do this"),
         (
             three().disk("b", JournalUsage { is_slow: true, ..usage }),
@@ -429,6 +430,16 @@ fn stale_and_foreign_responses_do_not_decide() {
     let health = three().status("c", |own| own.cluster.as_mut().unwrap().cluster = "other-1".into()).assess();
     assert!(health.has(ProblemKind::OtherCluster) && !health.voters["c"], "{health:?}");
     assert_eq!(health.servers_may_fail, 0);
+}
+
+#[test]
+fn a_former_member_is_a_spare_only_if_it_says_so() {
+    let past = crate::view::Past { epoch: Epoch(0), members: (0..3).map(ServerId).collect() };
+    let case = cluster("a b c", "a b c", &["a b"]).state(|state| state.stars[0].past = vec![past.clone()]);
+    let mut probes = case.probes();
+    assert!(assess(&probes).summary.starts_with("Degraded: c is still joining its stars"));
+    probes[2].is_ready = true;
+    assert_eq!(assess(&probes).level, Level::Ok);
 }
 
 #[test]
