@@ -1,8 +1,9 @@
 //! How far servers are that copy stars, in numbers of objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use star_core::{status::field, storage::StorageStatus};
 
 use super::{ServerLine, StarLine};
 use crate::format;
@@ -26,21 +27,31 @@ pub struct Arrival {
     pub writes_behind: u64,
 }
 
-/// Who is on the way into which stars.
-pub(super) fn arriving(lines: &[ServerLine], stars: &[StarLine]) -> Vec<Arrival> {
-    lines.iter().filter_map(|line| arrival(line, lines, stars)).collect()
+/// Who is on the way into which stars. `texts` has the JSON of each server's status.
+pub(super) fn arriving(lines: &[ServerLine], stars: &[StarLine], texts: &BTreeMap<String, String>) -> Vec<Arrival> {
+    if stars.iter().all(|star| star.on_the_way() == 0) {
+        return Vec::new();
+    }
+    let sources = sources(lines, stars, texts);
+    lines.iter().filter_map(|line| arrival(line, &sources, stars, texts)).collect()
 }
 
-fn arrival(line: &ServerLine, lines: &[ServerLine], stars: &[StarLine]) -> Option<Arrival> {
+fn arrival(
+    line: &ServerLine,
+    sources: &[Source],
+    stars: &[StarLine],
+    texts: &BTreeMap<String, String>,
+) -> Option<Arrival> {
     let own = line.own.as_ref()?;
     let (serves, enters) = parts(stars, &line.name);
     if enters.is_empty() {
         return None;
     }
     let all: BTreeSet<u16> = serves.union(&enters).copied().collect();
-    let of = wanted(&all, lines, stars);
+    let of = wanted(&all, sources);
+    let of_left_stars = of.unwrap_or(0) * left_count(texts, &line.name) as u64 / all.len() as u64;
     // The store's count survives restarts, and counts an object once however often it is copied. It may include outdated objects.
-    let objects = own.store.objects.min(of.unwrap_or(u64::MAX));
+    let objects = own.store.objects.saturating_sub(of_left_stars).min(of.unwrap_or(u64::MAX));
     let entered = || own.stars.iter().filter(|star| enters.contains(&star.id.0));
     let scanned: Vec<u64> = entered().filter_map(|star| star.objects_scanned).collect();
     let finished = of.unwrap_or(0) * (all.len() - scanned.len()) as u64 / all.len() as u64;
@@ -65,21 +76,40 @@ fn parts(stars: &[StarLine], name: &str) -> (BTreeSet<u16>, BTreeSet<u16>) {
     (ids(stars.iter().filter(serves).collect()), ids(stars.iter().filter(enters).collect()))
 }
 
-/// How many objects there are in these stars, as far as servers know that are on the way into none.
-fn wanted(these: &BTreeSet<u16>, lines: &[ServerLine], stars: &[StarLine]) -> Option<u64> {
-    let mut known = Vec::new();
-    for line in lines {
+/// Returns the number of stars that a server has left, and whose objects are still in its store.
+fn left_count(texts: &BTreeMap<String, String>, name: &str) -> usize {
+    let storage = texts.get(name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
+    storage.map_or(0, |storage| storage.moved.len())
+}
+
+/// The store of a server that is on the way into no star.
+struct Source {
+    serves: BTreeSet<u16>,
+    /// The number of stars of which it has objects, including those that it has left.
+    star_count: usize,
+    objects: u64,
+}
+
+fn sources(lines: &[ServerLine], stars: &[StarLine], texts: &BTreeMap<String, String>) -> Vec<Source> {
+    let source = |line: &ServerLine| {
         let (serves, enters) = parts(stars, &line.name);
-        if let Some(own) = line.own.as_ref().filter(|_| enters.is_empty() && !serves.is_empty()) {
-            known.push((serves, own.store.objects));
-        }
+        let objects = line.own.as_ref().filter(|_| enters.is_empty() && !serves.is_empty())?.store.objects;
+        Some(Source { star_count: serves.len() + left_count(texts, &line.name), serves, objects })
+    };
+    lines.iter().filter_map(source).collect()
+}
+
+/// Returns how many objects there are in these stars, as far as the sources know.
+fn wanted(these: &BTreeSet<u16>, sources: &[Source]) -> Option<u64> {
+    if let Some(same) = sources.iter().find(|source| source.serves == *these && source.star_count == these.len()) {
+        return Some(same.objects);
     }
-    if let Some((_, objects)) = known.iter().find(|(serves, _)| serves == these) {
-        return Some(*objects);
-    }
-    let (objects, places) =
-        known.iter().fold((0, 0), |(objects, places), (serves, has)| (objects + has, places + serves.len() as u64));
-    (objects * these.len() as u64).checked_div(places)
+    let objects: u64 = sources.iter().map(|source| source.objects).sum();
+    let places: u64 = sources.iter().map(|source| source.star_count as u64).sum();
+    let estimate = (objects * these.len() as u64).checked_div(places)?;
+    // Stars differ in size, but these have no more objects than a server that has them all.
+    let complete = sources.iter().filter(|source| source.serves.is_superset(these));
+    Some(complete.map(|source| source.objects).fold(estimate, u64::min))
 }
 
 impl std::fmt::Display for Arrival {
@@ -106,6 +136,7 @@ mod tests {
     use star_core::{
         ids::StarId,
         status::{ServerStatus, StarStatus},
+        storage::MovedStar,
         store::Usage,
     };
 
@@ -141,7 +172,7 @@ mod tests {
     }
 
     fn said(lines: &[ServerLine], stars: &[StarLine]) -> Vec<String> {
-        arriving(lines, stars).iter().map(ToString::to_string).collect()
+        arriving(lines, stars, &BTreeMap::new()).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -177,9 +208,37 @@ mod tests {
     }
 
     #[test]
+    fn the_objects_of_stars_that_a_server_has_left_do_not_count() {
+        let left = |name: &str, stars: &[u16]| {
+            let moved: Vec<_> = stars.iter().map(|star| MovedStar::new(StarId(*star), String::new())).collect();
+            (name.to_owned(), serde_json::json!({ "storage": { "moved": moved } }).to_string())
+        };
+        // Each star has 100 objects, and a has dropped none yet.
+        let stars = [star(0, "f", "", ""), star(1, "f", "", ""), star(2, "a", "", "f"), star(3, "a", "", "")];
+        let texts = BTreeMap::from([left("a", &[0, 1])]);
+        let found = arriving(&[server("a", 400), server("f", 250)], &stars, &texts);
+        assert_eq!((found[0].objects, found[0].of), (250, Some(300)));
+
+        let stars = [star(0, "a", "", "f"), star(1, "a", "", "")];
+        let found = arriving(&[server("a", 200), server("f", 130)], &stars, &BTreeMap::from([left("f", &[1])]));
+        assert_eq!((found[0].objects, found[0].of), (30, Some(100)));
+    }
+
+    #[test]
+    fn an_estimate_does_not_exceed_a_server_that_has_all_those_stars() {
+        let stars = [star(0, "a", "", "f"), star(1, "a", "", ""), star(2, "b", "", "")];
+        let lines = [server("a", 10), server("b", 890), server("f", 0)];
+        assert_eq!(said(&lines, &stars), ["f is joining stars 0: has 0 of 10 objects"]);
+    }
+
+    #[test]
     fn where_nobody_serves_the_same_stars_the_number_is_reckoned() {
         let lines = [server("a", 300), server("b", 200), server("f", 70)];
         let stars = [star(0, "a", "", "f"), star(1, "ab", "", ""), star(2, "ab", "", "f"), star(3, "b", "", "")];
-        assert_eq!(arriving(&lines, &stars)[0].of, Some(166), "500 objects in six places, and two for f");
+        assert_eq!(
+            arriving(&lines, &stars, &BTreeMap::new())[0].of,
+            Some(166),
+            "500 objects in six places, and two for f"
+        );
     }
 }

@@ -16,6 +16,8 @@ pub mod security;
 #[doc(hidden)]
 pub mod settings;
 pub mod storage;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -204,7 +206,8 @@ pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterSta
 
 /// Like [`gather`], for a cluster that may require keys.
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
-    let mut lines = ask_all(known.to_vec(), timeout, credentials).await;
+    let mut texts = BTreeMap::new();
+    let mut lines = ask_all(known.to_vec(), timeout, credentials, &mut texts).await;
     let state = newest(&lines).cloned();
     lines.iter_mut().for_each(|line| check_address(line, known));
     let is_asked = |record: &&ServerRecord| {
@@ -212,7 +215,7 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     };
     let others = state.iter().flat_map(ClusterState::present).filter(|record| !is_asked(record));
     let others: BTreeMap<_, _> = others.map(|record| (record.name.clone(), record.addr.clone())).collect();
-    for mut line in ask_all(others.into_iter().collect(), timeout, credentials).await {
+    for mut line in ask_all(others.into_iter().collect(), timeout, credentials, &mut texts).await {
         check_address(&mut line, known);
         // A server that has moved is shown at its registered address, and not at the configured one.
         match lines.iter_mut().find(|known| known.name == line.name && known.own.is_none()) {
@@ -227,7 +230,7 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
         lines.iter_mut().filter(|line| problem.servers.contains(&line.name)).for_each(|line| line.state = SILENT);
     }
     let (stars, plane) = (stars(&lines), plane(&lines, &health));
-    let arriving = arrivals::arriving(&lines, &stars);
+    let arriving = arrivals::arriving(&lines, &stars, &texts);
     ClusterStatus { servers: lines, stars, arriving, plane }
 }
 
@@ -280,16 +283,23 @@ fn plane(lines: &[ServerLine], health: &Assessment) -> Option<PlaneLine> {
     Some(PlaneLine { backend: backend.clone(), leader, voters: health.voters.keys().cloned().collect() })
 }
 
-/// Asks all at once; the answers come in the order of `servers`.
-async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials: &Credentials) -> Vec<ServerLine> {
+/// Asks all at once; the answers come in the order of `servers`. Adds their JSON to `texts`, by name.
+async fn ask_all(
+    servers: Vec<(String, String)>,
+    timeout: Duration,
+    credentials: &Credentials,
+    texts: &mut BTreeMap<String, String>,
+) -> Vec<ServerLine> {
     let mut asked = JoinSet::new();
     for (place, (name, addr)) in servers.into_iter().enumerate() {
         // A connection to a name times out first, because its error says whether DNS is the cause.
         let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
         let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
         asked.spawn(async move {
+            let mut json = None;
             let line = match status_and_text(&client).await {
                 Ok((own, text)) => {
+                    let text: &str = json.insert(text);
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
                     let note = note(&own, &addr, pid);
@@ -299,8 +309,8 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                         name: own.name.clone(),
                         addr,
                         pid,
-                        state: state(own.readiness_with(&text)),
-                        version: server_version(&text),
+                        state: state(own.readiness_with(text)),
+                        version: server_version(text),
                         is_exposed,
                         note,
                         error: None,
@@ -336,12 +346,17 @@ async fn ask_all(servers: Vec<(String, String)>, timeout: Duration, credentials:
                     }
                 }
             };
-            (place, line)
+            (place, line, json)
         });
     }
-    let mut lines = asked.join_all().await;
-    lines.sort_by_key(|(place, _)| *place);
-    lines.into_iter().map(|(_, line)| line).collect()
+    let mut answers = asked.join_all().await;
+    answers.sort_by_key(|(place, ..)| *place);
+    let mut lines = Vec::new();
+    for (_, line, json) in answers {
+        texts.extend(json.map(|json| (line.name.clone(), json)));
+        lines.push(line);
+    }
+    lines
 }
 
 /// What is wrong with a server, if anything is, and what to do.
@@ -432,62 +447,4 @@ pub fn led_by(stars: &[StarLine], name: &str) -> String {
     let led = stars.iter().filter(|star| star.leader.as_deref() == Some(name));
     let led: Vec<String> = led.map(|star| star.id.to_string()).collect();
     if led.is_empty() { "-".to_owned() } else { led.join(" ") }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn servers_are_sorted_by_name_with_their_write_threads() {
-        let line = |name: &str| ServerLine {
-            name: name.to_owned(),
-            addr: String::new(),
-            pid: None,
-            state: DOWN,
-            version: None,
-            is_exposed: false,
-            error: None,
-            note: None,
-            own: None,
-        };
-        let sorted = ["a", "a.2", "a.10", "a-b", "s2", "s2.1", "s10"];
-        let servers = sorted.into_iter().rev().map(line).collect();
-        let mut cluster = ClusterStatus { servers, stars: Vec::new(), arriving: Vec::new(), plane: None };
-        cluster.sort_by_name();
-        assert_eq!(cluster.servers.iter().map(|line| &line.name).collect::<Vec<_>>(), sorted);
-    }
-
-    #[test]
-    fn a_star_that_a_server_does_not_serve_is_found() {
-        let server = |name: &str, state| ServerLine {
-            name: name.to_owned(),
-            addr: String::new(),
-            pid: None,
-            state,
-            version: None,
-            is_exposed: false,
-            error: None,
-            note: None,
-            own: None,
-        };
-        let star = |id, members: &str, learners: &str| StarLine {
-            id,
-            epoch: 1,
-            leader: None,
-            members: members.chars().map(String::from).collect(),
-            joining: Vec::new(),
-            leaving: Vec::new(),
-            learners: learners.chars().map(String::from).collect(),
-        };
-        let found = |states: [&'static str; 3], second: StarLine| {
-            let servers = ["a", "b", "c"].into_iter().zip(states).map(|(name, state)| server(name, state)).collect();
-            let stars = vec![star(0, "abc", ""), second];
-            ClusterStatus { servers, stars, arriving: Vec::new(), plane: None }.unserved_somewhere()
-        };
-        assert_eq!(found([UP; 3], star(1, "abc", "")), None);
-        assert_eq!(found([UP; 3], star(1, "ab", "")), Some(1));
-        assert_eq!(found([UP; 3], star(1, "ab", "c")), None, "c is on its way");
-        assert_eq!(found([UP, UP, DOWN], star(1, "ab", "")), None, "c serves nothing");
-    }
 }
