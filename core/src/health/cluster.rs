@@ -103,6 +103,12 @@ impl<'a> Cluster<'a> {
         self.answers.contains_key(name) || self.probes.iter().any(|probe| probe.name == name && probe.refusal.is_some())
     }
 
+    /// Returns the servers that are loading their journals, without additional write threads.
+    pub(super) fn loading(&self) -> Vec<&'a str> {
+        let names = self.probes.iter().filter(|probe| probe.is_loading).map(|probe| self.machine(probe.name));
+        names.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// Returns whether every star has had members.
     pub(super) fn is_created(&self) -> bool {
         !self.views().is_empty() && self.views().iter().all(|view| !view.members.is_empty() || view.is_lost())

@@ -6,7 +6,7 @@ use super::{
     Probe, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
-    text::{list, plural},
+    text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
     network::is_name,
@@ -22,6 +22,11 @@ pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: 
     let has_outage = !problems.is_empty();
     let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
     problems.extend(cluster.probes.iter().filter_map(failed_probe));
+    let loading = cluster.loading();
+    // If no server answers, the outage names them.
+    if !loading.is_empty() && !cluster.answers.is_empty() {
+        problems.push(Problem::new(ProblemKind::Joining, &loading, are_starting(&loading), WAIT_FOR_JOURNAL));
+    }
     if cluster.has_any_lease() && cluster.is_created() {
         let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
         let records = unexplained.filter_map(|name| cluster.record(name));

@@ -36,12 +36,22 @@ pub struct Probe<'a> {
     pub wrong_address: Option<&'a str>,
     /// Whether it is known to be ready, as by [`ServerStatus::readiness_with`].
     pub is_ready: bool,
+    /// Whether it gave no status because it is still loading its journal. Only a process on its machine can detect that.
+    pub is_loading: bool,
 }
 
 impl<'a> Probe<'a> {
     /// Creates a probe of a server whose store file is not known to be lost.
     pub fn new(name: &'a str, status: Option<&'a ServerStatus>) -> Self {
-        Self { name, status, has_lost_store: false, refusal: None, wrong_address: None, is_ready: false }
+        Self {
+            name,
+            status,
+            has_lost_store: false,
+            refusal: None,
+            wrong_address: None,
+            is_ready: false,
+            is_loading: false,
+        }
     }
 }
 

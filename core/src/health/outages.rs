@@ -6,16 +6,42 @@ use super::{
     Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
-    text::{self, list, plural},
+    text::{self, WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{ids::StarId, view::View};
 
 /// Returns the causes of an outage; nothing if every star is served.
 pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
     if cluster.answers.is_empty() {
-        let action = "start the servers, or check their addresses";
-        return vec![Problem::new(ProblemKind::NoAnswer, &[], "no server answers", action)];
+        return vec![no_answer(cluster)];
     }
+    let loading = cluster.loading();
+    let mut problems = causes(cluster, quorum);
+    for problem in problems.iter_mut().filter(|problem| !problem.servers.is_empty()) {
+        if problem.servers.iter().all(|name| loading.contains(&name.as_str())) {
+            WAIT_FOR_JOURNAL.clone_into(&mut problem.action);
+        }
+    }
+    problems
+}
+
+fn no_answer(cluster: &Cluster<'_>) -> Problem {
+    let loading = cluster.loading();
+    let (cause, action) = if loading.is_empty() {
+        ("no server answers".to_owned(), "start the servers, or check their addresses".to_owned())
+    } else if cluster.probes.iter().all(|probe| probe.is_loading) {
+        (are_starting(&loading), WAIT_FOR_JOURNAL.to_owned())
+    } else {
+        (
+            format!("{}, and no other server answers", are_starting(&loading)),
+            format!("{WAIT_FOR_JOURNAL}, and check that the others run"),
+        )
+    };
+    Problem::new(ProblemKind::NoAnswer, &loading, cause, action)
+}
+
+/// Returns the causes of an outage of a cluster in which some server responds.
+fn causes(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
     let total = founding(cluster).or_else(|| no_majority(cluster, quorum?)).or_else(|| starting(cluster, quorum));
     if let Some(problem) = total {
         return vec![problem];
@@ -102,6 +128,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
         let down = down.filter(|record| holders.contains(&record.id)).map(|record| record.machine_name());
         groups.entry((state.why_blocked(view), down.collect())).or_default().push(view.star);
     }
+    let loading = cluster.loading();
     let problems = groups.into_iter().map(|((blocked, down), stars)| {
         let subject = text::stars_are(&stars, state.stars.len());
         let down: Vec<&str> = down.into_iter().collect();
@@ -110,6 +137,10 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
             (None, []) => {
                 let action = first_note(cluster).unwrap_or("wait, and if this lasts, check the members' logs");
                 (format!("{subject} not served"), action.to_owned())
+            }
+            (None, names) if names.iter().all(|name| loading.contains(name)) => {
+                let are = plural(names.len(), "is", "are");
+                (format!("{subject} waiting for {}, which {are} starting", list(names)), WAIT_FOR_JOURNAL.to_owned())
             }
             (None, [name]) => (
                 format!("{subject} waiting for {name}, which is down"),

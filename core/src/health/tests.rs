@@ -443,6 +443,24 @@ fn a_former_member_is_a_spare_only_if_it_says_so() {
 }
 
 #[test]
+fn nobody_is_told_to_start_a_server_that_loads_its_journal() {
+    let waits_for_c = cluster("a b c", "a b c", &["a", "c"]).down("c");
+    let table = [
+        (cluster("c", "c", &["c"]).down("c"), "Unavailable: c is starting", 1),
+        (three().down("a b c"), "Unavailable: c is starting, and no other server answers", 1),
+        (without_c().down("c"), "Degraded: c is starting, and one more failure can cause an outage", 1),
+        (waits_for_c, "Unavailable: star 1 is waiting for c, which is starting", 2),
+    ];
+    for (case, cause, count) in table {
+        let mut probes = case.probes();
+        probes.iter_mut().for_each(|probe| probe.is_loading = probe.name == "c");
+        let health = assess(&probes);
+        assert!(health.summary.starts_with(&format!("{cause}; wait until the journal is loaded")), "{health:?}");
+        assert_eq!(health.problems.len(), count, "{health:?}");
+    }
+}
+
+#[test]
 fn a_removed_store_file_is_a_problem() {
     let case = three();
     let mut probes = case.probes();

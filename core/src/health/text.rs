@@ -8,6 +8,9 @@ use crate::{ids::StarId, view::Standing};
 /// A sentence counts stars instead of listing them if there are more than this.
 const STARS_LISTED_MAX: usize = 8;
 
+/// The advice for servers that are loading their journals.
+pub(super) const WAIT_FOR_JOURNAL: &str = "wait until the journal is loaded, which can take minutes";
+
 /// Returns the sentence for a cluster with this worst problem.
 pub(super) fn summary(
     cluster: &Cluster<'_>,
@@ -85,6 +88,11 @@ pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => items.concat(),
     }
+}
+
+/// Formats the cause for servers that are loading their journals.
+pub(super) fn are_starting(names: &[&str]) -> String {
+    format!("{} {} starting", list(names), plural(names.len(), "is", "are"))
 }
 
 /// Formats some of `total` stars as a subject with its verb: `star 3 is`, `stars 1 and 3 are`, `all stars are`.

@@ -73,6 +73,9 @@ fn restart_with_space_for_one_store() {
         place.remove_log("a");
         running.start("a", &[]);
         wait_until("the server waits", || place.log("a").contains("to unmap the previous store"));
+        let status = place.run(&["status", "--timeout", "200ms"]).expect(1);
+        assert!(status.stdout.starts_with("Unavailable: a is starting; wait until"), "{status:#?}");
+        assert!(!status.stderr.contains("no server answers"), "{status:#?}");
         assert!(*held.expect("an object") == *vec![1; 100_000]);
         running.wait_until_up();
     }

@@ -181,6 +181,9 @@ impl StarLine {
 
 /// A server does all that it is there for.
 pub const UP: &str = "up";
+/// A server is loading its journal, and does not answer yet. Only `star status` on its machine detects that.
+#[doc(hidden)]
+pub const LOADING: &str = "loading";
 const DOWN: &str = "down";
 const SILENT: &str = "no answer";
 const REFUSED: &str = "refused";
@@ -264,6 +267,7 @@ fn assess_lines(lines: &[ServerLine]) -> Assessment {
         let noted = line.own.as_ref().filter(|_| line.note.is_some());
         probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
         probe.is_ready = line.state == UP;
+        probe.is_loading = line.state == LOADING;
         probe.refusal = line.error.as_deref();
         probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
         probe
@@ -296,7 +300,7 @@ async fn ask_all(
         let connect_timeout = if is_name(&addr) { timeout.mul_f64(0.9) } else { timeout };
         let client = client_with_timeouts(&addr, connect_timeout, timeout, credentials);
         asked.spawn(async move {
-            let mut json = None;
+            let mut json: Option<String> = None;
             let line = match status_and_text(&client).await {
                 Ok((own, text)) => {
                     let text: &str = json.insert(text);

@@ -1,5 +1,6 @@
 //! `star status`: servers and stars.
 
+mod loading;
 mod stopped;
 
 use std::{collections::BTreeMap, io, time::Duration};
@@ -8,7 +9,7 @@ use clap::Args;
 use clap::builder::styling::Style;
 use serde::Serialize;
 use star::Transport;
-use star_admin::status::next_step::name_next_steps;
+use star_admin::status::{LOADING, next_step::name_next_steps};
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -35,6 +36,7 @@ The first line says that all is well and how many servers may fail, or what is w
 Keys are sharded into stars, each with its own replicas (members) and leader.
 Server states:
   up          ready
+  loading     is loading its journal, and does not answer yet; shown only on its machine
   starting    has not received its stars' views (memberships) yet
   joining     does not serve all of its stars yet
   no lease    cannot serve reads until it renews its lease
@@ -86,7 +88,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let runtime = connection::runtime()?;
     let credentials = config.client_credentials();
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
+    loading::mark(&mut cluster);
+    let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
     if cluster.servers.iter().all(|server| server.own.is_none())
+        && !is_loading
         && stopped::failures(&cluster, &config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
@@ -147,6 +152,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
             (true, Level::Degraded) => Exit::Degraded,
             (true, _) => Exit::Error,
         });
+    }
+    if is_loading {
+        return Ok(Exit::Error);
     }
     let addrs: Vec<&str> = known.iter().map(|(_, addr)| addr.as_str()).collect();
     let addrs = addrs.join(", ");

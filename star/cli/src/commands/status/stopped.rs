@@ -29,7 +29,7 @@ pub(super) fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, 
         let failure = failures.iter().find(|(name, _)| is_total || problem.servers.iter().any(|server| server == name));
         let action = match failure {
             Some((name, advice)) => format!("{name} has exited with an error: {advice}"),
-            None if is_total && is_single_directory(directory) => {
+            None if is_total && problem.servers.is_empty() && is_single_directory(directory) => {
                 format!("start it with `star s3 --single --data {}`, and your usual flags", path_word(directory))
             }
             None => continue,
