@@ -101,6 +101,8 @@ enum Obstacle {
     /// A recovery may still need it.
     Recovery,
     FewReplicas,
+    /// No number of replicas is known to be enough.
+    UnknownReplicas,
     ViewChange,
     /// The server is joining other stars, and may get this one back next.
     OwnJoin,
@@ -115,6 +117,9 @@ impl Obstacle {
         match self {
             Self::Recovery => "a recovery may need this copy".to_owned(),
             Self::FewReplicas => "the other servers have fewer replicas than configured".to_owned(),
+            Self::UnknownReplicas => {
+                "the cluster has not adopted its number of replicas yet, or keeps one on every server".to_owned()
+            }
             Self::ViewChange => "members are still joining or leaving".to_owned(),
             Self::OwnJoin => "this server is joining other stars first".to_owned(),
             Self::Unfit(id) => format!("{} runs an older release, or keeps no journal on a disk", name(id)),
@@ -201,7 +206,7 @@ impl Replica {
         let is_replicated =
             machines.contains(me.machine_name()) || policy.replicas.is_some_and(|wanted| machines.len() >= wanted);
         if !is_replicated && !self.moved.is_partial && !config.has_bug(DropBug::MissingReplicaIgnored) {
-            return Some(Obstacle::FewReplicas);
+            return Some(if policy.replicas.is_some() { Obstacle::FewReplicas } else { Obstacle::UnknownReplicas });
         }
         members()
             .find(|member| member.level < LEVEL || (me.durable && !member.durable))

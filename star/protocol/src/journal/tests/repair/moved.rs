@@ -117,6 +117,14 @@ fn a_copy_stays_while_the_star_has_fewer_replicas_than_configured() {
 }
 
 #[test]
+fn replicas_are_called_too_few_only_if_their_number_is_known() {
+    let mut c = former_member(3, None);
+    assert!(c.node.moved_stars()[0].reason.contains("fewer replicas"));
+    c.node.config.drop_policy = Some(DropPolicy::new(None));
+    assert!(c.node.moved_stars()[0].reason.contains("has not adopted"));
+}
+
+#[test]
 fn a_member_with_a_damaged_value_confirms_nothing() {
     let reply = |bug| {
         let mut c = member(2, bug);
