@@ -19,10 +19,12 @@ from times import wait_until
 #: In a manifest of the index, the tables follow the library's version and three bytes. Each has this many bytes.
 LIBRARY_VERSION_END = len(b"\x033.1.10")
 TABLE_BYTES = 33
+#: The exit code of `star get`.
+NOT_FOUND = 3
 
 
 def levels_of(index: Path) -> int:
-    """Returns how many levels of an index have tables. Level 0, which has the latest checkpoints, does not count."""
+    """Returns the number of an index's sorted runs. Each is a level, although the manifest lists several as one."""
     (number,) = struct.unpack_from("<Q", (index / "current").read_bytes())
     manifest = (index / f"v{number}").read_bytes()
     levels = manifest[LIBRARY_VERSION_END + 3]
@@ -34,7 +36,7 @@ def levels_of(index: Path) -> int:
         at += 1
         for _ in range(runs[-1]):
             at += 4 + TABLE_BYTES * struct.unpack_from("<I", manifest, at)[0]
-    return sum(map(bool, runs[1:]))
+    return sum(runs)
 
 
 class ObservedServer:
@@ -53,7 +55,7 @@ class ObservedServer:
         return Path(f"/proc/{self.star.servers['a'].pid}")
 
     def start(self, seconds_max: float) -> tuple[float, float]:
-        """Returns the CPU time and the elapsed time until the server is ready."""
+        """Returns the CPU time and the elapsed time until the server serves."""
         began = time.monotonic()
         if self.limit.group:
             self.star.start("a", wrapper=[*self.redirection, *self.limit.command()])
@@ -62,7 +64,9 @@ class ObservedServer:
 
         def is_ready() -> bool:
             self.assert_running()
-            return request(self.star.admin["a"], "/readyz")[0] == 200
+            status, text = request(self.star.admin["a"], "/readyz")
+            # On a full disk it is not ready, but serves reads.
+            return status == 200 or ("nearly full" in text and self.star.attempt("get", "none").returncode == NOT_FOUND)
 
         wait_until(is_ready, seconds_max, lambda: "The server is not ready")
         return self.cpu_seconds(), time.monotonic() - began

@@ -367,7 +367,7 @@ def test_a_small_server_stays_within_its_bounds(star: Deployment) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(3 * 3600 + 60 * MINUTES)
 def test_a_server_stays_within_its_bounds_for_an_hour(star: Deployment) -> None:
-    assert PERCENT >= 10, "below AGEING_PERCENT=10 the index has only one level"
+    assert PERCENT >= 10, "below AGEING_PERCENT=10 the index has too few levels"
     size = Size(
         keys=5_000_000 * PERCENT // 100,
         value_bytes=20 * GB * PERCENT // 100,
@@ -375,7 +375,7 @@ def test_a_server_stays_within_its_bounds_for_an_hour(star: Deployment) -> None:
         disk_bytes=GB + 31 * GB * PERCENT // 100,
         # With fewer stars, each index of a smaller run is as large, and has as many levels.
         settings="" if PERCENT >= 100 else f"stars = {max(1, 8 * PERCENT // 100)}",
-        index_levels=2,
+        index_levels=3,
         writes=12,
         seconds=60 * MINUTES,
         wait_seconds=TEN_MINUTES,
