@@ -51,8 +51,8 @@ pub(super) struct Growth {
     release: Release,
     /// Whether the index could not grow since the last review.
     is_index_stuck: bool,
-    /// Whether the area could not grow at the last review.
-    was_at_limit: bool,
+    /// The size at which the log last said that the area cannot grow.
+    logged_limit: Option<u64>,
     /// Shared with the area's [`Share`].
     resident_bytes: Arc<AtomicU64>,
 }
@@ -144,7 +144,7 @@ impl MappedStore {
             next_review: Time::ZERO,
             release: Release::Unscheduled,
             is_index_stuck: false,
-            was_at_limit: false,
+            logged_limit: None,
             resident_bytes,
         });
         Ok(())
@@ -236,14 +236,16 @@ impl MappedStore {
             if self.marks.growth_bytes() == 0 {
                 self.marks.review_limit();
             }
-            let is_at_limit = self.allocator.growth_bytes() == 0;
-            if is_at_limit && !growth.was_at_limit {
+            let bytes = self.allocator.usable_bytes();
+            // Under load, the limit changes slightly at each review.
+            let is_new = growth.logged_limit.is_none_or(|logged| logged.abs_diff(bytes) > logged / 8);
+            if is_new && self.allocator.growth_bytes() == 0 {
+                growth.logged_limit = Some(bytes);
                 info!(
-                    bytes = self.allocator.usable_bytes(),
+                    bytes,
                     "the store stops growing: it has its share of the machine's memory, or memory or [store] directory is nearly full"
                 );
             }
-            growth.was_at_limit = is_at_limit;
         }
         if let Some(growth) = self.growth.as_mut().filter(|growth| growth.release.is_due(now)) {
             let state = std::mem::replace(&mut growth.release, Release::Unscheduled);
