@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
     time::Duration,
 };
@@ -34,13 +34,17 @@ struct Told {
 
 type Book = BTreeMap<String, Told>;
 
-/// Writes and deletes under keys of its own through one server until it ends or is told to stop.
-fn write(addr: &str, name: &str, stop: &AtomicBool) -> Book {
+/// Writes and deletes under keys of its own through one server until it ends or is told to stop. It increments `rounds` once it has
+/// written every key.
+fn write(addr: &str, name: &str, stop: &AtomicBool, rounds: &AtomicUsize) -> Book {
     let mut book = Book::new();
     let mut wire = Wire::connect(addr);
     for turn in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
+        }
+        if turn == KEYS {
+            rounds.fetch_add(1, Ordering::Relaxed);
         }
         let key = format!("{name}{}", turn % KEYS);
         let told = book.entry(key.clone()).or_default();
@@ -64,6 +68,13 @@ fn write(addr: &str, name: &str, stop: &AtomicBool) -> Book {
         }
     }
     book
+}
+
+/// Waits until each writer has written all its keys, which takes long on a busy machine.
+fn wait_for_round(writers: &[thread::ScopedJoinHandle<'_, Book>], rounds: &AtomicUsize) {
+    wait_until("every key is written", || {
+        rounds.load(Ordering::Relaxed) == writers.len() || writers.iter().any(thread::ScopedJoinHandle::is_finished)
+    });
 }
 
 /// Asks until the server is a member that serves again, which it becomes by learning from the one that went on.
@@ -99,14 +110,16 @@ fn assert_all_there(place: &ManagedPlace, books: &[Book]) {
 /// Writes through all servers while `end` ends them; returns what was confirmed.
 fn write_while(place: &ManagedPlace, end: impl FnOnce()) -> Vec<Book> {
     let stop = AtomicBool::new(false);
+    let rounds = &AtomicUsize::new(0);
     thread::scope(|scope| {
         let writers: Vec<_> = (0..2 * place.ports.len())
             .map(|number| {
                 let (addr, name, stop) = (place.addr(number % place.ports.len()), format!("w{number}-"), &stop);
-                scope.spawn(move || write(&addr, &name, stop))
+                scope.spawn(move || write(&addr, &name, stop, rounds))
             })
             .collect();
         pause_for(Duration::from_millis(1500));
+        wait_for_round(&writers, rounds);
         end();
         stop.store(true, Ordering::Relaxed);
         writers.into_iter().map(|writer| writer.join().expect("it does not panic")).collect()
@@ -138,15 +151,17 @@ fn resumed(place: &ManagedPlace) -> u64 {
 fn stopped_in_order(place: &ManagedPlace, start: &[&str]) {
     place.succeed(start);
     let stop = AtomicBool::new(false);
+    let rounds = &AtomicUsize::new(0);
     let books = thread::scope(|scope| {
         let stop = &stop;
         let writers: Vec<_> = (0..3)
             .map(|server| {
                 let (addr, name) = (place.addr(server), format!("s{server}-"));
-                scope.spawn(move || write(&addr, &name, stop))
+                scope.spawn(move || write(&addr, &name, stop, rounds))
             })
             .collect();
         pause_for(Duration::from_millis(700));
+        wait_for_round(&writers, rounds);
         stop.store(true, Ordering::Relaxed);
         writers.into_iter().map(|writer| writer.join().expect("it does not panic")).collect::<Vec<_>>()
     });
