@@ -110,6 +110,32 @@ fn a_hole_in_a_copied_disk_is_repaired_from_the_original() {
 }
 
 #[test]
+fn the_original_also_repairs_values_that_the_copy_has_moved() {
+    let place = small_place(1);
+    let mut running = Cluster::serve_with(&place, |_, command| _ = command.env("TEST_STAR_SEGMENT_BYTES", "65536"));
+    fill(&place, OBJECTS);
+    running.stop_all(Signal::TERM);
+    place.shell("cp -a one copy");
+    place.run(&["disk", "move", "one", "copy"]).expect(0);
+    running.start("a", &[]);
+    running.wait_until_up();
+    running.stop_all(Signal::TERM);
+    // After a compaction, the original has the values in files whose numbers the copy has given up.
+    let original = data_directory(&place, "one", "a");
+    let copy = data_directory(&place, "copy", "a");
+    let names = fs::read_dir(&original).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let numbers: Vec<String> = names.filter_map(|name| Some(name.strip_prefix("values-")?.to_owned())).collect();
+    assert!(!numbers.is_empty());
+    for number in numbers {
+        fs::rename(original.join(format!("values-{number}")), original.join(format!("values-900{number}"))).unwrap();
+        fs::remove_file(copy.join(format!("values-{number}"))).unwrap();
+    }
+    running.start("a", &[]);
+    running.wait_until_up();
+    check(&place.addrs[0], OBJECTS);
+}
+
+#[test]
 fn the_first_read_of_a_lost_value_is_told_that_it_is_damaged() {
     const KEYS: usize = 1_500;
     let place = small_place(1);

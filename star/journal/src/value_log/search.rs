@@ -10,7 +10,7 @@ use star_core::{collections::Map, store::Object};
 use super::{Spot, ValueLog};
 use crate::{
     ValueRead,
-    fs::{if_found, is_damage},
+    fs::{File, if_found, is_damage},
 };
 
 /// An unreadable block hides at most this much of a file.
@@ -25,46 +25,80 @@ const REPETITIONS: u32 = 16;
 /// Further ones are checked until this many times the file's length is hashed.
 const HASHED_FACTOR: usize = 64;
 
-impl ValueLog {
-    /// Searches all files, and sets the location of each value that it finds intact. Fails if a file cannot be opened.
-    pub(crate) fn search(&self, wanted: &mut [ValueRead], is_cancelled: impl Fn() -> bool) -> io::Result<()> {
+/// A search of several files for some values.
+pub(super) struct Scan<'w> {
+    keys: AhoCorasick,
+    /// The request of each key, until its value is found.
+    wanted: Vec<Option<&'w mut ValueRead>>,
+}
+
+impl<'w> Scan<'w> {
+    pub(super) fn new(wanted: impl Iterator<Item = &'w mut ValueRead>) -> io::Result<Self> {
+        let wanted: Vec<_> = wanted.collect();
         let keys = AhoCorasick::new(wanted.iter().map(|read| read.key.as_str())).map_err(io::Error::other)?;
+        Ok(Self { keys, wanted: wanted.into_iter().map(Some).collect() })
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.wanted.iter().all(Option::is_none)
+    }
+
+    /// Searches the bytes of one file. `on_found` gets each request whose value is intact there, its record's offset, and the value.
+    pub(super) fn search(
+        &mut self,
+        bytes: &[u8],
+        is_cancelled: &impl Fn() -> bool,
+        on_found: impl Fn(&mut ValueRead, u32, &[u8]),
+    ) -> io::Result<()> {
         let cancel = || if is_cancelled() { Err(io::Error::from(io::ErrorKind::Interrupted)) } else { Ok(()) };
-        for (file, length) in self.lengths() {
+        cancel()?;
+        let mut budget = bytes.len() * HASHED_FACTOR;
+        let mut seen = Map::<&[u8], u32>::default();
+        for hit in self.keys.find_overlapping_iter(bytes) {
+            let wanted = &mut self.wanted[hit.pattern().as_usize()];
+            let Some(read) = wanted else { continue };
+            let Some(value) = bytes[hit.end()..].get(..read.stored.value_bytes as usize) else { continue };
+            let count = seen.entry(&bytes[hit.start()..hit.end() + value.len().min(CONTEXT_BYTES)]).or_default();
+            *count += 1;
+            if *count > REPETITIONS {
+                let Some(left) = budget.checked_sub(value.len()) else { continue };
+                budget = left;
+            }
             cancel()?;
-            let bytes = self.read_file(file, length as usize)?;
-            let mut budget = bytes.len() * HASHED_FACTOR;
-            let mut seen = Map::<&[u8], u32>::default();
-            for hit in keys.find_overlapping_iter(&bytes) {
-                let ValueRead { version, encoding, stored, .. } = &mut wanted[hit.pattern().as_usize()];
-                let value = bytes[hit.end()..].get(..stored.value_bytes as usize);
-                let Some(value) = value.filter(|_| stored.spot.file == 0) else { continue };
-                let count = seen.entry(&bytes[hit.start()..hit.end() + value.len().min(CONTEXT_BYTES)]).or_default();
-                *count += 1;
-                if *count > REPETITIONS {
-                    let Some(left) = budget.checked_sub(value.len()) else { continue };
-                    budget = left;
-                }
-                cancel()?;
-                let object = Object { value, encoding: *encoding, version: *version };
-                if object.digest() == stored.digest {
-                    stored.spot = Spot { file, at: hit.start() as u32 };
-                }
+            if is_intact(read, value) {
+                on_found(read, hit.start() as u32, value);
+                *wanted = None;
             }
         }
         Ok(())
     }
+}
 
-    /// Reads what is readable of a file.
-    fn read_file(&self, number: u32, length: usize) -> io::Result<Vec<u8>> {
-        let Some(file) = if_found(self.reader(number))? else { return Ok(Vec::new()) };
-        let mut bytes = vec![0; length];
-        for (chunk, at) in bytes.chunks_mut(CHUNK_BYTES).zip((0..).step_by(CHUNK_BYTES)) {
-            match file.read_exact_at(chunk, at) {
-                Err(error) if !is_damage(&error) => return Err(error),
-                _ => {}
-            }
+impl ValueLog {
+    /// Searches all files, and sets the location of each value that it finds intact. Fails if a file cannot be opened.
+    pub(crate) fn search(&self, wanted: &mut [ValueRead], is_cancelled: impl Fn() -> bool) -> io::Result<()> {
+        let mut scan = Scan::new(wanted.iter_mut().filter(|read| read.stored.spot.file == 0))?;
+        for (file, length) in self.lengths() {
+            let Some(reader) = if_found(self.reader(file))? else { continue };
+            let bytes = readable_bytes(&*reader, length)?;
+            scan.search(&bytes, &is_cancelled, |read, at, _| read.stored.spot = Spot { file, at })?;
         }
-        Ok(bytes)
+        Ok(())
     }
+}
+
+/// Reads what is readable of a file.
+pub(super) fn readable_bytes(file: &dyn File, length: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length as usize];
+    for (chunk, at) in bytes.chunks_mut(CHUNK_BYTES).zip((0..).step_by(CHUNK_BYTES)) {
+        match file.read_exact_at(chunk, at) {
+            Err(error) if !is_damage(&error) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(bytes)
+}
+
+pub(super) fn is_intact(read: &ValueRead, value: &[u8]) -> bool {
+    Object { value, encoding: read.encoding, version: read.version }.digest() == read.stored.digest
 }

@@ -1,13 +1,14 @@
 //! Repairs damaged values from a copy of a data disk that is not in use, such as the original of a disk that was copied badly.
 
-use std::{io, path::PathBuf};
+use std::{io, path::PathBuf, sync::Arc};
 
-use star_core::store::Object;
-
-use super::ValueLog;
+use super::{
+    ValueLog,
+    search::{Scan, is_intact, readable_bytes},
+};
 use crate::{
     ValueRead,
-    directory::Name,
+    directory::{Directory, Name},
     fs::{Mode, is_shortage},
 };
 
@@ -32,8 +33,12 @@ impl ValueLog {
         self.state.lock().unused_copies.iter().map(|copy| copy.root.display().to_string()).collect()
     }
 
-    /// Gives each request its value, if an unused copy has that intact at the same location.
-    pub(crate) fn search_unused_copies(&self, wanted: &mut [ValueRead]) -> io::Result<()> {
+    /// Gives each request its value, if an unused copy has that intact.
+    pub(crate) fn search_unused_copies(
+        &self,
+        wanted: &mut [ValueRead],
+        is_cancelled: impl Fn() -> bool,
+    ) -> io::Result<()> {
         let copies = self.state.lock().unused_copies.clone();
         for copy in &copies {
             let is_open = |read: &&mut ValueRead| {
@@ -47,6 +52,32 @@ impl ValueLog {
                     _ => {}
                 }
             }
+            let mut scan = Scan::new(wanted.iter_mut().filter(is_open))?;
+            match self.scan_rewritten_files(copy, &mut scan, &is_cancelled) {
+                Err(error) if is_shortage(&error) || is_cancelled() => return Err(error),
+                // The copy may be unmounted by now.
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches the files that only the copy still has. Their values have other locations by now, after a repair or a compaction.
+    fn scan_rewritten_files(
+        &self,
+        copy: &UnusedCopy,
+        scan: &mut Scan<'_>,
+        is_cancelled: &impl Fn() -> bool,
+    ) -> io::Result<()> {
+        let directory = Directory::open(Arc::clone(&self.directory.fs), &copy.directory)?;
+        let in_use = self.lengths();
+        for number in directory.list()?.value_files().filter(|number| !in_use.contains_key(number)) {
+            if scan.is_done() {
+                break;
+            }
+            let file = directory.fs.open(&directory.path_of(Name::Values(number)), Mode::Read)?;
+            let bytes = readable_bytes(&*file, file.stat()?.bytes)?;
+            scan.search(&bytes, is_cancelled, |read, _, value| read.value = Ok(value.to_vec()))?;
         }
         Ok(())
     }
@@ -61,8 +92,4 @@ impl ValueLog {
         file.read_exact_at(&mut value, u64::from(stored.spot.at) + key.len() as u64)?;
         Ok(value)
     }
-}
-
-fn is_intact(read: &ValueRead, value: &[u8]) -> bool {
-    Object { value, encoding: read.encoding, version: read.version }.digest() == read.stored.digest
 }
