@@ -303,8 +303,7 @@ class Ageing:
             await self.delete_half()
             await self.delete_range()
             await self.churn()
-            end = self.began + self.size.seconds - self.highest.get("seconds of a check of everything", 0) / 2
-            while time.monotonic() < end:
+            while time.monotonic() < self.began + self.size.seconds:
                 await self.churn()
             await self.check_everything()
             monitor.cancel()
