@@ -90,7 +90,9 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
         let hint = format!("the servers are {}", state.names(servers().map(|server| server.id)));
         return Err(CliError::usage(format!("there is no server {name:?}")).hint(hint));
     }
-    if *no_copy && state.level() < NO_COPY_LEVEL {
+    // No star waits for a witness.
+    let no_copy = *no_copy && !state.server_named(name).is_some_and(ServerRecord::is_witness);
+    if no_copy && state.level() < NO_COPY_LEVEL {
         let older = state.names(servers().filter(|server| server.level < NO_COPY_LEVEL).map(|server| server.id));
         let why = format!("--no-copy needs release 0.3.0 or later on all servers, and these may be older: {older}");
         return Err(CliError::new(why).hint("upgrade and start them, or leave --no-copy out"));
@@ -103,7 +105,7 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
         document.no_copy.extend(no_copy.then(|| name.clone()));
     };
     PlacementDocument::update(&plane, change).await?;
-    if *no_copy && cluster_settings::replicas(&plane, &state, config).await?.is_some() {
+    if no_copy && cluster_settings::replicas(&plane, &state, config).await?.is_some() {
         wait_until_known(config, &state, name, *duration).await;
     }
     if global.json {
@@ -113,8 +115,7 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     } else {
         output::line(format!("server {name} is in maintenance until {}", deadline(*duration)))?;
     }
-    let is_witness = state.server_named(name).is_some_and(ServerRecord::is_witness);
-    if *no_copy && !is_witness {
+    if no_copy {
         output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
     } else if !end && state.level() < 4 {
         output::note("warning: servers of releases before 0.2.0 ignore this, and replace an absent server at once");

@@ -286,7 +286,7 @@ async fn drain(
             let active = state.present().filter(|server| server.machine.is_empty() && server.standing.is_active());
             if matches!(plane, Plane::Embedded(_)) && active.count() == 2 {
                 output::note(
-                    "warning: the two servers that are left have only one voter, which must not fail; add a witness",
+                    "warning: the two servers that are left have only one voter, which must not fail; add a third",
                 );
             }
             return done(global, name, standing, true);
