@@ -4,9 +4,9 @@
 
 mod cluster;
 mod faults;
-mod full_store;
 mod outages;
 mod quorum;
+mod space;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -113,6 +113,8 @@ pub enum ProblemKind {
     Address,
     /// A server's memory is full, and writes have been refused.
     StoreFull,
+    /// Stars have too few replicas, and no other server has space for them.
+    FewReplicas,
 }
 
 impl ProblemKind {

@@ -98,6 +98,24 @@ fn a_drain_into_too_little_memory_waits_says_why_and_ends_with_another_server() 
 }
 
 #[test]
+fn a_cluster_is_degraded_while_a_replica_fits_on_no_server() {
+    const OBJECTS: usize = 100;
+    let place = Place::new(1)
+        .with_cluster("replicas = 2\nstars = 8")
+        .without_journals()
+        .with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let mut running = Cluster::serve(&place);
+    fill(&place, OBJECTS);
+    wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
+    running.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    write_until(&place, "the status names the missing replicas", |status| {
+        let mut problems = status["health"]["problems"].as_array().into_iter().flatten();
+        is_settled(status) && problems.any(|problem| problem["kind"] == "few_replicas")
+    });
+    assert!(place.run(&["status", "--check"]).expect(5).stdout.contains("too few replicas, and x has no space"));
+}
+
+#[test]
 fn a_receiver_whose_disk_is_filled_gives_up_its_copy_and_continues_when_there_is_space() {
     // Mounting a small file system needs a mount namespace.
     let mut command = Command::new("unshare");

@@ -17,7 +17,10 @@ use star_core::{
     storage::{DiskState, DiskStatus, PlacementStatus, StorageStatus},
 };
 
-use super::{ClusterStatus, storage::star_list};
+use super::{
+    ClusterStatus,
+    storage::{DRAIN_FREE_BYTES_MIN, star_list},
+};
 use crate::format;
 
 /// The field `storage.moves` of `star status --json`.
@@ -47,9 +50,12 @@ pub struct WaitingMoves {
     lacks: Shortage,
     /// The servers whose drain waits for these moves.
     draining: BTreeSet<String>,
-    /// The journal's disk, if that limits the server although it has data disks.
+    /// The journal's disk and the free bytes of the data disks, if the former limits the server.
     #[serde(skip)]
-    log_disk: Option<DiskStatus>,
+    log_disk: Option<(DiskStatus, u64)>,
+    /// Whether one of the stars has too few replicas until then.
+    #[serde(skip)]
+    pub(super) is_repair: bool,
 }
 
 impl Moves {
@@ -85,11 +91,13 @@ impl Moves {
                     lacks,
                     draining: BTreeSet::new(),
                     log_disk: texts.get(&name(one.receiver)).and_then(|text| limiting_log_disk(text)),
+                    is_repair: false,
                 });
                 group.stars.push(one.star);
                 group.bytes += one.bytes;
-                let members = &state.stars[usize::from(one.star.0)].members;
-                group.draining.extend(members.iter().filter_map(|id| draining_machine(state, *id)));
+                let view = &state.stars[usize::from(one.star.0)];
+                group.is_repair |= replicas.is_some_and(|replicas| view.members.len() < replicas);
+                group.draining.extend(view.members.iter().filter_map(|id| draining_machine(state, *id)));
             } else if is_busy {
                 moves.copies += 1;
                 *incoming.entry(one.receiver).or_default() += one.bytes;
@@ -126,13 +134,13 @@ fn rounded(seconds: u64) -> Duration {
     Duration::from_secs(seconds.next_multiple_of(unit))
 }
 
-/// Returns the disk of a server's journal, if the free space that the server has published is that disk's.
-fn limiting_log_disk(text: &str) -> Option<DiskStatus> {
+/// Returns the disk of a server's journal and the free bytes of its data disks, if the former is nearly full.
+fn limiting_log_disk(text: &str) -> Option<(DiskStatus, u64)> {
     let space = field::<PlacementStatus>(text, PlacementStatus::FIELD)?.space?;
     let disks = field::<StorageStatus>(text, StorageStatus::FIELD)?.disks;
     let for_values: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
     let log = disks.into_iter().find(|disk| disk.state == DiskState::LogOnly)?;
-    (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then_some(log)
+    (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then_some((log, for_values))
 }
 
 fn draining_machine(state: &ClusterState, id: ServerId) -> Option<String> {
@@ -166,10 +174,14 @@ impl WaitingMoves {
         let server = &self.server;
         let remedy = match self.lacks {
             Shortage::Disk => match &self.log_disk {
-                Some(DiskStatus { directory, value_bytes: 1.., .. }) => {
-                    format!("run `star disk drain {directory}` on {server} to free the disk of its journal")
+                Some((DiskStatus { directory, value_bytes: bytes @ 1.., .. }, free_bytes)) => {
+                    let first =
+                        if *free_bytes < bytes + DRAIN_FREE_BYTES_MIN { "`star disk add` and then " } else { "" };
+                    format!("run {first}`star disk drain {directory}` on {server} to free the disk of its journal")
                 }
-                Some(DiskStatus { directory, .. }) => format!("free space for the journal {directory} on {server}"),
+                Some((DiskStatus { directory, .. }, _)) => {
+                    format!("free space for the journal {directory} on {server}")
+                }
                 None => format!("free disk space on {server} or run `star disk add` there"),
             },
             Shortage::Memory => format!("give {server} more memory or a larger [store] capacity_bytes"),

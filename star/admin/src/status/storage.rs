@@ -27,6 +27,10 @@ use crate::format;
 /// A longer list of stars is given as a count.
 const LISTED_STARS_MAX: usize = 8;
 
+/// The space that the drain of a disk must leave on the other disks.
+#[doc(hidden)]
+pub const DRAIN_FREE_BYTES_MIN: u64 = 256 << 20;
+
 /// How to recover without the damaged server.
 pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
 
@@ -141,6 +145,9 @@ impl Storage {
     /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
         self.full_stores.report(health);
+        if let Some(waiting) = self.moves.waiting.iter().find(|waiting| waiting.is_repair) {
+            health.add_missing_replicas(&waiting.server, waiting.advice());
+        }
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
         for problem in &mut health.problems {
             let action = match problem.kind {

@@ -22,7 +22,10 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     output, settings,
-    status::{self, ClusterStatus, storage::Storage},
+    status::{
+        self, ClusterStatus,
+        storage::{DRAIN_FREE_BYTES_MIN, Storage},
+    },
 };
 
 const EXAMPLES: &str = "\
@@ -46,9 +49,6 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a removal waits for the count of a failed disk's values.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The space that a drain must leave on the other disks.
-const FREE_BYTES_MIN: u64 = 256 << 20;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -405,8 +405,8 @@ fn check_space(journals: &Journals, directory: &Path, disks: &[DiskStatus]) -> R
         others().filter(|disk| disk.state == DiskState::Draining).chain([drained]).map(|disk| disk.value_bytes).sum();
     let why = if targets.is_empty() {
         "the server has no other disk".to_owned()
-    } else if needed > 0 && free_bytes < needed + FREE_BYTES_MIN {
-        let [needed, reserve, free] = [needed, FREE_BYTES_MIN, free_bytes].map(output::bytes);
+    } else if needed > 0 && free_bytes < needed + DRAIN_FREE_BYTES_MIN {
+        let [needed, reserve, free] = [needed, DRAIN_FREE_BYTES_MIN, free_bytes].map(output::bytes);
         format!("{needed} must move and {reserve} must stay free, but the other disks have {free}")
     } else {
         return Ok(());
