@@ -7,6 +7,8 @@
 pub mod admission;
 pub mod cluster;
 pub mod collections;
+#[doc(hidden)]
+pub mod compat;
 #[cfg(feature = "server")]
 pub mod config;
 #[doc(hidden)]

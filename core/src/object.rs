@@ -19,13 +19,13 @@ pub use self::{
     system::{SYSTEM_PREFIX, is_system},
     trailer::{NewTrailer, Trailer},
 };
-use crate::{ids::Version, store::Encoding};
+use crate::{compat::Feature, ids::Version, store::Encoding};
 
 /// The [feature level](crate::ServerRecord::LEVEL) from which servers store attributes, expiry times and chunks.
-pub const OBJECTS_LEVEL: u32 = 3;
+pub const OBJECTS_LEVEL: u32 = Feature::Objects.level();
 
 /// The [feature level](crate::ServerRecord::LEVEL) from which servers store the modification times of plain values.
-pub const TIMES_LEVEL: u32 = 4;
+pub const TIMES_LEVEL: u32 = Feature::Times.level();
 
 /// What a writer may store beside an object's bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -108,11 +108,6 @@ fn is_zero(level: &u32) -> bool {
 }
 
 impl ServerRecord {
-    /// The feature level of this version. Level 1 repairs journals and values from other servers, and restores versions. Level 2
-    /// follows membership changes of the embedded control plane, and delays writes for learners. Level 3 stores attributes, expiry times
-    /// and chunks. Level 4 is that of release 0.2.0, and level 5 that of 0.3.0.
-    pub const LEVEL: u32 = 5;
-
     /// Returns its failure domain: the zone that it names, or else the host of its address.
     pub fn zone_name(&self) -> &str {
         if self.zone.is_empty() { self.addr.rsplit_once(':').map_or(&self.addr, |(host, _)| host) } else { &self.zone }

@@ -9,13 +9,11 @@ use super::{
     text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
+    compat::Feature,
     network::is_name,
     status::{Readiness, ServerStatus},
     view::{ServerRecord, Standing},
 };
-
-/// The first [`ServerRecord::level`] whose servers report whether they are spares.
-const SPARE_LEVEL: u32 = 5;
 
 /// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
 pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
@@ -153,7 +151,7 @@ fn is_awaited(cluster: &Cluster<'_>, name: &str) -> bool {
 }
 
 fn can_change_voters(cluster: &Cluster<'_>) -> bool {
-    cluster.state.is_some_and(|state| state.level() >= 2)
+    cluster.state.is_some_and(|state| state.supports(Feature::VoterChanges))
 }
 
 /// Returns the problem of a server's control-plane member. Its write threads share that member.
@@ -264,7 +262,7 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
 fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
     // The views do not show whether a former member is about to return, so its own report decides.
     let mut past = cluster.views().iter().flat_map(|view| &view.past);
-    if record.level >= SPARE_LEVEL && past.any(|past| past.members.contains(&record.id)) {
+    if record.supports(Feature::Spares) && past.any(|past| past.members.contains(&record.id)) {
         return false;
     }
     let most = |zone: Option<&str>| {

@@ -7,7 +7,7 @@ mod sink;
 use std::{io::Write, time::Duration};
 
 use star_client::{ErrorCode, StarClient};
-use star_core::{ClusterState, StarId, object::OBJECTS_LEVEL, planted::is_planted};
+use star_core::{ClusterState, StarId, compat::Feature, planted::is_planted};
 use star_s3::restore::{is_match, is_selected, record_prefixes};
 
 use self::{copier::Copier, listing::Listing, sink::Sink};
@@ -137,7 +137,7 @@ async fn copy_all<W: Write + Send + 'static>(
     }
     let after = cluster_state::current(client, options.timeout).await?;
     // Objects may have had attributes since then.
-    let upgrade = (listing.lacks_descriptions() && after.level() >= OBJECTS_LEVEL)
+    let upgrade = (listing.lacks_descriptions() && after.supports(Feature::Objects))
         .then(|| "the last server was upgraded".to_owned());
     match cluster_state::loss_between(before, &after).or(upgrade) {
         Some(loss) => copier.add_gap(format!("{loss} during the run")).await,

@@ -29,7 +29,7 @@ pub(crate) use damaged::replace_damaged;
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 #[doc(hidden)]
 pub use fit::{MoveBug, Shortage};
-pub(crate) use fit::{SPACE_LEVEL, Spaces, extra_member};
+pub(crate) use fit::{Spaces, extra_member};
 #[doc(hidden)]
 pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use star_client::{ObjectInfo, StarClient};
-use star_core::{Clock, Version, object::OBJECTS_LEVEL};
+use star_core::{Clock, Version, compat::Feature};
 use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify};
 use tokio::task::LocalSet;
 
@@ -47,8 +47,7 @@ impl<'a> Restorer<'a> {
         if generation > Version::GENERATION_MAX {
             return Err(Error::VersionTooHigh(highest));
         }
-        let level = cluster_state::current(client, options.timeout).await?.level();
-        let only_plain = level < OBJECTS_LEVEL;
+        let only_plain = !cluster_state::current(client, options.timeout).await?.supports(Feature::Objects);
         let mut merge_options = MergeOptions::default();
         merge_options.overwrite = options.overwrite;
         merge_options.all_settings = options.all_settings;

@@ -6,6 +6,7 @@ mod survey;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use star_control::key_index::{is_enabled, read_choice, write_choice};
+use star_core::compat::Feature;
 
 use self::survey::Survey;
 use super::server::state;
@@ -15,9 +16,6 @@ use crate::{
     error::{CliResult, Exit},
     output, settings,
 };
-
-/// The feature level of servers that have a key index.
-const INDEX_LEVEL: u32 = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,7 +56,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         if let Some(choice) = args.choice {
             write_choice(&plane, choice == Choice::On).await?;
         }
-        if state.level() < INDEX_LEVEL {
+        if !state.supports(Feature::KeyIndex) {
             output::note("some servers are older than 0.2.0, and keep all keys in memory until you upgrade them");
         }
         Ok::<_, crate::error::CliError>(is_enabled(read_choice(&plane).await?, &state))

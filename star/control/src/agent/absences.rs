@@ -5,16 +5,13 @@ use std::{
     time::Duration,
 };
 
-use star_core::{ids::ServerId, storage::Wait, time::Time};
+use star_core::{compat::Feature, ids::ServerId, storage::Wait, time::Time};
 
 use super::Agent;
 use crate::{
     plan::Placement,
     view::{ClusterState, ServerRecord, Standing},
 };
-
-/// The first [`ServerRecord::level`] whose planner knows sizes.
-const CAPACITY_LEVEL: u32 = 4;
 
 /// A further write thread is expected for this many leases after its process has returned.
 const THREAD_LEASES: u32 = 5;
@@ -133,7 +130,7 @@ impl Absences {
         let Some(sizes) = &self.policy.capacities else { return };
         let running = || alive.iter().filter_map(|id| state.server(*id));
         // An older planner would undo each move.
-        if running().any(|server| server.level < CAPACITY_LEVEL || sizes.get(&server.name) == Some(&0)) {
+        if running().any(|server| !server.supports(Feature::Capacity) || sizes.get(&server.name) == Some(&0)) {
             return;
         }
         placement.lacks_capacities = running().any(|server| !sizes.contains_key(&server.name));

@@ -4,15 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use star_core::{
+    compat::Feature,
     ids::{ServerId, StarId},
     space::{Amount, CopyRole, Space},
 };
 
 use super::{Goal, ask_to_leave, leaderships, machines, named, placement::is_draining};
 use crate::view::{ClusterState, ServerRecord, View};
-
-/// The first [`ServerRecord::level`] that publishes its space, and whose planner respects that of others.
-pub(crate) const SPACE_LEVEL: u32 = 5;
 
 /// Sizes are estimates, so a move must leave this fraction of the receiver's objects free, beside its headroom.
 const ERROR_DIVISOR: u64 = 32;
@@ -81,7 +79,7 @@ impl Spaces {
     pub(crate) fn new(state: &ClusterState, alive: &BTreeSet<ServerId>, by_name: &BTreeMap<String, Space>) -> Self {
         let mut spaces = Self::default();
         for server in alive.iter().filter_map(|id| state.server(*id)) {
-            spaces.has_older_planner |= server.level < SPACE_LEVEL;
+            spaces.has_older_planner |= !server.supports(Feature::MoveSpace);
             let Some(space) = by_name.get(&server.name).filter(|space| space.incarnation == server.incarnation) else {
                 continue;
             };

@@ -1,6 +1,9 @@
 //! Tests that stars move in parallel, without needless copies, and only to servers on which they fit.
 
-use star_core::space::{Amount, CopyRole, Space, StarCopy};
+use star_core::{
+    compat::Feature,
+    space::{Amount, CopyRole, Space, StarCopy},
+};
 
 use super::{
     cases::{view_of, wanted},
@@ -228,7 +231,7 @@ fn a_receiver_that_fills_up_leaves_unless_an_older_planner_would_add_it_again() 
         assert_eq!(View { epoch: Epoch(7), past: Vec::new(), ..next.stars[0].clone() }, view_of(expected));
         assert_eq!(run(next, 1, &limited(&state, &spaces), 0).state.stars[0].members, [ServerId(0)]);
 
-        state.servers[0].level = SPACE_LEVEL - 1;
+        state.servers[0].level = Feature::MoveSpace.level() - 1;
         let next = plan_with(&state, &wanted(1, Some(1)), &ids(2), &limited(&state, &spaces)).unwrap_or(state);
         assert!(named(&next.stars[0]).any(|id| id == ServerId(1)) && !next.stars[0].leaving.contains(&ServerId(1)));
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use star_core::ids::{Epoch, Incarnation, ServerId};
+use star_core::{
+    compat::Feature,
+    ids::{Epoch, Incarnation, ServerId},
+};
 
 use super::named;
 use crate::view::{ClusterState, ServerRecord, Standing, View};
-
-/// The first [`ServerRecord::level`] whose planner knows witnesses.
-const WITNESS_LEVEL: u32 = 5;
 
 /// Why a server cannot become a witness.
 #[doc(hidden)]
@@ -38,7 +38,7 @@ pub fn check_witness(state: &ClusterState, name: &str) -> Result<(), CannotBeWit
     if known.is_some_and(ServerRecord::is_witness) {
         return Ok(());
     }
-    let older = state.present().filter(|server| server.level < WITNESS_LEVEL && server.machine_name() != name);
+    let older = state.present().filter(|server| !server.supports(Feature::Witnesses) && server.machine_name() != name);
     let older: BTreeSet<&str> = older.map(ServerRecord::machine_name).collect();
     if !older.is_empty() {
         return Err(CannotBeWitness::OlderServers(Vec::from_iter(older).join(", ")));

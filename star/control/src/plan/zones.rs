@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use star_core::ids::ServerId;
+use star_core::{compat::Feature, ids::ServerId};
 
 use crate::view::{ClusterState, ServerRecord};
-
-/// The first [`ServerRecord::level`] whose planner knows zones.
-const ZONES_LEVEL: u32 = 2;
 
 /// The number of each server's zone, by server id. Empty if zones are ignored.
 pub(super) struct Zones(Vec<usize>);
@@ -16,7 +13,7 @@ impl Zones {
     /// Numbers the zones. All servers count as one zone while an older server is alive: its planner would undo each move, and its
     /// writes drop the zones from the records.
     pub(super) fn new(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Self {
-        if alive.iter().filter_map(|id| state.server(*id)).any(|server| server.level < ZONES_LEVEL) {
+        if alive.iter().filter_map(|id| state.server(*id)).any(|server| !server.supports(Feature::Zones)) {
             return Self(Vec::new());
         }
         let names: Vec<&str> = state.servers.iter().map(ServerRecord::zone_name).collect();

@@ -6,6 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use star_core::compat::Feature;
 
 use crate::{ClusterState, ServerRecord, Standing};
 
@@ -23,9 +24,6 @@ pub struct Site {
     /// `host:port`.
     pub addr: String,
 }
-
-/// The feature level from which a server follows membership changes.
-const LEVEL: u32 = 2;
 
 /// A server that announces itself to the leader.
 #[derive(Clone, Debug)]
@@ -152,7 +150,7 @@ impl Facts {
         let mut records =
             self.cluster.iter().flat_map(|cluster| &cluster.servers).filter(|one| !is_known_as_current(one));
         (self.ttl_max.is_none() && voters.iter().any(is_unknown))
-            || records.any(|one| one.standing != Standing::Removed && one.level < LEVEL)
+            || records.any(|one| one.standing != Standing::Removed && !one.supports(Feature::VoterChanges))
     }
 
     /// Whether a server may become a learner. Registration has then checked that it belongs to the cluster, and owns its name.

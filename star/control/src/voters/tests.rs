@@ -21,7 +21,12 @@ fn cluster(zones: &str, voters: u64) -> Facts {
         let site = Site { name: format!("s{store}"), addr: format!("{zone}:{store}") };
         let name = site.name.clone();
         let addr = site.addr.clone();
-        records(&mut facts).push(ServerRecord { name, addr, level: LEVEL, ..ServerRecord::default() });
+        records(&mut facts).push(ServerRecord {
+            name,
+            addr,
+            level: Feature::VoterChanges.level(),
+            ..ServerRecord::default()
+        });
         if store < voters {
             facts.members.insert(store, site.clone());
         }

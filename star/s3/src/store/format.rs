@@ -3,13 +3,11 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use star_client::Version;
-use star_core::{object::SYSTEM_PREFIX, status::ServerStatus};
+use star_core::{compat::Feature, object::SYSTEM_PREFIX, status::ServerStatus};
 
 use super::{Backoff, Bucket, Name, Records, Space, Store, listing::PAGE_ENTRIES, object::is_default};
 use crate::error::{Code, Result};
 
-/// The feature level of release 0.2.0.
-const INDEX_LEVEL: u32 = 4;
 const MIGRATIONS_IN_FLIGHT: usize = 16;
 
 /// It is stored as its number.
@@ -105,9 +103,9 @@ impl Store {
     pub(crate) async fn has_only_new_servers(&self) -> Result<bool> {
         let statuses = self.client.status().await.into_iter().filter_map(|(_, text)| text.ok());
         let states = statuses.filter_map(|text| serde_json::from_str::<ServerStatus>(&text).ok()?.cluster);
-        let level = states.map(|state| state.level()).max();
+        let is_supported = states.map(|state| state.supports(Feature::S3Format2)).max();
         let unknown = || Code::SlowDown.because("no server reports the cluster's state. Check `star status`");
-        Ok(level.ok_or_else(unknown)? >= INDEX_LEVEL)
+        is_supported.ok_or_else(unknown)
     }
 
     /// Returns whether [`Self::finalize`] has begun, and the conversion has not ended.

@@ -11,6 +11,7 @@ use star_control::{
 };
 use star_core::{
     Clock,
+    compat::Feature,
     config::{Config, units::parse_duration},
     status::field,
     storage::PlacementStatus,
@@ -28,9 +29,6 @@ use crate::{
 };
 
 const DURATION_MAX: Duration = Duration::from_hours(365 * 24);
-
-/// The first feature level whose planner knows `--no-copy`.
-const NO_COPY_LEVEL: u32 = 5;
 
 /// How long the command waits until all running servers know of `--no-copy`.
 const KNOWN_WITHIN: Duration = Duration::from_secs(20);
@@ -92,8 +90,8 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     }
     // No star waits for a witness.
     let no_copy = *no_copy && !state.server_named(name).is_some_and(ServerRecord::is_witness);
-    if no_copy && state.level() < NO_COPY_LEVEL {
-        let older = state.names(servers().filter(|server| server.level < NO_COPY_LEVEL).map(|server| server.id));
+    if no_copy && !state.supports(Feature::NoCopy) {
+        let older = state.names(servers().filter(|server| !server.supports(Feature::NoCopy)).map(|server| server.id));
         let why = format!("--no-copy needs release 0.3.0 or later on all servers, and these may be older: {older}");
         return Err(CliError::new(why).hint("upgrade and start them, or leave --no-copy out"));
     }
@@ -117,7 +115,7 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     }
     if no_copy {
         output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
-    } else if !end && state.level() < 4 {
+    } else if !end && !state.supports(Feature::Maintenance) {
         output::note("warning: servers of releases before 0.2.0 ignore this, and replace an absent server at once");
     } else if !end && state.stars.iter().any(|view| is_copied_at_once(&state, view, name)) {
         output::note(

@@ -20,6 +20,7 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
+    compat::Feature,
     config::Config,
     health::{Problem, ProblemKind},
 };
@@ -142,7 +143,7 @@ enum Vote {
 async fn vote_of(config: &Config, plane: &Plane, state: &ClusterState, name: &str) -> Result<Vote, CliError> {
     let carrier = TcpCarrier::with_credentials(SHOW_EVERY, config.admin_credentials());
     let alive = alive(state, &plane.leases().await?);
-    let mut is_unknown = state.level() >= 2;
+    let mut is_unknown = state.supports(Feature::VoterChanges);
     for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
         let Ok(Some(description)) = star_raft::describe(&carrier, &server.addr).await else { continue };
         if description.voters.iter().any(|voter| voter == name) {
@@ -268,7 +269,7 @@ async fn drain(
             }
             Err(error) => return Err(error),
         };
-        if left == 0 && vote != Vote::None && state.level() < 2 {
+        if left == 0 && vote != Vote::None && !state.supports(Feature::VoterChanges) {
             if vote == Vote::Only {
                 let why = format!(
                     "server {name} holds no star, but it is the only voter: stopping it would stop the cluster"

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
+    compat::Feature,
     ids::{Epoch, ServerId},
     view::LogEnd,
 };
@@ -24,7 +25,7 @@ pub fn record_log_ends(
 ) -> ClusterState {
     let (Some(old), Some(new)) = (before.server(id), after.server(id)) else { return after };
     // A server of an older release did not record whether its journal was on a disk. Most likely it was where the present journal is.
-    let was_durable = before.relies_on_journals() && (old.durable || (old.level == 0 && new.durable));
+    let was_durable = before.relies_on_journals() && (old.durable || (!old.supports(Feature::Repair) && new.durable));
     let is_full = before.servers.iter().map(|server| server.held.len()).sum::<usize>() >= LOG_ENDS_MAX / 2;
     let mut records = BTreeMap::new();
     for (view, old_view) in after.stars.iter().zip(&before.stars) {

@@ -1,0 +1,86 @@
+//! Compatibility with older servers: the features that each has, and the encodings that exist only for their sake.
+//!
+//! `DESIGN/wire.md` lists both. Other crates have a `compat` module for their own encodings.
+
+use crate::view::{ClusterState, ServerRecord};
+
+/// Something that only servers from a certain feature level on understand.
+///
+/// Test for it with [`ServerRecord::supports`] or [`ClusterState::supports`]. No other code compares levels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Repairs journals and values from other servers, and records whether its journal is on a disk.
+    Repair,
+    /// Follows membership changes of the embedded control plane.
+    VoterChanges,
+    /// Spreads replicas over zones.
+    Zones,
+    /// Delays writes for a learner.
+    WriteLimit,
+    /// Stores attributes, expiry times and chunks.
+    Objects,
+    /// Answers whether it has space for a write.
+    SpaceInquiry,
+    /// Decodes the extensions of the replication protocol.
+    Extensions,
+    /// Merges a damaged snapshot with those of other servers.
+    SnapshotRepair,
+    /// Proves that it has a star, so that a former member may drop its copy.
+    CopyProof,
+    /// Lets a write that frees space use the reserve.
+    Reserve,
+    /// Passes batches along a ring.
+    Ring,
+    /// Stores the modification times of plain values.
+    Times,
+    /// Has a key index on disk.
+    KeyIndex,
+    /// Runs beside gateways that write S3 records in format 2.
+    S3Format2,
+    /// Plans by the sizes of servers.
+    Capacity,
+    /// Waits for an absent server before it replaces it.
+    Maintenance,
+    /// Knows maintenance during which no star is copied.
+    NoCopy,
+    /// Publishes its free space, and admits moves by that of others.
+    MoveSpace,
+    /// Reports whether it is a spare.
+    Spares,
+    /// Plans no star for a witness.
+    Witnesses,
+}
+
+impl Feature {
+    /// Returns the lowest level that has this feature. A new feature gets [`ServerRecord::LEVEL`].
+    pub const fn level(self) -> u32 {
+        match self {
+            Self::Repair => 1,
+            Self::VoterChanges | Self::Zones | Self::WriteLimit => 2,
+            Self::Objects | Self::SpaceInquiry => 3,
+            Self::Extensions | Self::SnapshotRepair | Self::CopyProof | Self::Reserve | Self::Ring | Self::Times => 4,
+            Self::KeyIndex | Self::S3Format2 | Self::Capacity | Self::Maintenance => 4,
+            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses => 5,
+        }
+    }
+}
+
+impl ServerRecord {
+    /// The feature level of this version. Release 0.2.0 has level 4. The first new feature after a release raises the level.
+    pub const LEVEL: u32 = 5;
+
+    /// Returns whether this server has a feature.
+    #[doc(hidden)]
+    #[inline]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.level >= feature.level()
+    }
+}
+
+impl ClusterState {
+    /// Returns whether the cluster has servers, and all that are not removed have a feature.
+    #[doc(hidden)]
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.level() >= feature.level()
+    }
+}
