@@ -47,7 +47,8 @@ impl<'a> Restorer<'a> {
         if generation > Version::GENERATION_MAX {
             return Err(Error::VersionTooHigh(highest));
         }
-        let only_plain = !cluster_state::current(client, options.timeout).await?.supports(Feature::Objects);
+        let state = cluster_state::current(client, options.timeout).await?;
+        let only_plain = !state.supports(Feature::Objects);
         let mut merge_options = MergeOptions::default();
         merge_options.overwrite = options.overwrite;
         merge_options.all_settings = options.all_settings;
@@ -58,7 +59,7 @@ impl<'a> Restorer<'a> {
             client: client.clone(),
             merger: merges.then(|| Merger::new(client, merge_options)),
             is_dry_run: options.dry_run,
-            generation: (level >= 1).then_some(generation),
+            generation: state.supports(Feature::Repair).then_some(generation),
             only_plain,
             value_bytes_max: client.value_bytes_max().map_or(options.value_bytes_max, |limit| limit as u64),
         });
