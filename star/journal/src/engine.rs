@@ -18,7 +18,7 @@ use crate::{
     checkpoint::CheckpointFile,
     disk_monitor::DiskMonitor,
     io_pool::IoPool,
-    key_index::{CheckpointRequest, CheckpointResult, IndexReader, IndexTree},
+    key_index::{CheckpointResult, FlushRequest, IndexReader, IndexTree},
     scrubber::Scrubber,
     shared::{Shared, WAITING_BYTES_MAX},
     snapshot_writer::{Begin, Command, Piece, SnapshotWriter},
@@ -343,18 +343,18 @@ impl Engine {
     ///
     /// Without a `state`, the index gets the changes, but a restart still uses the star's last snapshot.
     pub fn begin_checkpoint(&self, star: StarId, base: Option<Arc<IndexTree>>, state: Option<&[u8]>, turn: u64) {
-        let request = CheckpointRequest { base, is_snapshot: state.is_some() };
+        let request = FlushRequest { base, is_snapshot: state.is_some() };
         self.begin(star, state.unwrap_or_default().to_vec(), turn, Some(request));
     }
 
-    fn begin(&self, star: StarId, state: Vec<u8>, turn: u64, checkpoint: Option<CheckpointRequest>) {
+    fn begin(&self, star: StarId, state: Vec<u8>, turn: u64, flush: Option<FlushRequest>) {
         self.shared.gauges.snapshots_in_flight.fetch_add(1, Ordering::AcqRel);
         self.shared.gauges.snapshot_turn.store(turn, Ordering::Relaxed);
         let ticket = self.shared.retention.lock().begin_snapshot(star);
-        self.send(Command::Begin(Begin { ticket, state, turn }, checkpoint));
+        self.send(Command::Begin(Begin { ticket, state, turn }, flush));
     }
 
-    /// Once a checkpoint has ended, returns its result.
+    /// Once a flush has ended, returns its result.
     pub fn take_checkpoint_result(&self) -> Option<CheckpointResult> {
         self.shared.indexes.result.lock().take()
     }
@@ -369,7 +369,7 @@ impl Engine {
         IndexReader::new(Arc::clone(&self.shared))
     }
 
-    /// Sets whether writes wait for the checkpoint in flight, because changed keys fill the store.
+    /// Sets whether writes wait for the flush in flight, because changed keys fill the store.
     pub fn set_memory_short(&self, is_short: bool) {
         self.shared.gauges.is_memory_short.store(is_short, Ordering::Relaxed);
     }

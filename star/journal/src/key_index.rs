@@ -1,11 +1,11 @@
 //! The key index: for one star (shard), an LSM tree with its keys, attributes and small values. `DESIGN/key_index.md` has the design.
 //!
-//! A tree is written only by checkpoints, and each of them leaves a complete snapshot of the star.
+//! A tree is written only by flushes, and each of them leaves a complete snapshot of the star.
 
-mod checkpoint;
 mod compactor;
 mod cursor;
 mod files;
+mod flush;
 mod manifest;
 mod read_ahead;
 mod reader;
@@ -47,20 +47,20 @@ use star_core::{
 };
 use tracing::warn;
 
+pub(crate) use self::{
+    compactor::Compactor,
+    files::link_copy,
+    flush::{Flush, FlushRequest},
+    recovery::{OpenIndex, Pointer, attach_indexes, open_replaced_indexes},
+    registry::Registry,
+};
 pub use self::{
-    checkpoint::IndexChange,
+    flush::IndexChange,
     reader::{IndexJob, IndexReader, IndexResult, ScanSource},
     record::Record,
     registry::CheckpointResult,
     scan::{Interval, KeyRange, RemovedKeys},
     totals::Totals,
-};
-pub(crate) use self::{
-    checkpoint::{Checkpoint, CheckpointRequest},
-    compactor::Compactor,
-    files::link_copy,
-    recovery::{OpenIndex, Pointer, attach_indexes, open_replaced_indexes},
-    registry::Registry,
 };
 use crate::fs::{is_io_error, is_out_of_descriptors};
 
@@ -99,13 +99,13 @@ pub(crate) fn measure_cache() {
     GAUGE.lock().set(CACHE.size());
 }
 
-/// What a checkpoint stores besides the objects.
+/// What a flush stores besides the objects.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header<'a> {
     /// The first log file to replay after it.
     needed_from: u64,
     totals: Totals,
-    /// The replica's state. Empty if the checkpoint is no snapshot, because the star was being repaired.
+    /// The replica's state. Empty if the flush is no snapshot, because the star was being repaired.
     state: &'a [u8],
 }
 
@@ -116,7 +116,7 @@ pub struct IndexTree {
     id: u64,
     path: PathBuf,
     tree: tree::Tree,
-    /// As of the last checkpoint.
+    /// As of the last flush.
     totals: Mutex<Totals>,
     bytes: AtomicU64,
     damaged_since: OnceLock<Time>,
@@ -193,7 +193,7 @@ impl IndexTree {
             compacted_entries: AtomicU64::default(),
             is_closed: AtomicBool::default(),
         };
-        index.acknowledge_checkpoints();
+        index.acknowledge_flushes();
         Ok(index)
     }
 

@@ -20,8 +20,8 @@ pub enum Point {
     ValueCompaction,
     /// Before tables of a key index are merged.
     IndexCompaction,
-    /// Before a snapshot, or a checkpoint of a key index, is completed and frees log files.
-    Checkpoint,
+    /// Before a snapshot, or a flush of a key index, is completed and frees log files.
+    Snapshot,
 }
 
 impl Point {
@@ -30,7 +30,7 @@ impl Point {
             Self::WarmUp => "warm-up",
             Self::ValueCompaction => "value-compaction",
             Self::IndexCompaction => "index-compaction",
-            Self::Checkpoint => "checkpoint",
+            Self::Snapshot => "checkpoint",
         }
     }
 }

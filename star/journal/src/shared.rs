@@ -86,7 +86,7 @@ pub(crate) struct Gauges {
     pub(crate) compaction_bytes: AtomicU64,
     /// The disk space that the smallest step of that compaction needs.
     pub(crate) merge_bytes: AtomicU64,
-    /// Changed keys fill the store, so writes wait for the checkpoint in flight.
+    /// Changed keys fill the store, so writes wait for the flush in flight.
     pub(crate) is_memory_short: AtomicBool,
     /// The turn that must be synced before the last snapshot can end.
     pub(crate) snapshot_turn: AtomicU64,

@@ -1,4 +1,4 @@
-//! The thread that writes snapshots, as files or as checkpoints of key indexes. It installs each atomically once the log records and
+//! The thread that writes snapshots, as files or as flushes of key indexes. It installs each atomically once the log records and
 //! values that it depends on are durable, and then frees obsolete log files.
 
 use std::{
@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::{
     Event,
     directory::Name,
-    key_index::{Checkpoint, CheckpointRequest, Compactor, IndexChange, IndexTree, Pointer},
+    key_index::{Compactor, Flush, FlushRequest, IndexChange, IndexTree, Pointer},
     pause::{PausePoints, Point},
     retention::Ticket,
     shared::Shared,
@@ -39,7 +39,7 @@ pub enum Piece {
     End(BTreeSet<u32>, Option<Spot>),
     /// The snapshot is abandoned.
     Abandoned,
-    /// More changes of a [checkpoint](crate::Engine::begin_checkpoint).
+    /// More changes of a [flush](crate::Engine::begin_checkpoint).
     Changes(Vec<IndexChange>),
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Begin {
 }
 
 pub(crate) enum Command {
-    Begin(Begin, Option<CheckpointRequest>),
+    Begin(Begin, Option<FlushRequest>),
     Piece(Piece),
 }
 
@@ -95,7 +95,7 @@ impl SnapshotWriter {
                 }
                 Command::Begin(begin, Some(request)) => {
                     let mut result = None;
-                    let installed = self.write_checkpoint(&begin, &request, commands, &mut result);
+                    let installed = self.write_flush(&begin, &request, commands, &mut result);
                     *self.shared.indexes.result.lock() = Some(result);
                     self.compactor.wake();
                     self.end(&begin, installed);
@@ -121,9 +121,9 @@ impl SnapshotWriter {
                 Command::Piece(Piece::Abandoned) => break,
                 Command::Piece(piece) => {
                     gauges.snapshot_waits.fetch_sub(piece.bytes(), Ordering::Relaxed);
-                    let is_checkpoint = matches!(piece, Piece::Changes(_));
+                    let is_flush = matches!(piece, Piece::Changes(_));
                     sink = sink.and_then(|mut sink| add(&mut sink, piece).map(|()| sink));
-                    if is_checkpoint || gauges.has_urgent.load(Ordering::Relaxed) {
+                    if is_flush || gauges.has_urgent.load(Ordering::Relaxed) {
                         (self.shared.notify)(Event::Kept);
                     }
                 }
@@ -152,11 +152,11 @@ impl SnapshotWriter {
         self.install(begin.ticket, file, values.files, None)
     }
 
-    /// Writes a checkpoint, and sets `result` once an index has it. Returns whether it has become the star's snapshot.
-    fn write_checkpoint(
+    /// Writes a flush, and sets `result` once an index has it. Returns whether it has become the star's snapshot.
+    fn write_flush(
         &mut self,
         begin: &Begin,
-        request: &CheckpointRequest,
+        request: &FlushRequest,
         commands: &Receiver<Command>,
         result: &mut Option<Arc<IndexTree>>,
     ) -> io::Result<bool> {
@@ -185,7 +185,7 @@ impl SnapshotWriter {
         Ok(is_installed)
     }
 
-    /// Returns the value files that the index references with the checkpoint; `None` if that is abandoned or discarded.
+    /// Returns the value files that the index references with the flush; `None` if that is abandoned or discarded.
     fn ingest(
         &mut self,
         index: &IndexTree,
@@ -193,39 +193,39 @@ impl SnapshotWriter {
         is_snapshot: bool,
         commands: &Receiver<Command>,
     ) -> io::Result<Option<BTreeSet<u32>>> {
-        let checkpoint = self.compactor.wait_for(index).and_then(|()| Checkpoint::begin(index));
+        let flush = self.compactor.wait_for(index).and_then(|()| Flush::begin(index));
         let shared = Arc::clone(&self.shared);
-        let add = |checkpoint: &mut Checkpoint<'_>, piece| match piece {
+        let add = |flush: &mut Flush<'_>, piece| match piece {
             Piece::Changes(changes) => {
-                // A small checkpoint may fit although this fails. Its own writes decide.
+                // A small flush may fit although this fails. Its own writes decide.
                 let _ = shared.claim_space_for_tables();
-                changes.into_iter().try_for_each(|change| checkpoint.add(change))
+                changes.into_iter().try_for_each(|change| flush.add(change))
             }
             _ => Ok(()),
         };
-        let Some((mut checkpoint, Values { mut files, last })) = self.receive(commands, checkpoint, add)? else {
+        let Some((mut flush, Values { mut files, last })) = self.receive(commands, flush, add)? else {
             return Ok(None);
         };
-        checkpoint.end_objects()?;
+        flush.end_objects()?;
         self.wait_for_dependencies(*turn, last)?;
         if !is_planted("index-values-unreferenced") {
-            files.extend(checkpoint.totals.files.keys());
+            files.extend(flush.totals.files.keys());
         }
         if is_snapshot {
             if !self.shared.retention.lock().accepts(*ticket) || self.shared.has_failed() {
                 return Ok(None);
             }
-            // A restart may use the checkpoint even if what follows fails.
+            // A restart may use the flush even if what follows fails.
             self.shared.update(|retention| files.iter().for_each(|file| retention.log_value(ticket.star, *file, 0)));
         }
-        checkpoint.finish(ticket.needed_from, state)?;
+        flush.finish(ticket.needed_from, state)?;
         Ok(Some(files))
     }
 
     fn wait_for_dependencies(&self, turn: u64, last: Option<Spot>) -> io::Result<()> {
         let shared = &*self.shared;
         let points = PausePoints::of(&shared.directory.path);
-        while points.is_paused(Point::Checkpoint) {
+        while points.is_paused(Point::Snapshot) {
             if shared.is_over() {
                 return Err(io::Error::other("the server has stopped during a pause"));
             }

@@ -205,7 +205,7 @@ impl WalWriter {
         }
         let allowed = shared.backlog_max();
         let gauges = &shared.gauges;
-        // Only a checkpoint frees memory, so writes wait for its end, unless it waits for them.
+        // Only a flush frees memory, so writes wait for its end, unless it waits for them.
         let lacks_memory = || {
             gauges.is_memory_short.load(Ordering::Relaxed)
                 && gauges.synced.load(Ordering::Acquire) >= gauges.snapshot_turn.load(Ordering::Relaxed)

@@ -28,7 +28,7 @@ use crate::{
     shared::Shared,
 };
 
-/// How often the thread looks for work without a checkpoint. A log that has not grown for this long is idle.
+/// How often the thread looks for work without a flush. A log that has not grown for this long is idle.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a step that has failed.
@@ -44,10 +44,10 @@ const KEPT_FREE_BYTES: u64 = 2 << 20;
 const AHEAD_BYTES: u64 = 1 << 20;
 const AHEAD_INODES: u64 = 3;
 
-/// A checkpoint waits for compaction from this number of runs on.
+/// A flush waits for compaction from this number of runs on.
 const DELAYED_FROM_RUNS: usize = 16;
 
-/// No checkpoint begins from this number on. The manifest counts them in one byte.
+/// No flush begins from this number on. The manifest counts them in one byte.
 const REFUSED_FROM_RUNS: usize = 240;
 
 /// The running thread. Dropping it interrupts the current compaction.
@@ -89,7 +89,7 @@ impl Compactor {
         }
     }
 
-    /// Applies backpressure before a checkpoint. Fails if compaction has been impossible for too long.
+    /// Applies backpressure before a flush. Fails if compaction has been impossible for too long.
     pub(crate) fn wait_for(&self, index: &IndexTree) -> io::Result<()> {
         let runs = || index.tree.current_version().runs.len();
         let can_compact = || index.damaged_since().is_none() && index.schedule.lock().failure.is_none();

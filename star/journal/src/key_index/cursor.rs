@@ -16,7 +16,7 @@ const RANGES_MAX: usize = 32;
 
 /// Keys with their tags. If the newest entry of one is not above `seqno`, it is a tombstone, or the key is among the [`RemovedKeys`].
 ///
-/// That stays true: a removed key is changed, so a later checkpoint gives it a newer entry.
+/// That stays true: a removed key is changed, so a later flush gives it a newer entry.
 #[derive(Clone, Debug)]
 struct EmptyRange {
     start: Vec<u8>,
@@ -28,7 +28,7 @@ struct EmptyRange {
 pub(super) struct EmptyRanges {
     /// They do not overlap.
     ranges: VecDeque<EmptyRange>,
-    /// The last checkpoint whose keys have left the [`RemovedKeys`]. A later one may have an object for a key that is still there.
+    /// The last flush whose keys have left the [`RemovedKeys`]. A later one may have an object for a key that is still there.
     pub(super) acknowledged: SeqNo,
 }
 
@@ -165,9 +165,9 @@ impl Iterator for Cursor<'_> {
 }
 
 impl IndexTree {
-    /// Records that the keys of all checkpoints so far have left the [`RemovedKeys`], unless they were removed again.
+    /// Records that the keys of all flushes so far have left the [`RemovedKeys`], unless they were removed again.
     #[doc(hidden)]
-    pub fn acknowledge_checkpoints(&self) {
+    pub fn acknowledge_flushes(&self) {
         let seqno = self.tree.current_version().seqno();
         self.empty_ranges.lock().acknowledged = seqno;
     }

@@ -24,7 +24,7 @@ use crate::{
 /// No state begins with this.
 const MAGIC: [u8; 8] = *b"STARKEYS";
 
-/// Names an index, and the oldest manifest that has the snapshot's checkpoint.
+/// Names an index, and the oldest manifest that has the snapshot's flush.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pointer {
     pub(super) id: u64,
@@ -110,7 +110,7 @@ pub(crate) fn attach_indexes(
             }
         }
     }
-    // An unfinished first checkpoint is no damage.
+    // An unfinished first flush is no damage.
     snapshots.retain(|snapshot| !snapshot.is_missing() || snapshot.needed_from.is_some());
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use star_core::{StarId, planted::is_planted};
 
-use super::{CheckpointRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
+use super::{FlushRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
 use crate::{
     directory::{Directory, Name},
     disk_list::newer_format_header,
@@ -19,13 +19,13 @@ use crate::{
 /// The number of the directory that keeps a damaged index until its star is served again.
 pub(super) const DAMAGED_ID: u64 = 0;
 
-/// The index that has the changes of a checkpoint; `None` if that has failed.
+/// The index that has the changes of a flush; `None` if that has failed.
 pub type CheckpointResult = Option<Arc<IndexTree>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     state: Mutex<State>,
-    /// The result of the last checkpoint, until the server takes it.
+    /// The result of the last flush, until the server takes it.
     pub(crate) result: Mutex<Option<CheckpointResult>>,
 }
 
@@ -95,12 +95,12 @@ impl Registry {
         }
     }
 
-    /// Returns the index that a checkpoint writes to. That is a copy if the published one must stay as it is.
+    /// Returns the index that a flush writes to. That is a copy if the published one must stay as it is.
     pub(crate) fn target(
         &self,
         directory: &Directory,
         star: StarId,
-        request: &CheckpointRequest,
+        request: &FlushRequest,
     ) -> io::Result<Arc<IndexTree>> {
         let must_stay = |base: &IndexTree| {
             !request.is_snapshot && self.is_published(base) && !is_planted("index-repair-overwrites-snapshot")

@@ -12,18 +12,18 @@ use star_core::{
 use tracing::warn;
 
 use super::{
-    Checkpoint, IndexChange, IndexTree, KeyRange, OpenIndex, Pointer, Record,
+    Flush, IndexChange, IndexTree, KeyRange, OpenIndex, Pointer, Record,
     recovery::{may_open_later, open},
     registry::DAMAGED_ID,
 };
 use crate::{Journal, JournalError, directory::Name, journal::Access, snapshot::NewSnapshot};
 
-/// About the memory that one checkpoint may take, and what each of its entries takes besides its bytes.
-const CHECKPOINT_BYTES: usize = 64 << 20;
+/// About the memory that one flush may take, and what each of its entries takes besides its bytes.
+const FLUSH_BYTES: usize = 64 << 20;
 const OVERHEAD_BYTES: usize = 100;
 
-/// The manifest counts unmerged checkpoints in one byte.
-const CHECKPOINTS_MAX: usize = 230;
+/// The manifest counts unmerged flushes in one byte.
+const FLUSHES_MAX: usize = 230;
 
 fn fault_into_io(fault: ValueFault) -> io::Error {
     io::Error::other(if let ValueFault::Inaccessible(why) = fault { why } else { "a table is not intact".to_owned() })
@@ -129,7 +129,7 @@ impl Journal {
             files: (!damaged.tree.lost.is_empty() && !self.values.lacks_disks())
                 .then(|| self.values.lengths().into_keys().collect()),
         };
-        let mut writer = Writer { tree, checkpoint: None, ascending: Some(String::new()), bytes: 0, checkpoints: 0 };
+        let mut writer = Writer { tree, flush: None, ascending: Some(String::new()), bytes: 0, flushes: 0 };
         let mut is_complete = true;
         let mut written = Ok(());
         let gaps = damaged.tree.salvage(&KeyRange::new("", None), |key, record| {
@@ -142,7 +142,7 @@ impl Journal {
         });
         is_complete &= gaps.map_err(fault_into_io)?.is_empty();
         written?;
-        writer.finish_checkpoint(damaged.needed_from, state)?;
+        writer.finish_flush(damaged.needed_from, state)?;
         Ok(is_complete)
     }
 }
@@ -178,19 +178,19 @@ impl Source<'_> {
 /// Writes the new index. A salvage yields ascending keys, and then those around damaged blocks in any order.
 struct Writer<'t> {
     tree: &'t IndexTree,
-    checkpoint: Option<Checkpoint<'t>>,
+    flush: Option<Flush<'t>>,
     /// The last key, until one has come out of order.
     ascending: Option<String>,
-    /// The memory that the checkpoint takes.
+    /// The memory that the flush takes.
     bytes: usize,
-    checkpoints: usize,
+    flushes: usize,
 }
 
 impl Writer<'_> {
     fn add(&mut self, key: &str, record: Record) -> io::Result<()> {
         // Without a state, no start takes the unfinished index for a snapshot.
-        if self.ascending.take_if(|last| **last >= *key).is_some() || self.bytes >= CHECKPOINT_BYTES {
-            self.finish_checkpoint(0, &[])?;
+        if self.ascending.take_if(|last| **last >= *key).is_some() || self.bytes >= FLUSH_BYTES {
+            self.finish_flush(0, &[])?;
         }
         let expires = record.header().trailer.and_then(Trailer::expires_ms).is_some();
         let mut change = IndexChange::new(key, Some(record));
@@ -202,18 +202,18 @@ impl Writer<'_> {
         } else {
             self.bytes += change.bytes() + OVERHEAD_BYTES;
         }
-        let checkpoint = self.checkpoint.take().map_or_else(|| Checkpoint::begin(self.tree), Ok)?;
-        self.checkpoint.insert(checkpoint).add(change)
+        let flush = self.flush.take().map_or_else(|| Flush::begin(self.tree), Ok)?;
+        self.flush.insert(flush).add(change)
     }
 
-    fn finish_checkpoint(&mut self, needed_from: u64, state: &[u8]) -> io::Result<()> {
+    fn finish_flush(&mut self, needed_from: u64, state: &[u8]) -> io::Result<()> {
         self.bytes = 0;
-        self.checkpoints += 1;
-        if self.checkpoints > CHECKPOINTS_MAX {
+        self.flushes += 1;
+        if self.flushes > FLUSHES_MAX {
             return Err(io::Error::other("too much of it is damaged; `star restore` the journal into a new cluster"));
         }
-        let mut checkpoint = self.checkpoint.take().map_or_else(|| Checkpoint::begin(self.tree), Ok)?;
-        checkpoint.end_objects()?;
-        checkpoint.finish(needed_from, state)
+        let mut flush = self.flush.take().map_or_else(|| Flush::begin(self.tree), Ok)?;
+        flush.end_objects()?;
+        flush.finish(needed_from, state)
     }
 }

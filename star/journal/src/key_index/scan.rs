@@ -12,7 +12,7 @@ use super::{IndexTree, Record, cursor::Cursor, malformed, tag};
 /// A cursor steps over this many keys before it seeks instead.
 const STEPS_MAX: usize = 16;
 
-/// Keys whose objects have been removed since the last checkpoint. Scans omit them.
+/// Keys whose objects have been removed since the last flush. Scans omit them.
 pub type RemovedKeys = Arc<Mutex<BTreeSet<CompactString>>>;
 
 /// The keys from `start` on, and before `end`, compared as bytes.

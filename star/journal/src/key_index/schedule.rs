@@ -66,7 +66,7 @@ pub(super) struct Schedule {
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) cause: String,
-    /// The next attempt waits for this time, or for a checkpoint after this one.
+    /// The next attempt waits for this time, or for a flush after this one.
     pub(super) retry_at: Time,
     pub(super) seqno: SeqNo,
 }
@@ -160,7 +160,7 @@ impl IndexTree {
     /// Begins the passes that are due. Returns the one that takes the next step, with the id of its run.
     pub(super) fn next_pass(&self, effort: Effort, now: Time) -> Option<(u64, Pass)> {
         let mut schedule = self.schedule.lock();
-        // Read after the request, so that it has every checkpoint from before that.
+        // Read after the request, so that it has every flush from before that.
         let version = self.tree.current_version();
         let is_requested = schedule.begun != schedule.requested;
         schedule.begun = schedule.requested;
@@ -194,7 +194,7 @@ impl IndexTree {
         schedule.failure = None;
     }
 
-    /// Asks for a full compaction of all checkpoints so far. Returns whether the one with this number has ended.
+    /// Asks for a full compaction of all flushes so far. Returns whether the one with this number has ended.
     #[doc(hidden)]
     pub fn request_compaction(&self, number: u64) -> bool {
         let mut schedule = self.schedule.lock();

@@ -17,7 +17,7 @@ use super::{
 /// A step reads at most the bytes of this many tables.
 const TABLES_MAX: u64 = 8;
 
-/// The disk's reserve for a step. The other half is for the checkpoints and deletes that arrive meanwhile.
+/// The disk's reserve for a step. The other half is for the flushes and deletes that arrive meanwhile.
 pub(super) const RESERVE_BYTES_MAX: u64 = 2 * TABLES_MAX * TABLE_BYTES_MAX;
 
 /// A table is small below this fraction of the size of new ones.

@@ -57,7 +57,7 @@ impl<'a> TableWriter<'a> {
     /// Adds an entry whose key is above all earlier ones. Returns whether a table has ended before it.
     pub(super) fn write(&mut self, entry: InternalValue) -> io::Result<bool> {
         let is_object = entry.key.user_key.first() == Some(&tag::OBJECT);
-        // Every checkpoint has a header. A table that reaches it overlaps all later objects, and so can never move without a merge.
+        // Every flush has a header. A table that reaches it overlaps all later objects, and so can never move without a merge.
         let ends_objects = std::mem::replace(&mut self.was_object, is_object) && !is_object;
         let is_full = self.file_bytes >= if ends_objects { self.table_bytes / 4 } else { self.table_bytes };
         if is_full {

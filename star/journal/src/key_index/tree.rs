@@ -88,7 +88,7 @@ impl Version {
         bytes_of(self.iter_tables())
     }
 
-    /// Returns the sequence number of the last checkpoint's entries.
+    /// Returns the sequence number of the last flush's entries.
     pub(super) fn seqno(&self) -> SeqNo {
         self.iter_tables().map(Table::get_highest_seqno).max().unwrap_or_default()
     }

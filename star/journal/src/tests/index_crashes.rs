@@ -47,7 +47,7 @@ fn open(image: &Image, may_lack_manifest: bool) -> Result<usize, String> {
     let directory = in_memory.or_else(|_| tempfile::tempdir()).unwrap();
     disk::write(image, directory.path());
     let journal = Journal::open(JournalOptions::new(directory.path().to_owned())).map_err(|error| error.to_string())?;
-    // The model has no log. A star's first checkpoint may be complete before its snapshot file exists.
+    // The model has no log. A star's first flush may be complete before its snapshot file exists.
     let is_expected = |kind, path: &Path| {
         kind == DamageKind::Log || kind == DamageKind::Corrected && (may_lack_manifest || !path.exists())
     };
@@ -91,7 +91,7 @@ fn crash_everywhere<'o>(operations: impl Iterator<Item = &'o Operation>, opened:
         images.push((Crash::Names, without_manifest, true));
         for (crash, image, may_lack_manifest) in images {
             let step = opened.entry(disk::digest(&image)).or_insert_with(|| open(&image, may_lack_manifest)).clone();
-            let checked = step.and_then(|step| require(step >= acknowledged, "an acknowledged checkpoint is lost"));
+            let checked = step.and_then(|step| require(step >= acknowledged, "an acknowledged flush is lost"));
             let extra = if may_lack_manifest { " without `current`" } else { "" };
             checked.map_err(|why| format!("{crash:?}{extra} after operation {number}, {operation}: {why}"))?;
         }
@@ -120,7 +120,7 @@ fn under_strace_a_crash_at_any_call_loses_no_key_and_needs_each_kind_of_sync() {
 
     let mut counts = BTreeMap::<String, usize>::new();
     operations.iter().filter_map(synced_role).for_each(|role| *counts.entry(role).or_default() += 1);
-    // The rare ones belong to the creation of a tree. Its first checkpoint replaces those files.
+    // The rare ones belong to the creation of a tree. Its first flush replaces those files.
     let roles: BTreeSet<String> = counts.into_iter().filter(|it| it.1 >= STEPS.len() - 2).map(|it| it.0).collect();
     let in_index =
         ["", "/current.new", "/manifest.new", "/tables", "/tables/", "/v"].map(|role| format!("index--{role}"));

@@ -1,13 +1,13 @@
 //! Keys that are only in a key index on disk (*cold keys*). `DESIGN/key_index.md` has the rules.
 //!
-//! A star's objects are those of its index, overlaid with the keys that have changed since the last checkpoint. A changed key stays in
+//! A star's objects are those of its index, overlaid with the keys that have changed since the last flush. A changed key stays in
 //! memory, or is known to have no object. So the index is right for every other key, and such a key may be evicted.
 
 mod cache;
 mod changes;
-mod checkpoints;
 mod eviction;
 mod expiry;
+mod flushes;
 mod listing;
 mod lookups;
 mod reclaim;
@@ -24,12 +24,12 @@ use std::{
 use compact_str::CompactString;
 use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
 
-pub(super) use self::checkpoints::SnapshotKind;
+pub(super) use self::flushes::SnapshotKind;
 use self::{
     cache::Cache,
     eviction::Hand,
     expiry::DueScan,
-    reclaim::{Flush, Reclaim},
+    reclaim::{ExtraFlush, Reclaim},
 };
 use super::{MappedStore, tiering::Walk};
 use crate::journal::{IndexReader, IndexTree, RemovedKeys, Totals};
@@ -42,13 +42,13 @@ pub(super) type ChangedKeys = BTreeMap<CompactString, bool>;
 pub(super) struct ColdKeys {
     /// Whether a star may get an index.
     is_enabled: Arc<AtomicBool>,
-    /// The stars that have an index, or whose first checkpoint is in flight.
+    /// The stars that have an index, or whose first flush is in flight.
     stars: BTreeMap<StarId, StarIndex>,
-    /// Counts the checkpoints. A read of an index is tagged with it.
+    /// Counts the flushes. A read of an index is tagged with it.
     generation: u64,
-    /// The star whose checkpoint is in flight. If that star has no `checkpoint`, its index was dropped meanwhile.
+    /// The star whose flush is in flight. If that star has no `flushing`, its index was dropped meanwhile.
     in_flight: Option<StarId>,
-    /// The star that was last offered for a checkpoint, unless that has begun.
+    /// The star that was last offered for a flush, unless that has begun.
     offered: Option<StarId>,
     /// The last turn of the log, and when that was first seen.
     last_turn: (u64, Time),
@@ -59,13 +59,13 @@ pub(super) struct ColdKeys {
     cache: Cache,
     hand: Hand,
     reclaim: Reclaim,
-    /// Since when the end of the checkpoint in flight has been left unhandled for a repeated scan.
+    /// Since when the end of the flush in flight has been left unhandled for a repeated scan.
     end_held_since: Option<Time>,
-    /// Whether keys have made an allocation fail since the last checkpoint, while the index was on.
+    /// Whether keys have made an allocation fail since the last flush, while the index was on.
     is_out_of_memory: bool,
     /// When a write has last lacked memory or an entry that it will soon get, if that was recently.
     last_shortage: Option<Time>,
-    /// Since when awaited keys have found no memory, without a checkpoint in between.
+    /// Since when awaited keys have found no memory, without a flush in between.
     loads_fail_since: Option<Time>,
     /// Whether the index is on, and keys take half of the store. Another replica may then be short of memory before this one.
     has_many_keys: bool,
@@ -79,22 +79,22 @@ pub(super) struct ColdKeys {
 /// The index of one star.
 #[derive(Default)]
 struct StarIndex {
-    /// `None` until the first checkpoint has ended.
+    /// `None` until the first flush has ended.
     tree: Option<Arc<IndexTree>>,
     /// What was read from the tree with an earlier tag is outdated.
     generation: u64,
     /// The objects that are only in the tree.
     cold: Totals,
-    /// The keys that have changed since the last checkpoint began.
+    /// The keys that have changed since the last flush began.
     changed: ChangedKeys,
     /// An estimate of the memory that `changed` takes.
     changed_bytes: u64,
-    /// The keys that the checkpoint in flight writes, and their memory. A first checkpoint has all keys, and lists none.
-    checkpoint: Option<(ChangedKeys, u64)>,
+    /// The keys that the flush in flight writes, and their memory. A first flush has all keys, and lists none.
+    flushing: Option<(ChangedKeys, u64)>,
     /// Changed keys whose objects were removed. Scans on other threads step over them.
     removed: RemovedKeys,
     due: DueScan,
-    flush: Flush,
+    extra_flush: ExtraFlush,
     /// The last request for a compaction before which the tree has all changes.
     flushed_for: u64,
 }
@@ -102,11 +102,11 @@ struct StarIndex {
 impl StarIndex {
     /// Returns whether the tree may be outdated for this key.
     fn is_changed(&self, key: &str) -> bool {
-        self.changed.contains_key(key) || self.is_in_checkpoint(key)
+        self.changed.contains_key(key) || self.is_in_flush(key)
     }
 
-    fn is_in_checkpoint(&self, key: &str) -> bool {
-        self.checkpoint.as_ref().is_some_and(|(keys, _)| keys.contains_key(key))
+    fn is_in_flush(&self, key: &str) -> bool {
+        self.flushing.as_ref().is_some_and(|(keys, _)| keys.contains_key(key))
     }
 
     fn record_change(&mut self, key: &str, is_new: bool) {
@@ -119,7 +119,7 @@ impl StarIndex {
     }
 
     fn heap_bytes(&self) -> u64 {
-        self.changed_bytes + self.checkpoint.as_ref().map_or(0, |(_, bytes)| *bytes)
+        self.changed_bytes + self.flushing.as_ref().map_or(0, |(_, bytes)| *bytes)
     }
 
     /// Returns the tree, if some keys are only there.
@@ -135,7 +135,7 @@ impl ColdKeys {
         self.stars.is_empty()
     }
 
-    /// Returns whether the protocol may have to wait for an index, or for its first checkpoint.
+    /// Returns whether the protocol may have to wait for an index, or for its first flush.
     #[inline]
     pub(super) fn affects_requests(&self) -> bool {
         !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()

@@ -1,7 +1,7 @@
 //! Copies the objects of a star (shard) into a snapshot on disk while writes continue, and decides when to take snapshots and how fast.
 //!
 //! A snapshot has each object as it was at the end of one turn, but is copied in small steps. An object that changes meanwhile is copied
-//! right before the change. The snapshot of a star with a key index is a checkpoint of that index, which has only the changed keys.
+//! right before the change. The snapshot of a star with a key index is a flush of that index, which has only the changed keys.
 
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
@@ -45,7 +45,7 @@ pub(super) struct ActiveSnapshot {
     /// Later keys that were copied before a change, or that did not exist when the snapshot began.
     done: Set<CompactString>,
     kind: SnapshotKind,
-    /// What is not sent to the snapshot writer yet: the objects of a file, or the changes of a checkpoint and their bytes.
+    /// What is not sent to the snapshot writer yet: the objects of a file, or the changes of a flush and their bytes.
     objects: Vec<u8>,
     changes: Vec<IndexChange>,
     change_bytes: usize,
@@ -63,7 +63,7 @@ impl ActiveSnapshot {
     }
 
     /// Sends what is copied to the snapshot writer, if that is at least `bytes_min`.
-    fn flush(&mut self, engine: &Engine, bytes_min: usize) {
+    fn send(&mut self, engine: &Engine, bytes_min: usize) {
         if self.objects.len() + self.change_bytes >= bytes_min {
             self.change_bytes = 0;
             engine.add_to_snapshot(match self.kind {
@@ -96,7 +96,7 @@ impl MappedStore {
         let for_memory = self.maintain_keys(now);
         let journaling = self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
         if journaling.snapshot.is_none() {
-            if self.has_checkpoint_in_flight() {
+            if self.has_flush_in_flight() {
                 return None;
             }
             let wanted = for_memory
@@ -149,7 +149,7 @@ impl MappedStore {
     fn snapshot_space(&self, star: StarId) -> u64 {
         let all_bytes = self.snapshot_bytes_estimate();
         let value_bytes = self.tiering.unstored_bytes() / u64::from(self.geometry.stars);
-        self.checkpoint_space(star, all_bytes, value_bytes).unwrap_or(all_bytes + value_bytes)
+        self.flush_space(star, all_bytes, value_bytes).unwrap_or(all_bytes + value_bytes)
     }
 
     /// Returns how much more free space a star's snapshot needs to begin.
@@ -229,7 +229,7 @@ impl MappedStore {
     /// Returns the next keys that a snapshot must copy.
     fn next_keys(&self, snapshot: &ActiveSnapshot) -> Vec<CompactString> {
         let after = snapshot.after.as_deref();
-        match self.keys_of_checkpoint(snapshot.star).filter(|_| snapshot.kind == SnapshotKind::Checkpoint) {
+        match self.keys_of_flush(snapshot.star).filter(|_| snapshot.kind == SnapshotKind::Flush) {
             Some(changed) => {
                 let later =
                     changed.range::<str, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
@@ -281,7 +281,7 @@ impl MappedStore {
                 }
             }
             journaling.owed_bytes = journaling.owed_bytes.saturating_sub(copied);
-            snapshot.flush(&journaling.engine, if is_last { 0 } else { PIECE_BYTES });
+            snapshot.send(&journaling.engine, if is_last { 0 } else { PIECE_BYTES });
             if is_last {
                 journaling.referenced_files.clone_from(&snapshot.values);
                 journaling.engine.add_to_snapshot(Piece::End(snapshot.values, snapshot.last));
@@ -295,15 +295,13 @@ impl MappedStore {
     /// Adds a key as it is now, if the snapshot is to have it. Returns the bytes that are written for it.
     fn copy_object(&mut self, key: &Key, snapshot: &mut ActiveSnapshot, is_scanned: bool) -> usize {
         let is_new = match snapshot.kind {
-            SnapshotKind::Checkpoint => {
-                self.keys_of_checkpoint(snapshot.star).and_then(|keys| keys.get(key.as_str())).copied()
-            }
+            SnapshotKind::Flush => self.keys_of_flush(snapshot.star).and_then(|keys| keys.get(key.as_str())).copied(),
             _ => Some(true),
         };
         let Some(is_new) = is_new else { return 0 };
         let found = self.find(key);
         let Some((.., block)) = found.filter(|(_, slot, block)| slot.has_object() || block.is_hidden()) else {
-            if found.is_some() && snapshot.kind == SnapshotKind::Checkpoint {
+            if found.is_some() && snapshot.kind == SnapshotKind::Flush {
                 // A write to the key is in flight.
                 self.record_absent(key);
             }
@@ -360,7 +358,7 @@ impl MappedStore {
         self.copy_object(key, &mut snapshot, false);
         snapshot.done.insert(key.as_str().into());
         if let Some(journaling) = &mut self.journaling {
-            snapshot.flush(&journaling.engine, PIECE_BYTES);
+            snapshot.send(&journaling.engine, PIECE_BYTES);
             journaling.snapshot = Some(snapshot);
         }
     }

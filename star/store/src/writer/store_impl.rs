@@ -365,7 +365,7 @@ impl Store for MappedStore {
     }
 
     fn accepts_repairs(&self) -> bool {
-        !self.tiering.is_behind() && !self.awaits_checkpoint()
+        !self.tiering.is_behind() && !self.awaits_flush()
     }
 
     fn storage(&self) -> Option<StorageStatus> {

@@ -54,9 +54,9 @@ impl Server {
         availability
     }
 
-    /// Writes as a server does: it waits for the key, and for a checkpoint if memory is full.
+    /// Writes as a server does: it waits for the key, and for a flush if memory is full.
     fn write(&mut self, key: &str, version: u64, bytes: usize) {
-        self.idle_until("a checkpoint frees memory", |server| {
+        self.idle_until("a flush frees memory", |server| {
             server.store.fetch_key(&Key::new(key), false) != Availability::Pending
                 && server.try_set(key, version, bytes)
         });
@@ -75,10 +75,10 @@ impl Server {
         }
     }
 
-    fn checkpoint_all(&mut self) {
+    fn flush_all(&mut self) {
         for star in (0..STARS).map(StarId) {
             self.store.request_snapshot(star);
-            self.idle_until("a checkpoint", |server| server.store.has_requested_snapshot(star));
+            self.idle_until("a flush", |server| server.store.has_requested_snapshot(star));
         }
     }
 
@@ -201,7 +201,7 @@ fn values_of_cold_keys_survive_the_compaction_of_their_files() {
         version += 1;
         assert!(version < 20, "the first value file is never compacted");
         (0..100).for_each(|number| server.write(&name(number), version, VALUE_BYTES));
-        server.checkpoint_all();
+        server.flush_all();
     }
     server.write_all(version + 1, 100);
     start(server.stop()).read_all();
@@ -214,7 +214,7 @@ fn the_scrubber_finds_the_damaged_value_of_a_cold_key() {
     let mut server = start(stopped);
     server.write("key-large", 1, VALUE_BYTES);
     server.write_all(1, 100);
-    server.checkpoint_all();
+    server.flush_all();
     let stopped = server.stop();
     flip_bit(&stopped.files("values-")[0], VALUE_BYTES as u64 / 2);
     let mut server = start(stopped);
@@ -223,17 +223,17 @@ fn the_scrubber_finds_the_damaged_value_of_a_cold_key() {
 }
 
 #[test]
-fn a_read_that_needs_memory_fails_while_no_checkpoint_frees_any() {
+fn a_read_that_needs_memory_fails_while_no_flush_frees_any() {
     let mut server = start(few_entries());
     server.write("large", 1, VALUE_BYTES);
     server.write_all(1, 100);
-    server.checkpoint_all();
-    // No turn ends, so no checkpoint begins or ends.
+    server.flush_all();
+    // No turn ends, so no flush begins or ends.
     let changed = (0..KEYS).take_while(|number| server.try_set(&name(KEYS + number), 1, 100)).count();
     assert!(changed < KEYS as usize);
     let result = server.try_read("large");
     assert!(matches!(result, Err(ValueFault::Inaccessible(_))), "{result:?}");
-    server.checkpoint_all();
+    server.flush_all();
     server.check_key("large", true);
 }
 
@@ -254,10 +254,10 @@ fn flip_bit(path: &Path, offset: u64) {
 }
 
 /// Returns a stopped server whose log has nothing to replay.
-fn with_checkpoints() -> Stopped {
+fn with_flushes() -> Stopped {
     let mut server = start(few_entries());
     server.write_all(1, 100);
-    server.checkpoint_all();
+    server.flush_all();
     stop_without_unused_tables(server)
 }
 
@@ -270,7 +270,7 @@ fn stop_without_unused_tables(server: Server) -> Stopped {
 
 #[test]
 fn an_index_that_returns_after_a_power_cut_is_ignored_and_removed() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     let saved = stopped.directory.path().join("saved");
     fs::create_dir(&saved).unwrap();
     let copy = |from: &[PathBuf], to: &Path| {
@@ -286,7 +286,7 @@ fn an_index_that_returns_after_a_power_cut_is_ignored_and_removed() {
     let mut server = start(stopped);
     assert_eq!(server.store.usage().objects, 200);
     server.read_all();
-    server.checkpoint_all();
+    server.flush_all();
     server.idle_until("the index is removed again", |server| index_directories(&server.state).is_empty());
 }
 
@@ -295,11 +295,11 @@ fn a_repair_that_never_ends_leaves_the_snapshot_as_it_was() {
     let mut server = start(few_entries());
     (0..600).for_each(|number| server.write(&name(number), 1, VALUE_BYTES));
     (600..KEYS).for_each(|number| server.write(&name(number), 1, 100));
-    server.checkpoint_all();
+    server.flush_all();
     (0..STARS).for_each(|star| server.store.suspend_snapshots(StarId(star)));
     // A copy from another server is not in the log.
     for key in (0..KEYS).map(|number| Key::new(name(number))) {
-        server.idle_until("a checkpoint frees memory", |server| {
+        server.idle_until("a flush frees memory", |server| {
             server.store.fetch_key(&key, false) == Availability::Ready
                 && crate::common::set(&mut server.store, &key, 2, b"copied")
         });

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::*;
 use crate::{
     Body,
-    key_index::{Checkpoint, IndexChange, Record, RemovedKeys, cursor::Cursor, files::TABLES, link_copy, tag, tagged},
+    key_index::{Flush, IndexChange, Record, RemovedKeys, cursor::Cursor, files::TABLES, link_copy, tag, tagged},
 };
 
 const KEYS: u64 = 3_000;
@@ -32,14 +32,14 @@ fn random(number: u64, salt: u64) -> u64 {
 struct Model {
     index: IndexTree,
     expected: BTreeMap<String, u64>,
-    checkpoints: u64,
+    flushes: u64,
     directory: TempDir,
 }
 
 impl Model {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        Self { index: open(directory.path()), expected: BTreeMap::new(), checkpoints: 0, directory }
+        Self { index: open(directory.path()), expected: BTreeMap::new(), flushes: 0, directory }
     }
 
     fn filled() -> Self {
@@ -48,22 +48,22 @@ impl Model {
         model
     }
 
-    /// Writes a checkpoint in which each key gets a value of some size, or none.
+    /// Writes a flush in which each key gets a value of some size, or none.
     fn write(&mut self, changes: impl Iterator<Item = (u64, Option<usize>)>) {
-        self.checkpoints += 1;
-        let mut checkpoint = Checkpoint::begin(&self.index).unwrap();
+        self.flushes += 1;
+        let mut flush = Flush::begin(&self.index).unwrap();
         for (number, bytes) in changes {
-            let version = Version(self.checkpoints);
+            let version = Version(self.flushes);
             let record =
                 bytes.map(|bytes| Record::new(StoredEncoding::Raw, version, &Body::Here(&vec![7; bytes]), &[]));
             match record {
                 Some(_) => self.expected.insert(name(number), version.0),
                 None => self.expected.remove(&name(number)),
             };
-            checkpoint.add(IndexChange::new(&name(number), record)).unwrap();
+            flush.add(IndexChange::new(&name(number), record)).unwrap();
         }
-        checkpoint.end_objects().unwrap();
-        checkpoint.finish(self.checkpoints, b"state").unwrap();
+        flush.end_objects().unwrap();
+        flush.finish(self.flushes, b"state").unwrap();
     }
 
     fn put(&mut self, numbers: impl Iterator<Item = u64>) {
@@ -214,8 +214,8 @@ fn a_deleted_key_never_comes_back_through_a_partial_compaction() {
         model.write(
             changed.map(|number| (number, random(number, round + 100).is_multiple_of(2).then_some(VALUE_BYTES))),
         );
-        model.index.acknowledge_checkpoints();
-        // The next checkpoint arrives in the middle of a pass.
+        model.index.acknowledge_flushes();
+        // The next flush arrives in the middle of a pass.
         for _ in 0..round % 4 {
             model.step(Effort::Utmost, model.file_bytes() + 2 * LITTLE_SPACE);
             model.check(&model.index);
@@ -285,7 +285,7 @@ fn the_library_and_star_continue_each_others_compactions() {
             model.delete((0..KEYS).filter(|number| number % 16 == 4 * round + part));
         }
         let totals = model.index.totals();
-        let seqno = SequenceNumberCounter::new(model.checkpoints + 1);
+        let seqno = SequenceNumberCounter::new(model.flushes + 1);
         let library =
             lsm_tree::Config::new(model.directory.path(), seqno, SequenceNumberCounter::default()).open().unwrap();
         let leveled = lsm_tree::compaction::Leveled::default().with_table_target_size(TABLE_BYTES);
@@ -305,7 +305,7 @@ fn the_library_and_star_continue_each_others_compactions() {
 fn only_the_first_scan_steps_over_deleted_keys() {
     let mut model = Model::filled();
     model.delete(500..1_500);
-    model.index.acknowledge_checkpoints();
+    model.index.acknowledge_flushes();
     let removed = RemovedKeys::default();
     removed.lock().extend((1_500..2_500).map(|number| name(number).into()));
     model.expected.retain(|key, _| !removed.lock().contains(key.as_str()));
@@ -314,9 +314,9 @@ fn only_the_first_scan_steps_over_deleted_keys() {
         assert_eq!(model.index.skipped_entries.swap(0, Relaxed), skipped);
     }
 
-    // A checkpoint does not make the next scan start again, and its new keys are listed.
+    // A flush does not make the next scan start again, and its new keys are listed.
     model.put([700].into_iter());
-    model.index.acknowledge_checkpoints();
+    model.index.acknowledge_flushes();
     assert!(model.list(Some(&removed)).iter().eq(model.expected.keys()));
     assert_eq!(model.index.skipped_entries.load(Relaxed), 0);
     model.settle(Effort::Utmost, u64::MAX);
@@ -324,16 +324,16 @@ fn only_the_first_scan_steps_over_deleted_keys() {
 }
 
 #[test]
-fn a_key_that_was_removed_and_written_again_is_listed_after_its_checkpoint() {
+fn a_key_that_was_removed_and_written_again_is_listed_after_its_flush() {
     let mut model = Model::filled();
-    model.index.acknowledge_checkpoints();
+    model.index.acknowledge_flushes();
     let removed = RemovedKeys::default();
     removed.lock().extend((0..100).map(|number| name(number).into()));
     model.write((0..100).map(|number| (number, (number == 50).then_some(1))));
-    // The server has not handled the checkpoint's end yet.
+    // The server has not handled the flush's end yet.
     assert_eq!(model.list(Some(&removed))[0], name(100));
     removed.lock().clear();
-    model.index.acknowledge_checkpoints();
+    model.index.acknowledge_flushes();
     assert_eq!(model.list(Some(&removed))[0], name(50));
 }
 

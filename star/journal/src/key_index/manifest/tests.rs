@@ -8,7 +8,7 @@ use crate::{
     Body,
     journal::Access,
     key_index::{
-        Checkpoint, IndexChange, Record,
+        Flush, IndexChange, Record,
         files::TABLES,
         link_copy,
         recovery::{Pointer, may_open_later, open_tree},
@@ -18,20 +18,20 @@ use crate::{
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-fn write_checkpoint(index: &IndexTree, version: u64) {
-    let mut checkpoint = Checkpoint::begin(index).unwrap();
+fn write_flush(index: &IndexTree, version: u64) {
+    let mut flush = Flush::begin(index).unwrap();
     for key in KEYS {
         let record = Record::new(StoredEncoding::Raw, Version(version), &Body::Here(b"value"), &[]);
-        checkpoint.add(IndexChange::new(key, Some(record))).unwrap();
+        flush.add(IndexChange::new(key, Some(record))).unwrap();
     }
-    checkpoint.end_objects().unwrap();
-    checkpoint.finish(version, b"state").unwrap();
+    flush.end_objects().unwrap();
+    flush.finish(version, b"state").unwrap();
 }
 
-fn with_checkpoints(count: u64) -> (TempDir, IndexTree) {
+fn with_flushes(count: u64) -> (TempDir, IndexTree) {
     let directory = tempfile::tempdir().unwrap();
     let index = IndexTree::open(StarId(0), 1, directory.path()).unwrap();
-    (1..=count).for_each(|version| write_checkpoint(&index, version));
+    (1..=count).for_each(|version| write_flush(&index, version));
     (directory, index)
 }
 
@@ -64,17 +64,17 @@ fn count_tables(index: &IndexTree) -> usize {
 }
 
 #[test]
-fn each_checkpoint_is_in_the_copy() {
-    let (_directory, index) = with_checkpoints(0);
+fn each_flush_is_in_the_copy() {
+    let (_directory, index) = with_flushes(0);
     for version in 1..4 {
-        write_checkpoint(&index, version);
+        write_flush(&index, version);
         assert_eq!(version_without_manifest(&index).unwrap(), version);
     }
 }
 
 #[test]
 fn merged_tables_stay_until_the_copy_is_replaced() {
-    let (_directory, index) = with_checkpoints(3);
+    let (_directory, index) = with_flushes(3);
     merge_without_copy(&index);
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
     index.copy_manifest().unwrap();
@@ -84,7 +84,7 @@ fn merged_tables_stay_until_the_copy_is_replaced() {
 
 #[test]
 fn a_compaction_replaces_the_copy_and_frees_the_merged_tables() {
-    let (_directory, index) = with_checkpoints(5);
+    let (_directory, index) = with_flushes(5);
     compact(&index);
     assert_eq!(count_tables(&index), 1);
     assert_eq!(version_without_manifest(&index).unwrap(), 5);
@@ -92,9 +92,9 @@ fn a_compaction_replaces_the_copy_and_frees_the_merged_tables() {
 
 #[test]
 fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
-    let (directory, index) = with_checkpoints(1);
+    let (directory, index) = with_flushes(1);
     fs::create_dir(directory.path().join(UNFINISHED)).unwrap();
-    write_checkpoint(&index, 2);
+    write_flush(&index, 2);
     assert!(version_without_manifest(&index).is_err());
     assert!(index.has_intact_manifest());
     fs::remove_dir(directory.path().join(UNFINISHED)).unwrap();
@@ -104,14 +104,14 @@ fn a_copy_that_cannot_be_replaced_is_removed_until_it_can() {
 
 #[test]
 fn an_unreadable_manifest_keeps_the_earlier_copy_and_becomes_no_snapshot() {
-    let (directory, index) = with_checkpoints(3);
+    let (directory, index) = with_flushes(3);
     merge_without_copy(&index);
     fs::write(directory.path().join(format!("v{}", index.manifest())), "damaged").unwrap();
     assert!(Pointer::to(&index).is_err());
     assert_eq!(version_without_manifest(&index).unwrap(), 3);
     assert!(!index.has_intact_manifest());
 
-    write_checkpoint(&index, 4);
+    write_flush(&index, 4);
     assert!(Pointer::to(&index).is_ok() && index.has_intact_manifest());
     assert_eq!(version_without_manifest(&index).unwrap(), 4);
     assert_eq!(count_tables(&index), 2);
@@ -119,7 +119,7 @@ fn an_unreadable_manifest_keeps_the_earlier_copy_and_becomes_no_snapshot() {
 
 #[test]
 fn damage_between_the_check_and_the_opening_fails_only_that_start() {
-    let (directory, index) = with_checkpoints(2);
+    let (directory, index) = with_flushes(2);
     drop(index);
     let path = directory.path();
     let open = |manifest: &Manifest| open_tree(StarId(0), 1, path, manifest, Access::Write);
@@ -136,10 +136,10 @@ fn damage_between_the_check_and_the_opening_fails_only_that_start() {
 }
 
 #[test]
-fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
-    let (_directory, index) = with_checkpoints(1);
+fn the_copy_is_right_while_flushes_and_compactions_overlap() {
+    let (_directory, index) = with_flushes(1);
     std::thread::scope(|scope| {
-        let writer = scope.spawn(|| (2..=60).for_each(|version| write_checkpoint(&index, version)));
+        let writer = scope.spawn(|| (2..=60).for_each(|version| write_flush(&index, version)));
         while !writer.is_finished() {
             compact(&index);
             assert!(index.copied.lock().is_some() && Pointer::to(&index).is_ok());
@@ -154,7 +154,7 @@ fn the_copy_is_right_while_checkpoints_and_compactions_overlap() {
 #[cfg(debug_assertions)]
 fn planted_bugs_are_found() {
     for (bug, test) in [
-        ("index-checkpoint-not-copied", "each_checkpoint_is_in_the_copy"),
+        ("index-checkpoint-not-copied", "each_flush_is_in_the_copy"),
         ("index-copied-tables-removed", "merged_tables_stay"),
         ("index-outdated-copy-kept", "a_copy_that_cannot_be_replaced"),
         ("index-lost-with-a-restored-manifest", "damage_between_the_check"),

@@ -32,12 +32,12 @@ pub(super) type Objects = BTreeMap<String, u64>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    Checkpoint,
-    /// A checkpoint, and then a full compaction.
+    Flush,
+    /// A flush, and then a full compaction.
     Compacted,
-    /// A checkpoint of a star that is being repaired. It goes to a copy of the index, and is no snapshot.
+    /// A flush of a star that is being repaired. It goes to a copy of the index, and is no snapshot.
     Repair,
-    /// A checkpoint after a restart.
+    /// A flush after a restart.
     Restarted,
     /// A snapshot file, which replaces the index.
     File,
@@ -45,19 +45,19 @@ pub(super) enum Kind {
 
 /// Each step writes one range of keys, deletes another, and takes a snapshot. The first is number 1.
 pub(super) const STEPS: [(Kind, Range<u32>, Range<u32>); 11] = [
-    (Kind::Checkpoint, 0..60, 0..0),
+    (Kind::Flush, 0..60, 0..0),
     // The tables with only new keys are moved.
     (Kind::Compacted, 50..90, 0..3),
-    (Kind::Checkpoint, 90..100, 52..54),
-    (Kind::Checkpoint, 1..2, 95..97),
+    (Kind::Flush, 90..100, 52..54),
+    (Kind::Flush, 1..2, 95..97),
     // The table of tombstones is split.
     (Kind::Compacted, 0..0, 10..90),
     (Kind::Repair, 20..25, 4..6),
-    (Kind::Checkpoint, 25..30, 6..7),
+    (Kind::Flush, 25..30, 6..7),
     (Kind::Restarted, 30..35, 20..22),
     (Kind::File, 35..36, 7..8),
-    (Kind::Checkpoint, 40..45, 30..31),
-    (Kind::Checkpoint, 45..50, 40..42),
+    (Kind::Flush, 40..45, 30..31),
+    (Kind::Flush, 45..50, 40..42),
 ];
 
 fn name(number: u32) -> String {
@@ -131,7 +131,7 @@ fn run() {
         engine.add_to_snapshot(Piece::End(BTreeSet::new(), None));
         wait_until(|| engine.accepts_snapshot());
         if kind != Kind::File {
-            index = Some(engine.take_checkpoint_result().flatten().expect("the checkpoint succeeds"));
+            index = Some(engine.take_checkpoint_result().flatten().expect("the flush succeeds"));
         }
         if kind != Kind::Repair {
             fs::create_dir(root.join(format!("{ACKNOWLEDGED}{step}"))).unwrap();

@@ -50,7 +50,7 @@ pub(super) struct ScanInFlight {
     pub(super) scan: KeyScan,
     /// [`Cache::removals`] when it began.
     pub(super) removals: u64,
-    /// Whether a checkpoint has outdated its last result.
+    /// Whether a flush has outdated its last result.
     pub(super) is_repeated: bool,
 }
 

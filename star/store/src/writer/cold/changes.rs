@@ -21,7 +21,7 @@ impl MappedStore {
     fn track_change(&mut self, key: &Key) -> Option<Version> {
         let index = self.index_of(key).filter(|index| !index.changed.contains_key(key.as_str()))?;
         // A write may replace an unreadable object. That stays counted, so nothing that it references is freed.
-        let is_known = index.is_in_checkpoint(key.as_str()) || self.is_resident(key);
+        let is_known = index.is_in_flush(key.as_str()) || self.is_resident(key);
         let old = (!is_known).then(|| self.look_up_now(key).ok().map(Option::<&Record>::cloned)).flatten();
         self.cold.cache.end_step();
         self.index_mut(key)?.record_change(key.as_str(), old == Some(None));
@@ -77,10 +77,10 @@ impl MappedStore {
         Ok(())
     }
 
-    /// Remembers that a key has no object, until the next checkpoint has ended.
+    /// Remembers that a key has no object, until the next flush has ended.
     pub(in crate::writer) fn record_absent(&mut self, key: &Key) {
         if let Some(index) = self.index_mut(key) {
-            index.record_change(key.as_str(), !index.is_in_checkpoint(key.as_str()));
+            index.record_change(key.as_str(), !index.is_in_flush(key.as_str()));
         }
     }
 

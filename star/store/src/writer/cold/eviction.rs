@@ -26,14 +26,14 @@ pub(super) const ALL_FIT_BELOW: u64 = 40;
 /// From this load on, stars get an index and keys are evicted.
 pub(super) const EVICTED_FROM: u64 = 48;
 
-/// From this load on, writes wait for checkpoints.
+/// From this load on, writes wait for flushes.
 pub(super) const THROTTLED_FROM: u64 = 54;
 
 /// The most blocks that a turn visits, and that an allocation visits. An empty page counts as one.
 const BLOCKS_PER_TURN: usize = 2048;
 const BLOCKS_PER_ALLOCATION: usize = 1 << 18;
 
-/// The pause after a whole sweep that has found nothing. A checkpoint ends it.
+/// The pause after a whole sweep that has found nothing. A flush ends it.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The most cold keys that a turn loads in the background.

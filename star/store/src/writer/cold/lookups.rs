@@ -23,7 +23,7 @@ use crate::{
 /// The most scans in flight. Each may return some megabytes.
 const SCANS_MAX: usize = 4;
 
-/// Reads wait this long for a checkpoint that frees memory. They are then refused, because checkpoints may be failing.
+/// Reads wait this long for a flush that frees memory. They are then refused, because flushes may be failing.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(3);
 const NO_MEMORY: &str = "its memory is full of changed keys, and no checkpoint of its key index has ended";
 
@@ -239,7 +239,7 @@ impl KeyIndex for MappedStore {
     }
 
     fn awaits_checkpoint(&self) -> bool {
-        Self::awaits_checkpoint(self) && self.has_checkpoint_in_flight()
+        Self::awaits_flush(self) && self.has_flush_in_flight()
     }
 
     fn will_have_space(&self, value_bytes: usize) -> bool {

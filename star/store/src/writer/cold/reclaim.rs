@@ -15,34 +15,34 @@ use crate::writer::MappedStore;
 
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Fewer deletes in all stars together wait for the next ordinary checkpoints, unless the disk is low.
+/// Fewer deletes in all stars together wait for the next ordinary flushes, unless the disk is low.
 const DELETES_MIN: usize = 1024;
 
-/// Deletes get their checkpoints once no further one has come for this long.
+/// Deletes get their flushes once no further one has come for this long.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
 
-/// While deletes continue, a round of checkpoints begins after a multiple of the last one's duration, within these bounds.
+/// While deletes continue, a round of flushes begins after a multiple of the last one's duration, within these bounds.
 const ROUND_FACTOR: u32 = 5;
 const ROUND_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// Whether a star needs a checkpoint for its deletes, or for a requested compaction.
+/// Whether a star needs a flush for its deletes, or for a requested compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Flush {
+pub(super) enum ExtraFlush {
     #[default]
     Unneeded,
     Due,
     InFlight,
 }
 
-impl Flush {
-    pub(super) fn on_checkpoint_begun(&mut self) {
+impl ExtraFlush {
+    pub(super) fn on_flush_begun(&mut self) {
         if *self == Self::Due {
             *self = Self::InFlight;
         }
     }
 
-    pub(super) fn on_checkpoint_ended(&mut self, has_succeeded: bool) {
+    pub(super) fn on_flush_ended(&mut self, has_succeeded: bool) {
         if *self == Self::InFlight {
             *self = if has_succeeded { Self::Unneeded } else { Self::Due };
         }
@@ -60,7 +60,7 @@ pub(super) struct Reclaim {
     removals: (u64, Time),
     /// Since when enough deletes have been waiting.
     waiting_since: Option<Time>,
-    /// When the last round of checkpoints began, and how long it has taken.
+    /// When the last round of flushes began, and how long it has taken.
     round_begun: Time,
     round_duration: Duration,
 }
@@ -87,21 +87,22 @@ impl MappedStore {
         self.review_deletes(now);
     }
 
-    /// Takes each star through a checkpoint, and then through a full compaction.
+    /// Takes each star through a flush, and then through a full compaction.
     fn review_request(&mut self) {
         let reclaim = &mut self.cold.reclaim;
         let requested = reclaim.requested.load(Relaxed);
         let is_new = std::mem::replace(&mut reclaim.accepted, requested) != requested;
         let mut is_finished = true;
         for index in self.cold.stars.values_mut() {
-            if index.changed.is_empty() && index.checkpoint.is_none() {
-                index.flush = Flush::Unneeded;
+            if index.changed.is_empty() && index.flushing.is_none() {
+                index.extra_flush = ExtraFlush::Unneeded;
             } else if is_new {
-                index.flush = Flush::Due;
+                index.extra_flush = ExtraFlush::Due;
             }
             let tree = index.tree.as_ref().filter(|tree| tree.damaged_since().is_none());
             if let Some(tree) = tree.filter(|_| reclaim.finished != requested) {
-                index.flushed_for = if index.flush == Flush::Unneeded { requested } else { index.flushed_for };
+                index.flushed_for =
+                    if index.extra_flush == ExtraFlush::Unneeded { requested } else { index.flushed_for };
                 is_finished &= index.flushed_for == requested && tree.request_compaction(requested);
             }
         }
@@ -116,13 +117,14 @@ impl MappedStore {
         if reclaim.removals.0 != self.cold.cache.removals {
             reclaim.removals = (self.cold.cache.removals, now);
         }
-        if self.cold.stars.values().any(|index| index.flush != Flush::Unneeded) {
+        if self.cold.stars.values().any(|index| index.extra_flush != ExtraFlush::Unneeded) {
             reclaim.round_duration = now.since(reclaim.round_begun);
         }
-        // A damaged tree is not compacted, and takes only a limited number of further checkpoints.
+        // A damaged tree is not compacted, and takes only a limited number of further flushes.
         let is_damaged = |index: &StarIndex| index.tree.as_ref().is_some_and(|tree| tree.damaged_since().is_some());
-        let is_waiting =
-            |index: &StarIndex| index.flush == Flush::Unneeded && !index.changed.is_empty() && !is_damaged(index);
+        let is_waiting = |index: &StarIndex| {
+            index.extra_flush == ExtraFlush::Unneeded && !index.changed.is_empty() && !is_damaged(index)
+        };
         let waiting = self.cold.stars.values().filter(|index| is_waiting(index));
         if waiting.map(StarIndex::pending_deletes).sum::<usize>() < deletes_min {
             reclaim.waiting_since = None;
@@ -134,23 +136,24 @@ impl MappedStore {
             reclaim.waiting_since = None;
             reclaim.round_begun = now;
             for index in self.cold.stars.values_mut().filter(|index| is_waiting(index) && index.pending_deletes() > 0) {
-                index.flush = Flush::Due;
+                index.extra_flush = ExtraFlush::Due;
             }
         }
     }
 
-    /// Returns the next star whose checkpoint is due. The server may refuse the one that was offered last, so that one is passed over.
-    pub(super) fn star_to_flush(&self) -> Option<StarId> {
-        let mut due = self.cold.stars.iter().filter(|(_, index)| index.flush == Flush::Due).map(|(star, _)| *star);
+    /// Returns the next star whose flush is due. The server may refuse the one that was offered last, so that one is passed over.
+    pub(super) fn next_extra_flush(&self) -> Option<StarId> {
+        let mut due =
+            self.cold.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due).map(|(star, _)| *star);
         due.find(|star| Some(*star) > self.cold.offered)
     }
 
-    /// Estimates the disk space of a star's next or current checkpoint. `None` if its snapshot has all of its objects.
+    /// Estimates the disk space of a star's next or current flush. `None` if its snapshot has all of its objects.
     ///
     /// `all_bytes` is for all resident objects, and `value_bytes` for the values that are not on disk yet. Deletes need neither.
-    pub(in crate::writer) fn checkpoint_space(&self, star: StarId, all_bytes: u64, value_bytes: u64) -> Option<u64> {
+    pub(in crate::writer) fn flush_space(&self, star: StarId, all_bytes: u64, value_bytes: u64) -> Option<u64> {
         let index = self.cold.stars.get(&star).filter(|index| index.tree.is_some() && !self.can_leave_index(star))?;
-        let changed = index.changed.len() + index.checkpoint.as_ref().map_or(0, |(keys, _)| keys.len());
+        let changed = index.changed.len() + index.flushing.as_ref().map_or(0, |(keys, _)| keys.len());
         let resident = self.keys[usize::from(star.0)].len().max(1);
         let written = changed.saturating_sub(index.pending_deletes()).min(resident) as u64;
         let object_bytes = if written == 0 { 0 } else { all_bytes / resident as u64 * written + value_bytes };
@@ -163,7 +166,7 @@ impl MappedStore {
         status.pending_deletes = self.cold.stars.values().map(|index| index.pending_deletes() as u64).sum();
         status.accepted_request = self.cold.reclaim.accepted;
         status.finished_request = self.cold.reclaim.finished;
-        let mut due = self.cold.stars.iter().filter(|(_, index)| index.flush == Flush::Due);
+        let mut due = self.cold.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due);
         if status.error.is_empty() && due.any(|(star, _)| self.missing_snapshot_bytes(*star) > 0) {
             status.error = "the journal's disk is too full for a checkpoint. Free some space on it".into();
         }

@@ -92,10 +92,7 @@ impl MappedStore {
         }
         let is_paused = self.tiering.pause_points.is_paused(Point::ValueCompaction);
         let mut visited = 0;
-        while !is_paused
-            && self.tiering.accepts_background_reads()
-            && !self.tiering.is_behind()
-            && !self.awaits_checkpoint()
+        while !is_paused && self.tiering.accepts_background_reads() && !self.tiering.is_behind() && !self.awaits_flush()
         {
             if visited == KEYS_PER_TURN {
                 self.request_turn();

@@ -220,7 +220,7 @@ impl MappedStore {
     #[inline]
     pub(super) fn continue_marking(&mut self) {
         let is_paused = |store: &Self| {
-            let is_full = store.tiering.faults.damaged.len() >= store.marks_max() || store.awaits_checkpoint();
+            let is_full = store.tiering.faults.damaged.len() >= store.marks_max() || store.awaits_flush();
             is_full && !store.cold.is_unused()
         };
         if self.tiering.faults.marking.is_none() {

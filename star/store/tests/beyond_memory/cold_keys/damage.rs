@@ -13,7 +13,7 @@ use super::*;
 
 #[test]
 fn a_damaged_table_reads_as_damage_and_never_as_absent() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     let tables = files_in(&index_directories(&stopped)[0].join("tables"));
     flip_bit(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap(), 100);
     let mut server = start(stopped);
@@ -31,7 +31,7 @@ fn a_damaged_table_reads_as_damage_and_never_as_absent() {
 
 #[test]
 fn read_ahead_ends_with_the_replay_and_leaves_damage_to_it() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     for index in index_directories(&stopped) {
         let tables = files_in(&index.join("tables"));
         flip_bit(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap(), 100);
@@ -80,14 +80,14 @@ impl Salvaged {
 fn with_overlapping_tables() -> (Stopped, Vec<PathBuf>) {
     let mut server = start(few_entries());
     server.write_all(1, 100);
-    // The compactor merges a few checkpoints at a time, so one of these rounds leaves several tables.
+    // The compactor merges a few flushes at a time, so one of these rounds leaves several tables.
     for round in 2.. {
         for number in (round..KEYS).step_by(9) {
             server.write(&name(number), round, 100);
         }
         server.fetch(&name(round * 7), false);
         server.delete(&name(round * 7));
-        server.checkpoint_all();
+        server.flush_all();
         let stopped = stop_without_unused_tables(server);
         let tables = files_in(&index_directories(&stopped).into_iter().min().unwrap().join("tables"));
         if tables.len() > 1 {
@@ -160,7 +160,7 @@ fn salvage_reports_the_range_of_a_truncated_or_missing_table_and_reads_the_other
 
 #[test]
 fn a_damaged_index_is_kept_until_its_star_is_served_again() {
-    let mut stopped = with_checkpoints();
+    let mut stopped = with_flushes();
     stopped.settings.scrub_rate = 1 << 30;
     let directory = index_directories(&stopped).into_iter().min().unwrap();
     let table = files_in(&directory.join("tables")).into_iter().max_by_key(|table| table.metadata().unwrap().len());
@@ -222,13 +222,13 @@ fn a_damaged_or_lost_manifest_is_replaced_by_its_copy() {
 
 #[test]
 fn without_a_recent_copy_a_damaged_manifest_is_reported_and_the_tables_stay() {
-    let mut server = start(with_checkpoints());
+    let mut server = start(with_flushes());
     let directory = index_directories(&server.state).into_iter().min().unwrap();
     let old = server.state.directory.path().join("old");
     server.store.request_snapshot(StarId(0));
-    server.idle_until("a checkpoint", |server| server.store.has_requested_snapshot(StarId(0)));
+    server.idle_until("a flush", |server| server.store.has_requested_snapshot(StarId(0)));
     fs::copy(directory.join("manifest-copy"), &old).unwrap();
-    server.checkpoint_all();
+    server.flush_all();
     let stopped = server.stop();
     let [current, manifest, copy] = manifest_files(&directory);
     let tables = files_in(&directory.join("tables")).len();
@@ -255,7 +255,7 @@ fn without_a_recent_copy_a_damaged_manifest_is_reported_and_the_tables_stay() {
 
 #[test]
 fn a_running_server_replaces_a_damaged_manifest_or_copy() {
-    let mut stopped = with_checkpoints();
+    let mut stopped = with_flushes();
     stopped.settings.scrub_rate = 1 << 30;
     let directory = index_directories(&stopped).into_iter().min().unwrap();
     let mut server = start(stopped);
@@ -276,7 +276,7 @@ fn a_running_server_replaces_a_damaged_manifest_or_copy() {
 
 #[test]
 fn a_running_server_notices_a_removed_table_without_a_read() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     assert_eq!(stopped.settings.scrub_rate, 0);
     let directory = index_directories(&stopped).into_iter().min().unwrap();
     let _pause = PausePoint::new(stopped.directory.path(), "index-compaction");
@@ -319,7 +319,7 @@ fn salvage_reads_the_rest_of_an_index_whose_tables_are_all_truncated() {
 
 #[test]
 fn an_index_replaces_its_lost_snapshot_file() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     stopped.files("star-").iter().for_each(|file| fs::remove_file(file).unwrap());
     start(stopped).read_all();
 }

@@ -17,11 +17,11 @@ impl Server {
 #[test]
 fn a_server_that_is_never_idle_gets_the_space_of_deletes_back() {
     let mut stopped = few_entries();
-    // Neither the log's length nor the memory asks for a checkpoint.
+    // Neither the log's length nor the memory asks for a flush.
     stopped.settings.slack_bytes = 64 << 20;
     let mut server = start(stopped);
     server.write_all(1, 500);
-    server.checkpoint_all();
+    server.flush_all();
     let before = server.index().bytes;
     for key in (0..KEYS).filter(|number| mix(*number).is_multiple_of(2)).map(name) {
         server.delete(&key);
@@ -39,7 +39,7 @@ fn a_server_that_is_never_idle_gets_the_space_of_deletes_back() {
 fn a_requested_compaction_includes_the_deletes_that_are_only_in_memory() {
     let mut server = start(few_entries());
     server.write_all(1, 900);
-    server.checkpoint_all();
+    server.flush_all();
     let before = server.index().bytes;
     (0..KEYS).step_by(200).for_each(|number| server.delete(&name(number)));
     server.store.key_index_compaction_request().store(7, Relaxed);
@@ -50,10 +50,10 @@ fn a_requested_compaction_includes_the_deletes_that_are_only_in_memory() {
 }
 
 #[test]
-fn a_scan_ends_although_checkpoints_are_faster() {
+fn a_scan_ends_although_flushes_are_faster() {
     let mut server = start(few_entries());
     server.write_all(1, 100);
-    server.checkpoint_all();
+    server.flush_all();
     let star = StarId(0);
     let scan = KeyScan::of_star(star, "key-", None, 40);
     let mut keys = (0..KEYS).map(name).filter(|key| Key::new(key.as_str()).star(STARS) == star);
@@ -63,10 +63,10 @@ fn a_scan_ends_although_checkpoints_are_faster() {
             assert!(round > 1, "the first result is outdated");
             return server.check_page(star, "");
         }
-        // A whole checkpoint passes before the result is taken.
+        // A whole flush passes before the result is taken.
         server.store.request_snapshot(star);
         let mut durable_since = None;
-        wait_until("a checkpoint", || {
+        wait_until("a flush", || {
             server.end_turn_without_reads();
             let is_held = round > 0
                 && server.store.has_requested_snapshot(star)
@@ -75,12 +75,12 @@ fn a_scan_ends_although_checkpoints_are_faster() {
         });
         wait_until("the scan's result", || !server.store.take_fetched().is_empty());
     }
-    panic!("the scan starts again at each checkpoint");
+    panic!("the scan starts again at each flush");
 }
 
 #[test]
 fn scans_that_do_not_end_leave_threads_for_single_keys() {
-    let stopped = with_checkpoints();
+    let stopped = with_flushes();
     let journal = Journal::open(JournalOptions::new(stopped.journal_path())).unwrap();
     let tree = Arc::clone(journal.indexes().next().unwrap().0);
     let engine = journal.start(STARS, vec![BTreeSet::new(); STARS.into()], drop).unwrap();

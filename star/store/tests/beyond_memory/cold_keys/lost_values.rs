@@ -24,14 +24,14 @@ fn without_value_files(is_running: bool, idle_after: Duration) -> Server {
     server.write_all(1, BYTES);
     // These displace the large values from memory.
     (KEYS..KEYS + 1_024).for_each(|number| server.write(&name(number), 1, 100));
-    server.checkpoint_all();
+    server.flush_all();
     let mut server = start(server.stop());
     let remove = |files: Vec<_>| files.into_iter().for_each(|path| fs::remove_file(path).unwrap());
     if is_running {
         remove(server.state.files("values-"));
         return server;
     }
-    server.checkpoint_all();
+    server.flush_all();
     let mut stopped = server.stop();
     stopped.settings.idle_after = idle_after;
     remove(stopped.files("values-"));
@@ -123,7 +123,7 @@ fn values_without_a_copy_do_not_keep_the_others_from_their_repair() {
 fn corrupt_values_stay_counted_when_their_keys_leave_memory() {
     let mut server = start(few_entries());
     server.write_all(1, BYTES);
-    server.checkpoint_all();
+    server.flush_all();
     let mut stopped = server.stop();
     for path in stopped.files("values-") {
         fs::write(&path, vec![0; fs::metadata(&path).unwrap().len() as usize]).unwrap();

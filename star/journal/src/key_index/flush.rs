@@ -24,7 +24,7 @@ use super::{
 };
 use crate::fs::BLOCK;
 
-/// A key's state at a checkpoint.
+/// A key's state at a flush.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct IndexChange {
@@ -50,15 +50,15 @@ impl IndexChange {
 
 /// What the server asks for.
 #[derive(Debug)]
-pub(crate) struct CheckpointRequest {
-    /// The star's index; `None` for the first checkpoint, which has all objects.
+pub(crate) struct FlushRequest {
+    /// The star's index; `None` for the first flush, which has all objects.
     pub(crate) base: Option<Arc<IndexTree>>,
     /// False for a star that is being repaired. Its snapshot then stays as it is.
     pub(crate) is_snapshot: bool,
 }
 
-/// A checkpoint that is being written.
-pub(crate) struct Checkpoint<'t> {
+/// A flush that is being written.
+pub(crate) struct Flush<'t> {
     tree: &'t IndexTree,
     writer: TableWriter<'t>,
     /// The size of the index before it.
@@ -73,7 +73,7 @@ pub(crate) struct Checkpoint<'t> {
     _writing: RwLockReadGuard<'t, ()>,
 }
 
-impl<'t> Checkpoint<'t> {
+impl<'t> Flush<'t> {
     pub(crate) fn begin(tree: &'t IndexTree) -> io::Result<Self> {
         let writing = tree.writing.read();
         if tree.is_closed.load(Relaxed) {
@@ -142,7 +142,7 @@ impl<'t> Checkpoint<'t> {
     }
 
     fn write(&mut self, key: Vec<u8>, value: Option<&[u8]>) -> io::Result<()> {
-        assert!(key > self.last_key, "the keys of a checkpoint ascend");
+        assert!(key > self.last_key, "the keys of a flush ascend");
         let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
         let entry = InternalValue::from_components(&key[..], value.unwrap_or_default(), 0, kind);
         self.last_key = key;
@@ -165,7 +165,7 @@ impl<'t> Checkpoint<'t> {
         self.write(key, (counts != (0, 0)).then_some(&value[..]))
     }
 
-    /// Makes the checkpoint durable and visible. An empty `state` marks it as no snapshot.
+    /// Makes the flush durable and visible. An empty `state` marks it as no snapshot.
     pub(crate) fn finish(mut self, needed_from: u64, state: &[u8]) -> io::Result<()> {
         for (key, exists) in std::mem::take(&mut self.deadlines) {
             self.write(key, exists.then_some(&[][..]))?;
@@ -177,11 +177,11 @@ impl<'t> Checkpoint<'t> {
         let mut header = vec![FORMAT];
         to_postcard(&Header { needed_from, totals: self.totals.clone(), state }, &mut header);
         self.write(vec![tag::HEADER], Some(&header))?;
-        let run = Run::new(self.writer.finish()?).expect("a checkpoint has a header");
+        let run = Run::new(self.writer.finish()?).expect("a flush has a header");
         self.tree.tree.commit(|runs| runs.insert(0, run))?;
         *self.tree.totals.lock() = std::mem::take(&mut self.totals);
         if !is_planted("index-checkpoint-not-copied") {
-            // The tree has the checkpoint in any case. `Pointer::to` tries again, and keeps it from becoming the snapshot.
+            // The tree has the flush in any case. `Pointer::to` tries again, and keeps it from becoming the snapshot.
             let _ = self.tree.copy_manifest();
         }
         self.tree.measure();

@@ -1,4 +1,4 @@
-//! Decides when a star gets a key index, a checkpoint of it, or a snapshot file again, and handles the end of a checkpoint.
+//! Decides when a star gets a key index, a flush of it, or a snapshot file again, and handles the end of a flush.
 
 use std::{
     collections::BTreeSet,
@@ -22,14 +22,14 @@ use crate::{
     writer::MappedStore,
 };
 
-/// After this long without a write, a star with this many changed keys gets a checkpoint. A start then has little to replay.
+/// After this long without a write, a star with this many changed keys gets a flush. A start then has little to replay.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 const IDLE_KEYS_MIN: usize = 1024;
 
 /// A refused write gets its response within this time after the shortage.
 const SHORTAGE_LASTS: Duration = Duration::from_secs(2);
 
-/// The longest that a checkpoint's end waits for a scan that an earlier checkpoint has made start again.
+/// The longest that a flush's end waits for a scan that an earlier flush has made start again.
 const END_HELD_MAX: Duration = Duration::from_secs(5);
 
 /// How a snapshot is written.
@@ -38,18 +38,18 @@ pub(in crate::writer) enum SnapshotKind {
     /// A file with all objects.
     File,
     /// A new index with all objects.
-    FirstCheckpoint,
+    FirstFlush,
     /// The changed keys, into the star's index.
-    Checkpoint,
+    Flush,
 }
 
-/// Returns the memory of changed keys from which checkpoints begin. Writes wait at twice that.
+/// Returns the memory of changed keys from which flushes begin. Writes wait at twice that.
 fn changed_bytes_max() -> u64 {
     Budget::current().share(Consumer::Keys) / 2
 }
 
 impl MappedStore {
-    /// Does the index's background work of one turn. Returns the star whose checkpoint would free memory, or whose index is not needed.
+    /// Does the index's background work of one turn. Returns the star whose flush would free memory, or whose index is not needed.
     #[inline]
     pub(in crate::writer) fn maintain_keys(&mut self, now: Time) -> Option<StarId> {
         if !self.cold.affects_requests() && self.cold.in_flight.is_none() && self.has_few_keys() {
@@ -66,14 +66,14 @@ impl MappedStore {
         }
         self.cold.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
         self.cold.has_many_keys = self.cold.is_enabled.load(Relaxed) && !self.has_few_keys();
-        // Its end outdates the scans in flight. With many stars, checkpoints can follow each other faster than a listing ends.
+        // Its end outdates the scans in flight. With many stars, flushes can follow each other faster than a listing ends.
         let is_awaited = self.cold.in_flight.is_some() && self.cold.cache.has_repeated_scan();
         self.cold.end_held_since = is_awaited.then(|| self.cold.end_held_since.unwrap_or(now));
         let is_held = self.cold.end_held_since.is_some_and(|since| now.since(since) < END_HELD_MAX);
         let ending = self.cold.in_flight.filter(|_| !is_held);
         if let Some(result) = ending.and_then(|_| journaling.engine.take_checkpoint_result()) {
             self.cold.end_held_since = None;
-            self.end_checkpoint(result);
+            self.end_flush(result);
         }
         if !self.cold.is_unused() {
             self.balance_keys(now);
@@ -81,21 +81,21 @@ impl MappedStore {
             self.review_reclaim(now);
         }
         let engine = &self.journaling.as_ref()?.engine;
-        engine.set_memory_short(self.awaits_checkpoint());
+        engine.set_memory_short(self.awaits_flush());
         if self.cold.in_flight.is_some() || !engine.accepts_snapshot() || !self.recovers_from_journal() {
             return None;
         }
-        self.cold.offered = self.wanted_checkpoint(now).or_else(|| self.star_to_flush());
+        self.cold.offered = self.wanted_flush(now).or_else(|| self.next_extra_flush());
         self.cold.is_out_of_memory &= self.cold.offered.is_some();
         self.cold.offered
     }
 
-    /// Returns whether further changes should wait, because only checkpoints free their memory.
-    pub(in crate::writer) fn awaits_checkpoint(&self) -> bool {
+    /// Returns whether further changes should wait, because only flushes free their memory.
+    pub(in crate::writer) fn awaits_flush(&self) -> bool {
         !self.cold.is_unused() && (self.key_load() >= THROTTLED_FROM || self.changed_bytes() >= 2 * changed_bytes_max())
     }
 
-    pub(in crate::writer) fn has_checkpoint_in_flight(&self) -> bool {
+    pub(in crate::writer) fn has_flush_in_flight(&self) -> bool {
         self.cold.in_flight.is_some()
     }
 
@@ -108,7 +108,7 @@ impl MappedStore {
         self.cold.is_enabled.load(Relaxed) && is_short && self.recovers_from_journal()
     }
 
-    fn wanted_checkpoint(&self, now: Time) -> Option<StarId> {
+    fn wanted_flush(&self, now: Time) -> Option<StarId> {
         // The server may refuse a star's snapshot for a while, so that star must not keep the others waiting.
         let is_candidate = |star: &StarId| self.cold.offered != Some(*star);
         let unneeded = self.cold.stars.keys().copied().filter(|star| !self.suspended.contains(star));
@@ -161,26 +161,23 @@ impl MappedStore {
         }
         self.cold.in_flight = Some(star);
         let index = self.cold.stars.entry(star).or_default();
-        index.flush.on_checkpoint_begun();
-        index.checkpoint = Some((std::mem::take(&mut index.changed), std::mem::take(&mut index.changed_bytes)));
-        (
-            if index.tree.is_some() { SnapshotKind::Checkpoint } else { SnapshotKind::FirstCheckpoint },
-            index.tree.clone(),
-        )
+        index.extra_flush.on_flush_begun();
+        index.flushing = Some((std::mem::take(&mut index.changed), std::mem::take(&mut index.changed_bytes)));
+        (if index.tree.is_some() { SnapshotKind::Flush } else { SnapshotKind::FirstFlush }, index.tree.clone())
     }
 
-    /// Returns the keys that a star's checkpoint writes.
-    pub(in crate::writer) fn keys_of_checkpoint(&self, star: StarId) -> Option<&ChangedKeys> {
-        self.cold.stars.get(&star)?.checkpoint.as_ref().map(|(keys, _)| keys)
+    /// Returns the keys that a star's flush writes.
+    pub(in crate::writer) fn keys_of_flush(&self, star: StarId) -> Option<&ChangedKeys> {
+        self.cold.stars.get(&star)?.flushing.as_ref().map(|(keys, _)| keys)
     }
 
-    /// `tree` is the index that has the checkpoint, unless that has failed.
-    fn end_checkpoint(&mut self, tree: Option<Arc<IndexTree>>) {
+    /// `tree` is the index that has the flush, unless that has failed.
+    fn end_flush(&mut self, tree: Option<Arc<IndexTree>>) {
         self.cold.is_out_of_memory = false;
         let Some(star) = self.cold.in_flight.take() else { return };
         let Some(index) = self.cold.stars.get_mut(&star) else { return };
-        let Some((written, _)) = index.checkpoint.take() else { return };
-        index.flush.on_checkpoint_ended(tree.is_some());
+        let Some((written, _)) = index.flushing.take() else { return };
+        index.extra_flush.on_flush_ended(tree.is_some());
         match (tree, &index.tree) {
             (None, None) => drop(self.cold.stars.remove(&star)),
             (None, Some(_)) => written.keys().for_each(|key| index.record_change(key, false)),
@@ -189,7 +186,7 @@ impl MappedStore {
                 self.cold.generation += 1;
                 index.generation = self.cold.generation;
                 index.removed.lock().retain(|key| index.changed.contains_key(key));
-                tree.acknowledge_checkpoints();
+                tree.acknowledge_flushes();
                 index.tree = Some(tree);
                 self.cold.loads_fail_since = None;
                 self.cold.hand.idle_pages = 0;
