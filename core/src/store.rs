@@ -31,6 +31,9 @@ use crate::{
 ///
 /// Order of calls for a write: `place`, `fill` until all bytes are there, `mark_dirty`, then `publish` (or `remove` for a
 /// delete) when it is committed; or `discard` if it never will be.
+///
+/// This trait is closed: it gains no further method. A capability of one kind of store is a method of that store's type. One that the
+/// protocol needs gets a trait of its own beside [`KeyIndex`], which the code that needs it takes as a bound or as an argument.
 pub trait Store {
     /// Room for an object of `value_bytes` bytes under `key`, invisible to readers. The bytes are undefined until filled.
     fn place(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace>;

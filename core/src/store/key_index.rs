@@ -38,7 +38,7 @@ pub trait KeyIndex {
         false
     }
 
-    /// Returns whether memory that a value lacks now will be free after a checkpoint.
+    /// Returns whether memory that a value lacks now will be free after a flush.
     fn will_have_space(&self, _value_bytes: usize) -> bool {
         false
     }
