@@ -1,10 +1,9 @@
 //! The ballast: disk space and inodes that the journal holds in unused files, and gives back when other programs fill the disk.
-//!
-//! Its files are named like spare log files, so older releases remove them.
 
 use std::{io, path::PathBuf, sync::atomic::Ordering::Relaxed};
 
 use crate::{
+    compat::ballast_name,
     directory::{Directory, Name},
     fs::{Mode, Volume},
     shared::Shared,
@@ -12,7 +11,7 @@ use crate::{
 };
 
 /// The file that holds the bytes; no log file has number 0.
-const BYTES_FILE: Name = Name::Spare(0);
+const BYTES_FILE: Name = ballast_name(0);
 
 /// The ballast grows and shrinks in steps of this fraction of a log file.
 const STEP_DIVISOR: u64 = 32;
@@ -72,7 +71,7 @@ impl Shared {
     }
 
     fn inode_file(&self, number: u64) -> PathBuf {
-        self.directory.new_path_of(Name::Spare(number))
+        self.directory.new_path_of(ballast_name(number))
     }
 
     /// Adapts the ballast to the journal's size. On a full disk, it only takes back what snapshots have freed.

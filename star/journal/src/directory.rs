@@ -14,6 +14,7 @@ use star_core::StarId;
 
 use crate::{
     batch::NUMBER_MAX,
+    compat,
     contents::Contents,
     directory_guard::{DirectoryGuard, is_replaced},
     fs::{File, FileSystem, Mode, if_found},
@@ -64,7 +65,7 @@ impl Name {
             Self::Snapshot(star) => format!("star-{}", star.0),
             Self::Values(number) => format!("values-{number}"),
             Self::Index(star, id) => format!("index-{}-{id}", star.0),
-            Self::IndexMarker => format!("log-{NUMBER_MAX}"),
+            Self::IndexMarker => compat::INDEX_MARKER.into(),
             Self::Checkpoint => "checkpoint".into(),
             Self::SavedCheckpoint(number) => format!("checkpoint-{number}"),
             Self::Spare(number) => format!("spare-{number}"),
@@ -74,7 +75,7 @@ impl Name {
             Self::Mount => "mount".into(),
             Self::ScrubPosition => "scrub".into(),
             Self::DiskList => "disks".into(),
-            Self::DiskListCopy => "log-0".into(),
+            Self::DiskListCopy => compat::DISK_LIST_COPY.into(),
             Self::Probe => "probe".into(),
             Self::Generation(number) => format!("generation-{number}"),
             Self::Lock => "lock".into(),

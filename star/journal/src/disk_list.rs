@@ -20,13 +20,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     JournalError,
     batch::{NUMBER_MAX, word},
+    compat::{LOG_MAGIC, REFUSED_FORMAT, refused_header},
     contents::Contents,
     directory::{Directory, Name},
     fs::{FileSystem, Os, if_found},
 };
-
-const MAGIC: [u8; 7] = *b"STARLOG";
-const FORMAT: u8 = b'5';
 
 /// The magic and format, a zero, the generation, the checksum of the entries, and the checksum of these.
 const HEADER_BYTES: usize = 40;
@@ -256,32 +254,21 @@ impl DiskList {
                 texts.push(0);
             }
         }
-        [header(self.generation, &texts), texts].concat()
+        [refused_header([self.generation, xxh3_64(&texts)]), texts].concat()
     }
-}
-
-/// Returns a header that releases before 0.2.0 take for that of a log file in a newer format.
-pub(crate) fn newer_format_header() -> Vec<u8> {
-    header(0, &[])
-}
-
-fn header(generation: u64, texts: &[u8]) -> Vec<u8> {
-    let words = [0, generation, xxh3_64(texts)].map(u64::to_le_bytes);
-    let header = [&MAGIC[..], &[FORMAT], words.as_flattened()].concat();
-    [&header[..], &xxh3_64(&header).to_le_bytes()].concat()
 }
 
 /// Returns the generation and the entries of a file, or `None` if it is damaged.
 fn decode(bytes: &[u8], path: &Path) -> Result<Option<(u64, Vec<DiskEntry>)>, JournalError> {
     let Some((header, texts)) = bytes.split_at_checked(HEADER_BYTES) else { return Ok(None) };
-    if header[..7] != MAGIC || word(header, 4) != xxh3_64(&header[..32]) {
+    if header[..7] != LOG_MAGIC || word(header, 4) != xxh3_64(&header[..32]) {
         return Ok(None);
     }
-    if header[7] > FORMAT {
+    if header[7] > REFUSED_FORMAT {
         return Err(JournalError::NewerFormat { path: path.to_owned() });
     }
     let generation = word(header, 2);
-    if header[7] != FORMAT || generation > NUMBER_MAX || word(header, 3) != xxh3_64(texts) {
+    if header[7] != REFUSED_FORMAT || generation > NUMBER_MAX || word(header, 3) != xxh3_64(texts) {
         return Ok(None);
     }
     let texts: Vec<&OsStr> = texts.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();

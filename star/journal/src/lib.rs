@@ -25,6 +25,7 @@ mod archive;
 mod ballast;
 mod batch;
 mod checkpoint;
+mod compat;
 mod contents;
 mod directory;
 mod directory_guard;

@@ -9,6 +9,7 @@ use star_core::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    compat,
     layout::{Geometry, WORD},
     memory::Memory,
 };
@@ -33,10 +34,6 @@ pub(crate) const CHANGING: u8 = 8;
 
 /// Stands for the version of a block that is not sealed, and has the hash of its value for a checksum.
 const HASHED: u64 = u64::MAX;
-
-/// The third word has the modification time above this many bits of checksum. Readers before 0.2.0 never load that word, and reject
-/// every other change of the head.
-const CHECKSUM_BITS: u32 = u64::BITS - Modified::BITS;
 
 /// The sizes of a block, which decide where its parts lie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,18 +206,19 @@ impl Block {
         value_hash: u64,
     ) {
         memory.store(self.at / WORD + 1, version.0, Relaxed);
-        memory.store(self.at / WORD + 2, third_word(modified, self.checksum(version, key_hash, value_hash)), Relaxed);
+        let checksum = self.checksum(version, key_hash, value_hash);
+        memory.store(self.at / WORD + 2, compat::checksum_with_time(modified, checksum), Relaxed);
     }
 
     /// Returns the modification time of a sealed block. It has no meaning while a server before 0.2.0 writes the file.
     pub(crate) fn modified(self, memory: &Memory) -> Modified {
-        Modified::from_bits(memory.load(self.at / WORD + 2, Relaxed) >> CHECKSUM_BITS)
+        compat::time_in(memory.load(self.at / WORD + 2, Relaxed))
     }
 
     /// Converts a block of a server before 0.2.0 into one without a time.
     pub(crate) fn clear_time(self, memory: &Memory) {
         let checksum = memory.load(self.at / WORD + 2, Relaxed);
-        memory.store(self.at / WORD + 2, third_word(Modified::NONE, checksum), Relaxed);
+        memory.store(self.at / WORD + 2, compat::checksum_with_time(Modified::NONE, checksum), Relaxed);
     }
 
     /// Returns what [`Self::seal`] was given.
@@ -231,12 +229,7 @@ impl Block {
     /// Returns the block's time if it is as [`Self::seal`] left it, or a server before 0.2.0, which stored the whole checksum.
     pub(crate) fn verify(self, memory: &Memory, key_hash: u64, value_hash: u64) -> Option<Modified> {
         let word = memory.load(self.at / WORD + 2, Relaxed);
-        let checksum = self.checksum(self.version(memory), key_hash, value_hash);
-        if word == checksum {
-            return Some(Modified::NONE);
-        }
-        let modified = Modified::from_bits(word >> CHECKSUM_BITS);
-        (word == third_word(modified, checksum)).then_some(modified)
+        compat::verified_time(word, self.checksum(self.version(memory), key_hash, value_hash))
     }
 
     fn checksum(self, version: Version, key_hash: u64, value_hash: u64) -> u64 {
@@ -248,12 +241,4 @@ impl Block {
         }
         xxh3_64(&bytes)
     }
-}
-
-/// Combines a time with the low bits of a checksum, which then cover the time too.
-fn third_word(modified: Modified, checksum: u64) -> u64 {
-    const MASK: u64 = (1 << CHECKSUM_BITS) - 1;
-    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    let time_hash = modified.bits().wrapping_mul(GOLDEN_RATIO) >> Modified::BITS;
-    modified.bits() << CHECKSUM_BITS | (checksum ^ time_hash) & MASK
 }

@@ -18,6 +18,7 @@ use star_core::{Clock, Incarnation, StarId, Time};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    compat::{feature_word, serving_bits},
     error::OpenError,
     layout::{CLUSTER_BYTES_MAX, EXTENT_WORD, FORMAT, Geometry, HEADER_BYTES, MAGIC, STARS_MAX, WORD},
     memory::Memory,
@@ -53,7 +54,7 @@ mod word {
     pub(super) const PARTIAL_END: usize = 96;
     // The writer's own count, away from what readers look at.
     pub(super) const PLACED: usize = 96;
-    // The number of scans of the pins that may free a chunk, and the complement of the incarnation that counts them.
+    // The number of scans of the pins that may free a chunk, and the feature word of the incarnation that counts them.
     pub(super) const CHUNK_SCANS: usize = 104;
     pub(super) const CHUNK_SCANS_WRITER: usize = 105;
 }
@@ -214,8 +215,8 @@ impl Header<'_> {
 
     pub(crate) fn set_writer(self, incarnation: Incarnation, pid: u32, boot: [u64; 2]) {
         self.set(word::INCARNATION, incarnation.0);
-        self.set(word::TIMES, !incarnation.0);
-        self.set(word::CHUNK_SCANS_WRITER, !incarnation.0);
+        self.set(word::TIMES, feature_word(incarnation.0));
+        self.set(word::CHUNK_SCANS_WRITER, feature_word(incarnation.0));
         self.set(word::PID, u64::from(pid));
         self.set(word::BOOT, boot[0]);
         self.set(word::BOOT + 1, boot[1]);
@@ -242,7 +243,7 @@ impl Header<'_> {
 
     /// Returns whether the blocks have modification times. A server before 0.2.0 changes only one of these two words.
     pub(crate) fn has_times(self) -> bool {
-        self.get(word::TIMES) == !self.get(word::INCARNATION)
+        self.get(word::TIMES) == feature_word(self.get(word::INCARNATION))
     }
 
     /// Begins a new [`ChunkEpoch`]. The writer calls it after it has changed a chunk's slot, and before it scans the pins.
@@ -254,7 +255,7 @@ impl Header<'_> {
     pub(crate) fn chunk_epoch(self) -> Option<ChunkEpoch> {
         let scans = self.0.load(word::CHUNK_SCANS, Acquire);
         let incarnation = self.get(word::INCARNATION);
-        (self.get(word::CHUNK_SCANS_WRITER) == !incarnation).then_some(ChunkEpoch { incarnation, scans })
+        (self.get(word::CHUNK_SCANS_WRITER) == feature_word(incarnation)).then_some(ChunkEpoch { incarnation, scans })
     }
 
     pub(crate) fn pid(self) -> u64 {
@@ -302,7 +303,8 @@ impl Header<'_> {
     pub(crate) fn is_partial(self, star: StarId) -> bool {
         let (at, bit) = serving_bit(star);
         let load = |word| self.0.load_header(word, Acquire);
-        load(at - word::SERVING + word::PARTIAL) & bit != 0 && load(word::TIMES) == !load(word::INCARNATION)
+        load(at - word::SERVING + word::PARTIAL) & bit != 0
+            && load(word::TIMES) == feature_word(load(word::INCARNATION))
     }
 
     /// Values that are placed and not published: what a crash would leave to be dropped.
@@ -329,8 +331,8 @@ impl Header<'_> {
     pub(crate) fn set_serving(self, star: StarId, serving: bool, is_partial: bool) {
         let (at, bit) = serving_bit(star);
         let with_bit = |at, is_set| (at, if is_set { self.get(at) | bit } else { self.get(at) & !bit });
-        let words =
-            [with_bit(at, serving && !is_partial), with_bit(at - word::SERVING + word::PARTIAL, serving && is_partial)];
+        let [complete, partial] = serving_bits(serving, is_partial);
+        let words = [with_bit(at, complete), with_bit(at - word::SERVING + word::PARTIAL, partial)];
         if words.iter().any(|(at, new)| self.get(*at) != *new) {
             self.begin_change();
             words.into_iter().for_each(|(at, new)| self.set(at, new));

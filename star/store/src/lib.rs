@@ -13,6 +13,7 @@ mod alloc;
 mod block;
 mod checksum;
 mod chunk;
+mod compat;
 #[cfg(feature = "writer")]
 mod copy_on_write;
 mod descriptor;

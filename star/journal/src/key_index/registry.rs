@@ -11,8 +11,8 @@ use star_core::{StarId, planted::is_planted};
 
 use super::{FlushRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
 use crate::{
+    compat,
     directory::{Directory, Name},
-    disk_list::newer_format_header,
     shared::Shared,
 };
 
@@ -108,9 +108,8 @@ impl Registry {
         if let Some(base) = request.base.as_ref().filter(|base| !must_stay(base)) {
             return Ok(Arc::clone(base));
         }
-        // Older releases refuse a journal with this file. They would take the star for damaged.
         let marker = directory.create_new(Name::IndexMarker)?;
-        marker.write_all_at(&newer_format_header(), 0)?;
+        marker.write_all_at(&compat::index_marker(), 0)?;
         marker.sync_all()?;
         directory.publish(Name::IndexMarker)?;
         directory.sync()?;

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use star_core::{
     Key, Version,
-    object::Trailer,
     store::{Modified, StoredEncoding},
 };
 
-use crate::value_log::{FILE_NUMBER_MAX, Stored};
+use crate::{
+    compat,
+    value_log::{FILE_NUMBER_MAX, Stored},
+};
 
 const HEAD_BYTES: usize = 17;
 
@@ -58,15 +60,9 @@ impl<'a> Entry<'a> {
                 (&bytes[..], STORED)
             }
         };
-        // Release 0.1.2 ignores a time after a location, but would take one after a value for a part of that.
-        let plain_trailer;
-        let (encoding, trailer) = match self.encoding.plain() {
-            Some(plain) if flag == 0 && !self.trailer.is_empty() => {
-                plain_trailer = Trailer::for_plain(plain, value.len(), self.modified());
-                (StoredEncoding::Extended, &plain_trailer[..])
-            }
-            _ => (self.encoding, self.trailer),
-        };
+        let time = (flag == 0).then(|| compat::time_as_trailer(self.encoding, value.len(), self.trailer)).flatten();
+        let (encoding, trailer) =
+            time.as_ref().map_or((self.encoding, self.trailer), |time| (StoredEncoding::Extended, time.as_ref()));
         out.extend_from_slice(&self.version.0.to_le_bytes());
         out.push(encoding as u8 | flag);
         out.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
@@ -89,17 +85,14 @@ impl<'a> Entry<'a> {
 
     pub(crate) fn read(bytes: &mut &'a [u8]) -> Option<Self> {
         let (head, rest) = bytes.split_at_checked(HEAD_BYTES)?;
-        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-        let (key, rest) = rest.split_at_checked(length(9))?;
-        let (value, rest) = rest.split_at_checked(length(13))?;
+        let (key, rest) = rest.split_at_checked(length(head, 9))?;
+        let (value, rest) = rest.split_at_checked(length(head, 13))?;
         *bytes = rest;
         let (value, trailer) =
             value.split_at_checked(if head[8] & STORED == 0 { value.len() } else { Stored::BYTES })?;
         let encoding = StoredEncoding::of_byte(head[8]);
-        let plain =
-            (head[8] & !SCANNED == StoredEncoding::Extended as u8).then(|| Trailer::split_plain(value)).flatten();
-        let (value, encoding, trailer) =
-            plain.map_or((value, encoding, trailer), |(data, plain, time)| (data, plain.into(), time));
+        let plain = (head[8] & !SCANNED == StoredEncoding::Extended as u8).then(|| compat::split_time(value)).flatten();
+        let (value, encoding, trailer) = plain.unwrap_or((value, encoding, trailer));
         Some(Self {
             trailer,
             key: Key::new(str::from_utf8(key).ok()?),
@@ -110,14 +103,18 @@ impl<'a> Entry<'a> {
     }
 }
 
+#[inline]
+fn length(head: &[u8], at: usize) -> usize {
+    u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize
+}
+
 /// Counts the objects in a batch, and records in `ends` how long each value file must be. `None` if the batch is malformed.
 pub(super) fn count(mut rest: &[u8], ends: &mut BTreeMap<u32, u64>) -> Option<u64> {
     let mut count = 0;
     while !rest.is_empty() {
         let (head, behind) = rest.split_at_checked(HEAD_BYTES)?;
-        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-        let key_bytes = length(9);
-        let value_bytes = length(13);
+        let key_bytes = length(head, 9);
+        let value_bytes = length(head, 13);
         let value = behind.get(key_bytes..key_bytes + value_bytes)?;
         if head[8] & STORED != 0 {
             let stored =
@@ -136,8 +133,7 @@ pub(super) fn boundary_after(objects: &[u8], least: usize) -> usize {
     let mut end = 0;
     while end < least {
         let Some(head) = objects.get(end..end + HEAD_BYTES) else { return objects.len() };
-        let length = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])) as usize;
-        end += HEAD_BYTES + length(9) + length(13);
+        end += HEAD_BYTES + length(head, 9) + length(head, 13);
     }
     end.min(objects.len())
 }

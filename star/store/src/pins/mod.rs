@@ -26,6 +26,7 @@ pub(crate) use records::Records;
 pub(crate) use set::PinSet;
 
 use crate::{
+    compat::{feature_word, pin_record_count},
     layout::{Geometry, PIN_RECORD_WORDS, PIN_RECORDS, WORD},
     lock,
     words::{Claims, Words},
@@ -36,7 +37,7 @@ const RECORDS: usize = 0;
 /// Words of a record: who claimed it, for people; how many of its slots count as used; from here on the slots.
 const PID: usize = 0;
 const USED: usize = 1;
-/// The complement of the pid, if the reader asks a server before it streams an object that may be collected early.
+/// The [`feature_word`] of the pid, if the reader asks a server before it streams an object that may be collected early.
 const REPORTS_STREAMS: usize = 2;
 const SLOTS_AT: usize = 8;
 /// Pins that a record has room for.
@@ -91,10 +92,9 @@ impl PinTable {
     fn take_over(self, memory: &impl Words, record: usize, pid: u32) {
         self.clear(memory, record);
         memory.store(self.record(record) + USED, QUICK as u64, Relaxed);
-        memory.store(self.record(record) + REPORTS_STREAMS, !u64::from(pid), Relaxed);
+        memory.store(self.record(record) + REPORTS_STREAMS, feature_word(pid.into()), Relaxed);
         memory.store(self.record(record) + PID, u64::from(pid), Relaxed);
-        // One more than there are: writers of earlier versions ask for this once a look, and so see the next record, too.
-        memory.raise(self.first + RECORDS, record as u64 + 2);
+        memory.raise(self.first + RECORDS, pin_record_count(record));
     }
 
     /// Ends all pins of a record whose owner is gone. The caller has locked it.
@@ -169,7 +169,7 @@ impl PinTable {
         (1..records).map(|record| self.record(record)).any(|record| {
             let pid = memory.load(record + PID, Relaxed);
             pid != 0
-                && memory.load(record + REPORTS_STREAMS, Relaxed) != !pid
+                && memory.load(record + REPORTS_STREAMS, Relaxed) != feature_word(pid)
                 && lock::is_locked(file, record * WORD).unwrap_or(true)
         })
     }
