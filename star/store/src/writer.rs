@@ -56,6 +56,7 @@ pub struct MappedStore {
     cold: ColdKeys,
     /// Values that are only on disk. Ends before the journal does, which waits for what is written there.
     tiering: Tiering,
+    eviction_queues: EvictionQueues,
     /// The journal of the server, if it keeps one.
     journaling: Option<Journaling>,
     /// Until there is one: the value files that the snapshot and the log of each star reference.
@@ -160,6 +161,9 @@ mod gauges;
 mod giving;
 mod growth;
 mod journaling;
+mod key_eviction;
+mod key_flushes;
+mod key_lookups;
 mod keys;
 mod moving;
 mod mutate;
@@ -173,6 +177,11 @@ mod snapshots;
 mod space;
 mod store_impl;
 mod tiering;
+mod value_copies;
+mod value_eviction;
+mod value_maintenance;
+mod value_reads;
+mod value_repair;
 mod watching;
 
 use cold::ColdKeys;
@@ -183,3 +192,4 @@ use journaling::Journaling;
 use rebuild::Rebuild;
 pub use rooms::Sealed;
 use tiering::Tiering;
+use value_eviction::EvictionQueues;

@@ -2,14 +2,17 @@
 //!
 //! A star's objects are those of its index, overlaid with the keys that have changed since the last flush. A changed key stays in
 //! memory, or is known to have no object. So the index is right for every other key, and such a key may be evicted.
+//!
+//! [`ColdKeys`] owns the state and makes the decisions. It does not know the store: the files `key_*.rs` beside this one pass facts in,
+//! and move keys in and out of the mapped file.
 
-mod cache;
+pub(super) mod cache;
 mod changes;
-mod eviction;
+pub(super) mod eviction;
 mod expiry;
-mod flushes;
+pub(super) mod flushes;
 mod listing;
-mod lookups;
+pub(super) mod lookups;
 mod reclaim;
 
 use std::{
@@ -24,14 +27,13 @@ use std::{
 use compact_str::CompactString;
 use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
 
-pub(super) use self::flushes::SnapshotKind;
 use self::{
     cache::Cache,
     eviction::Hand,
     expiry::DueScan,
     reclaim::{ExtraFlush, Reclaim},
 };
-use super::{MappedStore, tiering::Walk};
+use super::tiering::walk::Walk;
 use crate::journal::{IndexReader, IndexTree, RemovedKeys, Totals};
 
 /// Changed keys, each with whether the index is known to lack it.
@@ -39,7 +41,9 @@ pub(super) type ChangedKeys = BTreeMap<CompactString, bool>;
 
 /// A store's part of the key index.
 #[derive(Default)]
-pub(super) struct ColdKeys {
+pub(crate) struct ColdKeys {
+    /// The number of stars in the cluster.
+    star_count: u16,
     /// Whether a star may get an index.
     is_enabled: Arc<AtomicBool>,
     /// The stars that have an index, or whose first flush is in flight.
@@ -53,11 +57,11 @@ pub(super) struct ColdKeys {
     /// The last turn of the log, and when that was first seen.
     last_turn: (u64, Time),
     /// Whether a snapshot is copying an object, and so records the location that it gives the value.
-    pub(super) is_copying: bool,
+    is_copying: bool,
     /// `None` during a replay.
     reader: Option<IndexReader>,
     cache: Cache,
-    hand: Hand,
+    pub(super) hand: Hand,
     reclaim: Reclaim,
     /// Since when the end of the flush in flight has been left unhandled for a repeated scan.
     end_held_since: Option<Time>,
@@ -129,6 +133,10 @@ impl StarIndex {
 }
 
 impl ColdKeys {
+    pub(super) fn new(star_count: u16) -> Self {
+        Self { star_count, ..Self::default() }
+    }
+
     /// Returns whether no star has an index, which is all that a store checks while its keys fit.
     #[inline]
     pub(super) fn is_unused(&self) -> bool {
@@ -189,49 +197,56 @@ impl ColdKeys {
     fn trees(&self) -> impl Iterator<Item = &Arc<IndexTree>> {
         self.stars.values().filter_map(|index| index.tree.as_ref())
     }
-}
 
-impl MappedStore {
-    /// Returns the flag that lets keys move to a key index when memory is short. It is off at first, and any thread may change it.
-    ///
-    /// A store with a journal uses an existing index in any case, until that star's keys fit into memory.
-    pub fn key_index_switch(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.cold.is_enabled)
+    /// Returns the flag that lets stars get an index.
+    pub(super) fn switch(&self) -> &Arc<AtomicBool> {
+        &self.is_enabled
     }
 
-    /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
-    /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
-    pub fn rejected_indexes(&self) -> BTreeSet<StarId> {
-        self.cold.rejected.borrow().clone()
+    pub(super) fn rejected(&self) -> BTreeSet<StarId> {
+        self.rejected.borrow().clone()
     }
 
-    pub(super) fn key_index_status(&self) -> KeyIndexStatus {
+    /// Returns whether a star has an index, or its first flush is in flight.
+    pub(super) fn is_tracked(&self, star: StarId) -> bool {
+        self.stars.contains_key(&star)
+    }
+
+    pub(super) fn has_cold_keys(&self, star: StarId) -> bool {
+        self.stars.get(&star).is_some_and(|index| index.cold_tree().is_some())
+    }
+
+    pub(super) fn damaged_since(&self, star: StarId) -> Option<Time> {
+        self.stars.get(&star)?.tree.as_ref()?.damaged_since()
+    }
+
+    pub(super) fn is_damaged(&self, star: StarId) -> bool {
+        self.damaged_since(star).is_some()
+    }
+
+    /// `lacks_space` returns whether the disk is too full for a star's flush.
+    pub(super) fn status(&self, resident_keys: u64, lacks_space: impl Fn(StarId) -> bool) -> KeyIndexStatus {
         let mut status = KeyIndexStatus::default();
-        status.is_enabled = self.cold.is_enabled.load(Relaxed);
-        status.resident_keys = self.objects;
-        status.cold_keys = self.cold.count();
-        status.bytes = self.cold.trees().map(|tree| tree.bytes()).sum();
-        status.stars = self.cold.trees().map(|tree| tree.star()).collect();
-        status.damaged_stars = self.cold.damaged_stars().collect();
-        status.blocking_reads = self.cold.blocking_reads.get();
-        status.compaction = Some(self.compaction_status());
+        status.is_enabled = self.is_enabled.load(Relaxed);
+        status.resident_keys = resident_keys;
+        status.cold_keys = self.count();
+        status.bytes = self.trees().map(|tree| tree.bytes()).sum();
+        status.stars = self.trees().map(|tree| tree.star()).collect();
+        status.damaged_stars = self.damaged_stars().collect();
+        status.blocking_reads = self.blocking_reads.get();
+        status.compaction = Some(self.compaction_status(lacks_space));
         status
     }
 
     fn star_of(&self, key: &Key) -> StarId {
-        key.star(self.geometry.stars)
+        key.star(self.star_count)
     }
 
     fn index_of(&self, key: &Key) -> Option<&StarIndex> {
-        self.cold.stars.get(&self.star_of(key))
+        self.stars.get(&self.star_of(key))
     }
 
     fn index_mut(&mut self, key: &Key) -> Option<&mut StarIndex> {
-        self.cold.stars.get_mut(&key.star(self.geometry.stars))
-    }
-
-    /// Returns whether a key's object is in the mapped file, with its value or as a stub.
-    pub(super) fn is_resident(&self, key: &Key) -> bool {
-        self.find(key).is_some_and(|(_, slot, block)| slot.has_object() || block.is_hidden())
+        self.stars.get_mut(&key.star(self.star_count))
     }
 }

@@ -66,7 +66,7 @@ impl MappedStore {
         if value_bytes >= LARGE_BYTES {
             self.arriving.start(block.at as u64);
         }
-        self.tiering.record_placed(value_bytes);
+        self.tiering.clock.record_placed(value_bytes);
         self.set_placed(self.placed + 1);
         Ok(block)
     }
@@ -137,7 +137,7 @@ impl MappedStore {
     }
 
     pub(super) fn give_back(&mut self, block: Block) {
-        if self.tiering.frees_later(block) {
+        if self.tiering.copies.frees_later(block) {
             return;
         }
         if let Some(room) = self.rooms.at(block.at) {

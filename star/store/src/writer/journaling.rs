@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
-    Clock, Key, StarId, Time, Version,
+    Key, StarId, Time, Version,
     store::{JournalUsage, Modified, NoSpace, Store, StoredEncoding},
 };
 
@@ -58,7 +58,7 @@ impl Journaling {
 impl MappedStore {
     /// Puts the objects of a journal's snapshots into this store, which is empty.
     pub fn restore(&mut self, journal: &Journal) -> Result<(), JournalError> {
-        self.attach_value_log(journal.values(), journal.options());
+        self.tiering.copies.attach(journal.values(), journal.options());
         while self.index.reserved().homes * KEYS_PER_BUCKET < journal.count() && self.grow_index() {}
         self.index.make_ready_for(&*self.memory, journal.count());
         let mut files = vec![BTreeSet::new(); self.keys.len()];
@@ -162,7 +162,7 @@ impl MappedStore {
         })?;
         self.suspended.iter().for_each(|star| engine.suspend_snapshots(*star));
         self.requested.iter().for_each(|star| engine.request_snapshot(*star));
-        self.start_background_io(engine.io_pool(), &options);
+        self.tiering.start(engine.io_pool(), &options, self.geometry.stars);
         self.cold.start_reads(engine.index_reader());
         let request_turn = Box::new(move || notify(Event::Kept));
         let is_idle = engine.is_incomplete();
@@ -227,12 +227,6 @@ impl MappedStore {
         records.clear();
     }
 
-    pub(super) fn write_checkpoint(&self, turn: u64, records: &[u8]) {
-        if let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) {
-            journaling.engine.checkpoint(turn, records);
-        }
-    }
-
     /// Makes the server end another turn soon, so that background work continues on an idle server.
     pub(super) fn request_turn(&self) {
         if let Some(journaling) = &self.journaling {
@@ -242,36 +236,19 @@ impl MappedStore {
 
     /// Returns whether the disk is nearly full, or close to that. Space is then reclaimed as early as possible.
     pub(super) fn is_disk_low(&self) -> bool {
-        self.journaling
-            .as_ref()
-            .is_some_and(|journaling| journaling.engine.is_low(self.tiering.least_free_bytes(), LOW_MARGIN_BYTES))
+        self.journaling.as_ref().is_some_and(|journaling| {
+            journaling.engine.is_low(self.tiering.copies.least_free_bytes(), LOW_MARGIN_BYTES)
+        })
     }
 
     /// Returns the journal's usage, with the state of the values.
     pub(super) fn usage_of_journal(&self) -> Option<JournalUsage> {
         let mut usage = self.journaling.as_ref()?.engine.usage();
-        let faults = &self.tiering.faults;
-        let scrubber = &self.tiering.scrubber;
-        usage.damaged_values = faults.damaged_count();
+        usage.damaged_values = self.tiering.faults.damaged_count();
         usage.damaged_files += self.cold.damaged_stars().count() as u64;
-        usage.repairs += faults.repairs;
-        usage.scrub_passes = usage.scrub_passes.min(scrubber.passes);
-        let age = scrubber.last_pass.filter(|_| usage.scrub_passes > 0).map(|end| Clock.now().since(end).as_secs());
-        usage.scrub_age_s = age.map_or(0, |age| age.max(usage.scrub_age_s));
+        usage.repairs += self.tiering.faults.repairs();
+        self.tiering.scrubber.report(&mut usage);
         Some(usage)
-    }
-
-    /// Returns the last turn that may be acknowledged.
-    pub(super) fn ackable_turn(&self) -> u64 {
-        self.journaling
-            .as_ref()
-            .map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
-    }
-
-    pub(super) fn settle(&self) {
-        if let Some(journaling) = &self.journaling {
-            journaling.engine.settle();
-        }
     }
 
     /// Selects what a restart recovers from: the journal if `relies`, and otherwise the store file.

@@ -64,7 +64,7 @@ impl MappedStore {
         let chunks = self.mapped_chunks(&pins);
         let mut held = pins.blocks;
         held.extend(chunks);
-        held.extend(self.rooms.blocks_at().chain(self.tiering.lent_blocks()));
+        held.extend(self.rooms.blocks_at().chain(self.tiering.copies.lent_blocks()));
         self.gather(bytes, &mut Work { left, held }, 0)
     }
 
@@ -144,7 +144,7 @@ impl MappedStore {
         self.memory.copy_within(block.at, at, bytes);
         let moved = Slot::new(*hash, at, slot.has_object(), slot.is_dirty());
         Index::replace(&*self.memory, *position, moved);
-        self.tiering.record_move(block.at, at);
+        self.tiering.copies.record_move(block.at, at);
         self.moved_bytes += bytes as u64;
         true
     }

@@ -98,7 +98,7 @@ impl MappedStore {
         if let Some(version) = self.before_change(key) {
             self.notify(key, version, None);
         }
-        self.after_removal(key);
+        self.cold.after_removal(key);
         let Some((position, slot, block)) = self.find(key) else {
             if dirty {
                 // By the order of calls the later write has marked the key already, so this is a key with a slot.

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, fmt, fs, io, path::Path, sync::Arc};
 
+use compact_str::CompactString;
 use star_core::{Key, StarId, object::Catalog, store::Store};
 
 use super::{
-    ColdKeys, Gauges, MappedStore,
+    ColdKeys, EvictionQueues, Gauges, MappedStore,
     growth::{AREA_BYTES_MIN, explain_shortage, first_buckets, geometry_for, geometry_instead_of, reserve_tables},
     tiering::Tiering,
 };
@@ -99,21 +100,43 @@ impl MappedStore {
         header.set_writer(options.incarnation, std::process::id(), boot);
         header.describe(geometry, &options.cluster);
         header.end_change();
-        let mut store = Self {
-            index: Index::empty(&memory, geometry, buckets),
-            allocator: Allocator::new(area_bytes),
+        let keys = vec![BTreeSet::new(); usize::from(geometry.stars)];
+        let objects = (Index::empty(&memory, geometry, buckets), Allocator::new(area_bytes), keys);
+        let held = (Limbo::new(geometry), Rooms::new(options.incarnation));
+        let mut store = Self::assemble(options, geometry, (file, memory), objects, held);
+        if is_sparse {
+            store
+                .start_growth(options.huge_pages)
+                .map_err(explain_shortage)
+                .map_err(failed("reserve space for", path))?;
+        }
+        Ok((store, place))
+    }
+
+    /// Creates the state around a mapped file, without a journal.
+    fn assemble(
+        options: &Options,
+        geometry: &Geometry,
+        (file, memory): (file::Locked, Arc<Memory>),
+        (index, allocator, keys): (Index, Allocator, Vec<BTreeSet<CompactString>>),
+        (limbo, rooms): (Limbo, Rooms),
+    ) -> Self {
+        Self {
+            index,
+            allocator,
             gauges: Gauges::default(),
             growth: None,
             key_heap_bytes: 0,
             marks: Allocator::new(geometry.marks_bytes),
-            keys: vec![BTreeSet::new(); usize::from(geometry.stars)],
-            limbo: Limbo::new(geometry),
-            rooms: Rooms::new(options.incarnation),
+            keys,
+            limbo,
+            rooms,
             journal: Journal::new(options.incarnation),
             catalogs: vec![Catalog::default(); geometry.stars.into()],
             arriving: Arriving::default(),
-            cold: ColdKeys::default(),
+            cold: ColdKeys::new(geometry.stars),
             tiering: Tiering::default(),
+            eviction_queues: EvictionQueues::default(),
             journaling: None,
             referenced_files: Vec::new(),
             suspended: BTreeSet::new(),
@@ -123,18 +146,11 @@ impl MappedStore {
             moved_bytes: 0,
             objects: 0,
             placed: 0,
-            path: path.to_path_buf(),
+            path: options.path.clone(),
             file,
             memory,
             geometry: *geometry,
-        };
-        if is_sparse {
-            store
-                .start_growth(options.huge_pages)
-                .map_err(explain_shortage)
-                .map_err(failed("reserve space for", path))?;
         }
-        Ok((store, place))
     }
 
     /// Opens the store that a server left, by a clean stop or a crash. All its published objects are there, checked;
@@ -211,35 +227,8 @@ impl MappedStore {
         super::chunks::reserve_mapped_chunks(&memory, &file, &geometry, &mut allocator, &mut limbo);
         header.end_change();
         pins::show_writer(&file, &geometry);
-        let mut store = Self {
-            index,
-            allocator,
-            gauges: Gauges::default(),
-            growth: None,
-            key_heap_bytes: 0,
-            marks: Allocator::new(geometry.marks_bytes),
-            keys,
-            limbo,
-            rooms,
-            journal: Journal::new(options.incarnation),
-            catalogs: vec![Catalog::default(); geometry.stars.into()],
-            arriving: Arriving::default(),
-            cold: ColdKeys::default(),
-            tiering: Tiering::default(),
-            journaling: None,
-            referenced_files: Vec::new(),
-            suspended: BTreeSet::new(),
-            requested: BTreeSet::new(),
-            rebuild: None,
-            reads: Arc::default(),
-            moved_bytes: 0,
-            objects: recovered.objects,
-            placed: 0,
-            path: path.to_path_buf(),
-            file,
-            memory,
-            geometry,
-        };
+        let mut store = Self::assemble(options, &geometry, (file, memory), (index, allocator, keys), (limbo, rooms));
+        store.objects = recovered.objects;
         if !is_reserved {
             store.start_growth(huge_pages).map_err(failed("reserve space for", path))?;
         }

@@ -121,12 +121,12 @@ impl MappedStore {
     /// Estimates the bytes of the objects that have no copy in the value log.
     fn unstored_object_bytes(&self) -> u64 {
         let placed_bytes = self.arriving_bytes() + self.rooms.bytes().0;
-        self.allocator.used_bytes().saturating_sub(self.tiering.stored_bytes() + placed_bytes)
+        self.allocator.used_bytes().saturating_sub(self.tiering.copies.stored_bytes() + placed_bytes)
     }
 
     /// Estimates the disk space that all objects need.
     pub(super) fn object_bytes(&self) -> u64 {
-        self.unstored_object_bytes() + self.tiering.live_total_bytes()
+        self.unstored_object_bytes() + self.tiering.copies.live_total_bytes()
     }
 
     #[inline]

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, ops::Bound, time::Duration};
 use compact_str::CompactString;
 use star_core::{Clock, Key, StarId, Time, collections::Set, store::Modified};
 
-use super::{MappedStore, cold::SnapshotKind, tiering::LOG_RESERVE_BYTES};
+use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order, tiering::copies::LOG_RESERVE_BYTES};
 use crate::journal::{Body, Engine, Entry, IndexChange, Piece, Record, Spot};
 
 /// The snapshot bytes to copy for each byte written to the log, so that the log does not outgrow the snapshots.
@@ -96,16 +96,17 @@ impl MappedStore {
         let for_memory = self.maintain_keys(now);
         let journaling = self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
         if journaling.snapshot.is_none() {
-            if self.has_flush_in_flight() {
+            if self.cold.has_flush_in_flight() {
                 return None;
             }
-            let wanted = for_memory
-                .or_else(|| journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.emptied_files()));
+            let wanted = for_memory.or_else(|| {
+                journaling.engine.wants_snapshot(self.allocator.used_bytes(), self.tiering.compaction.emptied_files())
+            });
             let star = wanted.or_else(|| self.is_disk_low().then(|| journaling.engine.oldest_snapshot())?)?;
             let missing_bytes = self.missing_snapshot_bytes(star);
             // Only snapshots free space, and without writes nothing else would shrink the ballast.
             if missing_bytes > 0 && journaling.engine.shrink_ballast(missing_bytes) {
-                self.tiering.measure_disk();
+                self.tiering.copies.measure_disk();
             }
             if missing_bytes == 0 && for_memory.is_some() && self.suspended.contains(&star) {
                 self.start_snapshot(star, None);
@@ -113,7 +114,7 @@ impl MappedStore {
             }
             return (missing_bytes == 0).then_some(star);
         }
-        if !journaling.engine.is_behind() && !self.tiering.is_behind() {
+        if !journaling.engine.is_behind() && !self.tiering.copies.is_behind() {
             self.copy_objects(now);
         }
         None
@@ -125,16 +126,13 @@ impl MappedStore {
         let margin = active.map_or(0, |snapshot| self.snapshot_margin(snapshot.star));
         let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) else { return };
         journaling.engine.reserve_for_values(self.tiering.unstored_bytes());
-        if self.tiering.snapshot_free_bytes() < margin && journaling.snapshot.take().is_some() {
+        if self.tiering.copies.snapshot_free_bytes() < margin && journaling.snapshot.take().is_some() {
             journaling.engine.add_to_snapshot(Piece::Abandoned);
         }
         self.requested.retain(|star| !journaling.engine.has_requested_snapshot(*star));
-        if !self.tiering.faults.are_snapshots_due(now) {
-            return;
-        }
         // A request would end a suspension, or prolong the wait for the server's own request.
         let is_free = |star: &StarId| !self.suspended.contains(star) && !self.requested.contains(star);
-        for star in self.tiering.faults.outdated_snapshots.extract_if(.., is_free) {
+        for star in self.tiering.faults.take_outdated_snapshots(now, is_free) {
             journaling.engine.request_snapshot(star);
         }
     }
@@ -149,12 +147,15 @@ impl MappedStore {
     fn snapshot_space(&self, star: StarId) -> u64 {
         let all_bytes = self.snapshot_bytes_estimate();
         let value_bytes = self.tiering.unstored_bytes() / u64::from(self.geometry.stars);
-        self.flush_space(star, all_bytes, value_bytes).unwrap_or(all_bytes + value_bytes)
+        self.cold
+            .flush_space(star, self.occupancy(), &self.keys, all_bytes, value_bytes)
+            .unwrap_or(all_bytes + value_bytes)
     }
 
     /// Returns how much more free space a star's snapshot needs to begin.
     pub(super) fn missing_snapshot_bytes(&self, star: StarId) -> u64 {
-        (self.snapshot_space(star) + 2 * self.snapshot_margin(star)).saturating_sub(self.tiering.snapshot_free_bytes())
+        (self.snapshot_space(star) + 2 * self.snapshot_margin(star))
+            .saturating_sub(self.tiering.copies.snapshot_free_bytes())
     }
 
     /// Returns the disk space that a snapshot leaves for deletes. A small snapshot may run on a disk that is all but full.
@@ -229,13 +230,13 @@ impl MappedStore {
     /// Returns the next keys that a snapshot must copy.
     fn next_keys(&self, snapshot: &ActiveSnapshot) -> Vec<CompactString> {
         let after = snapshot.after.as_deref();
-        match self.keys_of_flush(snapshot.star).filter(|_| snapshot.kind == SnapshotKind::Flush) {
+        match self.cold.keys_of_flush(snapshot.star).filter(|_| snapshot.kind == SnapshotKind::Flush) {
             Some(changed) => {
                 let later =
                     changed.range::<str, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
                 later.take(KEYS_PER_SCAN).map(|(key, _)| key.clone()).collect()
             }
-            None => self.resident_keys(snapshot.star, "", after).take(KEYS_PER_SCAN).map(Into::into).collect(),
+            None => keys_in_order(&self.keys, snapshot.star, "", after).take(KEYS_PER_SCAN).map(Into::into).collect(),
         }
     }
 
@@ -257,7 +258,7 @@ impl MappedStore {
             }
             let least = if is_urgent {
                 COPY_BYTES_MAX
-            } else if self.emptied_files().is_empty() {
+            } else if self.tiering.compaction.emptied_files().is_empty() {
                 1
             } else {
                 COPY_BYTES_MIN
@@ -295,7 +296,9 @@ impl MappedStore {
     /// Adds a key as it is now, if the snapshot is to have it. Returns the bytes that are written for it.
     fn copy_object(&mut self, key: &Key, snapshot: &mut ActiveSnapshot, is_scanned: bool) -> usize {
         let is_new = match snapshot.kind {
-            SnapshotKind::Flush => self.keys_of_flush(snapshot.star).and_then(|keys| keys.get(key.as_str())).copied(),
+            SnapshotKind::Flush => {
+                self.cold.keys_of_flush(snapshot.star).and_then(|keys| keys.get(key.as_str())).copied()
+            }
             _ => Some(true),
         };
         let Some(is_new) = is_new else { return 0 };
@@ -303,19 +306,19 @@ impl MappedStore {
         let Some((.., block)) = found.filter(|(_, slot, block)| slot.has_object() || block.is_hidden()) else {
             if found.is_some() && snapshot.kind == SnapshotKind::Flush {
                 // A write to the key is in flight.
-                self.record_absent(key);
+                self.cold.record_absent(key);
             }
             return if is_new { 0 } else { snapshot.add_change(key, None, is_new, is_scanned) };
         };
         let encoding = block.told_encoding();
         let (version, modified) = block.written(&self.memory);
-        self.cold.is_copying = true;
+        self.cold.set_copying(true);
         let (stored, value_bytes) = match (block.is_evicted(), self.is_evictable(block)) {
             (true, _) => (Some(self.location_of(block)), 0),
             (_, true) => (self.store_value(block), block.shape.value_bytes()),
             _ => (None, 0),
         };
-        self.cold.is_copying = false;
+        self.cold.set_copying(false);
         if let Some(stored) = stored {
             snapshot.values.insert(stored.spot.file);
             // The snapshot waits until its last value is written, which a value of a missing file never is.

@@ -10,7 +10,7 @@ use star_core::{
     storage::StorageStatus,
     store::{
         self, Entry, Hint, JournalUsage, KeyIndex, Modified, NoSpace, Place, ReadersUsage, Store, StoredEncoding,
-        Summary, Usage, ValueFault, ValueRef,
+        Summary, Usage, ValueFault, ValueFiles, ValueRef,
     },
 };
 
@@ -137,20 +137,20 @@ impl Store for MappedStore {
     }
 
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
-        let cold = || self.cold_record(key).map(Record::version);
+        let cold = || self.cold.cold_record(key).map(Record::version);
         let Some((_, slot, block)) = self.find(key) else { return (cold(), false) };
         (self.version_at(slot, block).or_else(cold), is_dirty(slot, block))
     }
 
     fn look_for(&self, key: &Key) -> (Option<Version>, Hint) {
-        let cold = || self.cold_record(key).map(Record::version);
+        let cold = || self.cold.cold_record(key).map(Record::version);
         let Some((position, slot, block)) = self.find(key) else { return (cold(), Hint::default()) };
         (self.version_at(slot, block).or_else(cold), self.index.hint(position))
     }
 
     fn summary(&self, key: &Key) -> Option<Summary> {
         let resident = self.find(key).and_then(|(_, slot, block)| self.summary_of(key, slot, block));
-        resident.or_else(|| self.cold_record(key).map(Record::summary))
+        resident.or_else(|| self.cold.cold_record(key).map(Record::summary))
     }
 
     fn free_bytes(&self) -> u64 {
@@ -213,7 +213,7 @@ impl Store for MappedStore {
     }
 
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
-        self.list_keys(star, prefix, after, visit);
+        self.cold.list_keys(&self.keys, star, prefix, after, visit);
     }
 
     fn set_lease(&mut self, until: Time) {
@@ -234,7 +234,8 @@ impl Store for MappedStore {
     }
 
     fn note(&mut self, star: StarId, note: &Note) {
-        self.write_progress_record(star, note);
+        let has_hidden = self.tiering.has_hidden();
+        self.tiering.complete_stars.write(Notes::new(&self.memory, &self.geometry), star, note, has_hidden);
     }
 
     fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
@@ -250,7 +251,7 @@ impl Store for MappedStore {
     }
 
     fn noted(&self, star: StarId) -> Option<Note> {
-        self.read_progress_record(star)
+        self.tiering.complete_stars.read(Notes::new(&self.memory, &self.geometry), star)
     }
 
     fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {
@@ -270,19 +271,22 @@ impl Store for MappedStore {
     }
 
     fn placed_reference(&self, place: Place) -> Option<ValueRef> {
-        self.reference_in(self.block_of(place))
+        let block = self.block_of(place);
+        block.is_evicted().then(|| self.location_of(block).to_reference(self.trailer_at(block)))
     }
 
     fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
-        self.read_now(key, encoding, value)
+        self.tiering.copies.files().ok_or(ValueFault::Damaged)?.read_value(key, encoding, value)
     }
 
     fn synced_journal(&self) -> u64 {
-        self.ackable_turn()
+        self.journaling
+            .as_ref()
+            .map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
     }
 
     fn settle_journal(&mut self) {
-        self.settle();
+        self.journaling.iter().for_each(|journaling| journaling.engine.settle());
     }
 
     fn journal_usage(&self) -> Option<JournalUsage> {
@@ -323,7 +327,9 @@ impl Store for MappedStore {
     }
 
     fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
-        self.write_checkpoint(number, records);
+        if let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) {
+            journaling.engine.checkpoint(number, records);
+        }
     }
 
     fn suspend_snapshots(&mut self, star: StarId) {
@@ -343,7 +349,7 @@ impl Store for MappedStore {
     }
 
     fn is_searching_for(&self, key: &Key) -> bool {
-        self.awaits_search(key)
+        self.tiering.search.contains(key) && self.tiering.faults.is_damaged(key)
     }
 
     fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
@@ -365,7 +371,7 @@ impl Store for MappedStore {
     }
 
     fn accepts_repairs(&self) -> bool {
-        !self.tiering.is_behind() && !self.awaits_flush()
+        !self.tiering.copies.is_behind() && !self.awaits_flush()
     }
 
     fn storage(&self) -> Option<StorageStatus> {
@@ -395,12 +401,12 @@ impl Store for MappedStore {
     }
 
     fn reclaim_space(&mut self) {
-        self.compact_thoroughly();
+        self.tiering.compaction.make_thorough();
     }
 
     fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {
         let resident = self.find(key).filter(|(_, slot, block)| self.version_at(*slot, *block).is_some());
-        resident.map(|(.., block)| self.header_at(block)).or_else(|| self.cold_record(key).map(Record::header))
+        resident.map(|(.., block)| self.header_at(block)).or_else(|| self.cold.cold_record(key).map(Record::header))
     }
 
     #[inline]

@@ -2,118 +2,92 @@
 //!
 //! Eviction uses a two-handed CLOCK. The front hand hides a value from readers of the mapped file, so the next read reaches the server
 //! and marks the value as used. The back hand evicts values that are still hidden. A *stub* replaces each, and holds its disk location.
+//!
+//! The types here own the state and make the decisions. None of them knows the store: the files `value_*.rs` beside this one pass facts
+//! in, and change blocks and slots.
+
+mod census;
+pub(super) mod clock;
+mod cold_values;
+pub(super) mod compaction;
+mod complete_flags;
+pub(super) mod copies;
+pub(super) mod damaged_values;
+mod fetch_cache;
+mod file_table;
+pub(super) mod in_flight;
+mod probation;
+mod ranges;
+mod scrub;
+mod search;
+pub(super) mod verification;
+pub(super) mod walk;
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
     time::Duration,
 };
 
 use star_core::{
-    Clock, Key, StarId, Time,
-    collections::Map,
+    Clock, Key, Time,
     memory::{Budget, Consumer},
-    store::{Object, Summary},
 };
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::MappedStore;
+use self::{
+    clock::ClockHands,
+    compaction::Compaction,
+    complete_flags::CompleteStars,
+    copies::Copies,
+    damaged_values::Faults,
+    fetch_cache::FetchCache,
+    in_flight::{InFlight, Purpose},
+    probation::Probation,
+    ranges::Ranges,
+    scrub::Scrubber,
+    search::Search,
+    verification::Verification,
+    walk::{Reach, Step, Walk},
+};
+use super::{cold::ColdKeys, keys::SortedKeys};
 use crate::{
+    alloc::Allocator,
     block::Block,
-    index::{Index, Position, Slot},
-    journal::pause::PausePoints,
-    journal::{IoPool, Job, JournalOptions, Stored, Stripes, ValueLog},
+    journal::{
+        IoPool, JournalOptions, ValueRead,
+        pause::{PausePoints, Point},
+    },
 };
-
-mod append;
-mod census;
-mod cold_values;
-mod compaction;
-mod complete_flags;
-mod damaged_values;
-mod eviction;
-mod fetch;
-mod fetch_cache;
-mod file_table;
-mod in_flight;
-mod loans;
-mod probation;
-mod ranges;
-mod references;
-mod replaced;
-mod scrub;
-mod search;
-mod stubs;
-mod verification;
-mod walk;
-
-pub(super) use append::LOG_RESERVE_BYTES;
-use compaction::Compaction;
-use damaged_values::Faults;
-use fetch_cache::FetchCache;
-use file_table::FileTable;
-use in_flight::{InFlight, Purpose};
-use loans::Loan;
-use probation::Probation;
-use ranges::Ranges;
-use replaced::ReplacedRun;
-use scrub::Scrubber;
-use search::Search;
-use verification::Verification;
-pub(super) use walk::{Reach, Step, Walk};
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);
+
+/// The number of keys that one step of the warm-up after a start visits.
+pub(super) const WARM_UP_KEYS: usize = 64;
+
+/// The warm-up starts a read only while fewer bytes are in flight, because each read has a buffer on the heap.
+const WARM_UP_BYTES: u64 = 16 << 20;
 
 /// Returns the most bytes of long reads in flight, and again of the cache. Short reads get a quarter of that, and the digests of blocks half.
 fn disk_read_bytes_max() -> usize {
     (Budget::current().share(Consumer::DiskReads) as usize * 4 / 11).min(64 << 20)
 }
 
-/// The store's access to the value log.
-#[derive(Default)]
-enum Disk {
-    /// There is no value log: all values are in memory.
-    #[default]
-    None,
-    /// Synchronous writes, during a replay.
-    Files(Arc<ValueLog>),
-    /// Background reads and writes, while the server runs.
-    IoPool(IoPool),
-}
-
-impl Disk {
-    fn files(&self) -> Option<&ValueLog> {
-        match self {
-            Self::None => None,
-            Self::Files(files) => Some(files),
-            Self::IoPool(io_pool) => Some(io_pool.files()),
-        }
-    }
-}
-
-/// The state of eviction and of the value log.
+/// The state of eviction and of the value log. Each visible field is a part that keeps its own state private.
 #[derive(Default)]
 pub(super) struct Tiering {
-    disk: Disk,
-    stripes: Stripes,
-    /// The disk copies of values that are also in memory, by block offset.
-    stored: Map<usize, Stored>,
-    /// The blocks that the I/O thread writes from, oldest first.
-    loans: VecDeque<Loan>,
-    file_table: FileTable,
-    /// This journal's share of the free space for values at the last review, less what was submitted since.
-    disk_free_bytes: u64,
-    /// Its share of the log's disk at the last review, if values go to other disks.
-    log_free_bytes: Option<u64>,
-    compaction: Compaction,
+    pub(super) copies: Copies,
+    pub(super) clock: ClockHands,
+    pub(super) probation: Probation,
+    pub(super) compaction: Compaction,
     pub(super) scrubber: Scrubber,
     pub(super) verification: Verification,
     pub(super) faults: Faults,
-    search: Search,
-    /// Keys that became readable since the server last asked for fetched keys.
-    repaired: Vec<Key>,
+    pub(super) search: Search,
+    /// Values that were fetched from disk, but not loaded into the store.
+    pub(super) fetch_cache: FetchCache,
+    pub(super) in_flight: RefCell<InFlight>,
+    pub(super) ranges: Ranges,
+    pub(super) complete_stars: CompleteStars,
     /// The number of objects that are hidden from readers of the mapped file: eviction candidates and evicted objects. Each key
     /// index counts as one more.
     hidden: Cell<u64>,
@@ -121,73 +95,42 @@ pub(super) struct Tiering {
     /// Bytes of blocks whose values are large enough to be evicted.
     large_bytes: u64,
     /// Bytes of all other objects' blocks, including stubs. Only a key index frees them.
-    pub(super) key_bytes: u64,
-    /// Bytes of the blocks in `stored`.
-    stored_bytes: u64,
-    /// Bytes placed since the clock hands last moved.
-    placed_bytes: usize,
-    /// The number of pages that each clock hand has passed.
-    front_hand: u64,
-    back_hand: u64,
-    /// The pages that allocations have swept since the last review, less those that evictions have paid for.
-    sweep_debt: u64,
-    /// The keys whose stubs may be in the space for dirty marks, because the area was full.
-    displaced_stubs: Vec<Key>,
-    /// Values that were fetched from disk, but not loaded into the store.
-    fetch_cache: FetchCache,
-    in_flight: RefCell<InFlight>,
-    ranges: Ranges,
-    probation: Probation,
-    replaced: VecDeque<ReplacedRun>,
+    key_bytes: u64,
     next_review: Time,
     /// The progress of reloading evicted values after a start.
     warming: Option<Walk>,
     pause_points: PausePoints,
-    /// The stars that the server has recorded as complete.
-    complete_stars: BTreeSet<StarId>,
 }
 
 impl Tiering {
-    /// Counts a record of the value log as live.
-    fn add_live(&mut self, stored: Stored, key_bytes: usize) {
-        self.file_table.add_live(stored.spot.file, stored.record_bytes(key_bytes) as u64);
+    /// Hands reads and writes of the value log to the I/O threads, and starts the background work.
+    pub(super) fn start(&mut self, io_pool: IoPool, options: &JournalOptions, stars: u16) {
+        self.compaction.configure(options);
+        self.pause_points = PausePoints::of(&options.directory);
+        let position = io_pool.scrub_position().map(|key| Walk::after(&key, stars));
+        self.copies.start(io_pool, options);
+        self.scrubber = Scrubber::new(Clock.now(), options, position.unwrap_or_default());
+        self.warming = self.has_evicted().then(Walk::default);
     }
 
-    /// Counts a record of the value log as garbage.
-    fn remove_live(&mut self, stored: Stored, key_bytes: usize) {
-        self.file_table.remove_live(stored.spot.file, stored.record_bytes(key_bytes) as u64);
-    }
-
-    fn live_bytes_of(&self, file: u32) -> u64 {
-        self.file_table.live_bytes_of(file)
-    }
-
-    /// Records the disk copy of a value in memory.
-    fn add_copy(&mut self, block: Block, stored: Stored) {
-        self.stored.insert(block.at, stored);
-        self.stored_bytes += block.shape.total() as u64;
-    }
-
-    fn take_copy(&mut self, block: Block) -> Option<Stored> {
-        let stored = self.stored.remove(&block.at)?;
-        self.stored_bytes -= block.shape.total() as u64;
-        Some(stored)
+    /// Returns whether it is time for a review, and if so does the part that needs no store.
+    #[inline]
+    pub(super) fn begin_review(&mut self, now: Time) -> bool {
+        let is_due = now >= self.next_review;
+        if is_due {
+            self.next_review = now + REVIEW_EVERY;
+            self.clock.clear_debt();
+            self.faults.expire(now);
+            self.fetch_cache.review();
+            self.copies.measure_disk();
+        }
+        is_due
     }
 
     /// Returns the bytes of large values that only the write-ahead log has on disk.
     /// Snapshots must write them before the log can get shorter.
     pub(super) fn unstored_bytes(&self) -> u64 {
-        self.large_bytes.saturating_sub(self.stored_bytes)
-    }
-
-    /// Returns the bytes of blocks in memory whose values have a copy in the value log.
-    pub(super) fn stored_bytes(&self) -> u64 {
-        self.stored_bytes
-    }
-
-    /// Returns the bytes of all live records in the value log.
-    pub(super) fn live_total_bytes(&self) -> u64 {
-        self.file_table.live_bytes()
+        self.large_bytes.saturating_sub(self.copies.stored_bytes())
     }
 
     /// Returns the bytes of blocks whose values a snapshot references instead of containing them.
@@ -195,60 +138,8 @@ impl Tiering {
         self.large_bytes
     }
 
-    fn has_disk_space(&self, bytes: usize) -> bool {
-        self.disk_free_bytes >= LOG_RESERVE_BYTES + bytes as u64
-    }
-
-    pub(super) fn measure_disk(&mut self) {
-        self.disk_free_bytes = match &self.disk {
-            Disk::None => 0,
-            Disk::Files(files) => files.available_bytes(),
-            Disk::IoPool(io_pool) => io_pool.available_bytes(),
-        };
-        if let Disk::IoPool(io_pool) = &self.disk {
-            self.log_free_bytes = io_pool.available_log_bytes();
-            self.stripes.measure(io_pool.files());
-        }
-    }
-
-    /// Returns this journal's share of the free space for snapshots.
-    pub(super) fn snapshot_free_bytes(&self) -> u64 {
-        self.log_free_bytes.unwrap_or(self.disk_free_bytes)
-    }
-
-    /// Returns the free space for values or for snapshots, whichever is less.
-    pub(super) fn least_free_bytes(&self) -> u64 {
-        self.disk_free_bytes.min(self.snapshot_free_bytes())
-    }
-
-    fn files(&self) -> Option<&ValueLog> {
-        self.disk.files()
-    }
-
-    /// Returns whether too many value writes are queued for the disk.
-    pub(super) fn is_behind(&self) -> bool {
-        matches!(&self.disk, Disk::IoPool(io_pool) if io_pool.is_behind())
-    }
-
-    fn submit(&self, job: Job) -> bool {
-        match (&self.disk, job) {
-            (Disk::IoPool(io_pool), job) => io_pool.submit(job),
-            (Disk::Files(files), Job::Write(spot, record)) => return files.write(spot, &record).is_ok(),
-            _ => return false,
-        }
-        true
-    }
-
-    /// Records that a block has moved to another offset.
-    pub(super) fn record_move(&mut self, from: usize, to: usize) {
-        if let Some(stored) = self.stored.remove(&from) {
-            self.stored.insert(to, stored);
-        }
-    }
-
-    /// Counts newly placed bytes, which set the pace of eviction.
-    pub(super) fn record_placed(&mut self, bytes: usize) {
-        self.placed_bytes += bytes;
+    pub(super) fn key_bytes(&self) -> u64 {
+        self.key_bytes
     }
 
     /// Returns the bytes that reads from disk take on the heap.
@@ -263,189 +154,70 @@ impl Tiering {
     pub(super) fn has_evicted(&self) -> bool {
         self.evicted > 0
     }
-}
 
-impl MappedStore {
-    /// Counts a newly published block as evictable, if its value is large enough.
+    /// Counts an object's block. `is_large`: its value can be evicted.
     #[inline]
-    pub(super) fn count_published(&mut self, block: Block) {
-        if self.is_evictable(block) {
-            self.tiering.large_bytes += block.shape.total() as u64;
-        } else {
-            self.tiering.key_bytes += block.shape.total() as u64;
-        }
+    pub(super) fn count_block(&mut self, block: Block, is_large: bool) {
+        *(if is_large { &mut self.large_bytes } else { &mut self.key_bytes }) += block.shape.total() as u64;
     }
 
-    /// Uses the value log during a replay, on this thread.
-    pub(super) fn attach_value_log(&mut self, files: &Arc<ValueLog>, options: &JournalOptions) {
-        self.tiering.stripes = Stripes::new(files, options.segment_bytes);
-        self.tiering.disk = Disk::Files(Arc::clone(files));
-        self.tiering.measure_disk();
+    #[inline]
+    pub(super) fn uncount_block(&mut self, block: Block, is_large: bool) {
+        let bytes = if is_large { &mut self.large_bytes } else { &mut self.key_bytes };
+        *bytes = bytes.saturating_sub(block.shape.total() as u64);
     }
 
-    /// Hands reads and writes of the value log to the I/O threads, and starts the background work.
-    pub(super) fn start_background_io(&mut self, io_pool: IoPool, options: &JournalOptions) {
-        let tiering = &mut self.tiering;
-        tiering.stripes = Stripes::new(io_pool.files(), options.segment_bytes);
-        tiering.compaction.configure(options);
-        tiering.pause_points = PausePoints::of(&options.directory);
-        // The lengths include all changes so far.
-        io_pool.files().take_changed();
-        for (file, length) in io_pool.files().lengths() {
-            tiering.file_table.set_length(file, Some(length));
-        }
-        let position = io_pool.scrub_position().map(|key| Walk::after(&key, self.geometry.stars));
-        tiering.scrubber = Scrubber::new(Clock.now(), options, position.unwrap_or_default());
-        tiering.disk = Disk::IoPool(io_pool);
-        tiering.measure_disk();
-        tiering.warming = tiering.has_evicted().then(Walk::default);
+    pub(super) fn set_block_bytes(&mut self, large_bytes: u64, key_bytes: u64) {
+        self.large_bytes = large_bytes;
+        self.key_bytes = key_bytes;
     }
 
-    /// Does the background work of one turn. Returns whether it was time for a review.
-    pub(super) fn maintain_values(&mut self, now: Time) -> bool {
-        self.end_loans();
-        self.handle_lost_files();
-        if !self.tiering.replaced.is_empty() {
-            self.evict_replaced();
-        }
-        self.evict_if_low();
-        self.warm_up();
-        self.compact();
-        self.scrub(now);
-        self.continue_census();
-        self.continue_marking();
-        self.continue_verification(now);
-        let is_due = now >= self.tiering.next_review;
-        if is_due {
-            self.tiering.next_review = now + REVIEW_EVERY;
-            self.tiering.sweep_debt = 0;
-            self.tiering.faults.expire(now);
-            self.tiering.fetch_cache.review();
-            self.tiering.measure_disk();
-            self.search_values();
-            if !self.tiering.search.is_pending() {
-                self.review_files(now);
-            }
-        }
-        is_due
+    pub(super) fn count_stub(&mut self, stub: Block) {
+        self.evicted += 1;
+        self.count_block(stub, false);
     }
 
-    /// Makes compaction leave little garbage, even if the server is busy.
-    pub(super) fn compact_thoroughly(&mut self) {
-        self.tiering.compaction.is_thorough = true;
+    pub(super) fn uncount_stub(&mut self, stub: Block) {
+        self.evicted -= 1;
+        self.uncount_block(stub, false);
     }
 
-    /// Recounts the bytes of a store that was reopened instead of rebuilt.
-    pub(super) fn count_block_bytes(&mut self) {
-        let (mut large_bytes, mut key_bytes) = (0, 0);
-        for (_, slot, block) in self.keys.iter().flatten().filter_map(|key| self.find(&Key::new(key.as_str()))) {
-            let sum = if slot.has_object() && self.is_evictable(block) { &mut large_bytes } else { &mut key_bytes };
-            *sum += block.shape.total() as u64;
-        }
-        self.tiering.large_bytes = large_bytes;
-        self.tiering.key_bytes = key_bytes;
+    pub(super) fn count_hidden(&self) {
+        self.hidden.update(|hidden| hidden + 1);
     }
 
-    /// Returns whether values may be evicted. They may not while a restart would recover from the store file instead of the journal.
-    pub(super) fn can_evict(&self) -> bool {
-        match self.tiering.disk {
-            Disk::None => false,
-            Disk::Files(_) => true,
-            Disk::IoPool(_) => self.recovers_from_journal(),
-        }
+    pub(super) fn uncount_hidden(&self) {
+        self.hidden.update(|hidden| hidden - 1);
     }
 
-    /// Returns the bytes that eviction could free.
-    pub(super) fn evictable_bytes(&self) -> u64 {
-        if self.can_evict() { self.tiering.large_bytes } else { 0 }
+    pub(super) fn is_compaction_paused(&self) -> bool {
+        self.pause_points.is_paused(Point::ValueCompaction)
     }
 
-    /// Counts one more object that readers of the mapped file do not see.
-    pub(super) fn count_hidden(&mut self) {
-        if !self.tiering.has_hidden() {
-            self.set_complete_flags(false);
-        }
-        self.tiering.hidden.update(|hidden| hidden + 1);
+    /// Starts to read a value or a range of it, unless the key is being read already.
+    pub(super) fn start_read(&self, read: ValueRead, purpose: Purpose) {
+        let Some(io_pool) = self.copies.io_pool() else { return };
+        let mut in_flight = self.in_flight.borrow_mut();
+        in_flight.add(read, purpose);
+        in_flight.submit(io_pool);
     }
 
-    /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
-    ///
-    /// A client's read also unhides an eviction candidate. This implements [`star_core::store::Store::missing_bytes`].
-    pub(super) fn fetch_if_evicted(&self, key: &Key, by_client: bool) -> usize {
-        if !self.tiering.has_hidden() {
+    /// Returns how many more bytes the warm-up after a start may read now. It keeps a quarter of the store free.
+    #[inline]
+    pub(super) fn warm_up_bytes(&mut self, allocator: &Allocator) -> u64 {
+        let reads = self.in_flight.get_mut();
+        if self.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2 || self.pause_points.is_paused(Point::WarmUp) {
             return 0;
         }
-        let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
-        let Some((position, _, block)) = found else { return self.missing_cold_bytes(key) };
-        if !block.is_hidden() {
-            return 0;
-        }
-        if !block.is_evicted() {
-            if by_client {
-                self.unhide(position, block);
-            }
-            return 0;
-        }
-        let stored = self.location_of(block);
-        let version = block.version(&self.memory);
-        if self.tiering.faults.of(key).is_none() {
-            if self.tiering.fetch_cache.get(key, version).is_some() {
-                if by_client {
-                    self.load_from_cache_later(key, version);
-                }
-                return 0;
-            }
-            self.read_value(key, block, stored, if by_client { Purpose::Client } else { Purpose::Server });
-        }
-        (stored.value_bytes as usize).max(1)
+        let spare_bytes = allocator.free_bytes().saturating_sub(allocator.limit_bytes() / 4);
+        spare_bytes.min(WARM_UP_BYTES).saturating_sub(reads.wanted_bytes())
     }
 
-    /// Makes an eviction candidate visible again, so that the back hand skips it.
-    fn unhide(&self, position: Position, block: Block) {
-        let hash = xxh3_64(self.key_of(block));
-        block.mark(&self.memory, 0);
-        Index::replace(&*self.memory, position, Slot::new(hash, block.at, true, block.is_changing()));
-        self.tiering.hidden.update(|hidden| hidden - 1);
-    }
-
-    /// Returns an object that is hidden from readers of the mapped file. An evicted value must have been fetched.
-    pub(super) fn hidden_object(&self, key: &Key, block: Block) -> Object<'_> {
-        let version = block.version(&self.memory);
-        let value = if block.is_evicted() {
-            self.tiering
-                .fetch_cache
-                .get(key, version)
-                .expect("a value is used only after it was fetched: see `missing_bytes`")
-        } else {
-            self.value_of(block)
-        };
-        Object { value, encoding: block.told_encoding(), version }
-    }
-
-    pub(super) fn summary_of(&self, key: &Key, slot: Slot, block: Block) -> Option<Summary> {
-        if block.is_evicted() {
-            let Stored { value_bytes, digest, .. } = self.location_of(block);
-            return Some(Summary { version: block.version(&self.memory), value_bytes: value_bytes as usize, digest });
-        }
-        let object = self.object_at(key, slot, block)?;
-        Some(Summary { version: object.version, value_bytes: object.value.len(), digest: object.digest() })
-    }
-
-    /// Updates the accounting for an object that is being replaced or removed.
-    pub(super) fn forget_value(&mut self, key: &Key, block: Block) {
-        self.remove_from_catalog(key, block);
-        if block.is_evicted() {
-            self.tiering.evicted -= 1;
-            self.tiering.uncount_key(block);
-            self.tiering.forget_evicted(key, self.location_of(block));
-        } else if self.is_evictable(block) {
-            self.tiering.large_bytes = self.tiering.large_bytes.saturating_sub(block.shape.total() as u64);
-            self.forget_copy(block);
-        } else {
-            self.tiering.uncount_key(block);
-        }
-        if block.is_hidden() {
-            self.tiering.hidden.update(|hidden| hidden - 1);
-        }
+    /// Returns the next key of the warm-up, which ends after the last one.
+    pub(super) fn next_to_warm_up(&mut self, keys: &SortedKeys, cold: &ColdKeys) -> Option<Key> {
+        let mut walk = self.warming.take()?;
+        let Step::Resident(key) = walk.next(keys, cold, Reach::Resident) else { return None };
+        self.warming = Some(walk);
+        Some(key)
     }
 }

@@ -26,10 +26,10 @@ fn bytes_max() -> usize {
 
 /// The index is unreadable there.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unreadable;
+pub(crate) struct Unreadable;
 
 /// What an index has of one key.
-pub(super) type Lookup<R> = Result<Option<R>, Unreadable>;
+pub(crate) type Lookup<R> = Result<Option<R>, Unreadable>;
 
 type StarIntervals = (StarId, Vec<Arc<Interval>>);
 

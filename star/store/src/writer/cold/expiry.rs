@@ -1,14 +1,18 @@
-//! Loads the cold keys whose objects are due, so that the leader finds them in the catalog.
+//! Reads the cold keys whose objects are due, so that the leader finds them in the catalog.
 
 use std::{sync::Arc, time::Duration};
 
-use star_core::{Clock, Key, StarId, Time, object::Trailer, store::Header};
-
-use super::eviction::THROTTLED_FROM;
-use crate::{
-    journal::{IndexJob, Record},
-    writer::MappedStore,
+use star_core::{
+    Clock, StarId, Time,
+    object::{Catalog, Trailer},
+    store::Header,
 };
+
+use super::{
+    ColdKeys,
+    eviction::{Occupancy, THROTTLED_FROM},
+};
+use crate::journal::IndexJob;
 
 /// The pause after a read that has found nothing.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -38,32 +42,28 @@ impl DueScan {
     }
 }
 
-impl MappedStore {
-    pub(super) fn read_due_keys(&mut self, now: Time) {
-        let has_space = self.key_load() < THROTTLED_FROM;
-        let Some(reader) = self.cold.reader.as_ref().filter(|_| has_space) else { return };
-        for (star, index) in self.cold.stars.iter_mut().filter(|(_, index)| index.cold.deadlines > 0) {
+impl ColdKeys {
+    pub(crate) fn read_due_keys(&mut self, now: Time, occupancy: Occupancy, catalogs: &[Catalog]) {
+        let has_space = occupancy.load() < THROTTLED_FROM;
+        let Some(reader) = self.reader.as_ref().filter(|_| has_space) else { return };
+        for (star, index) in self.stars.iter_mut().filter(|(_, index)| index.cold.deadlines > 0) {
             let due = &mut index.due;
             let Some(tree) = index.tree.as_ref().filter(|_| !due.is_in_flight && now >= due.next_read) else {
                 continue;
             };
             let now_ms = Clock.unix_ms();
-            if self.catalogs[usize::from(star.0)].due(now_ms).nth(DUE_KEYS_MAX).is_some() {
+            if catalogs[usize::from(star.0)].due(now_ms).nth(DUE_KEYS_MAX).is_some() {
                 due.next_read = now + PAUSE / 50;
                 continue;
             }
             due.is_in_flight = true;
-            reader.submit(self.cold.generation, IndexJob::Due(Arc::clone(tree), due.position.clone(), now_ms));
+            reader.submit(self.generation, IndexJob::Due(Arc::clone(tree), due.position.clone(), now_ms));
         }
     }
 
-    pub(super) fn on_due(&mut self, star: StarId, tag: u64, objects: &[(Key, Record)], position: Vec<u8>) {
-        let mut is_complete = tag >= self.cold.generation_of(star);
-        for (key, record) in objects {
-            is_complete = is_complete
-                && (self.load_key(key, record) || self.find(key).is_some() || self.cold.is_changed(star, key.as_str()));
-        }
-        let Some(index) = self.cold.stars.get_mut(&star) else { return };
+    /// Ends a read that has reached `position`. `is_complete`: none of the keys that it has found is cold any more.
+    pub(crate) fn end_due_read(&mut self, star: StarId, position: Vec<u8>, is_complete: bool) {
+        let Some(index) = self.stars.get_mut(&star) else { return };
         let due = &mut index.due;
         due.is_in_flight = false;
         if !is_complete || position == due.position {

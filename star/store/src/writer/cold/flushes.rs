@@ -9,17 +9,15 @@ use std::{
 use star_core::{
     StarId, Time,
     memory::{Budget, Consumer},
-    object::Catalog,
 };
-use tracing::info;
 
 use super::{
-    ChangedKeys, StarIndex,
-    eviction::{EVICTED_FROM, THROTTLED_FROM},
+    ChangedKeys, ColdKeys, StarIndex,
+    eviction::{EVICTED_FROM, Occupancy, THROTTLED_FROM},
 };
 use crate::{
     journal::{IndexTree, Totals},
-    writer::MappedStore,
+    writer::keys::SortedKeys,
 };
 
 /// After this long without a write, a star with this many changed keys gets a flush. A start then has little to replay.
@@ -34,7 +32,7 @@ const END_HELD_MAX: Duration = Duration::from_secs(5);
 
 /// How a snapshot is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::writer) enum SnapshotKind {
+pub(crate) enum SnapshotKind {
     /// A file with all objects.
     File,
     /// A new index with all objects.
@@ -48,197 +46,153 @@ fn changed_bytes_max() -> u64 {
     Budget::current().share(Consumer::Keys) / 2
 }
 
-impl MappedStore {
-    /// Does the index's background work of one turn. Returns the star whose flush would free memory, or whose index is not needed.
+impl ColdKeys {
+    /// Returns whether a turn has any work to do on indexes.
     #[inline]
-    pub(in crate::writer) fn maintain_keys(&mut self, now: Time) -> Option<StarId> {
-        if !self.cold.affects_requests() && self.cold.in_flight.is_none() && self.has_few_keys() {
-            return None;
-        }
-        self.maintain_indexes(now)
+    pub(crate) fn needs_turn(&self, occupancy: Occupancy) -> bool {
+        self.affects_requests() || self.in_flight.is_some() || !occupancy.has_few_keys()
     }
 
-    #[inline(never)]
-    fn maintain_indexes(&mut self, now: Time) -> Option<StarId> {
-        let journaling = self.journaling.as_ref()?;
-        if self.cold.last_turn.0 != journaling.last_turn {
-            self.cold.last_turn = (journaling.last_turn, now);
+    /// Begins a turn, given the last one of the log. Returns whether to handle the end of the flush in flight, if that has come.
+    pub(crate) fn begin_turn(&mut self, now: Time, last_turn: u64, occupancy: Occupancy) -> bool {
+        if self.last_turn.0 != last_turn {
+            self.last_turn = (last_turn, now);
         }
-        self.cold.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
-        self.cold.has_many_keys = self.cold.is_enabled.load(Relaxed) && !self.has_few_keys();
+        self.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
+        self.has_many_keys = self.is_enabled.load(Relaxed) && !occupancy.has_few_keys();
         // Its end outdates the scans in flight. With many stars, flushes can follow each other faster than a listing ends.
-        let is_awaited = self.cold.in_flight.is_some() && self.cold.cache.has_repeated_scan();
-        self.cold.end_held_since = is_awaited.then(|| self.cold.end_held_since.unwrap_or(now));
-        let is_held = self.cold.end_held_since.is_some_and(|since| now.since(since) < END_HELD_MAX);
-        let ending = self.cold.in_flight.filter(|_| !is_held);
-        if let Some(result) = ending.and_then(|_| journaling.engine.take_checkpoint_result()) {
-            self.cold.end_held_since = None;
-            self.end_flush(result);
-        }
-        if !self.cold.is_unused() {
-            self.balance_keys(now);
-            self.read_due_keys(now);
-            self.review_reclaim(now);
-        }
-        let engine = &self.journaling.as_ref()?.engine;
-        engine.set_memory_short(self.awaits_flush());
-        if self.cold.in_flight.is_some() || !engine.accepts_snapshot() || !self.recovers_from_journal() {
-            return None;
-        }
-        self.cold.offered = self.wanted_flush(now).or_else(|| self.next_extra_flush());
-        self.cold.is_out_of_memory &= self.cold.offered.is_some();
-        self.cold.offered
+        let is_awaited = self.in_flight.is_some() && self.cache.has_repeated_scan();
+        self.end_held_since = is_awaited.then(|| self.end_held_since.unwrap_or(now));
+        let is_held = self.end_held_since.is_some_and(|since| now.since(since) < END_HELD_MAX);
+        self.in_flight.is_some() && !is_held
+    }
+
+    /// Returns the star whose flush would free memory, or whose index is not needed. The journal must be able to take a snapshot.
+    pub(crate) fn offer_flush(
+        &mut self,
+        now: Time,
+        occupancy: Occupancy,
+        keys: &SortedKeys,
+        suspended: &BTreeSet<StarId>,
+    ) -> Option<StarId> {
+        self.offered = self.wanted_flush(now, occupancy, keys, suspended).or_else(|| self.next_extra_flush());
+        self.is_out_of_memory &= self.offered.is_some();
+        self.offered
     }
 
     /// Returns whether further changes should wait, because only flushes free their memory.
-    pub(in crate::writer) fn awaits_flush(&self) -> bool {
-        !self.cold.is_unused() && (self.key_load() >= THROTTLED_FROM || self.changed_bytes() >= 2 * changed_bytes_max())
+    pub(crate) fn awaits_flush(&self, occupancy: Occupancy) -> bool {
+        !self.is_unused() && (occupancy.load() >= THROTTLED_FROM || self.changed_bytes() >= 2 * changed_bytes_max())
     }
 
-    pub(in crate::writer) fn has_flush_in_flight(&self) -> bool {
-        self.cold.in_flight.is_some()
+    pub(crate) fn has_flush_in_flight(&self) -> bool {
+        self.in_flight.is_some()
     }
 
     fn changed_bytes(&self) -> u64 {
-        self.cold.stars.values().map(StarIndex::heap_bytes).sum()
+        self.stars.values().map(StarIndex::heap_bytes).sum()
     }
 
-    fn needs_more_indexes(&self) -> bool {
-        let is_short = self.cold.is_out_of_memory || self.key_load() >= EVICTED_FROM;
-        self.cold.is_enabled.load(Relaxed) && is_short && self.recovers_from_journal()
+    pub(crate) fn needs_more_indexes(&self, occupancy: Occupancy) -> bool {
+        self.is_enabled.load(Relaxed) && (self.is_out_of_memory || occupancy.is_high())
     }
 
-    fn wanted_flush(&self, now: Time) -> Option<StarId> {
+    fn wanted_flush(
+        &self,
+        now: Time,
+        occupancy: Occupancy,
+        keys: &SortedKeys,
+        suspended: &BTreeSet<StarId>,
+    ) -> Option<StarId> {
         // The server may refuse a star's snapshot for a while, so that star must not keep the others waiting.
-        let is_candidate = |star: &StarId| self.cold.offered != Some(*star);
-        let unneeded = self.cold.stars.keys().copied().filter(|star| !self.suspended.contains(star));
-        if let Some(star) = unneeded.filter(is_candidate).find(|star| self.can_leave_index(*star)) {
+        let is_candidate = |star: &StarId| self.offered != Some(*star);
+        let unneeded = self.stars.keys().copied().filter(|star| !suspended.contains(star));
+        if let Some(star) = unneeded.filter(is_candidate).find(|star| self.can_leave_index(*star, occupancy)) {
             return Some(star);
         }
-        let may_begin = self.needs_more_indexes();
-        if !may_begin && self.cold.is_unused() {
+        let may_begin = self.needs_more_indexes(occupancy);
+        if !may_begin && self.is_unused() {
             return None;
         }
-        let unwritten = |star: &StarId| match self.cold.stars.get(star) {
+        let unwritten = |star: &StarId| match self.stars.get(star) {
             Some(index) => index.changed.len(),
-            None if may_begin => self.keys[usize::from(star.0)].len(),
+            None if may_begin => keys[usize::from(star.0)].len(),
             None => 0,
         };
-        let stars = || (0..self.geometry.stars).map(StarId);
+        let stars = || (0..self.star_count).map(StarId);
         let star = stars().filter(is_candidate).max_by_key(unwritten).filter(|star| unwritten(star) > 0)?;
         let total = stars().map(|star| unwritten(&star) as u64).sum::<u64>();
-        let is_due = match self.key_load() {
-            _ if self.cold.is_out_of_memory => true,
-            THROTTLED_FROM.. => total >= self.objects / 16,
+        let is_due = match occupancy.load() {
+            _ if self.is_out_of_memory => true,
+            THROTTLED_FROM.. => total >= occupancy.objects / 16,
             // Eviction keeps the load just below its mark.
-            load if load + 4 >= EVICTED_FROM => total >= self.objects / 2,
+            load if load + 4 >= EVICTED_FROM => total >= occupancy.objects / 2,
             _ => false,
         };
-        let is_idle = now.since(self.cold.last_turn.1) >= IDLE_AFTER;
-        let most_changed = self.cold.stars.iter().filter(|(star, _)| is_candidate(star));
+        let is_idle = now.since(self.last_turn.1) >= IDLE_AFTER;
+        let most_changed = self.stars.iter().filter(|(star, _)| is_candidate(star));
         let most_changed = most_changed.max_by_key(|(_, index)| index.changed.len()).filter(|(_, index)| {
             self.changed_bytes() >= changed_bytes_max() || is_idle && index.changed.len() >= IDLE_KEYS_MIN
         });
         is_due.then_some(star).or(most_changed.map(|(star, _)| *star))
     }
 
-    pub(super) fn can_leave_index(&self, star: StarId) -> bool {
-        self.cold.stars.get(&star).is_some_and(|index| index.cold.objects == 0) && self.fits_all_keys()
+    pub(crate) fn can_leave_index(&self, star: StarId, occupancy: Occupancy) -> bool {
+        self.stars.get(&star).is_some_and(|index| index.cold.objects == 0) && self.fits_all_keys(occupancy)
     }
 
     /// Chooses how a star's next snapshot is written, and sets its changed keys apart. Returns the index that it continues.
-    pub(in crate::writer) fn prepare_snapshot(&mut self, star: StarId) -> (SnapshotKind, Option<Arc<IndexTree>>) {
-        self.cold.offered = None;
-        // A star that is being repaired gets no snapshot, so only an index can take its keys.
-        let is_suspended = self.suspended.contains(&star);
-        if self.can_leave_index(star) && !is_suspended {
-            self.detach_index(star);
-            info!(%star, "all keys fit into memory, so this star needs no key index any more");
-        }
-        let has_keys = !self.keys[usize::from(star.0)].is_empty();
-        if !(self.cold.stars.contains_key(&star) || is_suspended || has_keys && self.needs_more_indexes()) {
+    pub(crate) fn begin_snapshot(&mut self, star: StarId, needs_index: bool) -> (SnapshotKind, Option<Arc<IndexTree>>) {
+        self.offered = None;
+        if !needs_index && !self.is_tracked(star) {
             return (SnapshotKind::File, None);
         }
-        self.cold.in_flight = Some(star);
-        let index = self.cold.stars.entry(star).or_default();
+        self.in_flight = Some(star);
+        let index = self.stars.entry(star).or_default();
         index.extra_flush.on_flush_begun();
         index.flushing = Some((std::mem::take(&mut index.changed), std::mem::take(&mut index.changed_bytes)));
         (if index.tree.is_some() { SnapshotKind::Flush } else { SnapshotKind::FirstFlush }, index.tree.clone())
     }
 
     /// Returns the keys that a star's flush writes.
-    pub(in crate::writer) fn keys_of_flush(&self, star: StarId) -> Option<&ChangedKeys> {
-        self.cold.stars.get(&star)?.flushing.as_ref().map(|(keys, _)| keys)
+    pub(crate) fn keys_of_flush(&self, star: StarId) -> Option<&ChangedKeys> {
+        self.stars.get(&star)?.flushing.as_ref().map(|(keys, _)| keys)
     }
 
-    /// `tree` is the index that has the flush, unless that has failed.
-    fn end_flush(&mut self, tree: Option<Arc<IndexTree>>) {
-        self.cold.is_out_of_memory = false;
-        let Some(star) = self.cold.in_flight.take() else { return };
-        let Some(index) = self.cold.stars.get_mut(&star) else { return };
-        let Some((written, _)) = index.flushing.take() else { return };
+    /// `tree` is the index that has the flush, unless that has failed. Returns the star if this is its first index.
+    pub(crate) fn end_flush(&mut self, tree: Option<Arc<IndexTree>>) -> Option<StarId> {
+        self.end_held_since = None;
+        self.is_out_of_memory = false;
+        let star = self.in_flight.take()?;
+        let index = self.stars.get_mut(&star)?;
+        let (written, _) = index.flushing.take()?;
         index.extra_flush.on_flush_ended(tree.is_some());
         match (tree, &index.tree) {
-            (None, None) => drop(self.cold.stars.remove(&star)),
+            (None, None) => drop(self.stars.remove(&star)),
             (None, Some(_)) => written.keys().for_each(|key| index.record_change(key, false)),
             (Some(tree), before) => {
                 let is_first = before.is_none();
-                self.cold.generation += 1;
-                index.generation = self.cold.generation;
+                self.generation += 1;
+                index.generation = self.generation;
                 index.removed.lock().retain(|key| index.changed.contains_key(key));
                 tree.acknowledge_flushes();
                 index.tree = Some(tree);
-                self.cold.loads_fail_since = None;
-                self.cold.hand.idle_pages = 0;
-                self.cold.hand.paused_until = Time::ZERO;
-                self.cold.hand.exhausted_until = Time::ZERO;
-                if is_first {
-                    self.announce_index(star);
-                    info!(%star, "memory is short, so keys of this star move to an index on disk");
-                }
+                self.loads_fail_since = None;
+                self.hand.resume();
+                return is_first.then_some(star);
             }
         }
+        None
     }
 
-    /// Makes an index of a journal the objects of its star, which has none. Adds the value files that they reference to `files`.
-    pub(in crate::writer) fn restore_index(
-        &mut self,
-        tree: &Arc<IndexTree>,
-        catalog: &Catalog,
-        files: &mut BTreeSet<u32>,
-    ) {
-        let star = tree.star();
-        let cold = tree.totals();
-        files.extend(cold.files.keys());
-        self.tiering.count_cold_values(&cold);
-        self.catalogs[usize::from(star.0)] = catalog.clone();
-        self.cold.stars.insert(star, StarIndex { tree: Some(Arc::clone(tree)), cold, ..StarIndex::default() });
-        self.announce_index(star);
-    }
-
-    /// Tells readers that a miss no longer proves absence. This comes before the star's first eviction.
-    fn announce_index(&mut self, star: StarId) {
-        self.count_hidden();
-        self.update_serving(star, self.header().serves(star));
+    /// Adopts an index that a start has opened. All its objects are cold.
+    pub(crate) fn restore(&mut self, tree: &Arc<IndexTree>, cold: Totals) {
+        self.stars.insert(tree.star(), StarIndex { tree: Some(Arc::clone(tree)), cold, ..StarIndex::default() });
     }
 
     /// Ends the use of a star's index, and returns the totals of the objects that were only there.
-    pub(super) fn detach_index(&mut self, star: StarId) -> Totals {
-        let index = self.cold.stars.remove(&star).unwrap_or_default();
-        self.cold.generation += 1;
-        if index.tree.is_some() {
-            self.tiering.uncount_hidden();
-            self.update_serving(star, self.header().serves(star));
-        }
-        index.cold
-    }
-
-    /// Implements [`star_core::store::Store::set_serving`].
-    pub(in crate::writer) fn update_serving(&mut self, star: StarId, is_serving: bool) {
-        let is_partial = self.cold.has_index(star) && !star_core::planted::is_planted("index-miss-proves-absence");
-        self.header().set_serving(star, is_serving, is_partial);
-        if let Some(journaling) = &self.journaling {
-            journaling.engine.set_intact(star, is_serving && self.cold.damaged_stars().all(|damaged| damaged != star));
-        }
+    pub(crate) fn detach(&mut self, star: StarId) -> Totals {
+        self.generation += 1;
+        self.stars.remove(&star).unwrap_or_default().cold
     }
 }

@@ -4,31 +4,33 @@ use std::sync::Arc;
 
 use star_core::StarId;
 
+use super::ColdKeys;
 use crate::{
     journal::{Interval, KeyRange},
-    writer::MappedStore,
+    writer::keys::{SortedKeys, keys_in_order},
 };
 
 /// A blocking read takes this many objects at first, and then twice as many each time.
 const READ_OBJECTS_MIN: usize = 8;
 const READ_OBJECTS_MAX: usize = 1024;
 
-impl MappedStore {
+impl ColdKeys {
     /// Returns what the scan that was last asked for has read from a position on.
-    pub(in crate::writer) fn fetched_interval(&self, star: StarId, position: &[u8]) -> Option<&Arc<Interval>> {
-        self.cold.cache.interval_at(star, position, self.cold.generation_of(star))
+    pub(crate) fn fetched_interval(&self, star: StarId, position: &[u8]) -> Option<&Arc<Interval>> {
+        self.cache.interval_at(star, position, self.generation_of(star))
     }
 
     /// Implements [`star_core::store::Store::list`].
-    pub(in crate::writer) fn list_keys(
+    pub(crate) fn list_keys(
         &self,
+        keys: &SortedKeys,
         star: StarId,
         prefix: &str,
         after: Option<&str>,
         visit: &mut dyn FnMut(&str) -> bool,
     ) {
-        let mut resident = self.resident_keys(star, prefix, after).peekable();
-        let Some((index, tree)) = self.cold.stars.get(&star).and_then(|index| Some((index, index.cold_tree()?))) else {
+        let mut resident = keys_in_order(keys, star, prefix, after).peekable();
+        let Some((index, tree)) = self.stars.get(&star).and_then(|index| Some((index, index.cold_tree()?))) else {
             resident.all(visit);
             return;
         };

@@ -10,8 +10,8 @@ use std::{
 
 use star_core::{StarId, Time, storage::IndexCompactionStatus};
 
-use super::StarIndex;
-use crate::writer::MappedStore;
+use super::{ColdKeys, StarIndex, eviction::Occupancy};
+use crate::writer::keys::SortedKeys;
 
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -71,29 +71,29 @@ impl StarIndex {
     }
 }
 
-impl MappedStore {
-    /// Returns the number of the last request to compact the key indexes. Any thread may store another number to make a new request.
-    #[doc(hidden)]
-    pub fn key_index_compaction_request(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.cold.reclaim.requested)
+impl ColdKeys {
+    /// Returns the number of the operator's last request for a compaction.
+    pub(crate) fn compaction_request(&self) -> &Arc<AtomicU64> {
+        &self.reclaim.requested
     }
 
-    pub(super) fn review_reclaim(&mut self, now: Time) {
-        if now < self.cold.reclaim.next_review {
-            return;
-        }
-        self.cold.reclaim.next_review = now + REVIEW_INTERVAL;
+    pub(crate) fn is_review_due(&self, now: Time) -> bool {
+        now >= self.reclaim.next_review
+    }
+
+    pub(crate) fn review_reclaim(&mut self, now: Time, is_disk_low: bool) {
+        self.reclaim.next_review = now + REVIEW_INTERVAL;
         self.review_request();
-        self.review_deletes(now);
+        self.review_deletes(now, is_disk_low);
     }
 
     /// Takes each star through a flush, and then through a full compaction.
     fn review_request(&mut self) {
-        let reclaim = &mut self.cold.reclaim;
+        let reclaim = &mut self.reclaim;
         let requested = reclaim.requested.load(Relaxed);
         let is_new = std::mem::replace(&mut reclaim.accepted, requested) != requested;
         let mut is_finished = true;
-        for index in self.cold.stars.values_mut() {
+        for index in self.stars.values_mut() {
             if index.changed.is_empty() && index.flushing.is_none() {
                 index.extra_flush = ExtraFlush::Unneeded;
             } else if is_new {
@@ -111,13 +111,13 @@ impl MappedStore {
         }
     }
 
-    fn review_deletes(&mut self, now: Time) {
-        let deletes_min = if self.is_disk_low() { 1 } else { DELETES_MIN };
-        let reclaim = &mut self.cold.reclaim;
-        if reclaim.removals.0 != self.cold.cache.removals {
-            reclaim.removals = (self.cold.cache.removals, now);
+    fn review_deletes(&mut self, now: Time, is_disk_low: bool) {
+        let deletes_min = if is_disk_low { 1 } else { DELETES_MIN };
+        let reclaim = &mut self.reclaim;
+        if reclaim.removals.0 != self.cache.removals {
+            reclaim.removals = (self.cache.removals, now);
         }
-        if self.cold.stars.values().any(|index| index.extra_flush != ExtraFlush::Unneeded) {
+        if self.stars.values().any(|index| index.extra_flush != ExtraFlush::Unneeded) {
             reclaim.round_duration = now.since(reclaim.round_begun);
         }
         // A damaged tree is not compacted, and takes only a limited number of further flushes.
@@ -125,7 +125,7 @@ impl MappedStore {
         let is_waiting = |index: &StarIndex| {
             index.extra_flush == ExtraFlush::Unneeded && !index.changed.is_empty() && !is_damaged(index)
         };
-        let waiting = self.cold.stars.values().filter(|index| is_waiting(index));
+        let waiting = self.stars.values().filter(|index| is_waiting(index));
         if waiting.map(StarIndex::pending_deletes).sum::<usize>() < deletes_min {
             reclaim.waiting_since = None;
             return;
@@ -135,7 +135,7 @@ impl MappedStore {
         if has_waited || now.since(reclaim.removals.1) >= QUIET_AFTER {
             reclaim.waiting_since = None;
             reclaim.round_begun = now;
-            for index in self.cold.stars.values_mut().filter(|index| is_waiting(index) && index.pending_deletes() > 0) {
+            for index in self.stars.values_mut().filter(|index| is_waiting(index) && index.pending_deletes() > 0) {
                 index.extra_flush = ExtraFlush::Due;
             }
         }
@@ -144,30 +144,38 @@ impl MappedStore {
     /// Returns the next star whose flush is due. The server may refuse the one that was offered last, so that one is passed over.
     pub(super) fn next_extra_flush(&self) -> Option<StarId> {
         let mut due =
-            self.cold.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due).map(|(star, _)| *star);
-        due.find(|star| Some(*star) > self.cold.offered)
+            self.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due).map(|(star, _)| *star);
+        due.find(|star| Some(*star) > self.offered)
     }
 
     /// Estimates the disk space of a star's next or current flush. `None` if its snapshot has all of its objects.
     ///
     /// `all_bytes` is for all resident objects, and `value_bytes` for the values that are not on disk yet. Deletes need neither.
-    pub(in crate::writer) fn flush_space(&self, star: StarId, all_bytes: u64, value_bytes: u64) -> Option<u64> {
-        let index = self.cold.stars.get(&star).filter(|index| index.tree.is_some() && !self.can_leave_index(star))?;
+    pub(crate) fn flush_space(
+        &self,
+        star: StarId,
+        occupancy: Occupancy,
+        keys: &SortedKeys,
+        all_bytes: u64,
+        value_bytes: u64,
+    ) -> Option<u64> {
+        let index =
+            self.stars.get(&star).filter(|index| index.tree.is_some() && !self.can_leave_index(star, occupancy))?;
         let changed = index.changed.len() + index.flushing.as_ref().map_or(0, |(keys, _)| keys.len());
-        let resident = self.keys[usize::from(star.0)].len().max(1);
+        let resident = keys[usize::from(star.0)].len().max(1);
         let written = changed.saturating_sub(index.pending_deletes()).min(resident) as u64;
         let object_bytes = if written == 0 { 0 } else { all_bytes / resident as u64 * written + value_bytes };
         Some(index.heap_bytes() + object_bytes)
     }
 
-    pub(super) fn compaction_status(&self) -> IndexCompactionStatus {
+    pub(super) fn compaction_status(&self, lacks_space: impl Fn(StarId) -> bool) -> IndexCompactionStatus {
         let mut status = IndexCompactionStatus::default();
-        self.cold.trees().for_each(|tree| tree.report_compaction(&mut status));
-        status.pending_deletes = self.cold.stars.values().map(|index| index.pending_deletes() as u64).sum();
-        status.accepted_request = self.cold.reclaim.accepted;
-        status.finished_request = self.cold.reclaim.finished;
-        let mut due = self.cold.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due);
-        if status.error.is_empty() && due.any(|(star, _)| self.missing_snapshot_bytes(*star) > 0) {
+        self.trees().for_each(|tree| tree.report_compaction(&mut status));
+        status.pending_deletes = self.stars.values().map(|index| index.pending_deletes() as u64).sum();
+        status.accepted_request = self.reclaim.accepted;
+        status.finished_request = self.reclaim.finished;
+        let mut due = self.stars.iter().filter(|(_, index)| index.extra_flush == ExtraFlush::Due);
+        if status.error.is_empty() && due.any(|(star, _)| lacks_space(*star)) {
             status.error = "the journal's disk is too full for a checkpoint. Free some space on it".into();
         }
         status

@@ -11,11 +11,8 @@ use std::{
 
 use star_core::Time;
 
-use super::{Disk, Purpose, Reach, Step, Walk, append::LOG_RESERVE_BYTES};
-use crate::{
-    journal::{Job, JournalOptions, pause::Point},
-    writer::MappedStore,
-};
+use super::{copies::Copies, in_flight::InFlight, walk::Walk};
+use crate::journal::{JournalOptions, ValueLog};
 
 /// The most files that one round empties, and the most unused files that one review tries to remove.
 const SOURCES_MAX: usize = 4096;
@@ -34,21 +31,32 @@ const KEY_BYTES_PER_MOVED: u64 = 4;
 /// The pause between two selections, for each candidate. A selection may visit them all.
 const SELECTION_PAUSE: Duration = Duration::from_micros(100);
 
-/// The most keys that the walk visits in one turn.
-const KEYS_PER_TURN: usize = 512;
-
 /// How long a file that a round could not empty is left alone.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
+/// What a review needs to know of the store and its journal.
+pub(crate) struct Conditions<'a> {
+    /// Whether the disk is nearly full, or close to that.
+    pub(crate) is_disk_low: bool,
+    /// The disk space for the snapshots that end a round. They also write the values that have no disk copy yet.
+    pub(crate) snapshot_space: u64,
+    /// The store's memory in use.
+    pub(crate) used_bytes: u64,
+    /// Returns the bytes of all snapshots and indexes.
+    pub(crate) key_bytes: &'a dyn Fn() -> u64,
+    /// Returns whether a file must stay, so that compacting it would free nothing.
+    pub(crate) is_held: &'a dyn Fn(u32) -> bool,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Compaction {
+pub(crate) struct Compaction {
     /// The garbage that the value log may hold, beside a share of its live values.
     slack_bytes: u64,
-    pub(super) idle_after: Duration,
+    idle_after: Duration,
     /// When a value file or its live records last changed.
     changed_at: Time,
     /// Whether the lowest limit of garbage applies, until it is reached.
-    pub(super) is_thorough: bool,
+    is_thorough: bool,
     next_selection: Time,
     /// The files that the current round empties.
     sources: BTreeSet<u32>,
@@ -67,7 +75,7 @@ impl Compaction {
     }
 
     /// Returns whether the current round moves values out of this file.
-    pub(super) fn empties(&self, file: u32) -> bool {
+    pub(crate) fn empties(&self, file: u32) -> bool {
         self.sources.contains(&file)
     }
 
@@ -76,162 +84,113 @@ impl Compaction {
         self.sources.extend(files);
         self.walk = Some(Walk::default());
     }
-}
 
-impl MappedStore {
+    pub(super) fn idle_after(&self) -> Duration {
+        self.idle_after
+    }
+
+    /// Makes compaction leave little garbage, even if the server is busy.
+    pub(crate) fn make_thorough(&mut self) {
+        self.is_thorough = true;
+    }
+
     /// Returns the files that only snapshots keep from being removed.
-    pub(in crate::writer) fn emptied_files(&self) -> &BTreeSet<u32> {
-        &self.tiering.compaction.emptied
+    pub(crate) fn emptied_files(&self) -> &BTreeSet<u32> {
+        &self.emptied
     }
 
-    /// Moves some more values of the current round.
-    pub(super) fn compact(&mut self) {
-        let Some(mut walk) = self.tiering.compaction.walk.take() else { return };
-        if !self.tiering.compaction.sources.iter().any(|file| self.tiering.live_bytes_of(*file) > 0) {
-            return;
-        }
-        let is_paused = self.tiering.pause_points.is_paused(Point::ValueCompaction);
-        let mut visited = 0;
-        while !is_paused && self.tiering.accepts_background_reads() && !self.tiering.is_behind() && !self.awaits_flush()
-        {
-            if visited == KEYS_PER_TURN {
-                self.request_turn();
-                break;
-            }
-            visited += 1;
-            let key = match walk.next(self, Reach::Values) {
-                Step::Resident(key) => key,
-                Step::Cold(key, record) => {
-                    let is_moved = record.stored().is_some_and(|stored| {
-                        self.tiering.compaction.empties(stored.spot.file) && self.has_record(&key, stored)
-                    });
-                    if !is_moved || !self.load_key(&key, &record) {
-                        continue;
-                    }
-                    key
-                }
-                Step::Pending => break,
-                Step::End => return,
-            };
-            let copy = self.disk_copy(&key).filter(|(_, stored)| self.tiering.compaction.empties(stored.spot.file));
-            match copy {
-                Some((block, _)) if !block.is_evicted() => drop(self.store_value(block)),
-                Some((block, stored)) if !self.tiering.faults.is_damaged(&key) => {
-                    self.read_value(&key, block, stored, Purpose::Background);
-                }
-                _ => {}
-            }
-        }
-        self.tiering.compaction.walk = Some(walk);
+    /// Takes the round's walk for one turn. The walk ends unless it is [resumed](Self::resume), or once no value is left to move.
+    #[inline]
+    pub(crate) fn take_walk(&mut self, copies: &Copies) -> Option<Walk> {
+        self.walk.take().filter(|_| self.sources.iter().any(|file| copies.file_table.live_bytes_of(*file) > 0))
     }
 
-    /// Removes files that nothing needs, ends a round that is complete, and begins the next one if there is too much garbage.
-    pub(super) fn review_files(&mut self, now: Time) {
-        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        for (file, length) in io_pool.files().take_changed() {
-            self.tiering.file_table.set_length(file, length);
-        }
-        if self.tiering.file_table.update() {
-            self.tiering.compaction.changed_at = now;
-        }
-        self.remove_unused_files();
+    pub(crate) fn resume(&mut self, walk: Walk) {
+        self.walk = Some(walk);
+    }
 
-        self.shrink_round();
-        let current: Vec<u32> = self.tiering.stripes.files().collect();
-        let is_moving = self.tiering.is_reading_from(&self.tiering.compaction.sources);
-        let files = &self.tiering.file_table;
-        let Compaction { sources, walk, emptied, postponed, .. } = &mut self.tiering.compaction;
-        emptied.retain(|file| !current.contains(file) && files.length_of(*file).is_some());
-        if walk.is_some() || is_moving {
+    /// Updates the table of files. Returns some that have no live records, and can be removed unless the journal references them.
+    pub(crate) fn unused_files(&mut self, now: Time, copies: &mut Copies) -> Vec<u32> {
+        for (file, length) in copies.files().map(ValueLog::take_changed).unwrap_or_default() {
+            copies.file_table.set_length(file, length);
+        }
+        if copies.file_table.update() {
+            self.changed_at = now;
+        }
+        let mut unused = copies.file_table.next_unused(REMOVALS_MAX);
+        unused.retain(|file| copies.current_files().all(|current| current != *file));
+        unused
+    }
+
+    /// Ends a round that is complete, and begins the next one if there is too much garbage.
+    pub(crate) fn review(&mut self, now: Time, copies: &mut Copies, reads: &InFlight, conditions: &Conditions<'_>) {
+        let current: Vec<u32> = copies.current_files().collect();
+        self.shrink_round(&current, copies, conditions);
+        self.emptied.retain(|file| !current.contains(file) && copies.file_table.length_of(*file).is_some());
+        if self.walk.is_some() || reads.is_reading_from(&self.sources) {
             return;
         }
-        for file in std::mem::take(sources) {
-            if files.live_bytes_of(file) > 0 {
-                postponed.insert(file, now + RETRY_AFTER);
+        for file in std::mem::take(&mut self.sources) {
+            if copies.file_table.live_bytes_of(file) > 0 {
+                self.postponed.insert(file, now + RETRY_AFTER);
             } else {
-                emptied.insert(file);
+                self.emptied.insert(file);
             }
         }
-        postponed.retain(|_, until| *until > now);
+        self.postponed.retain(|_, until| *until > now);
 
-        let is_low = self.is_disk_low();
-        for file in current.iter().copied().filter(|_| is_low || self.tiering.compaction.is_thorough) {
-            let bytes = files.length_of(file).unwrap_or_default();
-            if bytes.saturating_sub(files.live_bytes_of(file)) > bytes / 2 {
+        let is_low = conditions.is_disk_low;
+        for file in current.iter().copied().filter(|_| is_low || self.is_thorough) {
+            let bytes = copies.file_table.length_of(file).unwrap_or_default();
+            if bytes.saturating_sub(copies.file_table.live_bytes_of(file)) > bytes / 2 {
                 // A later round can then select this file.
-                self.tiering.stripes.skip_past(file);
+                copies.close(file);
             }
         }
         // On a low disk, the last round's space comes back first.
-        let awaits_space = is_low && self.emptied_files().iter().any(|file| !self.holds_value_file(*file));
-        if awaits_space || now < self.tiering.compaction.next_selection {
+        let awaits_space = is_low && self.emptied.iter().any(|file| !(conditions.is_held)(*file));
+        if awaits_space || now < self.next_selection {
             return;
         }
-        let mut sources = self.select_sources(&current, if is_low { 0 } else { self.allowed_garbage(now) });
+        let allowed = if is_low { 0 } else { self.allowed_garbage(now, copies, conditions) };
+        let mut sources = self.select_sources(&current, allowed, copies, conditions);
         let is_done =
-            sources.is_empty() && !self.holds_value_file(0) && self.tiering.stripes.files().eq(current.iter().copied());
-        self.add_draining_files(&mut sources, &current);
-        let compaction = &mut self.tiering.compaction;
-        compaction.is_thorough &= !is_done;
-        compaction.next_selection = now + SELECTION_PAUSE * self.tiering.file_table.candidates().len() as u32;
-        compaction.walk = (!sources.is_empty()).then(Walk::default);
-        compaction.sources = sources;
-    }
-
-    /// Removes some of the files that have no live records, if no snapshot or log record references them.
-    fn remove_unused_files(&mut self) {
-        let unused = self.tiering.file_table.next_unused(REMOVALS_MAX).into_iter();
-        for file in self.unreferenced_value_files(unused.filter(|file| !self.is_appended_to(*file))) {
-            self.tiering.submit(Job::Remove(file));
-            self.tiering.file_table.set_length(file, None);
-        }
-        self.tiering.file_table.update();
-    }
-
-    fn is_appended_to(&self, file: u32) -> bool {
-        self.tiering.stripes.files().any(|current| current == file)
-    }
-
-    /// Returns whether a file must stay, so that compacting it would free nothing.
-    fn holds_value_file(&self, file: u32) -> bool {
-        self.journaling.as_ref().is_none_or(|journaling| journaling.engine.holds_value_file(file))
-    }
-
-    /// Returns the most bytes that a round may move. The snapshots that end it also write the values that have no disk copy yet.
-    fn space_for_round(&self) -> u64 {
-        let reserved = LOG_RESERVE_BYTES + self.snapshot_bytes_estimate() + self.tiering.unstored_bytes();
-        self.tiering.disk_free_bytes.saturating_sub(reserved)
+            sources.is_empty() && !(conditions.is_held)(0) && copies.current_files().eq(current.iter().copied());
+        self.add_draining_files(&mut sources, &current, copies, conditions);
+        self.is_thorough &= !is_done;
+        self.next_selection = now + SELECTION_PAUSE * copies.file_table.candidates().len() as u32;
+        self.walk = (!sources.is_empty()).then(Walk::default);
+        self.sources = sources;
     }
 
     /// Returns how many moved bytes make a round long enough. Many keys make it longer, because each round visits them all.
-    fn bytes_per_round(&self) -> u64 {
-        let key_bytes = self.journaling.as_ref().map_or(0, |journaling| journaling.engine.usage().snapshot_bytes);
-        let bytes_min = self.tiering.compaction.slack_bytes.max(key_bytes / KEY_BYTES_PER_MOVED);
-        bytes_min.max(self.tiering.live_total_bytes() / COMPACTION_ROUNDS)
+    fn bytes_per_round(&self, copies: &Copies, conditions: &Conditions<'_>) -> u64 {
+        let bytes_min = self.slack_bytes.max((conditions.key_bytes)() / KEY_BYTES_PER_MOVED);
+        bytes_min.max(copies.live_total_bytes() / COMPACTION_ROUNDS)
     }
 
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
-    fn shrink_round(&mut self) {
+    fn shrink_round(&mut self, current: &[u32], copies: &Copies, conditions: &Conditions<'_>) {
         let mut sources: Vec<_> =
-            self.tiering.compaction.sources.iter().map(|file| (self.tiering.live_bytes_of(*file), *file)).collect();
+            self.sources.iter().map(|file| (copies.file_table.live_bytes_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
-        let exists = |file: u32| !self.is_appended_to(file) && self.tiering.file_table.length_of(file).is_some();
+        let exists = |file: u32| !current.contains(&file) && copies.file_table.length_of(file).is_some();
         sources.retain(|(needed, file)| *needed > 0 && exists(*file));
         sources.sort_unstable();
         let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
         for (needed, file) in sources.into_iter().skip(1).rev() {
-            if remainder <= self.space_for_round() {
+            if remainder <= space_for_round(copies, conditions) {
                 break;
             }
-            self.tiering.compaction.sources.remove(&file);
+            self.sources.remove(&file);
             remainder -= needed;
         }
     }
 
     /// Returns the garbage above which a round begins, unless the disk is low.
-    fn allowed_garbage(&self, now: Time) -> u64 {
-        let Compaction { slack_bytes, idle_after, changed_at, is_thorough, .. } = self.tiering.compaction;
-        let live_bytes = self.tiering.live_total_bytes();
+    fn allowed_garbage(&self, now: Time, copies: &Copies, conditions: &Conditions<'_>) -> u64 {
+        let Self { slack_bytes, idle_after, changed_at, is_thorough, .. } = *self;
+        let live_bytes = copies.live_total_bytes();
         if is_thorough {
             return live_bytes / 50;
         }
@@ -239,22 +198,28 @@ impl MappedStore {
             return slack_bytes / 4 + live_bytes / 20;
         }
         // More garbage means less copying. With the log, these shares keep the journal below 1.5 times its objects.
-        let evicted_bytes = live_bytes.saturating_sub(self.allocator.used_bytes());
+        let evicted_bytes = live_bytes.saturating_sub(conditions.used_bytes);
         slack_bytes + live_bytes / 8 + evicted_bytes / 6
     }
 
     /// Adds files of draining disks to a round, as far as their live values fit on the other disks.
-    fn add_draining_files(&self, sources: &mut BTreeSet<u32>, current: &[u32]) {
-        let Some(files) = self.tiering.files().filter(|files| files.has_data_disks()) else { return };
-        let Compaction { emptied, postponed, .. } = &self.tiering.compaction;
+    fn add_draining_files(
+        &self,
+        sources: &mut BTreeSet<u32>,
+        current: &[u32],
+        copies: &Copies,
+        conditions: &Conditions<'_>,
+    ) {
+        let Some(files) = copies.files().filter(|files| files.has_data_disks()) else { return };
+        let Self { emptied, postponed, .. } = self;
         let is_wanted =
             |file: u32| !(emptied.contains(&file) || postponed.contains_key(&file) || current.contains(&file));
-        let space = self.space_for_round();
-        let mut moved: u64 = sources.iter().map(|file| self.tiering.live_bytes_of(*file)).sum();
+        let space = space_for_round(copies, conditions);
+        let mut moved: u64 = sources.iter().map(|file| copies.file_table.live_bytes_of(*file)).sum();
         for file in files.draining_files(SOURCES_MAX - sources.len(), is_wanted) {
-            let bytes = self.tiering.live_bytes_of(file);
+            let bytes = copies.file_table.live_bytes_of(file);
             if moved + bytes <= space / 2
-                && moved < DRAINED_BYTES_MIN.max(self.tiering.live_total_bytes() / DRAIN_ROUNDS)
+                && moved < DRAINED_BYTES_MIN.max(copies.live_total_bytes() / DRAIN_ROUNDS)
                 && sources.insert(file)
             {
                 moved += bytes;
@@ -263,13 +228,19 @@ impl MappedStore {
     }
 
     /// Selects the emptiest files but `current`, as far as their live values fit on the disk, if there is more garbage than `allowed`.
-    fn select_sources(&self, current: &[u32], allowed: u64) -> BTreeSet<u32> {
-        let files = &self.tiering.file_table;
-        let Compaction { emptied, postponed, .. } = &self.tiering.compaction;
+    fn select_sources(
+        &self,
+        current: &[u32],
+        allowed: u64,
+        copies: &Copies,
+        conditions: &Conditions<'_>,
+    ) -> BTreeSet<u32> {
+        let files = &copies.file_table;
+        let Self { emptied, postponed, .. } = self;
         let excluded: BTreeSet<u32> = emptied.iter().chain(postponed.keys()).chain(current).copied().collect();
         // If any file is held, then all older ones are.
-        let holds_any = self.holds_value_file(0);
-        let is_free = |file: &u32| !(excluded.contains(file) || holds_any && self.holds_value_file(*file));
+        let holds_any = (conditions.is_held)(0);
+        let is_free = |file: &u32| !(excluded.contains(file) || holds_any && (conditions.is_held)(*file));
         let mut garbage = if holds_any {
             files.candidates().filter(is_free).map(|file| files.garbage_of(file)).sum()
         } else {
@@ -279,8 +250,8 @@ impl MappedStore {
         if garbage <= allowed {
             return sources;
         }
-        let space = self.space_for_round();
-        let enough = self.bytes_per_round();
+        let space = space_for_round(copies, conditions);
+        let enough = self.bytes_per_round(copies, conditions);
         let mut moved = 0;
         for file in files.candidates().filter(is_free) {
             // Only a single file may take all of it, because writes continue meanwhile.
@@ -296,5 +267,42 @@ impl MappedStore {
             }
         }
         sources
+    }
+}
+
+/// Returns the most bytes that a round may move.
+fn space_for_round(copies: &Copies, conditions: &Conditions<'_>) -> u64 {
+    copies.spare_bytes().saturating_sub(conditions.snapshot_space)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_takes_the_files_with_garbage_that_are_not_held_and_ends_with_its_walk() {
+        for (held_up_to, selected) in [(0, 1), (1, 2)] {
+            let mut copies = Copies::default();
+            for file in [1, 2] {
+                copies.file_table.set_length(file, Some(1000));
+            }
+            copies.file_table.set_length(3, Some(100));
+            copies.file_table.add_live(3, 100);
+            let mut compaction = Compaction::default();
+            assert_eq!(compaction.unused_files(Time::ZERO, &mut copies), [1, 2]);
+            let is_held = |file| file <= held_up_to;
+            let conditions = Conditions {
+                is_disk_low: false,
+                snapshot_space: 0,
+                used_bytes: 0,
+                key_bytes: &|| 0,
+                is_held: &is_held,
+            };
+            compaction.review(Time::ZERO, &mut copies, &InFlight::default(), &conditions);
+            assert_eq!(compaction.sources, (selected..=2).collect());
+            assert!(compaction.take_walk(&copies).is_none(), "no live value is left");
+            compaction.review(Time::ZERO, &mut copies, &InFlight::default(), &conditions);
+            assert_eq!(*compaction.emptied_files(), (selected..=2).collect());
+        }
     }
 }

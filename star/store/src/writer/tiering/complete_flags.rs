@@ -1,55 +1,40 @@
 //! Keeps the `whole` flag of each star's progress record off while the store file lacks hidden objects.
 
-use compact_str::CompactString;
-use star_core::{Key, StarId, note::Note};
-use tracing::warn;
+use std::collections::BTreeSet;
 
-use crate::{notes::Notes, writer::MappedStore};
+use star_core::{StarId, note::Note};
 
-impl MappedStore {
-    /// Unhides all objects, so that a restart can recover from the store file. Returns false if any value is evicted.
-    pub(in crate::writer) fn try_unhide_all(&mut self) -> bool {
-        if self.tiering.has_evicted() || !self.cold.is_unused() {
-            warn!(
-                "the cluster has a server without a journal, but this server has evicted keys or values, so it still relies on its own journal. \
-                 Set [journal] sync = \"always\" on the other server"
-            );
-            return false;
-        }
-        if self.tiering.has_hidden() {
-            let keys: Vec<CompactString> = self.keys.iter().flatten().cloned().collect();
-            for key in &keys {
-                self.fetch_if_evicted(&Key::new(key.as_str()), true);
-            }
-        }
-        self.set_complete_flags(true);
-        true
-    }
+use crate::{layout::Geometry, memory::Memory, notes::Notes};
 
+/// The stars that the server has recorded as complete.
+#[derive(Debug, Default)]
+pub(crate) struct CompleteStars(BTreeSet<StarId>);
+
+impl CompleteStars {
     /// Writes a star's progress record. While objects are hidden, the file's `whole` flag stays off: a program without journal
     /// support must not treat the file as complete.
-    pub(in crate::writer) fn write_progress_record(&mut self, star: StarId, note: &Note) {
+    pub(crate) fn write(&mut self, notes: Notes<'_>, star: StarId, note: &Note, has_hidden: bool) {
         if note.whole {
-            self.tiering.complete_stars.insert(star);
+            self.0.insert(star);
         } else {
-            self.tiering.complete_stars.remove(&star);
+            self.0.remove(&star);
         }
-        let whole = note.whole && !self.tiering.has_hidden();
-        Notes::new(&self.memory, &self.geometry).write(star, &Note { whole, ..*note });
+        notes.write(star, &Note { whole: note.whole && !has_hidden, ..*note });
     }
 
     /// Returns what the server recorded of a star. The file's own flag is off while values are hidden.
-    pub(in crate::writer) fn read_progress_record(&self, star: StarId) -> Option<Note> {
-        let note = Notes::new(&self.memory, &self.geometry).read(star)?;
-        Some(Note { whole: note.whole || self.tiering.complete_stars.contains(&star), ..note })
+    pub(crate) fn read(&self, notes: Notes<'_>, star: StarId) -> Option<Note> {
+        let note = notes.read(star)?;
+        Some(Note { whole: note.whole || self.0.contains(&star), ..note })
     }
 
     /// Sets the flag in the file for all stars that the server recorded as complete, also in an earlier incarnation.
-    pub(super) fn set_complete_flags(&mut self, is_complete: bool) {
-        for star in (0..self.geometry.stars).map(StarId) {
-            if let Some(note) = self.read_progress_record(star).filter(|note| note.whole) {
-                self.tiering.complete_stars.insert(star);
-                Notes::new(&self.memory, &self.geometry).write(star, &Note { whole: is_complete, ..note });
+    pub(crate) fn set_flags(&mut self, memory: &Memory, geometry: &Geometry, is_complete: bool) {
+        let notes = Notes::new(memory, geometry);
+        for star in (0..geometry.stars).map(StarId) {
+            if let Some(note) = self.read(notes, star).filter(|note| note.whole) {
+                self.0.insert(star);
+                notes.write(star, &Note { whole: is_complete, ..note });
             }
         }
     }

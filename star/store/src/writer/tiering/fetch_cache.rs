@@ -9,7 +9,7 @@ const IDLE_REVIEWS_MAX: u32 = 50;
 
 /// A FIFO cache that is bounded by bytes. It also holds one value that exceeds half of the bound, which evicts no others.
 #[derive(Default)]
-pub(super) struct FetchCache {
+pub(crate) struct FetchCache {
     values: Map<Key, (Version, Vec<u8>)>,
     order: VecDeque<Key>,
     bytes: usize,
@@ -18,11 +18,11 @@ pub(super) struct FetchCache {
 }
 
 impl FetchCache {
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         self.bytes + self.oversized.as_ref().map_or(0, |(.., value)| value.len())
     }
 
-    pub(super) fn get(&self, key: &Key, version: Version) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &Key, version: Version) -> Option<&[u8]> {
         let (of, value) = match &self.oversized {
             Some((oversized, of, value)) if oversized == key => (of, value),
             _ => self.values.get(key).map(|(of, value)| (of, value))?,
@@ -31,7 +31,7 @@ impl FetchCache {
     }
 
     /// Removes the value of an object that is gone. After a reset of its star, another object may get the same version.
-    pub(super) fn remove(&mut self, key: &Key) -> Option<Vec<u8>> {
+    pub(crate) fn remove(&mut self, key: &Key) -> Option<Vec<u8>> {
         if let Some((.., value)) = self.oversized.take_if(|(oversized, ..)| oversized == key) {
             return Some(value);
         }
@@ -42,12 +42,12 @@ impl FetchCache {
     }
 
     /// Removes a value, and returns it.
-    pub(super) fn take(&mut self, key: &Key, version: Version) -> Option<Vec<u8>> {
+    pub(crate) fn take(&mut self, key: &Key, version: Version) -> Option<Vec<u8>> {
         self.get(key, version)?;
         self.remove(key)
     }
 
-    pub(super) fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
+    pub(crate) fn put(&mut self, key: &Key, version: Version, value: Vec<u8>) {
         let bytes_max = super::disk_read_bytes_max();
         self.idle_reviews = 0;
         self.remove(key);
@@ -67,7 +67,7 @@ impl FetchCache {
     }
 
     /// Frees the memory of a cache that has not been filled for a while.
-    pub(super) fn review(&mut self) {
+    pub(crate) fn review(&mut self) {
         self.idle_reviews += 1;
         if self.idle_reviews == IDLE_REVIEWS_MAX {
             *self = Self::default();

@@ -13,9 +13,12 @@ const BACKGROUND_BYTES_MAX: u64 = 4 << 20;
 /// A read up to this length passes the longer ones that wait.
 const SHORT_BYTES_MAX: usize = 256 << 10;
 
+/// The most values that one turn loads from the cache of fetched values.
+const CACHE_LOADS_MAX: usize = 16;
+
 /// Why a value is read. Each purpose includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// Compaction moves it.
     Background,
     /// The server needs its bytes once.
@@ -26,7 +29,7 @@ pub(super) enum Purpose {
 
 /// At most one read for each key.
 #[derive(Debug, Default)]
-pub(super) struct InFlight {
+pub(crate) struct InFlight {
     reads: Map<Key, Pending>,
     /// How many of them began in the background, and their bytes.
     background_reads: usize,
@@ -34,15 +37,15 @@ pub(super) struct InFlight {
     short: Queue,
     long: Queue,
     /// Cached values that clients have read in this turn.
-    pub(super) to_load: Vec<(Key, Version)>,
+    to_load: Vec<(Key, Version)>,
 }
 
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     /// Why the whole value is needed. `None` if only a range is.
-    pub(super) purpose: Option<Purpose>,
+    pub(crate) purpose: Option<Purpose>,
     /// Whether the server waits for the end of this read.
-    pub(super) is_awaited: bool,
+    pub(crate) is_awaited: bool,
     stored: Stored,
     buffer_bytes: usize,
     began_in_background: bool,
@@ -73,7 +76,7 @@ fn buffer_bytes(read: &ValueRead) -> usize {
 }
 
 impl InFlight {
-    pub(super) fn contains(&self, key: &Key) -> bool {
+    pub(crate) fn contains(&self, key: &Key) -> bool {
         self.reads.contains_key(key)
     }
 
@@ -90,7 +93,7 @@ impl InFlight {
         self.short.submitted_bytes + self.long.submitted_bytes
     }
 
-    pub(super) fn accepts_background_reads(&self) -> bool {
+    pub(crate) fn accepts_background_reads(&self) -> bool {
         self.background_reads < BACKGROUND_READS_MAX && self.background_bytes < BACKGROUND_BYTES_MAX
     }
 
@@ -99,12 +102,12 @@ impl InFlight {
     }
 
     /// Returns whether the key is being read. If so, the server is told when that ends.
-    pub(super) fn wait_for(&mut self, key: &Key) -> bool {
+    pub(crate) fn wait_for(&mut self, key: &Key) -> bool {
         self.reads.get_mut(key).map(|pending| pending.is_awaited = true).is_some()
     }
 
     /// Queues a read. If its key is being read already, it only adds its purpose to that read.
-    pub(super) fn add(&mut self, read: ValueRead, purpose: Purpose) {
+    pub(crate) fn add(&mut self, read: ValueRead, purpose: Purpose) {
         let is_awaited = purpose > Purpose::Background;
         let purpose = read.range.is_none().then_some(purpose);
         if let Some(pending) = self.reads.get_mut(&read.key) {
@@ -128,14 +131,14 @@ impl InFlight {
         self.reads.insert(key, pending);
     }
 
-    pub(super) fn submit(&mut self, io_pool: &IoPool) {
+    pub(crate) fn submit(&mut self, io_pool: &IoPool) {
         let bytes_max = super::disk_read_bytes_max();
         self.short.submit(io_pool, bytes_max / 4);
         self.long.submit(io_pool, bytes_max);
     }
 
     /// Records that the read of a key has ended.
-    pub(super) fn remove(&mut self, key: &Key) -> Option<Pending> {
+    pub(crate) fn remove(&mut self, key: &Key) -> Option<Pending> {
         let pending = self.reads.remove(key)?;
         self.queue_for(pending.buffer_bytes).submitted_bytes -= pending.buffer_bytes;
         if pending.began_in_background {
@@ -147,5 +150,22 @@ impl InFlight {
 
     fn queue_for(&mut self, buffer_bytes: usize) -> &mut Queue {
         if buffer_bytes <= SHORT_BYTES_MAX { &mut self.short } else { &mut self.long }
+    }
+
+    /// Has a cached value loaded at the end of the turn. Otherwise readers of the mapped file would not see it while it is cached.
+    pub(crate) fn load_later(&mut self, key: &Key, version: Version) {
+        let entry = (key.clone(), version);
+        if self.to_load.len() < CACHE_LOADS_MAX && !self.to_load.contains(&entry) {
+            self.to_load.push(entry);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_loads(&self) -> bool {
+        !self.to_load.is_empty()
+    }
+
+    pub(crate) fn take_loads(&mut self) -> Vec<(Key, Version)> {
+        std::mem::take(&mut self.to_load)
     }
 }

@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 
-use star_core::{Key, Version};
+use star_core::{Key, Version, planted::is_planted};
 
-use crate::{block::Block, journal::VALUE_BYTES_MIN, writer::MappedStore};
+use super::clock::low_watermark;
+use crate::journal::VALUE_BYTES_MIN;
 
 /// This fraction of the store is left to values on probation, so that several readers of one value find it in memory.
 const PROBATION_DIVISOR: u64 = 32;
@@ -16,9 +17,9 @@ const PROBATION_DIVISOR: u64 = 32;
 const SKIPS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Probation {
+pub(crate) struct Probation {
     /// Oldest first. An entry may be outdated: its value was replaced, or the clock has evicted it.
-    queue: VecDeque<Entry>,
+    queue: VecDeque<OnProbation>,
     bytes: u64,
     /// The number of entries at the back whose readers have not been served yet.
     fresh: usize,
@@ -29,9 +30,9 @@ pub(super) struct Probation {
 }
 
 #[derive(Debug)]
-struct Entry {
-    key: Key,
-    version: Version,
+pub(crate) struct OnProbation {
+    pub(crate) key: Key,
+    pub(crate) version: Version,
     bytes: u64,
 }
 
@@ -44,7 +45,7 @@ fn fingerprint(key: &Key) -> u32 {
 
 impl Probation {
     /// Records that all values that were loaded so far have been served.
-    pub(super) fn end_turn(&mut self) {
+    pub(crate) fn end_turn(&mut self) {
         self.fresh = 0;
     }
 
@@ -59,7 +60,7 @@ impl Probation {
         })
     }
 
-    fn add_ghost(&mut self, entry: &Entry, store_bytes: u64) {
+    pub(crate) fn add_ghost(&mut self, entry: &OnProbation, store_bytes: u64) {
         if self.ghosts.is_empty() {
             self.ghosts = vec![(0, 0); store_bytes as usize / VALUE_BYTES_MIN];
         }
@@ -69,62 +70,55 @@ impl Probation {
         }
     }
 
-    fn pop(&mut self) -> Option<Entry> {
+    fn pop(&mut self) -> Option<OnProbation> {
         let entry = self.queue.pop_front()?;
         self.bytes -= entry.bytes;
         Some(entry)
     }
+
+    /// Returns whether a value that is about to be loaded goes on probation. It does not if it fits without causing an eviction.
+    pub(crate) fn applies_to(&self, key: &Key, value_bytes: usize, free_bytes: u64, store_bytes: u64) -> bool {
+        let spare_bytes = low_watermark(store_bytes) + store_bytes / PROBATION_DIVISOR;
+        free_bytes < value_bytes as u64 + spare_bytes && !self.is_ghost(key, store_bytes) && !is_planted("no-probation")
+    }
+
+    pub(crate) fn add(&mut self, key: &Key, version: Version, bytes: u64, store_bytes: u64) {
+        self.bytes += bytes;
+        self.queue.push_back(OnProbation { key: key.clone(), version, bytes });
+        self.fresh += 1;
+        // Without evictions, the entries of replaced values would pile up.
+        while self.bytes > store_bytes && self.pop().is_some() {}
+    }
+
+    /// Takes the next value to evict, if the values exceed their part of the store. `skipped` of them could not be evicted so far.
+    pub(crate) fn next(&mut self, store_bytes: u64, skipped: usize) -> Option<OnProbation> {
+        let has_excess = self.bytes > store_bytes / PROBATION_DIVISOR && self.queue.len() > self.fresh;
+        if has_excess && skipped < SKIPS_MAX { self.pop() } else { None }
+    }
+
+    /// Queues a value again that could not be evicted.
+    pub(crate) fn put_back(&mut self, entry: OnProbation) {
+        self.bytes += entry.bytes;
+        self.queue.insert(self.queue.len().saturating_sub(self.fresh), entry);
+    }
 }
 
-impl MappedStore {
-    /// Returns whether a value fits without causing an eviction.
-    fn has_spare_memory_for(&self, value_bytes: usize) -> bool {
-        let spare_bytes = self.low_watermark() + self.allocator.limit_bytes() / PROBATION_DIVISOR;
-        self.allocator.free_bytes() >= value_bytes as u64 + spare_bytes
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Loads an evicted value that a client reads. Returns false if there is no space.
-    pub(super) fn admit(&mut self, key: &Key, value: &[u8]) -> bool {
-        let store_bytes = self.allocator.limit_bytes();
-        let is_kept = self.has_spare_memory_for(value.len()) || self.tiering.probation.is_ghost(key, store_bytes);
-        let Some(block) = self.load(key, value) else { return false };
-        if !is_kept && !star_core::planted::is_planted("no-probation") {
-            let entry = Entry { key: key.clone(), version: block.version(&self.memory), bytes: value.len() as u64 };
-            let probation = &mut self.tiering.probation;
-            probation.bytes += entry.bytes;
-            probation.queue.push_back(entry);
-            probation.fresh += 1;
-            // Without evictions, the entries of replaced values would pile up.
-            while probation.bytes > store_bytes && probation.pop().is_some() {}
-        }
-        true
-    }
-
-    /// Evicts values on probation beyond their part of the store, until `free_bytes` are free. Returns whether they are.
-    pub(super) fn evict_on_probation(&mut self, free_bytes: u64) -> bool {
-        let store_bytes = self.allocator.limit_bytes();
-        let mut skipped = Vec::new();
-        while self.allocator.free_bytes() < free_bytes && skipped.len() < SKIPS_MAX {
-            let probation = &mut self.tiering.probation;
-            if probation.bytes <= store_bytes / PROBATION_DIVISOR || probation.queue.len() <= probation.fresh {
-                break;
-            }
-            let Some(entry) = probation.pop() else { break };
-            match self.resident_block(&entry) {
-                Some(block) if !self.evict_now(block) => skipped.push(entry),
-                _ => self.tiering.probation.add_ghost(&entry, store_bytes),
-            }
-        }
-        let probation = &mut self.tiering.probation;
-        for entry in skipped {
-            probation.bytes += entry.bytes;
-            probation.queue.insert(probation.queue.len().saturating_sub(probation.fresh), entry);
-        }
-        self.allocator.free_bytes() >= free_bytes
-    }
-
-    fn resident_block(&self, entry: &Entry) -> Option<Block> {
-        let (.., block) = self.find(&entry.key)?;
-        (!block.is_evicted() && block.version(&self.memory) == entry.version).then_some(block)
+    #[test]
+    fn a_value_is_evicted_once_it_is_served_and_stays_when_it_returns() {
+        const STORE_BYTES: u64 = 1 << 20;
+        let mut probation = Probation::default();
+        let key = Key::new("key");
+        assert!(!probation.applies_to(&key, 1 << 16, STORE_BYTES, STORE_BYTES));
+        assert!(probation.applies_to(&key, 1 << 16, 0, STORE_BYTES));
+        probation.add(&key, Version(1), 1 << 16, STORE_BYTES);
+        assert!(probation.next(STORE_BYTES, 0).is_none());
+        probation.end_turn();
+        let entry = probation.next(STORE_BYTES, 0).unwrap();
+        probation.add_ghost(&entry, STORE_BYTES);
+        assert!(!probation.applies_to(&key, 1 << 16, 0, STORE_BYTES));
     }
 }

@@ -2,20 +2,15 @@
 
 use std::{cell::Cell, collections::VecDeque, ops::Range, sync::Arc};
 
-use star_core::{Key, Version, collections::Map, store::Store};
+use star_core::{Key, Version, collections::Map};
 
-use super::Purpose;
-use crate::{
-    block::Block,
-    journal::{Stored, ValueRange, WHOLE_READ_BYTES_MAX},
-    writer::MappedStore,
-};
+use crate::journal::{Stored, ValueRange};
 
 /// What an entry takes beside its digests.
 const ENTRY_BYTES: usize = 200;
 
 #[derive(Debug, Default)]
-pub(super) struct Ranges {
+pub(crate) struct Ranges {
     /// The ranges that have arrived in this turn.
     arrived: Map<Key, Arrived>,
     /// The values whose blocks have known digests, and their keys, oldest first.
@@ -48,25 +43,25 @@ impl Known {
 }
 
 impl Ranges {
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         self.known_bytes
     }
 
     /// Drops the ranges that have been served.
     #[inline]
-    pub(super) fn end_turn(&mut self) {
+    pub(crate) fn end_turn(&mut self) {
         if !self.arrived.is_empty() {
             self.arrived.clear();
         }
     }
 
     /// Drops the range of an object that is gone.
-    pub(super) fn remove(&mut self, key: &Key) {
+    pub(crate) fn remove(&mut self, key: &Key) {
         self.arrived.remove(key);
     }
 
     /// Records the result of a read.
-    pub(super) fn add(&mut self, key: &Key, (version, stored): (Version, Stored), range: ValueRange, bytes: Vec<u8>) {
+    pub(crate) fn add(&mut self, key: &Key, (version, stored): (Version, Stored), range: ValueRange, bytes: Vec<u8>) {
         self.arrived.insert(key.clone(), Arrived { version, offset: range.offsets.start, bytes });
         let is_new =
             |blocks: &Arc<[u64]>| self.known(key, stored).is_none_or(|known| known.blocks.len() < blocks.len());
@@ -88,13 +83,13 @@ impl Ranges {
         self.known.get(key).filter(|known| known.digest == stored.digest)
     }
 
-    fn get(&self, key: &Key, version: Version, range: &Range<usize>) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &Key, version: Version, range: &Range<usize>) -> Option<&[u8]> {
         let arrived = self.arrived.get(key).filter(|arrived| arrived.version == version)?;
         arrived.bytes.get(range.start.checked_sub(arrived.offset)?..range.end - arrived.offset)
     }
 
     /// Counts a request, and returns the blocks to read for it. `None` once more than the whole value was requested: it is popular.
-    fn request(&self, key: &Key, stored: Stored, wanted: &Range<usize>) -> Option<ValueRange> {
+    pub(crate) fn request(&self, key: &Key, stored: Stored, wanted: &Range<usize>) -> Option<ValueRange> {
         let value_bytes = stored.value_bytes as usize;
         let Some(known) = self.known(key, stored) else { return Some(ValueRange::covering(wanted, value_bytes, None)) };
         let requested_bytes = known.requested_bytes.take() + wanted.len();
@@ -102,33 +97,5 @@ impl Ranges {
             known.requested_bytes.set(requested_bytes);
             ValueRange::covering(wanted, value_bytes, Some(Arc::clone(&known.blocks)))
         })
-    }
-}
-
-impl MappedStore {
-    /// Implements [`Store::fetch_range`].
-    pub(in crate::writer) fn range_or_fetch(&self, key: &Key, range: Range<usize>) -> Option<&[u8]> {
-        if let Some((block, stored)) = self.stub_for_range(key, &range) {
-            if let Some(bytes) = self.tiering.ranges.get(key, block.version(&self.memory), &range) {
-                return Some(bytes);
-            }
-            if !self.tiering.in_flight.borrow_mut().wait_for(key) {
-                self.start_read(key, block, stored, Purpose::Client, self.tiering.ranges.request(key, stored, &range));
-            }
-            return None;
-        }
-        let is_available = self.fetch_if_evicted(key, true) == 0;
-        is_available.then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
-    }
-
-    /// Returns the stub of a long, readable value that is only on disk, if `range` is at most half of it. An empty range requests a load.
-    fn stub_for_range(&self, key: &Key, range: &Range<usize>) -> Option<(Block, Stored)> {
-        if !self.tiering.has_evicted() || range.is_empty() || self.tiering.faults.of(key).is_some() {
-            return None;
-        }
-        let (block, stored) = self.disk_copy(key).filter(|(block, _)| block.is_evicted())?;
-        let value_bytes = stored.value_bytes as usize;
-        let is_part = value_bytes > WHOLE_READ_BYTES_MAX && range.len() <= value_bytes / 2 && range.end <= value_bytes;
-        (is_part && self.tiering.fetch_cache.get(key, block.version(&self.memory)).is_none()).then_some((block, stored))
     }
 }

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use star_core::{Time, store::ValueFault};
+use star_core::{Clock, Time, store::JournalUsage};
 
-use super::{Disk, Reach, Step, Walk, verification::Checker};
-use crate::{
-    journal::{JournalOptions, VALUE_BYTES_MIN, ValueRead},
-    writer::MappedStore,
-};
+use super::walk::{Step, Walk};
+use crate::journal::{JournalOptions, VALUE_BYTES_MIN};
 
 /// The cost of visiting a key, and the minimum cost of a read, in bytes of the rate limit.
 const KEY_COST: u64 = 64;
@@ -24,15 +21,15 @@ const IN_FLIGHT_MAX: usize = 64;
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(in crate::writer) struct Scrubber {
+pub(crate) struct Scrubber {
     /// `None` until the journal runs.
     options: Option<JournalOptions>,
     /// The scrubber has used its rate up to this time. `None` while it is off.
     busy_until: Option<Time>,
     pass: Pass,
     in_flight: usize,
-    pub(in crate::writer) passes: u64,
-    pub(in crate::writer) last_pass: Option<Time>,
+    passes: u64,
+    last_pass: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -46,11 +43,69 @@ struct Pass {
     has_skipped: bool,
 }
 
+/// The checks that one turn may start, in bytes of the rate limit. They exceed `budget` by one value at most.
+#[derive(Debug)]
+pub(crate) struct ScrubTurn {
+    rate: f64,
+    credit: Duration,
+    budget: u64,
+    spent: u64,
+}
+
 impl Scrubber {
     /// Creates a scrubber whose first pass continues at `walk`.
     pub(super) fn new(now: Time, options: &JournalOptions, walk: Walk) -> Self {
         let busy_until = (options.scrub_bytes_per_second > 0).then_some(now + options.scrub_interval.min(FIRST_PAUSE));
         Self { options: Some(options.clone()), busy_until, pass: Pass { walk, ..Pass::default() }, ..Self::default() }
+    }
+
+    /// Returns what the rate allows by now, for values of `live_bytes`. `keys` counts all keys.
+    #[inline]
+    pub(crate) fn begin_turn(&self, now: Time, live_bytes: u64, keys: impl FnOnce() -> u64) -> Option<ScrubTurn> {
+        let busy_until = self.busy_until.filter(|busy_until| now >= *busy_until)?;
+        let keys = keys();
+        let pass_cost_max =
+            live_bytes + keys.min(live_bytes / VALUE_BYTES_MIN as u64) * READ_COST_MIN + keys * KEY_COST;
+        let rate = self.options.as_ref()?.scrub_rate(pass_cost_max) as f64;
+        let credit = now.since(busy_until).min(BURST);
+        Some(ScrubTurn { rate, credit, budget: (credit.as_secs_f64() * rate) as u64, spent: 0 })
+    }
+
+    /// Returns the next key to check in this turn. `advance` moves the walk.
+    pub(crate) fn next(&mut self, turn: &mut ScrubTurn, advance: impl FnOnce(&mut Walk) -> Step) -> Option<Step> {
+        if turn.spent > turn.budget || self.pass.is_finishing || self.in_flight >= IN_FLIGHT_MAX {
+            return None;
+        }
+        let step = advance(&mut self.pass.walk);
+        if matches!(step, Step::Pending | Step::End) {
+            self.pass.is_finishing = matches!(step, Step::End);
+            return None;
+        }
+        turn.spent += KEY_COST;
+        Some(step)
+    }
+
+    pub(crate) fn begin_check(&mut self, turn: &mut ScrubTurn, value_bytes: u32) {
+        turn.spent += READ_COST_MIN.max(value_bytes.into());
+        self.in_flight += 1;
+    }
+
+    /// `is_skipped`: the value's file could not be opened.
+    pub(crate) fn end_check(&mut self, is_skipped: bool) {
+        self.in_flight -= 1;
+        self.pass.has_skipped |= is_skipped;
+    }
+
+    /// Returns whether the pass has ended.
+    pub(crate) fn end_turn(&mut self, now: Time, turn: &ScrubTurn) -> bool {
+        let cost = Duration::from_secs_f64(turn.spent as f64 / turn.rate);
+        self.pass.cost += cost;
+        self.busy_until = Some(now + cost.saturating_sub(turn.credit));
+        let has_ended = self.pass.is_finishing && self.in_flight == 0;
+        if has_ended {
+            self.end_pass(now);
+        }
+        has_ended
     }
 
     fn end_pass(&mut self, now: Time) {
@@ -61,109 +116,11 @@ impl Scrubber {
             self.last_pass = Some(now);
         }
     }
-}
 
-impl MappedStore {
-    /// Handles the checks that have ended, and starts as many as the rate allows by now.
-    pub(super) fn scrub(&mut self, now: Time) {
-        if !self.tiering.verification.checks.is_empty() {
-            self.finish_checks();
-        }
-        let Scrubber { options: Some(options), busy_until: Some(busy_until), .. } = &self.tiering.scrubber else {
-            return;
-        };
-        if now < *busy_until {
-            return;
-        }
-        let rate = options.scrub_rate(self.pass_cost_max()) as f64;
-        let credit = now.since(*busy_until).min(BURST);
-        let cost = Duration::from_secs_f64(self.start_checks((credit.as_secs_f64() * rate) as u64) as f64 / rate);
-        let scrubber = &mut self.tiering.scrubber;
-        scrubber.pass.cost += cost;
-        scrubber.busy_until = Some(now + cost.saturating_sub(credit));
-        if scrubber.pass.is_finishing && scrubber.in_flight == 0 {
-            scrubber.end_pass(now);
-            if let Disk::IoPool(io_pool) = &self.tiering.disk {
-                io_pool.set_scrub_position(None);
-            }
-        }
-    }
-
-    /// Returns the most that a whole pass costs, in bytes of the rate limit.
-    fn pass_cost_max(&self) -> u64 {
-        let live_bytes = self.tiering.live_total_bytes();
-        let keys = self.objects + self.cold.count();
-        live_bytes + keys.min(live_bytes / VALUE_BYTES_MIN as u64) * READ_COST_MIN + keys * KEY_COST
-    }
-
-    /// Returns the check of a visited key's value, if that has a copy on disk.
-    pub(super) fn check_of(&self, step: Step) -> Option<ValueRead> {
-        match step {
-            Step::Resident(key) => {
-                let (block, stored) = self.disk_copy(&key)?;
-                Some(ValueRead::new(key, block.version(&self.memory), block.told_encoding(), stored))
-            }
-            Step::Cold(key, record) => {
-                Some(ValueRead::new(key, record.version(), record.header().encoding, record.stored()?))
-            }
-            Step::Pending | Step::End => None,
-        }
-    }
-
-    /// Starts checks. Returns their cost, which exceeds `budget` by one value at most.
-    fn start_checks(&mut self, budget: u64) -> u64 {
-        let Disk::IoPool(io_pool) = &self.tiering.disk else { return 0 };
-        let mut walk = std::mem::take(&mut self.tiering.scrubber.pass.walk);
-        let mut spent = 0;
-        while spent <= budget
-            && !self.tiering.scrubber.pass.is_finishing
-            && self.tiering.scrubber.in_flight < IN_FLIGHT_MAX
-        {
-            let step = if self.tiering.live_total_bytes() == 0 { Step::End } else { walk.next(self, Reach::Values) };
-            if matches!(step, Step::Pending | Step::End) {
-                self.tiering.scrubber.pass.is_finishing = matches!(step, Step::End);
-                break;
-            }
-            spent += KEY_COST;
-            // Damaged values are checked too: their file may be back.
-            if let Some(check) = self.check_of(step) {
-                spent += READ_COST_MIN.max(check.stored.value_bytes.into());
-                io_pool.verify(check);
-                self.tiering.scrubber.in_flight += 1;
-                self.tiering.verification.checks.push_back(Checker::Scrubber);
-            }
-        }
-        self.tiering.scrubber.pass.walk = walk;
-        spent
-    }
-
-    /// Handles the checks that have ended, also those of a verification.
-    fn finish_checks(&mut self) {
-        let Disk::IoPool(io_pool) = &self.tiering.disk else { return };
-        let mut position = None;
-        for ValueRead { key, version, stored, value, .. } in io_pool.take_verified() {
-            let is_unknown =
-                value.is_err() && !star_core::planted::is_planted("index-cold-damage-ignored") && !self.load_now(&key);
-            let is_skipped = match (self.block_of_read(&key, version, stored), value) {
-                (None, _) => is_unknown,
-                (Some(_), Ok(_)) => {
-                    self.found_intact(&key);
-                    false
-                }
-                (Some(block), Err(ValueFault::Damaged)) => {
-                    self.found_damaged(&key, block);
-                    false
-                }
-                (Some(_), Err(_)) => true,
-            };
-            if self.tiering.verification.end_check(is_skipped) == Some(Checker::Scrubber) {
-                self.tiering.scrubber.in_flight -= 1;
-                self.tiering.scrubber.pass.has_skipped |= is_skipped;
-                position = Some(key);
-            }
-        }
-        if let (Disk::IoPool(io_pool), Some(_)) = (&self.tiering.disk, &position) {
-            io_pool.set_scrub_position(position);
-        }
+    /// Combines its passes with those of the scrubber of the journal's other files.
+    pub(crate) fn report(&self, usage: &mut JournalUsage) {
+        usage.scrub_passes = usage.scrub_passes.min(self.passes);
+        let age = self.last_pass.filter(|_| usage.scrub_passes > 0).map(|end| Clock.now().since(end).as_secs());
+        usage.scrub_age_s = age.map_or(0, |age| age.max(usage.scrub_age_s));
     }
 }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use compact_str::CompactString;
 use star_core::{
     Key, StarId,
-    store::{Availability, KeyIndex, KeyScan},
+    store::{Availability, KeyScan},
 };
 
 use crate::{
     journal::{Interval, KeyRange, Record},
-    writer::MappedStore,
+    writer::{
+        cold::ColdKeys,
+        keys::{SortedKeys, keys_in_order},
+    },
 };
 
 /// The number of cold keys that are read at a time.
@@ -18,7 +21,7 @@ const PAGE_KEYS: usize = 1024;
 
 /// Which keys a walk needs. It always visits the resident ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::writer) enum Reach {
+pub(crate) enum Reach {
     Resident,
     /// Also the cold keys of the stars that have cold values in the value log.
     Values,
@@ -26,7 +29,7 @@ pub(in crate::writer) enum Reach {
 }
 
 #[derive(Debug)]
-pub(in crate::writer) enum Step {
+pub(crate) enum Step {
     Resident(Key),
     Cold(Key, Record),
     /// The next keys are being read from disk. The server gets a turn when they are there.
@@ -36,7 +39,7 @@ pub(in crate::writer) enum Step {
 
 /// A position among the keys: star by star, and in order within a star.
 #[derive(Debug, Default)]
-pub(in crate::writer) struct Walk {
+pub(crate) struct Walk {
     star: u16,
     after: Option<CompactString>,
     /// Set if the walk ends with its first star.
@@ -49,7 +52,7 @@ pub(in crate::writer) struct Walk {
 
 impl Walk {
     /// Returns the position behind a key, which need not exist.
-    pub(super) fn after(key: &Key, stars: u16) -> Self {
+    pub(crate) fn after(key: &Key, stars: u16) -> Self {
         Self { star: key.star(stars).0, after: Some(key.as_str().into()), ..Self::default() }
     }
 
@@ -69,26 +72,26 @@ impl Walk {
     }
 
     /// Returns the next key. A key that exists throughout the walk is returned exactly once.
-    pub(in crate::writer) fn next(&mut self, store: &MappedStore, reach: Reach) -> Step {
-        while self.star < store.geometry.stars {
+    pub(crate) fn next(&mut self, keys: &SortedKeys, cold: &ColdKeys, reach: Reach) -> Step {
+        while usize::from(self.star) < keys.len() {
             let star = StarId(self.star);
             let has_cold = match reach {
                 Reach::Resident => false,
-                Reach::Values => store.cold.has_values(star),
-                Reach::AllKeys => store.has_cold_keys(star),
+                Reach::Values => cold.has_values(star),
+                Reach::AllKeys => cold.has_cold_keys(star),
             };
             let position = self.after.as_deref().map(KeyRange::successor).unwrap_or_default();
             if !has_cold || self.skipped == Some(self.star) {
                 self.page = None;
-            } else if !self.fetch_page(store, &position) {
+            } else if !self.fetch_page(cold, &position) {
                 return Step::Pending;
             }
-            let resident = store.resident_keys(star, "", self.after.as_deref()).next();
-            let cold = self.page.as_ref().and_then(|(_, page)| page.from(&position).first());
-            match (resident, cold) {
+            let resident = keys_in_order(keys, star, "", self.after.as_deref()).next();
+            let next_cold = self.page.as_ref().and_then(|(_, page)| page.from(&position).first());
+            match (resident, next_cold) {
                 (_, Some((key, record))) if resident.is_none_or(|resident| key.as_str() < resident) => {
                     self.after = Some(key.clone());
-                    if !store.cold.is_changed(star, key) {
+                    if !cold.is_changed(star, key) {
                         return Step::Cold(Key::new(key.clone()), record.clone());
                     }
                 }
@@ -107,14 +110,14 @@ impl Walk {
     }
 
     /// Makes the page contain `position`, unless the index is unreadable there. Returns false if it is being read.
-    fn fetch_page(&mut self, store: &MappedStore, position: &[u8]) -> bool {
+    fn fetch_page(&mut self, cold: &ColdKeys, position: &[u8]) -> bool {
         let star = StarId(self.star);
-        let generation = store.cold.generation_of(star);
+        let generation = cold.generation_of(star);
         if self.page.as_ref().is_some_and(|(read_in, page)| *read_in == generation && page.range.contains(position)) {
             return true;
         }
-        let availability = store.fetch_scan(&KeyScan::of_star(star, "", self.after.as_deref(), PAGE_KEYS));
-        let page = store.fetched_interval(star, position).filter(|_| availability == Availability::Ready);
+        let availability = cold.fetch_scan(&KeyScan::of_star(star, "", self.after.as_deref(), PAGE_KEYS));
+        let page = cold.fetched_interval(star, position).filter(|_| availability == Availability::Ready);
         self.page = page.map(|page| (generation, Arc::clone(page)));
         if self.page.is_none() && availability != Availability::Pending {
             self.skipped = Some(self.star);
