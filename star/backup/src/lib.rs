@@ -28,5 +28,7 @@ pub mod file;
 mod flaw;
 mod names;
 pub mod restore;
+#[doc(hidden)]
+pub mod salvage;
 
 pub use self::{error::Error, flaw::Flaw, names::describe};

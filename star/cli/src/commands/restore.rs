@@ -23,7 +23,7 @@ use star_core::Version;
 use star_s3::restore::{Role, classify, is_match, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
-use super::{backup::SelectionArgs, s3::deny_rules::DenyRules, store::merge::Journals};
+use super::{backup::SelectionArgs, s3::deny_rules::DenyRules, store::journal::open_all};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_report::{FlawList, explain},
@@ -144,7 +144,7 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
 
 fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
     let directories = journal::directories(std::iter::once(&args.file).chain(&args.journals))?;
-    let journals = Journals::open(&directories, &super::disk::configured_disks(global))?;
+    let journals = open_all(global, &directories)?;
     let mut report = journal::Report::new(&directories, &journals);
     let mut has_matches = false;
     let mut highest = Version::default();

@@ -5,29 +5,21 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use bytes::Bytes;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use star::protocol::salvage::{Loss, Merged, ReplicaKind};
 use star_backup::{
     Error,
     file::ObjectHeader,
-    restore::{self, Restorer, Source},
+    restore::{Restorer, Source},
+    salvage::{Journals, Objects, StoredObject, add_losses, loss_json, loss_lines},
 };
 use star_core::{Key, cluster::write_thread_paths};
 use star_objstore::journal::has_files;
 use star_s3::restore::MissingObjects;
 
 use super::unreadable;
-use crate::{
-    backup_report::key_or_record,
-    commands::store::{
-        merge::{Journals, Objects, add_losses, loss_json, loss_lines},
-        stored_object::StoredObject,
-    },
-    error::CliError,
-    output,
-};
+use crate::{backup_report::key_or_record, error::CliError, output};
 
 /// Checking a larger object may take as long as the timeout of a write.
 const QUICKLY_READ_BYTES: u64 = 64 << 20;
@@ -102,12 +94,6 @@ impl JournalSource<'_> {
             }
         }
         Ok(())
-    }
-}
-
-impl restore::Value for StoredObject<'_> {
-    fn read_at(&self, offset: u64) -> Result<Bytes, Error> {
-        Ok(self.piece_at(offset).ok_or(Error::UnreadableValue)?.into_owned().into())
     }
 }
 

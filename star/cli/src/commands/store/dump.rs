@@ -8,8 +8,8 @@ use std::{
 use base64::{engine::general_purpose::STANDARD, write::EncoderWriter};
 use serde::Serialize;
 use serde_json::json;
+use star_backup::salvage::StoredObject;
 
-use super::stored_object::StoredObject;
 use crate::{args::GlobalArgs, error::CliError, output, value::JsonObject};
 
 /// A larger object is streamed as Base64, because only all its bytes show whether it is text.
@@ -88,13 +88,14 @@ fn unreadable(key: &str) -> CliError {
 mod tests {
     use std::borrow::Cow;
 
+    use star_backup::salvage::Chunks;
     use star_core::{
         Key, Version,
         object::{NewTrailer, ObjectInfo, Run},
         store::{Encoding, Modified, StoredEncoding},
     };
 
-    use super::{super::stored_object::Chunks, *};
+    use super::*;
 
     struct SameChunks;
 

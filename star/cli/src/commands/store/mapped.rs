@@ -3,13 +3,11 @@
 use std::{borrow::Cow, path::Path};
 
 use serde_json::{Value, json};
-use star_core::{Clock, Key, Time};
-use star_objstore::{ChunkState, Damage, Lookup, Stat, StoreFile, Verified};
+use star_backup::salvage::StoredObject;
+use star_core::{Clock, Time};
+use star_objstore::{ChunkState, Damage, Stat, StoreFile, Verified};
 
-use super::{
-    dump::print_object,
-    stored_object::{Chunks, StoredObject},
-};
+use super::dump::print_object;
 use crate::{
     args::GlobalArgs,
     error::{CliResult, Exit},
@@ -191,14 +189,4 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
         ));
     }
     Ok(exit)
-}
-
-impl Chunks for Lookup<'_> {
-    fn stars(&self) -> u16 {
-        Lookup::stars(self)
-    }
-
-    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
-        self.get(key).filter(|found| !found.is_evicted).map(|found| Cow::Owned(found.value))
-    }
 }

@@ -4,10 +4,7 @@
 mod dump;
 pub(super) mod journal;
 mod mapped;
-pub(super) mod merge;
 mod salvage;
-mod slices;
-pub(super) mod stored_object;
 
 use std::{
     ffi::OsStr,

@@ -2,19 +2,17 @@
 //! lists what is missing.
 
 use std::{
-    io::{self, BufWriter, Write},
+    io::{self, BufWriter},
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use serde_json::json;
-use star::protocol::salvage::Loss;
-use star_backup::file::Writer;
-
-use super::{
-    merge::{Journals, Objects, add_losses, loss_json, loss_lines},
-    stored_object::StoredObject,
+use star_backup::{
+    file::Writer,
+    salvage::{self, Journals, Report, loss_json, loss_lines},
 };
+
 use crate::{
     args::GlobalArgs,
     atomic_file::{self, AtomicFile},
@@ -40,23 +38,10 @@ pub(super) struct SalvageArgs {
     file: PathBuf,
 }
 
-/// The totals of a salvage, and what it could not recover.
-#[derive(Default)]
-struct Report {
-    objects: u64,
-    value_bytes: u64,
-    losses: Vec<Loss>,
-    /// The keys whose values are unreadable in every journal.
-    unreadable: Vec<String>,
-    /// Why journals were skipped.
-    skipped: Vec<String>,
-}
-
 pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
-    let journals = Journals::open(&args.directories, &crate::commands::disk::configured_disks(global))?;
-    let mut report = Report { skipped: journals.skipped.clone(), ..Report::default() };
-    let other_file = write(&args.file, &journals, &mut report).map_err(|error| {
+    let journals = super::journal::open_all(global, &args.directories)?;
+    let (report, other_file) = write(&args.file, &journals).map_err(|error| {
         CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")
     })?;
     if !report.is_complete() {
@@ -65,7 +50,7 @@ pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     if other_file.is_some() {
         output::note(format!("{} is unchanged, because an incomplete backup replaces no file", args.file.display()));
     }
-    report.print(global, other_file.as_ref().unwrap_or(&args.file))?;
+    print(global, &report, other_file.as_ref().unwrap_or(&args.file))?;
     Ok(if report.is_complete() { Exit::Done } else { Exit::Error })
 }
 
@@ -81,83 +66,41 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
     Ok(())
 }
 
-/// Writes the backup. It holds one value from the value files in memory at a time.
-///
-/// Returns the backup's name if that is not `path`.
-fn write(path: &Path, journals: &Journals, report: &mut Report) -> io::Result<Option<PathBuf>> {
+/// Writes the backup. Also returns its name if that is not `path`.
+fn write(path: &Path, journals: &Journals) -> io::Result<(Report, Option<PathBuf>)> {
     let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
-    for slice in journals.slices() {
-        let slice = slice.map_err(io::Error::other)?;
-        add_all(&mut writer, &journals.merge(&slice), report)?;
-    }
-    for line in report.losses.iter().flat_map(loss_lines) {
-        writer.gap(&format!("the salvaged journals were incomplete ({line})"))?;
-    }
-    for why in &report.skipped {
-        writer.gap(&format!("a journal was skipped ({why})"))?;
-    }
+    let report = salvage::write(journals, &mut writer)?;
     let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
-    if report.is_complete() { file.finish().map(|()| None) } else { file.finish_without_replacing("incomplete") }
+    let other =
+        if report.is_complete() { file.finish().map(|()| None) } else { file.finish_without_replacing("incomplete") };
+    Ok((report, other?))
 }
 
-fn add_all(writer: &mut Writer<impl Write>, objects: &Objects<'_>, report: &mut Report) -> io::Result<()> {
-    add_losses(&mut report.losses, &objects.merged.losses);
-    for (key, object) in objects.iter() {
-        match object {
-            Some(object) if add(writer, &object)? => {
-                report.objects += 1;
-                report.value_bytes += object.info.size;
-            }
-            _ => {
-                writer.omit(key.as_str(), "no journal had a readable value")?;
-                report.unreadable.push(key.as_str().to_owned());
-            }
-        }
+fn print(global: &GlobalArgs, report: &Report, file: &Path) -> io::Result<()> {
+    let Report { objects, value_bytes, losses, unreadable, skipped } = report;
+    let file = file.display().to_string();
+    if global.json {
+        return output::json_line(&json!({
+            "status": if report.is_complete() { "OK" } else { "INCOMPLETE" },
+            "file": file,
+            "objects": objects,
+            "value_bytes": value_bytes,
+            "stars": losses.iter().map(loss_json).collect::<Vec<_>>(),
+            "unreadable_keys": unreadable,
+            "skipped_journals": skipped,
+        }));
     }
+    let objects = output::objects(*objects);
+    let bytes = output::bytes(*value_bytes);
+    output::line(format!("{file} has {objects}, {bytes} of values"))?;
+    losses.iter().flat_map(loss_lines).try_for_each(output::line)?;
+    for key in unreadable {
+        output::line(format!("unreadable in every journal: {}", output::key_field(key)))?;
+    }
+    skipped.iter().try_for_each(|why| output::line(format!("journal skipped: {why}")))?;
+    if report.is_complete() {
+        return output::line("nothing is missing, except what an earlier --lose-objects discarded");
+    }
+    output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
     Ok(())
-}
-
-/// Writes an object. Returns false if one of its chunks is unreadable.
-fn add(writer: &mut Writer<impl Write>, object: &StoredObject<'_>) -> io::Result<bool> {
-    writer.begin(object.key.as_str(), &object.info)?;
-    for piece in object.pieces() {
-        let Some(piece) = piece else { return writer.abandon().map(|()| false) };
-        writer.append(&piece)?;
-    }
-    Ok(true)
-}
-
-impl Report {
-    fn is_complete(&self) -> bool {
-        self.losses.is_empty() && self.unreadable.is_empty() && self.skipped.is_empty()
-    }
-
-    fn print(&self, global: &GlobalArgs, file: &Path) -> io::Result<()> {
-        let Self { objects, value_bytes, losses, unreadable, skipped } = self;
-        let file = file.display().to_string();
-        if global.json {
-            return output::json_line(&json!({
-                "status": if self.is_complete() { "OK" } else { "INCOMPLETE" },
-                "file": file,
-                "objects": objects,
-                "value_bytes": value_bytes,
-                "stars": losses.iter().map(loss_json).collect::<Vec<_>>(),
-                "unreadable_keys": unreadable,
-                "skipped_journals": skipped,
-            }));
-        }
-        let objects = output::objects(*objects);
-        let bytes = output::bytes(*value_bytes);
-        output::line(format!("{file} has {objects}, {bytes} of values"))?;
-        losses.iter().flat_map(loss_lines).try_for_each(output::line)?;
-        for key in unreadable {
-            output::line(format!("unreadable in every journal: {}", output::key_field(key)))?;
-        }
-        skipped.iter().try_for_each(|why| output::line(format!("journal skipped: {why}")))?;
-        if self.is_complete() {
-            return output::line("nothing is missing, except what an earlier --lose-objects discarded");
-        }
-        output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
-        Ok(())
-    }
 }

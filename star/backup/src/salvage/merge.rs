@@ -12,25 +12,39 @@ use star_core::{Version, key::Key, object::is_internal, store::Object};
 use star_objstore::journal::{Entry, Journal, JournalError, KeyRange, SnapshotItem};
 
 use super::{
-    journal::{OfflineJournal, open_error},
+    journal::OfflineJournal,
     slices::{Loaded, slices},
     stored_object::{Chunks, StoredObject},
 };
-use crate::error::CliError;
+
+/// Why journals cannot be merged.
+#[derive(Debug, thiserror::Error)]
+pub enum MergeError {
+    #[error(transparent)]
+    Open(JournalError),
+    #[error(transparent)]
+    Read(JournalError),
+    #[error("no journal can be replayed: {}", .0.join("; "))]
+    NoReplay(Vec<String>),
+    #[error("no journal has a readable record of its cluster")]
+    NoCluster,
+    #[error("the journals belong to different clusters: {0} and {1}")]
+    DifferentClusters(String, String),
+}
 
 /// Journals of one cluster. No server can use them while they are open.
-pub(crate) struct Journals {
+pub struct Journals {
     opened: Vec<OfflineJournal>,
     stars: u16,
     /// The first slice, which is the only one unless a journal has a key index.
     first: Rc<Slice>,
     later: Vec<KeyRange>,
     /// Why journals could not be replayed.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 /// A range of keys, as each journal has it.
-pub(crate) struct Slice {
+pub struct Slice {
     range: KeyRange,
     sources: Vec<Source>,
     /// For each source, the number of its journal, and what else was loaded from that.
@@ -44,7 +58,7 @@ impl Slice {
 
     fn add(&mut self, number: usize, opened: &[OfflineJournal], stars: u16) -> Result<(), JournalError> {
         let journal = &opened[number];
-        let all: Vec<&Journal> = opened.iter().map(OfflineJournal::journal).collect();
+        let all: Vec<&Journal> = opened.iter().map(|one| &one.journal).collect();
         let (node, recovered, loaded) = journal.replay(stars, &self.range, &all)?;
         let source = Source::new(journal.name(), node, recovered, journal.has_end());
         self.sources.push(source.with_unreadable_keys(loaded.unreadable.keys().copied().collect()));
@@ -54,7 +68,7 @@ impl Slice {
 }
 
 /// Adds the losses of a slice to those of earlier ones. Only unreadable keys differ between slices.
-pub(crate) fn add_losses(all: &mut Vec<Loss>, of_slice: &[Loss]) {
+pub fn add_losses(all: &mut Vec<Loss>, of_slice: &[Loss]) {
     for loss in of_slice {
         match all.binary_search_by_key(&loss.star, |known| known.star) {
             Ok(place) => all[place].has_unreadable_keys |= loss.has_unreadable_keys,
@@ -65,28 +79,27 @@ pub(crate) fn add_losses(all: &mut Vec<Loss>, of_slice: &[Loss]) {
 
 impl Journals {
     /// Opens and replays journals without changing them. Fails if one is in use, or if none can be replayed.
-    pub(crate) fn open(directories: &[PathBuf], disks: &[PathBuf]) -> Result<Self, CliError> {
-        let opened = directories.iter().map(|path| OfflineJournal::with_disks(path, disks).map_err(open_error));
+    pub fn open(directories: &[PathBuf], disks: &[PathBuf]) -> Result<Self, MergeError> {
+        let opened = directories.iter().map(|path| OfflineJournal::with_disks(path, disks).map_err(MergeError::Open));
         let opened = opened.collect::<Result<Vec<_>, _>>()?;
         let stars = stars_of(&opened)?;
-        let mut later = slices(opened.iter().map(OfflineJournal::journal))?;
+        let mut later = slices(opened.iter().map(|one| &one.journal)).map_err(MergeError::Read)?;
         let mut first = Slice::new(later.remove(0));
         let errors = (0..opened.len()).filter_map(|number| first.add(number, &opened, stars).err());
         let skipped: Vec<String> = errors.map(|error| error.to_string()).collect();
         if first.sources.is_empty() {
-            let error = CliError::new(format!("no journal can be replayed: {}", skipped.join("; ")));
-            return Err(error.hint("add the journals of the cluster's other servers"));
+            return Err(MergeError::NoReplay(skipped));
         }
         Ok(Self { opened, stars, first: Rc::new(first), later, skipped })
     }
 
     /// Describes each damaged place, also those that cost no object.
-    pub(crate) fn damage(&self) -> impl Iterator<Item = String> {
-        self.opened.iter().flat_map(OfflineJournal::damage).map(ToString::to_string)
+    pub fn damage(&self) -> impl Iterator<Item = String> {
+        self.opened.iter().flat_map(|one| &one.damage).map(ToString::to_string)
     }
 
     /// Replays the slices one at a time, in the order of their keys.
-    pub(crate) fn slices(&self) -> impl Iterator<Item = Result<Rc<Slice>, JournalError>> {
+    pub fn slices(&self) -> impl Iterator<Item = Result<Rc<Slice>, JournalError>> {
         let later = self.later.iter().map(|range| {
             let mut slice = Slice::new(range.clone());
             self.first.loaded.iter().try_for_each(|(number, _)| slice.add(*number, &self.opened, self.stars))?;
@@ -96,7 +109,7 @@ impl Journals {
     }
 
     /// Chooses the latest object of each key in a slice.
-    pub(crate) fn merge<'j>(&'j self, slice: &'j Slice) -> Objects<'j> {
+    pub fn merge<'j>(&'j self, slice: &'j Slice) -> Objects<'j> {
         let mut merged = Merged::of(&slice.sources);
         merged.objects.retain(|key, _| slice.range.contains(key.as_str().as_bytes()) || is_internal(key.as_str()));
         let mut entries = Entries::new();
@@ -105,7 +118,7 @@ impl Journals {
                 entries.entry(entry.key.clone()).or_insert_with(|| Vec::with_capacity(1)).push((journal, entry));
             }
         };
-        for journal in self.opened.iter().map(OfflineJournal::journal) {
+        for journal in self.opened.iter().map(|one| &one.journal) {
             let damaged =
                 journal.damaged_snapshots().flat_map(|snapshot| snapshot.items).filter_map(|item| match item {
                     SnapshotItem::Object(entry) | SnapshotItem::Scanned(entry) | SnapshotItem::Unconfirmed(entry) => {
@@ -117,10 +130,10 @@ impl Journals {
             intact.chain(damaged).for_each(|entry| add(journal, entry));
         }
         for (number, loaded) in &slice.loaded {
-            let journal = self.opened[*number].journal();
+            let journal = &self.opened[*number].journal;
             loaded.stored.iter().for_each(|(key, record)| add(journal, record.entry(key.clone())));
             for (other, key, record) in &loaded.stored_elsewhere {
-                add(self.opened[*other].journal(), record.entry(key.clone()));
+                add(&self.opened[*other].journal, record.entry(key.clone()));
             }
         }
         Objects { merged, entries, journals: &self.opened, logged: OnceCell::new() }
@@ -128,7 +141,7 @@ impl Journals {
 }
 
 /// Returns the number of stars of the one cluster that the journals belong to.
-fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
+fn stars_of(journals: &[OfflineJournal]) -> Result<u16, MergeError> {
     let clusters = journals.iter().filter_map(|opened| opened.metadata().ok()?.cluster);
     let mut clusters: Vec<_> = clusters.map(|state| (state.cluster, state.stars.len() as u16)).collect();
     clusters.dedup();
@@ -136,16 +149,10 @@ fn stars_of(journals: &[OfflineJournal]) -> Result<u16, CliError> {
         [(_, stars)] => Ok(*stars),
         [] => {
             // The log loses its beginning only once every star has a snapshot.
-            let damaged = journals.iter().flat_map(|opened| opened.journal().salvage().map(|(star, ..)| star.0));
-            damaged.max().and_then(|last| last.checked_add(1)).ok_or_else(|| {
-                CliError::new("no journal has a readable record of its cluster")
-                    .hint("add the journals of the cluster's other servers")
-            })
+            let damaged = journals.iter().flat_map(|opened| opened.journal.salvage().map(|(star, ..)| star.0));
+            damaged.max().and_then(|last| last.checked_add(1)).ok_or(MergeError::NoCluster)
         }
-        [(first, _), (second, _), ..] => {
-            Err(CliError::new(format!("the journals belong to different clusters: {first} and {second}"))
-                .hint("name only those of one cluster; `star store stat DIR` shows the cluster"))
-        }
+        [(first, _), (second, _), ..] => Err(MergeError::DifferentClusters(first.clone(), second.clone())),
     }
 }
 
@@ -156,8 +163,8 @@ type Entries<'j> = BTreeMap<Key, Vec<(&'j Journal, Entry<'j>)>>;
 type LoggedValues<'j> = BTreeMap<(Key, Version), Vec<&'j [u8]>>;
 
 /// The merged objects of one slice of some journals, with all chunks.
-pub(crate) struct Objects<'j> {
-    pub(crate) merged: Merged<'j>,
+pub struct Objects<'j> {
+    pub merged: Merged<'j>,
     entries: Entries<'j>,
     journals: &'j [OfflineJournal],
     /// Collected when the first value is unreadable elsewhere.
@@ -166,7 +173,7 @@ pub(crate) struct Objects<'j> {
 
 impl<'j> Objects<'j> {
     /// Iterates over the objects, without chunks and holds. An object is `None` if its stored value is unreadable.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Key, Option<StoredObject<'_>>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Key, Option<StoredObject<'_>>)> {
         self.merged.objects.iter().filter(|(key, _)| !is_internal(key.as_str())).map(move |(key, found)| {
             let value = self.value(key, *found);
             (
@@ -200,7 +207,7 @@ impl<'j> Objects<'j> {
     fn logged_values(&self) -> LoggedValues<'j> {
         let mut logged = LoggedValues::new();
         for (key, version, value) in
-            Recovered::logged_values(self.journals.iter().flat_map(|one| one.journal().batches()))
+            Recovered::logged_values(self.journals.iter().flat_map(|one| one.journal.batches()))
         {
             logged.entry((key, version)).or_default().push(value);
         }
@@ -223,7 +230,7 @@ fn lacks_snapshot(loss: &Loss) -> bool {
     loss.missing.first().is_some_and(|first| *first.start() == 1)
 }
 
-pub(crate) fn loss_json(loss: &Loss) -> serde_json::Value {
+pub fn loss_json(loss: &Loss) -> serde_json::Value {
     json!({
         "star": loss.star.0,
         "missing": loss.missing.iter().map(|range| [*range.start(), *range.end()]).collect::<Vec<_>>(),
@@ -234,7 +241,7 @@ pub(crate) fn loss_json(loss: &Loss) -> serde_json::Value {
     })
 }
 
-pub(crate) fn loss_lines(loss: &Loss) -> Vec<String> {
+pub fn loss_lines(loss: &Loss) -> Vec<String> {
     let ranges = loss.missing.iter().map(|range| match (range.start(), range.end()) {
         (first, last) if first == last => format!("no journal has write {first}"),
         (first, last) => format!("no journal has writes {first} to {last}"),

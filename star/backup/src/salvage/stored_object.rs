@@ -2,14 +2,18 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use star_core::{
     Key, Version,
     object::{ChunkRanges, ObjectInfo, Run, Trailer},
     store::{Header, Modified, StoredEncoding},
 };
+use star_objstore::Lookup;
+
+use crate::{Error, restore};
 
 /// Files that hold chunks.
-pub(crate) trait Chunks {
+pub trait Chunks {
     /// Returns the number of stars of the cluster.
     fn stars(&self) -> u16;
 
@@ -17,10 +21,20 @@ pub(crate) trait Chunks {
     fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>>;
 }
 
+impl Chunks for Lookup<'_> {
+    fn stars(&self) -> u16 {
+        Lookup::stars(self)
+    }
+
+    fn chunk(&self, key: &Key) -> Option<Cow<'_, [u8]>> {
+        self.get(key).filter(|found| !found.is_evicted).map(|found| Cow::Owned(found.value))
+    }
+}
+
 /// An object as its user wrote it.
-pub(crate) struct StoredObject<'s> {
-    pub(crate) key: &'s Key,
-    pub(crate) info: ObjectInfo,
+pub struct StoredObject<'s> {
+    pub key: &'s Key,
+    pub info: ObjectInfo,
     /// The value under its own key.
     value: Cow<'s, [u8]>,
     runs: Vec<Run>,
@@ -29,7 +43,7 @@ pub(crate) struct StoredObject<'s> {
 
 impl<'s> StoredObject<'s> {
     /// Describes the object with this stored value. Returns `None` if the value lacks the trailer that its encoding announces.
-    pub(crate) fn new(
+    pub fn new(
         chunks: &'s dyn Chunks,
         key: &'s Key,
         (version, modified): (Version, Modified),
@@ -43,7 +57,7 @@ impl<'s> StoredObject<'s> {
     }
 
     /// Reads from `offset` to the end of the value or chunk that holds it; `None` if that is unreadable.
-    pub(crate) fn piece_at(&self, offset: u64) -> Option<Cow<'_, [u8]>> {
+    fn piece_at(&self, offset: u64) -> Option<Cow<'_, [u8]>> {
         if self.runs.is_empty() {
             return self.value.get(offset as usize..self.info.size as usize).map(Cow::Borrowed);
         }
@@ -55,7 +69,7 @@ impl<'s> StoredObject<'s> {
     }
 
     /// Iterates over its bytes. An unreadable piece is `None`, and is the last.
-    pub(crate) fn pieces(&self) -> impl Iterator<Item = Option<Cow<'_, [u8]>>> {
+    pub fn pieces(&self) -> impl Iterator<Item = Option<Cow<'_, [u8]>>> {
         let mut offset = 0;
         std::iter::from_fn(move || {
             let piece = (offset < self.info.size).then(|| self.piece_at(offset))?;
@@ -65,16 +79,22 @@ impl<'s> StoredObject<'s> {
     }
 
     /// Reads all its chunks, and returns whether they are intact.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.pieces().all(|piece| piece.is_some())
     }
 
     /// Returns all its bytes in one buffer; `None` if some are unreadable.
-    pub(crate) fn read_all(&self) -> Option<Vec<u8>> {
+    pub fn read_all(&self) -> Option<Vec<u8>> {
         let mut all = Vec::with_capacity(self.info.size as usize);
         for piece in self.pieces() {
             all.extend_from_slice(&piece?);
         }
         Some(all)
+    }
+}
+
+impl restore::Value for StoredObject<'_> {
+    fn read_at(&self, offset: u64) -> Result<Bytes, Error> {
+        Ok(self.piece_at(offset).ok_or(Error::UnreadableValue)?.into_owned().into())
     }
 }

@@ -67,13 +67,13 @@ fn read_index(
 
 /// What is known of a slice's snapshots besides the objects.
 #[derive(Default)]
-pub(crate) struct Loaded {
+pub struct Loaded {
     /// The objects from key indexes whose values are in value files.
     pub(super) stored: BTreeMap<Key, Record>,
     /// The same for objects from other copies, each with the number of its journal.
     pub(super) stored_elsewhere: Vec<(usize, Key, Record)>,
     /// The parts of the slice in which key indexes are unreadable, by star.
-    pub(super) unreadable: BTreeMap<StarId, Vec<KeyRange>>,
+    pub unreadable: BTreeMap<StarId, Vec<KeyRange>>,
 }
 
 /// Puts the snapshots' objects in a slice into a store, with all chunks. Values in value files stay there: the store has only their
