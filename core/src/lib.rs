@@ -14,6 +14,8 @@ pub mod config;
 #[doc(hidden)]
 pub mod damage;
 pub mod document;
+#[doc(hidden)]
+pub mod durable_file;
 pub mod error;
 pub mod health;
 pub mod ids;

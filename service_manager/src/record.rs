@@ -15,13 +15,13 @@
 use std::{
     fmt,
     fs::{self, File, TryLockError},
-    io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
+    io::{self, ErrorKind, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use star_core::Clock;
+use star_core::{Clock, durable_file};
 
 use crate::{
     error::{LogTail, ServiceError},
@@ -169,16 +169,7 @@ impl Directory {
         }
         let record = Record { boot_id: boot_id(), ..record.clone() };
         let text = serde_json::to_vec_pretty(&record).expect("names, numbers and paths have a JSON form");
-        let next = path.with_extension("json.new");
-        // On the disk before it takes the place of the old one: a power failure leaves one or the other.
-        let write = || {
-            let mut file = File::create(&next)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&next, &path)?;
-            File::open(&self.0)?.sync_all()
-        };
-        write().map_err(ServiceError::io("write", &path))
+        durable_file::replace(&path, &path.with_extension("json.new"), &text).map_err(ServiceError::io("write", &path))
     }
 
     /// Waits until no other manager works in this directory, and keeps others out until the lock is dropped.

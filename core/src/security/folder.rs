@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
-    io::{self, Write},
+    io,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
 };
@@ -15,6 +15,8 @@ use super::{
     key_file::{read_bounded, without_bom},
     tls,
 };
+use crate::durable_file;
+pub(super) use crate::durable_file::sync_parent;
 
 /// Either of these two makes a directory a key folder. Another directory named `keys` is ignored.
 const SECRET: &str = "cluster.secret";
@@ -89,16 +91,10 @@ fn inherit_access(file: &File, path: &Path) -> io::Result<()> {
 pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     let _ = fs::remove_file(&temporary);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     inherit_access(&file, path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    sync_parent(path)
-}
-
-pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
+    durable_file::write(file, text.as_bytes())?;
+    durable_file::rename(&temporary, path)
 }
 
 impl KeyFolder {
@@ -221,10 +217,8 @@ impl KeyFolder {
     /// The second step: the new CA signs the servers' certificates.
     pub fn switch_ca(&self) -> Result<(), KeyError> {
         self.add_next_ca()?;
-        let next = self.0.join(NEXT_CA_KEY);
         let current = self.0.join(CA_KEY);
-        fs::rename(next, &current)
-            .and_then(|()| sync_parent(&current))
+        durable_file::rename(&self.0.join(NEXT_CA_KEY), &current)
             .map_err(|error| KeyError::io("replace", &current, &error))
     }
 

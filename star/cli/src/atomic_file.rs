@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use star_core::durable_file::sync_parent;
+
 use crate::{file_access, syncing_file::SyncingFile};
 
 /// The kernel's limit on a chain of symbolic links.
@@ -104,8 +106,7 @@ impl AtomicFile {
         let Some(part) = &self.part else { return Ok(()) };
         fs::rename(part, &self.path)?;
         self.part = None;
-        let directory = self.path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+        sync_parent(&self.path)
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
 };
 
 use star_core::{
     cluster::write_thread_port,
+    durable_file,
     server::{BindError, bind},
 };
 use star_host::HostError;
@@ -103,14 +103,9 @@ impl Ports {
     }
 
     fn write(&self, file: &Path) -> io::Result<()> {
-        let directory = file.parent().unwrap_or(file);
-        fs::create_dir_all(directory)?;
-        let temporary = file.with_extension("ports-new");
-        let mut new = File::create(&temporary)?;
-        self.bound.iter().try_for_each(|(number, port)| writeln!(new, "{number} {port}"))?;
-        new.sync_all()?;
-        fs::rename(temporary, file)?;
-        File::open(directory)?.sync_all()
+        fs::create_dir_all(file.parent().unwrap_or(file))?;
+        let lines: Vec<_> = self.bound.iter().map(|(number, port)| format!("{number} {port}\n")).collect();
+        durable_file::replace(file, &file.with_extension("ports-new"), lines.concat().as_bytes())
     }
 }
 

@@ -15,6 +15,7 @@ use std::{
 use lsm_tree::Table;
 use serde::{Deserialize, Serialize};
 use star_core::{
+    durable_file,
     message::{from_postcard, to_postcard},
     planted::is_planted,
 };
@@ -116,28 +117,19 @@ impl Manifest {
 
     /// Writes it durably under a new number. A start still opens the earlier one.
     pub(super) fn stage(&self, directory: &Path) -> io::Result<()> {
-        write_file(&directory.join(format!("v{}", self.number)), &self.bytes)?;
-        write_file(&directory.join(STAGED), &self.current())?;
-        fs::File::open(directory)?.sync_all()
+        durable_file::write(fs::File::create(directory.join(format!("v{}", self.number)))?, &self.bytes)?;
+        durable_file::write(fs::File::create(directory.join(STAGED))?, &self.current())?;
+        durable_file::sync_directory(directory)
     }
 
     /// Makes the staged manifest the one that a start opens. After a failure, a start may open either.
     pub(super) fn publish_staged(directory: &Path) -> io::Result<()> {
-        fs::rename(directory.join(STAGED), directory.join(CURRENT))?;
-        fs::File::open(directory)?.sync_all()
+        durable_file::rename(&directory.join(STAGED), &directory.join(CURRENT))
     }
 }
 
-fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = fs::File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
 fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    write_file(&directory.join(UNFINISHED), bytes)?;
-    fs::rename(directory.join(UNFINISHED), directory.join(name))?;
-    fs::File::open(directory)?.sync_all()
+    durable_file::replace(&directory.join(name), &directory.join(UNFINISHED), bytes)
 }
 
 /// What the file `manifest-copy` has after its checksum.

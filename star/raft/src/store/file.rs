@@ -12,6 +12,7 @@ use std::{
 };
 
 use redb::{Builder, Database, DatabaseError, StorageError};
+use star_core::durable_file::sync_directory;
 
 use super::{
     FACTS, LOG,
@@ -133,7 +134,7 @@ impl Place {
         fs::rename(&unfinished, &self.path).map_err(text)?;
         // The names must be found again after a power loss, too.
         for directory in directory.ancestors().take(2).filter(|directory| !directory.as_os_str().is_empty()) {
-            File::open(directory).and_then(|directory| directory.sync_all()).map_err(text)?;
+            sync_directory(directory).map_err(text)?;
         }
         Ok(database)
     }
