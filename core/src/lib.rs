@@ -18,6 +18,8 @@ pub mod document;
 pub mod durable_file;
 pub mod error;
 pub mod health;
+#[doc(hidden)]
+pub mod hex;
 pub mod ids;
 pub mod key;
 #[cfg(feature = "server")]

@@ -1,6 +1,6 @@
 //! A server's certificate and the CAs that it trusts, ready for connections.
 
-use std::{fmt::Write, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rustls::{
     CertificateError, Error, RootCertStore, ServerConfig,
@@ -18,6 +18,7 @@ use super::{
     key_file::without_bom,
     tls,
 };
+pub(super) use crate::hex::hex;
 use crate::time::Clock;
 
 /// The last second of the year 9999, which no certificate outlasts.
@@ -44,13 +45,6 @@ pub struct Certificates {
 /// Returns the first 64 bits of the SHA-256 digest, in hexadecimal.
 pub(super) fn fingerprint(bytes: &[u8]) -> String {
     hex(&ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..8])
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 fn now() -> UnixTime {

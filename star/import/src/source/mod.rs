@@ -17,7 +17,7 @@ use std::{
 
 use hyper::{HeaderMap, Uri, http::uri::Authority};
 use star_core::session::random_number;
-use star_s3::import::Element;
+use star_s3::import::{Element, encode_path, encode_query};
 
 use self::http::{Method, Pool, Response};
 pub use self::{error::SourceError, sign::Credentials};
@@ -306,13 +306,13 @@ impl Source {
 
     async fn send_once(&self, request: &Request<'_>, region: &str) -> Result<Response> {
         let host = self.host_in(region);
-        let path = sign::encode_path(&request.path);
-        let query = sign::encode_query(&request.query);
+        let path = encode_path(&request.path).into_owned();
+        let query = encode_query(request.query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = request.headers.clone();
         headers.push(("host", host.to_string()));
         headers.push(("accept-encoding", "identity".to_owned()));
         headers.push(("user-agent", concat!("star-import/", env!("CARGO_PKG_VERSION")).to_owned()));
-        self.credentials.sign(request.method, (&path, &query), region, &mut headers);
+        self.credentials.sign([request.method.name(), &path, &query], region, &mut headers);
         let target = if query.is_empty() { path } else { format!("{path}?{query}") };
         let response = self.pool.send(request.method, &host, &target, &headers).await?;
         let server = header(&response.headers, "server");

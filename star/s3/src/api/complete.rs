@@ -45,7 +45,7 @@ fn object_etag(named: &Named) -> String {
     let digest = |part| {
         part_etag(part).get(..32).and_then(|digits| u128::from_str_radix(digits, 16).ok()).unwrap_or(0).to_be_bytes()
     };
-    format!("{}-{}", hex(fast_md5::digest(&named.values().flat_map(digest).collect::<Vec<_>>())), named.len())
+    format!("{}-{}", hex(&fast_md5::digest(&named.values().flat_map(digest).collect::<Vec<_>>())), named.len())
 }
 
 pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source) -> Result<Response> {

@@ -38,7 +38,7 @@ pub(super) async fn respond(worker: &Worker, mut request: Request, source: &mut 
     let form = tokio::time::timeout(worker.shared.settings.idle_timeout, read_form(source)).await;
     let form = form.unwrap_or_else(|_| Err(Code::RequestTimeout.because("the form took too long")))?;
     // With this hash, the signature covers the form.
-    request.set_header(PAYLOAD_HEADER, &hex(digest(&SHA256, &form)))?;
+    request.set_header(PAYLOAD_HEADER, &hex(&digest(&SHA256, &form)))?;
     let is_signed = request.header("authorization").is_some_and(|value| !value.starts_with("AWS "));
     ensure!(is_signed, AccessDenied, "a request to STS needs a signature of version 4 in its headers");
     let identity =

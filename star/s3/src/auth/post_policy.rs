@@ -45,7 +45,7 @@ pub(crate) fn verify(fields: &Fields, keys: &Keys, now_ms: u64) -> Result<(Ident
         );
         let (id, scope) = v4::parse_credential(credential, field("x-amz-date")?, false)?;
         let key = signer(id)?;
-        check_signature(&hex(hmac::sign(&key.signing_key(scope), policy.as_bytes())), field("x-amz-signature")?)?;
+        check_signature(&hex(&hmac::sign(&key.signing_key(scope), policy.as_bytes())), field("x-amz-signature")?)?;
         key
     } else {
         let key = signer(field("awsaccesskeyid")?)?;

@@ -49,7 +49,7 @@ impl TemporaryKey {
     /// The id authenticates the token.
     fn derive(issuer: &AccessKey, token: String) -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, issuer.secret.expose().as_bytes());
-        let derive = |purpose: &str| hex(hmac::sign(&key, format!("temporary {purpose} {token}").as_bytes()));
+        let derive = |purpose: &str| hex(&hmac::sign(&key, format!("temporary {purpose} {token}").as_bytes()));
         let id = format!("{ID_PREFIX}{}", derive("id")[..16].to_uppercase());
         Self { id, secret: Secret::new(&derive("secret")[..40]), token }
     }

@@ -43,20 +43,20 @@ impl Chain {
     }
 
     fn sign(&self, kind: &str, lines: &[&str]) -> String {
-        hex(hmac::sign(&self.key, [ALGORITHM, kind, "\n", &self.context, "\n", &lines.join("\n")].concat().as_bytes()))
+        hex(&hmac::sign(&self.key, [ALGORITHM, kind, "\n", &self.context, "\n", &lines.join("\n")].concat().as_bytes()))
     }
 
     fn sign_request(&self, canonical: &[u8]) -> String {
-        self.sign("", &[&hex(digest(&SHA256, canonical))])
+        self.sign("", &[&hex(&digest(&SHA256, canonical))])
     }
 
     pub(crate) fn verify_chunk(&mut self, hash: Digest, signature: &str) -> Result<()> {
-        self.previous = self.sign("-PAYLOAD", &[&self.previous, EMPTY_HASH, &hex(hash)]);
+        self.previous = self.sign("-PAYLOAD", &[&self.previous, EMPTY_HASH, &hex(&hash)]);
         check_signature(&self.previous, signature)
     }
 
     pub(crate) fn verify_trailer(&self, lines: &str, signature: &str) -> Result<()> {
-        check_signature(&self.sign("-TRAILER", &[&self.previous, &hex(digest(&SHA256, lines.as_bytes()))]), signature)
+        check_signature(&self.sign("-TRAILER", &[&self.previous, &hex(&digest(&SHA256, lines.as_bytes()))]), signature)
     }
 }
 
@@ -150,7 +150,7 @@ fn verify(
     }
     let chain = Chain::new(&key, time, scope, signature);
     let check = |path: &str| {
-        let text = canonical(request, path, signed, payload);
+        let text = canonical_of(request, path, signed, payload);
         // A client that sends Latin-1 signs either the text or its bytes.
         check_signature(&chain.sign_request(text.as_bytes()), signature).or_else(|error| {
             let bytes = as_received(request, &text).ok_or(error)?;
@@ -176,17 +176,38 @@ fn as_received(request: &Request, canonical: &str) -> Option<Vec<u8>> {
     canonical.split_inclusive('\n').map(encode_line).collect::<Option<Vec<Vec<u8>>>>().map(|lines| lines.concat())
 }
 
-fn canonical(request: &Request, path: &str, signed: &str, payload: &str) -> String {
-    let parameters = request.query.iter().filter(|(name, _)| name != "X-Amz-Signature");
+/// Encodes a query in the order that a signature needs.
+pub fn encode_query<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut query: Vec<_> = parameters.map(|(name, value)| (encode(name), encode(value))).collect();
     query.sort();
-    let mut text = String::with_capacity(512);
-    text.extend([request.method.as_str(), "\n", path, "\n"]);
+    let mut text = String::new();
     for (index, (name, value)) in query.iter().enumerate() {
         text.extend([if index == 0 { "" } else { "&" }, name, "=", value]);
     }
+    text
+}
+
+/// Returns the canonical request. `push_value` appends the value of one of the `signed` headers.
+fn canonical(
+    [method, path, query]: [&str; 3],
+    signed: &str,
+    payload: &str,
+    push_value: impl Fn(&str, &mut String),
+) -> String {
+    let mut text = String::with_capacity(512);
+    text.extend([method, "\n", path, "\n", query]);
     for name in signed.split(';') {
         text.extend(["\n", name, ":"]);
+        push_value(name, &mut text);
+    }
+    text.extend(["\n\n", signed, "\n", payload]);
+    text
+}
+
+fn canonical_of(request: &Request, path: &str, signed: &str, payload: &str) -> String {
+    let parameters = request.query.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let query = encode_query(parameters.filter(|(name, _)| *name != "X-Amz-Signature"));
+    canonical([request.method.as_str(), path, &query], signed, payload, |name, text| {
         for (index, value) in request.values(name).enumerate() {
             text.push_str(if index == 0 { "" } else { "," });
             value
@@ -194,9 +215,39 @@ fn canonical(request: &Request, path: &str, signed: &str, payload: &str) -> Stri
                 .enumerate()
                 .for_each(|(index, word)| text.extend([if index == 0 { "" } else { " " }, word]));
         }
-    }
-    text.extend(["\n\n", signed, "\n", payload]);
-    text
+    })
+}
+
+/// Returns the time and the scope of a new signature.
+fn time_and_scope(now_ms: u64, region: &str) -> (String, String) {
+    let time = format_time(now_ms);
+    let scope = format!("{}/{region}/s3/aws4_request", &time[..8]);
+    (time, scope)
+}
+
+/// Adds the headers that sign a request without a body. `headers` must have `host`, and no name twice.
+///
+/// `request` is the method, the encoded path and the encoded query.
+pub fn sign_headers(
+    key: &AccessKey,
+    request: [&str; 3],
+    region: &str,
+    now_ms: u64,
+    headers: &mut Vec<(&'static str, String)>,
+) {
+    let (time, scope) = time_and_scope(now_ms, region);
+    let chain = Chain::new(key, &time, &scope, "");
+    headers.extend([(PAYLOAD_HEADER, EMPTY_HASH.to_owned()), ("x-amz-date", time)]);
+    headers.sort();
+    // Proxies may change the other headers.
+    let names = headers.iter().map(|(name, _)| *name).filter(|name| *name == "host" || name.starts_with("x-amz-"));
+    let signed = names.collect::<Vec<_>>().join(";");
+    let text = canonical(request, &signed, EMPTY_HASH, |name, text| {
+        text.extend(headers.iter().filter(|(other, _)| *other == name).map(|(_, value)| value.as_str()));
+    });
+    let signature = chain.sign_request(text.as_bytes());
+    let value = format!("{ALGORITHM} Credential={}/{scope}, SignedHeaders={signed}, Signature={signature}", key.id);
+    headers.push(("authorization", value));
 }
 
 /// Adds a signature for one hour to a percent-encoded path and query, for tests. It covers no header but `host`.
@@ -214,8 +265,7 @@ pub(crate) fn sign_target(
     key: &AccessKey,
     seconds: u64,
 ) -> Result<String> {
-    let time = format_time(Clock.unix_ms());
-    let scope = format!("{}/us-east-1/s3/aws4_request", &time[..8]);
+    let (time, scope) = time_and_scope(Clock.unix_ms(), "us-east-1");
     let target = format!(
         "{path_and_query}{}X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date={time}&X-Amz-Expires={seconds}&X-Amz-SignedHeaders=host",
         if path_and_query.contains('?') { '&' } else { '?' },
@@ -224,6 +274,23 @@ pub(crate) fn sign_target(
     let head = hyper::Request::builder().method(method).uri(&target).header("host", host).body(());
     let head = head.map_err(|error| Code::InvalidURI.because(error.to_string()))?;
     let request = Request::new(head.into_parts().0, &[])?;
-    let canonical = canonical(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD);
+    let canonical = canonical_of(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD);
     Ok(format!("{target}&X-Amz-Signature={}", Chain::new(key, &time, &scope, "").sign_request(canonical.as_bytes())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signed_headers_match_an_independent_signer() {
+        let key = AccessKey::new("id".to_owned(), Secret::new("secret"), Rights::default());
+        let query = encode_query([("versionId", "1/2"), ("acl", "")].into_iter());
+        let mut headers = vec![("user-agent", "test".to_owned()), ("host", "s3.test".to_owned())];
+        sign_headers(&key, ["GET", &encode_path("/b/a b"), &query], "eu", 1_767_225_600_000, &mut headers);
+        let expected = "AWS4-HMAC-SHA256 Credential=id/20260101/eu/s3/aws4_request, \
+            SignedHeaders=host;x-amz-content-sha256;x-amz-date, \
+            Signature=5c588bb595d9d5ee420a016f03eca3fce43120f37b8224290664915cfa1a1496";
+        assert_eq!(headers.last(), Some(&("authorization", expected.to_owned())));
+    }
 }

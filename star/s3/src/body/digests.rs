@@ -102,6 +102,6 @@ impl Digests {
             };
             ensure!(is_right, BadDigest, "the body does not match its {} checksum", algorithm.name());
         }
-        Ok((md5.map_or_else(|| random_id() + "-1", hex), checksum))
+        Ok((md5.map_or_else(|| random_id() + "-1", |md5| hex(&md5)), checksum))
     }
 }

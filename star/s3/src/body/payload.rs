@@ -79,7 +79,7 @@ impl<'a> Payload<'a> {
         match self.encoding {
             Encoding::Chunked { decoder, .. } => decoder.finish(),
             Encoding::Hashed { hash, declared } => {
-                let is_equal = hex(hash.finish()).eq_ignore_ascii_case(declared);
+                let is_equal = hex(&hash.finish()).eq_ignore_ascii_case(declared);
                 ensure!(is_equal, XAmzContentSHA256Mismatch, "the body does not match {PAYLOAD_HEADER}");
                 Ok(Vec::new())
             }

@@ -9,6 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use chrono::{DateTime, SecondsFormat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use star_client::Expiry;
+pub(crate) use star_core::hex::hex;
 use star_core::session::random_number;
 
 use crate::error::{Code, Result};
@@ -22,7 +23,8 @@ pub(crate) fn encode(text: &str) -> Cow<'_, str> {
     utf8_percent_encode(text, RESERVED).into()
 }
 
-pub(crate) fn encode_path(text: &str) -> Cow<'_, str> {
+/// Percent-encodes a path. Segments such as `..` and empty ones stay, because they belong to the key.
+pub fn encode_path(text: &str) -> Cow<'_, str> {
     utf8_percent_encode(text, RESERVED_IN_PATH).into()
 }
 
@@ -40,11 +42,6 @@ pub(crate) fn parse_query(text: &str) -> Result<Vec<(String, String)>> {
 /// Encodes a header's value as in RFC 2047.
 pub(crate) fn encoded_word(text: &str) -> String {
     format!("=?UTF-8?B?{}?=", STANDARD.encode(text))
-}
-
-pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
-    let digits = bytes.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
 /// Returns 32 random hexadecimal digits.

@@ -132,7 +132,7 @@ impl Object {
         let meta = stored.filter(|meta| meta.of == of).unwrap_or_else(|| {
             // Clients do not compare the entity tag of a multipart object with its bytes.
             let identity = format!("{key} {} {} {}", info.version.0, of.size, of.modified_ms);
-            let etag = hex(fast_md5::digest(identity.as_bytes())) + "-1";
+            let etag = hex(&fast_md5::digest(identity.as_bytes())) + "-1";
             Meta { of, etag, is_native: true, ..Meta::default() }
         });
         Self { info, meta }

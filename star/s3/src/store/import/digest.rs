@@ -82,8 +82,8 @@ impl Digester {
         }
         let Self { parts, expected, part_md5s, mut part_checksums, .. } = self;
         let etag = match parts.len() {
-            0 => hex(part_md5s[0]),
-            count => format!("{}-{count}", hex(fast_md5::digest(part_md5s.as_flattened()))),
+            0 => hex(&part_md5s[0]),
+            count => format!("{}-{count}", hex(&fast_md5::digest(part_md5s.as_flattened()))),
         };
         let matches_checksum = expected.map(|Checksum { algorithm, value }| {
             if parts.is_empty() {
