@@ -19,6 +19,7 @@ mod api;
 mod auth;
 mod body;
 pub mod buckets;
+mod compat;
 #[doc(hidden)]
 pub mod decoders;
 pub mod embedded;

@@ -10,9 +10,10 @@ use star_core::{
 
 use super::{Call, call::Target};
 use crate::{
+    compat,
     error::{Code, Result, S3Error, ensure},
     policy::{Action, Attempt, Policy, Right},
-    store::{Acl, Bucket, Found, Labels, Name, Upload},
+    store::{Acl, Bucket, Found, Labels, Name},
 };
 
 impl Call {
@@ -143,7 +144,7 @@ impl Call {
             || action == Action::ListMultipartUploadParts && may(Verb::Read)
             || action == Action::AbortMultipartUpload && may(Verb::Delete)
             || self.is_granted(bucket, action, name.as_str())
-            || Upload::was_begun_by(id, self.key_id())
+            || compat::is_upload_of(id, self.key_id())
             || is_planted("add-changes-other-uploads");
         ensure!(is_allowed, AccessDenied, "this key may only add objects, and has not begun this upload");
         Ok(())

@@ -61,7 +61,7 @@ pub(crate) struct Bucket {
     /// For each setting that an import has copied: its fingerprints at the source and here, at that time. Further entries
     /// mark the restrictions that no admin has set.
     #[serde(skip_serializing_if = "is_default")]
-    pub(super) imported: BTreeMap<String, [u32; 2]>,
+    pub(crate) imported: BTreeMap<String, [u32; 2]>,
     #[serde(skip)]
     rules: OnceCell<Vec<Rule>>,
 }

@@ -14,11 +14,6 @@ use crate::{
     policy::{Policy, Subject},
 };
 
-/// Begins the names in [`Bucket::imported`] that mark what a key without admin rights has set. Gateways of 0.2.0 keep that map, but
-/// refuse a record with a new field.
-const MARK: &str = "not by an admin: ";
-const DENY: &str = "deny ";
-
 /// A restriction that any key with `--write` may set. It is an admin's unless the bucket's record marks it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Restriction {
@@ -29,17 +24,6 @@ pub(crate) enum Restriction {
     Deny(u128),
 }
 
-impl Restriction {
-    fn mark(self) -> String {
-        match self {
-            Self::ObjectLock => format!("{MARK}object lock"),
-            Self::DefaultRetention => format!("{MARK}default retention"),
-            Self::DisabledAcls => format!("{MARK}disabled ACLs"),
-            Self::Deny(fingerprint) => format!("{MARK}{DENY}{fingerprint:032x}"),
-        }
-    }
-}
-
 impl DefaultRetention {
     /// Returns whether `new` protects versions at least as long, and in a mode that is at least as strict.
     fn is_kept_by(self, new: Option<Self>) -> bool {
@@ -48,26 +32,6 @@ impl DefaultRetention {
 }
 
 impl Bucket {
-    /// Before an upgrade from 0.1.2 is finalized, a record can have no marks, and older gateways would ignore the difference.
-    fn is_by_admin(&self, restriction: Restriction) -> bool {
-        self.is_finalized() && !self.imported.contains_key(&restriction.mark())
-    }
-
-    /// Records whether an admin has set a restriction.
-    pub(crate) fn set_author(&mut self, restriction: Restriction, is_admin: bool) {
-        if is_admin {
-            self.imported.remove(&restriction.mark());
-        } else if self.is_finalized() {
-            self.imported.insert(restriction.mark(), [0, 0]);
-        }
-    }
-
-    /// Takes the authors of all restrictions from `other`.
-    pub(super) fn copy_authors(&mut self, other: &Self) {
-        self.imported.retain(|name, _| !name.starts_with(MARK));
-        self.imported.extend(other.imported.clone().into_iter().filter(|(name, _)| name.starts_with(MARK)));
-    }
-
     fn admin_denies(&self) -> Vec<Statement> {
         let mut denies = statements::split(self.access.policy_text());
         denies.retain(|statement| statement.is_deny && self.is_by_admin(Restriction::Deny(statement.fingerprint)));
@@ -132,8 +96,7 @@ impl Bucket {
                 self.check_may_grant(key_id)?;
             }
         }
-        let prefix = [MARK, DENY].concat();
-        self.imported.retain(|name, _| !name.starts_with(&prefix));
+        self.clear_authors_of_denies();
         for deny in new.iter().filter(|statement| statement.is_deny && !protected.contains(statement)) {
             self.set_author(Restriction::Deny(deny.fingerprint), is_admin);
         }

@@ -1,7 +1,6 @@
 //! Multipart uploads. A part is an object in the star of its future object, which then shares the part's chunks.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use star_client::{Condition, Expiry, ListEntry, Staged, Version, WriteOptions};
 use star_core::Clock;
@@ -12,8 +11,9 @@ use super::{
 };
 use crate::{
     body::checksum::{Checksum, Method},
+    compat::upload_id,
     error::{Code, Result, S3Error, ensure},
-    http::text::{DAY_MS, hex, random_id},
+    http::text::{DAY_MS, random_id},
 };
 
 /// After this time, the servers delete an unfinished upload.
@@ -24,14 +24,6 @@ const RESULT_LIFETIME_MS: u64 = 3_600_000;
 const COMPLETION_MS_MAX: u64 = 120_000;
 /// The content type of a completed upload's record, by which listings skip it.
 const COMPLETED: &str = "completed";
-/// The digits of an id that hold its time and a random number.
-const UNIQUE_DIGITS: usize = 36;
-
-/// Completes an id with a hash of the key that began the upload. A field in the record would make released gateways refuse it.
-fn with_initiator(unique: &str, key_id: Option<&str>) -> String {
-    let hash = digest(&SHA256, format!("{unique}{}", key_id.unwrap_or_default()).as_bytes());
-    format!("{unique}{}", hex(&hash.as_ref()[..4]))
-}
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) enum UploadState {
@@ -67,10 +59,6 @@ impl Upload {
     pub(crate) fn missing() -> S3Error {
         Code::NoSuchUpload.because("the upload does not exist: it was completed or aborted, or is older than 7 days")
     }
-
-    pub(crate) fn was_begun_by(id: &str, key_id: Option<&str>) -> bool {
-        id.get(..UNIQUE_DIGITS).is_some_and(|unique| id == with_initiator(unique, key_id))
-    }
 }
 
 #[derive(Debug)]
@@ -95,7 +83,7 @@ impl Store {
         key_id: Option<&str>,
     ) -> Result<String> {
         let began_ms = Clock.unix_ms();
-        let id = with_initiator(&format!("{began_ms:012x}{}", random_id())[..UNIQUE_DIGITS], key_id);
+        let id = upload_id(&format!("{began_ms:012x}{}", random_id()), key_id);
         let mut upload = Upload { id, began_ms, object, checksum, ..Upload::default() };
         self.set_upload_state(name, &mut upload, UploadState::Open).await?;
         Ok(upload.id)
