@@ -11,7 +11,7 @@ pub use crate::store::{Quota, Usage};
 use crate::{
     S3Error,
     error::Code,
-    store::{Bucket, Ownership, Store},
+    store::{Ownership, Store},
 };
 
 /// What an operator wants to know about a bucket.
@@ -67,12 +67,10 @@ pub async fn set_quota(client: &StarClient, name: &str, quota: Option<Quota>) ->
 /// Enables a bucket's ACLs, unless its ownership controls are set.
 pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error> {
     let store = Store::new(client.clone());
-    let enable = |bucket: &mut Bucket| {
-        bucket.access.ownership.get_or_insert(Ownership::BucketOwnerPreferred);
-        Ok(())
-    };
     if store.bucket(name).await?.access.ownership.is_none() {
-        store.update_bucket(name, enable).await?;
+        store
+            .configure_bucket(name, |bucket| _ = bucket.access.ownership.get_or_insert(Ownership::BucketOwnerPreferred))
+            .await?;
     }
     Ok(())
 }

@@ -100,7 +100,7 @@ impl Default for Settings {
 
 /// Creates a bucket, unless it exists. Objects whose keys begin with its name and a slash then belong to it.
 pub async fn create_bucket(client: &StarClient, name: &str) -> Result<(), S3Error> {
-    store::Store::new(client.clone()).create_bucket(name, None, false).await.map(drop)
+    store::Store::new(client.clone()).create_bucket(name, None, false, true).await.map(drop)
 }
 
 /// Returns the names of all buckets.

@@ -66,11 +66,7 @@ impl Call {
 
     /// Changes the settings of the request's bucket.
     pub(super) async fn configure(&self, change: impl Fn(&mut Bucket)) -> Result<()> {
-        let change = |bucket: &mut Bucket| {
-            change(bucket);
-            Ok(())
-        };
-        self.store().update_bucket(&self.request.bucket, change).await.map(drop)
+        self.store().configure_bucket(&self.request.bucket, change).await
     }
 
     /// Reads the body as XML. An empty body is an empty element.

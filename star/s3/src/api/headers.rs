@@ -10,12 +10,9 @@ use crate::{
         Request, Response,
         text::{encoded_word, http_time},
     },
-    store::{Bucket, Object},
+    store::{Bucket, Object, STORED_HEADERS},
 };
 
-/// The standard headers that are stored beside the content type.
-pub(super) const STORED: [&str; 5] =
-    ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
 pub(super) const VERSION_ID: &str = "x-amz-version-id";
 const METADATA_PREFIX: &str = "x-amz-meta-";
 const METADATA_BYTES_MAX: usize = 2 << 10;
@@ -36,7 +33,7 @@ pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
         "the user metadata exceeds {METADATA_BYTES_MAX} bytes"
     );
     attributes.content_type = request.header("content-type").filter(|text| !text.is_empty()).map(str::to_owned);
-    for name in STORED {
+    for name in STORED_HEADERS {
         let items = request.values(name).flat_map(|value| value.split(',')).filter(|item| item.trim() != "aws-chunked");
         let value = items.collect::<Vec<_>>().join(",");
         if !value.is_empty() {
@@ -64,7 +61,7 @@ pub(super) fn describe(mut response: Response, request: &Request, Object { info,
     };
     let content_type = overridden("content-type").or(info.attributes.content_type.as_ref());
     response.set("content-type", content_type.map_or("binary/octet-stream", String::as_str));
-    for name in STORED {
+    for name in STORED_HEADERS {
         response = response.with_optional(name, overridden(name).or(meta.headers.get(name)));
     }
     let mut missing = 0;

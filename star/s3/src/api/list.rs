@@ -1,9 +1,8 @@
 //! Listings of objects, versions and uploads.
 
-use std::{borrow::Cow, sync::LazyLock};
+use std::borrow::Cow;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use star_core::security::Rights;
 
 use super::{Call, acl::owner};
 use crate::{
@@ -14,20 +13,13 @@ use crate::{
         xml::Element,
     },
     policy::{Action, Right},
-    store::{Bucket, Listed, Object, Query, VersionRow},
+    store::{Bucket, Listed, Object, Query, READ_ALL, VersionRow},
 };
 
 const ROWS_MAX: u64 = 1000;
 
 /// The usual size of a row's XML, without its key.
 const ROW_BYTES: usize = 220;
-
-/// The rights of a listing that a policy or an ACL allows.
-static READ_ALL: LazyLock<Rights> = LazyLock::new(|| {
-    let mut rights = Rights::default();
-    rights.read.push(String::new());
-    rights
-});
 
 /// What all listings share.
 struct Page<'a> {

@@ -25,7 +25,7 @@ use crate::{
     },
     policy::Action,
     server::Worker,
-    store::{Name, Object},
+    store::{Name, Object, STORED_HEADERS},
 };
 
 pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
@@ -58,7 +58,7 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
     for (name, value) in &fields {
         if name == "acl" {
             request.set_header("x-amz-acl", value)?;
-        } else if name.starts_with("x-amz-") || name.starts_with("content-") || headers::STORED.contains(&name.as_str())
+        } else if name.starts_with("x-amz-") || name.starts_with("content-") || STORED_HEADERS.contains(&name.as_str())
         {
             request.set_header(name, value)?;
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use star_client::{CasOutcome, Condition, WriteOptions};
-use star_core::{Clock, security::Rights};
+use star_core::Clock;
 use tracing::warn;
 
 use super::{
@@ -18,7 +18,6 @@ use crate::{
 
 const SCANS_PER_DAY: u32 = 24;
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
-const PAGE_KEYS: usize = 1000;
 const DELETES_IN_FLIGHT: usize = 16;
 
 pub(crate) async fn run(store: &Store, day: Duration) {
@@ -45,18 +44,8 @@ async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duratio
     let Some(cluster_ms) = store.client.stat(&key).await?.and_then(|info| info.modified_ms) else { return Ok(()) };
     let now_ms = cluster_ms.min(Clock.unix_ms());
     let day_ms = (day.as_millis() as u64).max(1);
-    let mut rights = Rights::default();
-    rights.admin = true;
     for rule in &rules::parse(configuration)? {
-        let query = Query {
-            bucket: &bucket,
-            rights: &rights,
-            prefix: &rule.prefix,
-            delimiter: "",
-            after: "",
-            limit: PAGE_KEYS,
-        };
-        Scan { store, bucket: &bucket, query }.apply(rule, now_ms, day_ms).await?;
+        Scan { store, bucket: &bucket, prefix: &rule.prefix }.apply(rule, now_ms, day_ms).await?;
     }
     Ok(())
 }
@@ -64,7 +53,7 @@ async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duratio
 struct Scan<'a> {
     store: &'a Store,
     bucket: &'a Bucket,
-    query: Query<'a>,
+    prefix: &'a str,
 }
 
 impl Scan<'_> {
@@ -98,7 +87,7 @@ impl Scan<'_> {
     ) -> Result<()> {
         let mut after = String::new();
         loop {
-            let page = next_page(Query { after: &after, ..self.query }).await?;
+            let page = next_page(Query::all(self.bucket, self.prefix, &after)).await?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after.clone_from(last);
             let is_current = self.store.bucket(&self.bucket.name).await?.version == self.bucket.version;

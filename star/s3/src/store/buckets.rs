@@ -146,18 +146,8 @@ impl Store {
         Ok(buckets)
     }
 
-    /// Returns whether the bucket is new.
+    /// Returns whether the bucket is new. It gets the restrictions that a deleted one has left under its name.
     pub(crate) async fn create_bucket(
-        &self,
-        name: &str,
-        region: Option<String>,
-        has_object_lock: bool,
-    ) -> Result<bool> {
-        self.create_bucket_as(name, region, has_object_lock, true).await
-    }
-
-    /// Like [`Self::create_bucket`], for any caller. The bucket gets the restrictions that a deleted one has left under its name.
-    pub(crate) async fn create_bucket_as(
         &self,
         name: &str,
         region: Option<String>,
@@ -215,6 +205,15 @@ impl Store {
                 return Ok(version);
             }
         }
+    }
+
+    /// Like [`Self::update_bucket`], for a change that cannot fail.
+    pub(crate) async fn configure_bucket(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
+        let change = |bucket: &mut Bucket| {
+            change(bucket);
+            Ok(())
+        };
+        self.update_bucket(name, change).await.map(drop)
     }
 
     /// Makes sure, after a write, that no delete of its bucket has missed it. Fails with `NoSuchBucket` if one has.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use star_client::Version;
 use star_core::{compat::Feature, object::SYSTEM_PREFIX, status::ServerStatus};
 
-use super::{Backoff, Bucket, Name, Records, Space, Store, listing::PAGE_ENTRIES, object::is_default};
+use super::{Backoff, Name, Records, Space, Store, listing::PAGE_ENTRIES, object::is_default};
 use crate::error::{Code, Result};
 
 const MIGRATIONS_IN_FLIGHT: usize = 16;
@@ -134,11 +134,7 @@ impl Store {
     pub(crate) async fn finalize(&self) -> Result<()> {
         self.set_converting(true).await?;
         for bucket in self.buckets().await?.iter().filter(|bucket| bucket.format == Format::List) {
-            let switch = |bucket: &mut Bucket| {
-                bucket.format = Format::Index;
-                Ok(())
-            };
-            match self.update_bucket(&bucket.name, switch).await {
+            match self.configure_bucket(&bucket.name, |bucket| bucket.format = Format::Index).await {
                 Err(error) if error.code != Code::NoSuchBucket => return Err(error),
                 _ => {}
             }

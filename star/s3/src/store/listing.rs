@@ -1,6 +1,6 @@
 //! Lists the objects and versions that a key may read.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use star_client::{ListEntry, ObjectInfo};
 use star_core::security::Rights;
@@ -9,6 +9,13 @@ use super::{Bucket, Entry, Name, Object, Position, Records, Store};
 use crate::error::Result;
 
 pub(super) const PAGE_ENTRIES: u32 = 1000;
+
+/// The rights of a listing that shows every key.
+pub(crate) static READ_ALL: LazyLock<Rights> = LazyLock::new(|| {
+    let mut rights = Rights::default();
+    rights.read.push(String::new());
+    rights
+});
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Query<'a> {
@@ -23,7 +30,12 @@ pub(crate) struct Query<'a> {
     pub(crate) limit: usize,
 }
 
-impl Query<'_> {
+impl<'a> Query<'a> {
+    /// Returns the query for a full page of all keys with a prefix.
+    pub(crate) fn all(bucket: &'a Bucket, prefix: &'a str, after: &'a str) -> Self {
+        Self { bucket, rights: &READ_ALL, prefix, delimiter: "", after, limit: PAGE_ENTRIES as usize }
+    }
+
     pub(super) fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
         let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
         Some(&key[..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len()])

@@ -16,6 +16,9 @@ use crate::{
 const ATTRIBUTE: &str = Attributes::S3_ENTRY;
 /// The space for what is added after [`Object::check_size`]: digests, ids and a retention.
 const RESERVED_BYTES: usize = 512;
+/// The standard headers that are stored beside the content type.
+pub(crate) const STORED_HEADERS: [&str; 5] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
 
 pub(crate) type Tags = BTreeMap<String, String>;
 

@@ -222,11 +222,7 @@ impl Store {
         let Some(kept) = self.kept_restrictions(name).await? else { return Ok(()) };
         if applied != Some(kept.version) {
             // Another bucket of this name was deleted during the creation.
-            let restrict = |bucket: &mut Bucket| {
-                bucket.restrict(&kept);
-                Ok(())
-            };
-            self.update_bucket(name, restrict).await?;
+            self.configure_bucket(name, |bucket| drop(bucket.restrict(&kept))).await?;
         }
         self.delete_version(&Records::Restrictions.key(name, ""), kept.version).await.map(drop)
     }

@@ -23,7 +23,7 @@ impl Fixture {
     async fn new(format: Format) -> Self {
         let cluster = StarCluster::start_local(1).await.unwrap();
         let store = Store::new(cluster.connect().await.unwrap());
-        store.create_bucket("bucket", None, true).await.unwrap();
+        store.create_bucket("bucket", None, true, true).await.unwrap();
         assert_eq!(store.bucket("bucket").await.unwrap().format, Format::Index);
         let fixture = Self { store, name: Name::new("bucket", "k").unwrap(), _cluster: cluster };
         fixture.set_format(format).await;

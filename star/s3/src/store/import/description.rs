@@ -9,11 +9,8 @@ use crate::{
     body::checksum::{Algorithm, Checksum},
     error::Code,
     http::text::parse_iso_time,
-    store::{Acl, Mode, Object, Retention, encode},
+    store::{Acl, Mode, Object, Retention, STORED_HEADERS, encode},
 };
-
-const STORED_HEADERS: [&str; 5] =
-    ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
 
 /// The headers, metadata, checksum, tags, lock and ACL of a version.
 #[derive(Clone, Debug, Default)]

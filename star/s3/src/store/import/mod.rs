@@ -9,7 +9,6 @@ mod write;
 use std::{collections::BTreeSet, rc::Rc};
 
 use star_client::{ClientError, StarClient};
-use star_core::security::Rights;
 
 pub(crate) use self::origin::Origin;
 pub use self::{
@@ -19,7 +18,7 @@ pub use self::{
     origin::{SourceId, fingerprint},
     write::{Prepared, Refreshed, Upload},
 };
-use super::{Bucket, Query, Store, listing::PAGE_ENTRIES};
+use super::{Bucket, Query, Store};
 use crate::error::{Code, S3Error};
 
 /// The name under which a bucket records its [`SourceId`].
@@ -77,7 +76,7 @@ impl Target {
     /// Creates the bucket, unless it exists. Fails if an older release may still serve it.
     pub async fn create(&self) -> Result<()> {
         if !self.is_dry_run {
-            self.store.create_bucket(&self.name, None, false).await?;
+            self.store.create_bucket(&self.name, None, false, true).await?;
         }
         if self.store.find_bucket(&self.name).await?.is_some_and(|bucket| !bucket.is_finalized()) {
             let why = "servers or gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`";
@@ -123,11 +122,8 @@ impl Target {
     /// Stores the fingerprints of a setting at the source and in Star, so that a later run can tell which side has changed.
     pub async fn record_setting(&self, setting: &str, fingerprints: [u32; 2]) -> Result<()> {
         if !self.is_dry_run {
-            let record = |bucket: &mut Bucket| {
-                bucket.imported.insert(setting.to_owned(), fingerprints);
-                Ok(())
-            };
-            self.store.update_bucket(&self.name, record).await?;
+            let record = |bucket: &mut Bucket| _ = bucket.imported.insert(setting.to_owned(), fingerprints);
+            self.store.configure_bucket(&self.name, record).await?;
         }
         Ok(())
     }
@@ -135,12 +131,9 @@ impl Target {
     /// Returns the next keys that have an object or versions, in ascending order. An empty page is the end.
     pub async fn keys(&self, prefix: &str, after: &str) -> Result<Vec<String>> {
         let bucket = self.bucket().await?;
-        let mut rights = Rights::default();
-        rights.admin = true;
-        let limit = PAGE_ENTRIES as usize;
-        let query = Query { bucket: &bucket, rights: &rights, prefix, delimiter: "", after, limit };
+        let query = Query::all(&bucket, prefix, after);
         let mut keys: BTreeSet<_> = self.store.list_objects(query).await?.into_iter().map(|(key, _)| key).collect();
         keys.extend(self.store.list_histories(query).await?.into_iter().map(|(key, _)| key));
-        Ok(keys.into_iter().take(limit).collect())
+        Ok(keys.into_iter().take(query.limit).collect())
     }
 }

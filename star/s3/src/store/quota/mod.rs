@@ -160,11 +160,7 @@ impl Store {
             let start = |record: &mut UsageRecord| std::mem::replace(&mut record.used, used) != used;
             self.update_usage(name, start).await?;
         }
-        let change = |bucket: &mut Bucket| {
-            bucket.quota = quota;
-            Ok(())
-        };
-        self.update_bucket(name, change).await?;
+        self.configure_bucket(name, |bucket| bucket.quota = quota).await?;
         if quota.is_some() {
             return self.reconcile_usage(name).await.map(Some);
         }
