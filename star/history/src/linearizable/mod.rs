@@ -94,35 +94,31 @@ pub struct Report {
 ///
 /// `states_max` bounds the search of one key.
 pub fn check(history: &History, states_max: usize) -> Report {
-    let groups = history.by_key();
-    let mut report = Report {
-        verdict: Verdict::Linearizable,
-        operations: history.operations().len(),
-        keys: groups.len(),
-        searched: 0,
-        undecided: 0,
-    };
-    for group in &groups {
+    let mut searched = 0;
+    let mut undecided = 0;
+    let verdict = check_each_key(history, |group| {
         let mut verdict = versions::check_key(history, group);
         if matches!(verdict, Verdict::Undecided { .. }) {
-            report.searched += 1;
+            searched += 1;
             verdict = wgl::check_key(history, group, states_max);
+            undecided += usize::from(matches!(verdict, Verdict::Undecided { .. }));
         }
-        match verdict {
+        verdict
+    });
+    Report { verdict, operations: history.operations().len(), keys: history.keys(), searched, undecided }
+}
+
+/// Checks the operations of each key, up to the first violation. Without one, the first undecided key counts.
+fn check_each_key(history: &History, mut check_key: impl FnMut(&[usize]) -> Verdict) -> Verdict {
+    let mut undecided = None;
+    for group in history.by_key() {
+        match check_key(&group) {
             Verdict::Linearizable => {}
-            Verdict::Violation(_) => {
-                report.verdict = verdict;
-                return report;
-            }
-            Verdict::Undecided { .. } => {
-                report.undecided += 1;
-                if report.undecided == 1 {
-                    report.verdict = verdict;
-                }
-            }
+            violation @ Verdict::Violation(_) => return violation,
+            open @ Verdict::Undecided { .. } => undecided = undecided.or(Some(open)),
         }
     }
-    report
+    undecided.unwrap_or(Verdict::Linearizable)
 }
 
 /// One operation on one line.

@@ -27,15 +27,7 @@ use crate::{History, Name};
 
 /// Checks every key by its versions.
 pub fn check(history: &History) -> Verdict {
-    let mut undecided = None;
-    for group in history.by_key() {
-        match check_key(history, &group) {
-            Verdict::Linearizable => {}
-            violation @ Verdict::Violation(_) => return violation,
-            open @ Verdict::Undecided { .. } => undecided = undecided.or(Some(open)),
-        }
-    }
-    undecided.unwrap_or(Verdict::Linearizable)
+    super::check_each_key(history, |group| check_key(history, group))
 }
 
 /// Checks the operations of one key, given by their indices.

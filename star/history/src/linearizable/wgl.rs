@@ -32,16 +32,7 @@ const SHOWN_BEFORE: usize = 4;
 
 /// Checks every key by search; `states_max` bounds the search of one key.
 pub fn check(history: &History, states_max: usize) -> Verdict {
-    let verdicts = history.by_key().into_iter().map(|group| check_key(history, &group, states_max));
-    let mut undecided = None;
-    for verdict in verdicts {
-        match verdict {
-            Verdict::Linearizable => {}
-            Verdict::Violation(_) => return verdict,
-            Verdict::Undecided { .. } => undecided = undecided.or(Some(verdict)),
-        }
-    }
-    undecided.unwrap_or(Verdict::Linearizable)
+    super::check_each_key(history, |group| check_key(history, group, states_max))
 }
 
 /// Checks the operations of one key, given by their indices.
