@@ -30,19 +30,13 @@ pub(crate) enum Control {
     Redis,
 }
 
-impl Control {
-    /// The name in the configuration.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Embedded => "embedded",
-            Self::Redis => "redis",
-        }
-    }
-}
-
+/// The name in the configuration.
 impl fmt::Display for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(match self {
+            Self::Embedded => "embedded",
+            Self::Redis => "redis",
+        })
     }
 }
 
@@ -145,15 +139,9 @@ impl Settings {
     pub(crate) fn control(&self, choice: ControlChoice, before: Option<Control>, redis_runs: bool) -> Control {
         match (choice, before) {
             (ControlChoice::Auto, Some(before)) if self.config.control.backend == Backend::Embedded => before,
-            (choice, _) => self.chosen(choice, redis_runs),
-        }
-    }
-
-    fn chosen(&self, choice: ControlChoice, redis_runs: bool) -> Control {
-        match choice {
-            ControlChoice::Redis => Control::Redis,
-            ControlChoice::Auto if redis_runs || self.config.control.backend == Backend::Redis => Control::Redis,
-            ControlChoice::Auto | ControlChoice::Embedded => Control::Embedded,
+            (ControlChoice::Redis, _) => Control::Redis,
+            (ControlChoice::Auto, _) if redis_runs || self.config.control.backend == Backend::Redis => Control::Redis,
+            (ControlChoice::Auto | ControlChoice::Embedded, _) => Control::Embedded,
         }
     }
 }

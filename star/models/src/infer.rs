@@ -84,7 +84,8 @@ impl Triton {
             return Err(ModelError::wrong(what, "encode it as Base64 if the model can decode that"));
         }
         let (body, json_bytes) = request(&tensors, takes_binary);
-        let answer = self.post(&format!("/v2/models/{model}/infer"), body.into(), json_bytes, INFER_WITHIN).await?;
+        let answer =
+            self.ask(&format!("/v2/models/{model}/infer"), Some(body.into()), json_bytes, INFER_WITHIN).await?;
         self.done(&answer, || format!("run model {model:?}, which takes {}", all(&wanted)))?;
         outputs(&answer).map_err(|why| ModelError::Refused {
             addr: self.addr().to_owned(),

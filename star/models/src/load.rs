@@ -76,7 +76,7 @@ impl Triton {
     pub async fn load(&self, request: &LoadRequest) -> Result<(), ModelError> {
         let name = &request.pushed.name;
         let path = format!("/v2/repository/models/{name}/load");
-        let answer = self.post(&path, request.body.clone(), None, LOAD_WITHIN).await?;
+        let answer = self.ask(&path, Some(request.body.clone()), None, LOAD_WITHIN).await?;
         self.done(&answer, || format!("load model {name:?}"))
     }
 
@@ -84,7 +84,7 @@ impl Triton {
     pub async fn unload(&self, name: &str) -> Result<(), ModelError> {
         crate::record::check_name(name)?;
         let path = format!("/v2/repository/models/{name}/unload");
-        let answer = self.post(&path, Bytes::from_static(b"{}"), None, LOAD_WITHIN).await?;
+        let answer = self.ask(&path, Some(Bytes::from_static(b"{}")), None, LOAD_WITHIN).await?;
         self.done(&answer, || format!("unload model {name:?}"))
     }
 

@@ -129,13 +129,9 @@ impl<'a> Parser<'a> {
 
     fn value(&mut self, depth: usize) -> Result<Value, String> {
         match self.peek() {
-            Some('{') => {
+            Some(open @ ('{' | '<')) => {
                 self.at += 1;
-                self.message(Some('}'), depth + 1).map(Value::Object)
-            }
-            Some('<') => {
-                self.at += 1;
-                self.message(Some('>'), depth + 1).map(Value::Object)
+                self.message(Some(if open == '{' { '}' } else { '>' }), depth + 1).map(Value::Object)
             }
             Some('"' | '\'') => {
                 let mut bytes = Vec::new();

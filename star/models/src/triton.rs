@@ -76,18 +76,8 @@ impl Triton {
         self.ask(path, None, None, within).await
     }
 
-    /// Asks with POST. `json_bytes` is the length of the JSON part of the body if tensors follow.
-    pub(crate) async fn post(
-        &self,
-        path: &str,
-        body: Bytes,
-        json_bytes: Option<usize>,
-        within: Duration,
-    ) -> Result<Answer, ModelError> {
-        self.ask(path, Some(body), json_bytes, within).await
-    }
-
-    async fn ask(
+    /// Asks with POST if there is a body. `json_bytes` is the length of its JSON part if tensors follow.
+    pub(crate) async fn ask(
         &self,
         path: &str,
         body: Option<Bytes>,

@@ -10,6 +10,7 @@ use super::{Event, Summary, listing::is_listed, sink::Sink};
 use crate::{
     Error, Flaw,
     fetch::{self, Fetcher},
+    file::Writer,
 };
 
 /// The maximum number of reads of a key that is listed but not found, or whose object is replaced.
@@ -54,7 +55,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
 
     /// Records that objects with unknown keys may be missing.
     pub(super) async fn add_gap(&mut self, reason: String) -> Result<(), Error> {
-        self.sink.gap(&reason).await?;
+        self.sink.write(|writer| writer.gap(&reason)).await?;
         self.summary.gaps += 1;
         (self.on_event)(Event::Flaw(&Flaw::Gap(reason)));
         Ok(())
@@ -94,7 +95,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         if info.version != version {
             return self.copy_one(&entry.key).await;
         }
-        self.sink.begin(&entry.key, info).await?;
+        self.sink.write(|writer| writer.begin(&entry.key, info)).await?;
         self.sink.append(&value).await?;
         self.count(info.size);
         Ok(())
@@ -135,7 +136,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
             // The read may succeed without a hold.
             let _ = reader.hold().await;
         }
-        self.sink.begin(key, reader.info()).await?;
+        self.sink.write(|writer| writer.begin(key, reader.info())).await?;
         let mut copied = 0;
         loop {
             match reader.next_bytes().await {
@@ -148,7 +149,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
                     self.count(copied);
                     return Ok(Ok(()));
                 }
-                Err(error) => return self.sink.abandon().await.map(|()| Err(error)),
+                Err(error) => return self.sink.write(Writer::abandon).await.map(|()| Err(error)),
             }
         }
     }
@@ -167,7 +168,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
     }
 
     async fn omit(&mut self, key: &str, reason: &str) -> Result<(), Error> {
-        self.sink.omit(key, reason).await?;
+        self.sink.write(|writer| writer.omit(key, reason)).await?;
         self.summary.omitted += 1;
         (self.on_event)(Event::Flaw(&Flaw::Omitted { key: key.to_owned(), reason: reason.to_owned() }));
         Ok(())

@@ -2,7 +2,6 @@
 
 use std::io::{self, Write};
 
-use star_client::ObjectInfo;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::{Error, file::Writer};
@@ -37,28 +36,11 @@ impl<W: Write + Send + 'static> Sink<W> {
         Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
     }
 
-    /// Begins an object. The caller must then append its whole value, or abandon it.
-    pub(super) async fn begin(&mut self, key: &str, info: &ObjectInfo) -> Result<(), Error> {
-        self.write(|writer| writer.begin(key, info)).await
-    }
-
     pub(super) async fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         for piece in bytes.chunks(BUFFER_BYTES) {
             self.write(|writer| writer.append(piece)).await?;
         }
         Ok(())
-    }
-
-    pub(super) async fn abandon(&mut self) -> Result<(), Error> {
-        self.write(Writer::abandon).await
-    }
-
-    pub(super) async fn omit(&mut self, key: &str, reason: &str) -> Result<(), Error> {
-        self.write(|writer| writer.omit(key, reason)).await
-    }
-
-    pub(super) async fn gap(&mut self, reason: &str) -> Result<(), Error> {
-        self.write(|writer| writer.gap(reason)).await
     }
 
     /// Writes the end of the backup, and returns the output.
@@ -71,7 +53,11 @@ impl<W: Write + Send + 'static> Sink<W> {
         finish.await.map(|(out, _)| out).map_err(|error: io::Error| unwritable(&name, error))
     }
 
-    async fn write(&mut self, add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>) -> Result<(), Error> {
+    /// Adds a record, or a part of one that is no larger than the buffer.
+    pub(super) async fn write(
+        &mut self,
+        add: impl FnOnce(&mut Writer<Vec<u8>>) -> io::Result<()>,
+    ) -> Result<(), Error> {
         let failed = |error: io::Error| unwritable(&self.name, error);
         add(&mut self.writer).map_err(failed)?;
         if self.writer.get_mut().len() >= BUFFER_BYTES {
