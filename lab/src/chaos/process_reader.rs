@@ -4,9 +4,9 @@
 
 use std::{cell::RefCell, time::Duration};
 
-use star::{Object, Options, StarClient, Transport};
+use star::{ClientError, Object, Options, StarClient, Transport};
 use star_cli::{connection, error::CliError, status::ClusterStatus};
-use star_core::{Key, config::Config, network::ClientOptions, status::ServerStatus};
+use star_core::{Clock, Key, config::Config, network::ClientOptions, status::ServerStatus};
 use star_objstore::{Answer, Reader, Reason};
 use tokio::sync::Notify;
 
@@ -16,6 +16,9 @@ use super::cluster::{line_of, server_names};
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Short, so that probes retry often enough to measure availability gaps.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long attempts to connect are repeated. The timeouts of reads and probes stay as they are.
+const CONNECT_WITHIN: Duration = Duration::from_secs(20);
+const CONNECT_RETRY_AFTER: Duration = Duration::from_millis(30);
 
 /// The TCP clients and store mappings that read from one process.
 pub(super) struct ProcessReader {
@@ -120,10 +123,23 @@ impl Clients {
             Options { network, only_given: true, ..connection::options(config, timeout, Transport::Tcp) }
         };
         Ok(Self {
-            reads: StarClient::connect(&addrs, options(READ_TIMEOUT)).await?,
-            probes: StarClient::connect(&addrs, options(PROBE_TIMEOUT)).await?,
+            reads: connect_with_retries(&addrs, options(READ_TIMEOUT)).await?,
+            probes: connect_with_retries(&addrs, options(PROBE_TIMEOUT)).await?,
             addrs,
         })
+    }
+}
+
+/// Connects to servers that have just responded. On a busy machine, one attempt can exceed the client's own timeouts.
+async fn connect_with_retries(addrs: &[String], options: Options) -> Result<StarClient, ClientError> {
+    let deadline = Clock.now() + CONNECT_WITHIN;
+    loop {
+        match StarClient::connect(addrs, options.clone()).await {
+            Err(ClientError::NoCluster { .. }) if Clock.now() < deadline => {
+                tokio::time::sleep(CONNECT_RETRY_AFTER).await;
+            }
+            connected => return connected,
+        }
     }
 }
 
