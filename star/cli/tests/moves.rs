@@ -48,6 +48,19 @@ fn wait_for_sizes(place: &Place, bytes: usize) {
     });
 }
 
+/// Fills a cluster of one server, and adds the server `x`, whose memory takes only a part of the objects.
+fn cluster_with_a_small_server(replicas: usize, objects: usize) -> (Place, Cluster) {
+    let place = Place::new(1)
+        .with_cluster(&format!("replicas = {replicas}\nstars = 8"))
+        .without_journals()
+        .with("[limits]\nvalue_bytes_max = \"1 MiB\"");
+    let mut running = Cluster::serve(&place);
+    fill(&place, objects);
+    wait_for_sizes(&place, objects * VALUE_BYTES);
+    running.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    (place, running)
+}
+
 #[test]
 fn new_servers_copy_at_the_same_time_and_the_status_shows_what_is_left() {
     const OBJECTS: usize = 160;
@@ -74,14 +87,7 @@ fn new_servers_copy_at_the_same_time_and_the_status_shows_what_is_left() {
 #[test]
 fn a_drain_into_too_little_memory_waits_says_why_and_ends_with_another_server() {
     const OBJECTS: usize = 100;
-    let place = Place::new(1)
-        .with_cluster("replicas = 1\nstars = 8")
-        .without_journals()
-        .with("[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let mut running = Cluster::serve(&place);
-    fill(&place, OBJECTS);
-    wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
-    running.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    let (place, mut running) = cluster_with_a_small_server(1, OBJECTS);
     write_until(&place, "x has a star", |status| stars_of(status, "x") > 0);
     let begun = place.run(&["server", "drain", "a", "--no-wait"]).expect(0).stderr;
     assert!(begun.contains("to x waits, as that server has too little memory"), "{begun}");
@@ -100,14 +106,7 @@ fn a_drain_into_too_little_memory_waits_says_why_and_ends_with_another_server() 
 #[test]
 fn a_cluster_is_degraded_while_a_replica_fits_on_no_server() {
     const OBJECTS: usize = 100;
-    let place = Place::new(1)
-        .with_cluster("replicas = 2\nstars = 8")
-        .without_journals()
-        .with("[limits]\nvalue_bytes_max = \"1 MiB\"");
-    let mut running = Cluster::serve(&place);
-    fill(&place, OBJECTS);
-    wait_for_sizes(&place, OBJECTS * VALUE_BYTES);
-    running.add("x", &free_addr(), &["--set", "store.capacity_bytes=12MiB"]);
+    let (place, _running) = cluster_with_a_small_server(2, OBJECTS);
     write_until(&place, "the status names the missing replicas", |status| {
         let mut problems = status["health"]["problems"].as_array().into_iter().flatten();
         is_settled(status) && problems.any(|problem| problem["kind"] == "few_replicas")
