@@ -58,13 +58,9 @@ impl Records {
 
     /// Saves these records in a file of their own, which is kept as long as the log files before `file`. The caller syncs the directory.
     pub(crate) fn save(&self, directory: &Directory, file: u64) -> io::Result<()> {
-        let name = Name::SavedCheckpoint(file);
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
-        let file = directory.create_new(name)?;
-        file.write_all_at(&bytes, 0)?;
-        file.sync_all()?;
-        directory.publish(name)
+        directory.replace_file(Name::SavedCheckpoint(file), &bytes)
     }
 }
 

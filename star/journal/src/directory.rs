@@ -248,6 +248,15 @@ impl Directory {
         self.fs.rename(&self.new_path_of(name), &self.path_of(name))
     }
 
+    /// Replaces a file atomically. The new one is durable once the directory is synced.
+    #[cfg_attr(test, track_caller)]
+    pub(crate) fn replace_file(&self, name: Name, bytes: &[u8]) -> io::Result<()> {
+        let replacement = self.create_new(name)?;
+        replacement.write_all_at(bytes, 0)?;
+        replacement.sync_all()?;
+        self.publish(name)
+    }
+
     /// Replaces a marker file. After a crash it may be missing, or have any content, until the directory is synced.
     pub(crate) fn write_marker(&self, name: Name, text: &str) -> io::Result<()> {
         self.create_new(name)?.write_all_at(text.as_bytes(), 0)?;

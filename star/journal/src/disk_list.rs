@@ -234,10 +234,7 @@ impl DiskList {
         let has_data_disks = self.data_directories().next().is_some();
         let bytes = self.encode();
         for name in has_data_disks.then_some(Name::DiskListCopy).into_iter().chain([Name::DiskList]) {
-            let file = directory.create_new(name)?;
-            file.write_all_at(&bytes, 0)?;
-            file.sync_all()?;
-            directory.publish(name)?;
+            directory.replace_file(name, &bytes)?;
             directory.sync()?;
         }
         if has_data_disks { Ok(()) } else { directory.remove(&directory.path_of(Name::DiskListCopy)) }

@@ -45,10 +45,7 @@ impl ScrubPosition {
             return Ok(());
         }
         if let Some(key) = &current {
-            let file = directory.create_new(Name::ScrubPosition)?;
-            file.write_all_at(key.as_str().as_bytes(), 0)?;
-            file.sync_all()?;
-            directory.publish(Name::ScrubPosition)?;
+            directory.replace_file(Name::ScrubPosition, key.as_str().as_bytes())?;
         } else {
             directory.remove(&directory.path_of(Name::ScrubPosition))?;
         }

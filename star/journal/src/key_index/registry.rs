@@ -108,10 +108,7 @@ impl Registry {
         if let Some(base) = request.base.as_ref().filter(|base| !must_stay(base)) {
             return Ok(Arc::clone(base));
         }
-        let marker = directory.create_new(Name::IndexMarker)?;
-        marker.write_all_at(&compat::index_marker(), 0)?;
-        marker.sync_all()?;
-        directory.publish(Name::IndexMarker)?;
+        directory.replace_file(Name::IndexMarker, &compat::index_marker())?;
         directory.sync()?;
 
         let mut state = self.state.lock();

@@ -326,10 +326,12 @@ fn syncs_in_source(directory: &Path, sites: &mut BTreeSet<(PathBuf, u32)>) {
         if path.is_dir() && !path.ends_with("tests") && !path.ends_with("key_index") {
             syncs_in_source(&path, sites);
         } else if path.is_file() && !path.ends_with("fs.rs") {
-            let calls = [".sync_all()", ".sync_data()", "directory.sync()", "archive.sync()", "self.sync()"];
+            let calls =
+                [".sync_all()", ".sync_data()", "directory.sync()", "archive.sync()", "self.sync()", ".replace_file("];
             for (line, text) in (1..).zip(std::fs::read_to_string(&path).unwrap().lines()) {
-                // `Directory::sync` counts once for each of its callers.
-                if calls.iter().any(|call| text.contains(call)) && !text.contains("self.handle.") {
+                // `Directory::sync` and `Directory::replace_file` count once for each of their callers.
+                let is_in_helper = text.contains("self.handle.") || text.contains("replacement.sync_all()");
+                if calls.iter().any(|call| text.contains(call)) && !is_in_helper {
                     sites.insert((path.clone(), line));
                 }
             }

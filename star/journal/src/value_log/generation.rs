@@ -135,10 +135,7 @@ impl Generation {
         bytes.resize(BLOCK, 0);
         let header = [MAGIC, self.count, batch, incarnation, has_diverged.into(), self.predecessor];
         bytes.extend(with_checksum([&header[..], self.starts.as_flattened()].concat()));
-        let file = directory.create_new(name)?;
-        file.write_all_at(&bytes, 0)?;
-        file.sync_all()?;
-        directory.publish(name)?;
+        directory.replace_file(name, &bytes)?;
         directory.sync()
     }
 
