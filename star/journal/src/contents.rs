@@ -3,20 +3,14 @@
 
 use std::{io, ops::Deref, path::Path, sync::Arc};
 
-use memmap2::Mmap;
+use bytes::Bytes;
 
 use crate::fs::{BLOCK, File, FileSystem, Mode, Stat, is_damage};
 
 const CHUNK_BYTES: usize = 256 << 10;
 
-#[derive(Debug)]
-enum Bytes {
-    Mapped(Mmap),
-    Copied(Vec<u8>),
-}
-
-/// All bytes of a file. Unreadable blocks are zeros.
-#[derive(Debug)]
+/// All bytes of a file. Unreadable blocks are zeros. The default stands for a file that does not exist.
+#[derive(Debug, Default)]
 pub(crate) struct Contents {
     bytes: Bytes,
     /// The offsets of the unreadable blocks, in order.
@@ -30,7 +24,7 @@ impl Contents {
         let file = fs.open(path, Mode::Read)?;
         let stat = file.stat()?;
         if let Some(map) = file.map() {
-            return Ok(Self { bytes: Bytes::Mapped(map), unreadable: Vec::new(), stat });
+            return Ok(Self { bytes: Bytes::from_owner(map), unreadable: Vec::new(), stat });
         }
         Self::read(&*file, stat)
     }
@@ -58,17 +52,12 @@ impl Contents {
                 }
             }
         }
-        Ok(Self { bytes: Bytes::Copied(bytes), unreadable, stat })
-    }
-
-    /// Stands for a file that does not exist.
-    pub(crate) fn missing() -> Self {
-        Self { bytes: Bytes::Copied(Vec::new()), unreadable: Vec::new(), stat: Stat::default() }
+        Ok(Self { bytes: bytes.into(), unreadable, stat })
     }
 
     /// Replaces the bytes in memory. The file stays as it is.
     pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
-        self.bytes = Bytes::Copied(bytes);
+        self.bytes = bytes.into();
     }
 }
 
@@ -76,10 +65,7 @@ impl Deref for Contents {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        match &self.bytes {
-            Bytes::Mapped(map) => map,
-            Bytes::Copied(bytes) => bytes,
-        }
+        &self.bytes
     }
 }
 

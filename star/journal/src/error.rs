@@ -1,7 +1,7 @@
 //! The errors of opening or starting a journal (write-ahead log and snapshots), and the reports of damage found in its files.
 
 use std::{
-    fmt, io,
+    io,
     path::{Path, PathBuf},
 };
 
@@ -84,7 +84,8 @@ pub enum DamageKind {
 }
 
 /// One damaged place in a journal.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} is damaged at byte {offset}: {what}", path.display())]
 #[non_exhaustive]
 pub struct Damage {
     /// What is lost.
@@ -100,11 +101,5 @@ pub struct Damage {
 impl Damage {
     pub(crate) fn new(kind: DamageKind, path: PathBuf, offset: usize, what: impl Into<String>) -> Self {
         Self { kind, path, offset: offset as u64, what: what.into() }
-    }
-}
-
-impl fmt::Display for Damage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is damaged at byte {}: {}", self.path.display(), self.offset, self.what)
     }
 }

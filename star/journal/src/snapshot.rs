@@ -36,7 +36,7 @@ const BATCH_BYTES: usize = 8 << 10;
 const END_MARK: [u8; 16] = *b"\0\0\0\0\0\0\0\0STARSNAP";
 
 /// The latest snapshot of a star, or what is readable of it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SnapshotFile {
     pub(crate) star: StarId,
     /// The first log file to replay after it. `None` if the snapshot has more damage than parity can correct.
@@ -102,34 +102,18 @@ impl SnapshotFile {
         }
         let damage = match needed_from {
             Some(_) if is_intact => None,
-            Some(_) => {
-                Some(Damage::new(DamageKind::Corrected, path, end, "it has bad bytes, but every object is readable"))
-            }
-            None => Some(Damage::new(
-                DamageKind::Snapshot(star),
-                path,
-                end,
-                "the snapshot has more damage than its parity can correct",
-            )),
+            Some(_) => Some((DamageKind::Corrected, "it has bad bytes, but every object is readable")),
+            None => Some((DamageKind::Snapshot(star), "the snapshot has more damage than its parity can correct")),
         };
+        let damage = damage.map(|(kind, what)| Damage::new(kind, path, end, what));
         Ok(Self { star, needed_from, count, value_ends, damage, index: None, contents, state, objects, intact })
     }
 
     /// Stands for the missing snapshot file of a star that has a key index.
     pub(crate) fn missing(directory: &Directory, star: StarId) -> Self {
         let path = directory.path_of(Name::Snapshot(star));
-        Self {
-            star,
-            needed_from: None,
-            count: 0,
-            value_ends: BTreeMap::new(),
-            damage: Some(Damage::new(DamageKind::Snapshot(star), path, 0, "the file is missing")),
-            index: None,
-            contents: Contents::missing(),
-            state: None,
-            objects: Vec::new(),
-            intact: Vec::new(),
-        }
+        let damage = Damage::new(DamageKind::Snapshot(star), path, 0, "the file is missing");
+        Self { star, damage: Some(damage), ..Self::default() }
     }
 
     pub(crate) fn is_missing(&self) -> bool {
