@@ -153,7 +153,7 @@ impl Journal {
         let mut log = Recovered::load(&directory, &logs)?;
         let lacks_end = listing.names.contains(&Name::Unsynced)
             && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
-        log.assemble(&directory, &evidence, lacks_end);
+        log.assemble(&evidence, lacks_end);
         // The log of an incomplete journal was not read.
         let rollback = if disks.has_later_start || disks.batch > log.last && !is_incomplete {
             // The batches since an earlier finding are no writes of clients.
@@ -164,7 +164,7 @@ impl Journal {
             disks.rollback.filter(|_| !is_incomplete)
         };
         let watermark = rollback.unwrap_or_default().batch;
-        log.require_watermark(&directory, &Evidence { watermark, ..evidence });
+        log.require_watermark(&Evidence { watermark, ..evidence });
         let owns_values = !disks.is_unproven && disks.batch == 0;
 
         let mut damage = std::mem::take(&mut log.damage);

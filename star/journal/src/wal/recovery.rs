@@ -3,7 +3,7 @@
 //! Batches are numbered consecutively across all files, so a skipped number is a gap. At the end of the log, a batch counts as lost only if
 //! something proves that it was durable: the checkpoint file, a later batch header, a later log file, or a snapshot.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, path::PathBuf};
 
 use super::{
     Extent,
@@ -126,6 +126,7 @@ pub(crate) struct Evidence {
 /// The log as found at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
+    directory: PathBuf,
     pub(crate) segments: Vec<Segment>,
     items: Vec<Item>,
     /// The last batch number that was used, also by a lost batch.
@@ -142,7 +143,7 @@ pub(crate) struct Recovered {
 impl Recovered {
     /// Loads the files of these numbers, which are in order. [`Recovered::assemble`] must follow.
     pub(crate) fn load(directory: &Directory, numbers: &[u64]) -> Result<Self, JournalError> {
-        let mut log = Self::default();
+        let mut log = Self { directory: directory.path.clone(), ..Self::default() };
         let mut progress = crate::Progress::new("verifying the log", numbers.len() as u64, "files");
         for number in numbers {
             let known = log.damage.len();
@@ -159,22 +160,17 @@ impl Recovered {
     }
 
     /// Puts the batches in order, and finds the gaps between them.
-    pub(crate) fn assemble(&mut self, directory: &Directory, evidence: &Evidence, lacks_end: bool) {
-        let breaks = self.check_links(directory);
+    pub(crate) fn assemble(&mut self, evidence: &Evidence, lacks_end: bool) {
+        let breaks = self.check_links();
         if let Some(last) = self.segments.last_mut().filter(|_| lacks_end) {
             last.drop_torn_end(evidence.watermark);
         }
         let first_file = self.segments.first().map(|first| first.number);
         if let Some(needed) = evidence.needed.first().filter(|needed| first_file.is_some_and(|first| **needed < first))
         {
-            self.report(
-                directory,
-                DamageKind::Log,
-                (*needed, 0),
-                "the file is missing, and a snapshot needs it".into(),
-            );
+            self.report(DamageKind::Log, (*needed, 0), "the file is missing, and a snapshot needs it");
         } else if let Some(first) = first_file.filter(|first| *first > 1 && !evidence.has_other_files) {
-            self.report(directory, DamageKind::Log, (first - 1, 0), "the file is missing".into());
+            self.report(DamageKind::Log, (first - 1, 0), "the file is missing");
         }
         // The file and offset at which the next batch is expected. A gap before the first file is normal.
         let mut expected = None;
@@ -186,36 +182,31 @@ impl Recovered {
                 continue;
             };
             let place = expected.map(|(file, at)| if file + 1 == number { (file, at) } else { (number - 1, 0) });
-            self.skip_to(header.chain.number(), place, directory, evidence);
+            self.skip_to(header.chain.number(), place, evidence);
             if breaks.contains(&number) {
                 self.push_gap();
             }
             let mut at = header.first_batch();
             for position in 0..self.segments[index].batches.len() {
                 let Found { number: batch, records } = self.segments[index].batches[position].clone();
-                self.skip_to(batch - 1, Some((number, at)), directory, evidence);
+                self.skip_to(batch - 1, Some((number, at)), evidence);
                 self.last = batch;
                 at = records.end.next_multiple_of(header.block);
                 self.items.push(Item::Batch { segment: index, records });
             }
             expected = Some((number, end));
         }
-        self.check_end(directory, evidence, expected);
+        self.check_end(evidence, expected);
         for index in 0..self.segments.len() {
             let Segment { number, contents, .. } = &self.segments[index];
             if let Some(at) = contents.unreadable.first().filter(|_| !self.damaged.contains(number)) {
-                self.report(
-                    directory,
-                    DamageKind::Corrected,
-                    (*number, *at),
-                    "a block without batches is unreadable".into(),
-                );
+                self.report(DamageKind::Corrected, (*number, *at), "a block without batches is unreadable");
             }
         }
     }
 
     /// Checks each file against the header of the next. Returns the files before which batches were dropped.
-    fn check_links(&mut self, directory: &Directory) -> BTreeSet<u64> {
+    fn check_links(&mut self) -> BTreeSet<u64> {
         let mut breaks = BTreeSet::new();
         let mut later = None::<Header>;
         for index in (0..self.segments.len()).rev() {
@@ -231,7 +222,7 @@ impl Recovered {
                 if header.chain.number() > after || (next.number == number + 1 && has_other_link) {
                     segment.header = None;
                     segment.batches = Vec::new();
-                    self.report(directory, DamageKind::Log, (number, 0), "the file belongs to another log".into());
+                    self.report(DamageKind::Log, (number, 0), "the file belongs to another log");
                     continue;
                 }
                 let count = segment.batches.partition_point(|batch| batch.number <= after);
@@ -240,12 +231,7 @@ impl Recovered {
                 segment.truncate(count);
                 if has_more && next.follows_gap {
                     breaks.insert(next.number);
-                    self.report(
-                        directory,
-                        DamageKind::Log,
-                        (number, end),
-                        "its end was unreadable at an earlier start".into(),
-                    );
+                    self.report(DamageKind::Log, (number, end), "its end was unreadable at an earlier start");
                 }
             }
             later = Some(header);
@@ -253,7 +239,7 @@ impl Recovered {
         breaks
     }
 
-    fn check_end(&mut self, directory: &Directory, evidence: &Evidence, expected: Option<(u64, usize)>) {
+    fn check_end(&mut self, evidence: &Evidence, expected: Option<(u64, usize)>) {
         let newest = self.segments.last();
         let newest_file = newest.map_or(0, |newest| newest.number);
         let needed_file = evidence.needed.last().copied().unwrap_or_default();
@@ -267,19 +253,19 @@ impl Recovered {
         self.ends_in_gap = proven > self.last;
         self.last_file = newest_file.max(needed_file).max(self.ends_in_gap.into());
         let place = if self.last_file > newest_file { Some((self.last_file, 0)) } else { expected };
-        self.skip_to(proven, place, directory, evidence);
+        self.skip_to(proven, place, evidence);
     }
 
     /// Ends the assembled log with a gap, if it does not reach the watermark of this evidence.
-    pub(crate) fn require_watermark(&mut self, directory: &Directory, evidence: &Evidence) {
+    pub(crate) fn require_watermark(&mut self, evidence: &Evidence) {
         if evidence.watermark > self.last {
             let end = self.segments.last().map(|last| (last.number, last.end));
-            self.check_end(directory, evidence, end);
+            self.check_end(evidence, end);
         }
     }
 
     /// Records a gap up to and including batch `last`, if batches are missing. `place` is where they should be.
-    fn skip_to(&mut self, last: u64, place: Option<(u64, usize)>, directory: &Directory, evidence: &Evidence) {
+    fn skip_to(&mut self, last: u64, place: Option<(u64, usize)>, evidence: &Evidence) {
         let first = self.last + 1;
         if last < first {
             return;
@@ -292,7 +278,7 @@ impl Recovered {
         if let Some(place) = place {
             let what =
                 if first == last { format!("batch {first} is") } else { format!("batches {first} to {last} are") };
-            self.report(directory, DamageKind::Log, place, what + " missing or unreadable");
+            self.report(DamageKind::Log, place, &format!("{what} missing or unreadable"));
         }
         let mut is_covered = false;
         for records in evidence.checkpoints.iter().filter(|records| (first..=last).contains(&records.batch)) {
@@ -312,9 +298,9 @@ impl Recovered {
         }
     }
 
-    fn report(&mut self, directory: &Directory, kind: DamageKind, (file, at): (u64, usize), what: String) {
+    fn report(&mut self, kind: DamageKind, (file, at): (u64, usize), what: &str) {
         self.damaged.insert(file);
-        self.damage.push(Damage::new(kind, directory.path_of(Name::Log(file)), at, what));
+        self.damage.push(Damage::new(kind, self.directory.join(Name::Log(file).text()), at, what));
     }
 
     /// Returns the records of each batch or checkpoint, and `None` for each gap.
