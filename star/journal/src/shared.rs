@@ -137,7 +137,7 @@ pub(crate) struct Shared {
     pub(crate) waiting: Mutex<Waiting>,
     pub(crate) ballast: Mutex<Ballast>,
     pub(crate) has_work: Condvar,
-    is_synced: Condvar,
+    pub(crate) is_synced: Condvar,
     pub(crate) values: Arc<ValueLog>,
     pub(crate) indexes: Registry,
     pub(crate) findings: JournalFindings,
@@ -150,47 +150,6 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    #[allow(clippy::too_many_arguments, reason = "the parts of a journal, passed once")]
-    pub(crate) fn new(
-        options: JournalOptions,
-        directory: Directory,
-        lock: Option<Arc<dyn File>>,
-        log: Log,
-        retention: Retention,
-        values: Arc<ValueLog>,
-        (is_incomplete, lacks_end): (bool, bool),
-        notify: Box<dyn Fn(Event) + Send + Sync>,
-    ) -> Self {
-        let gauges = Gauges {
-            current_bytes: log.bytes().into(),
-            log_bytes_max: u64::MAX.into(),
-            is_incomplete: is_incomplete.into(),
-            lacks_end: lacks_end.into(),
-            ..Gauges::default()
-        };
-        let shared = Self {
-            options,
-            scrub_position: ScrubPosition::load(&directory),
-            directory,
-            reclaiming: Mutex::default(),
-            log: Mutex::new(log),
-            retention: Mutex::new(retention),
-            waiting: Mutex::default(),
-            ballast: Mutex::default(),
-            has_work: Condvar::new(),
-            is_synced: Condvar::new(),
-            values,
-            indexes: Registry::default(),
-            findings: JournalFindings::default(),
-            health: DiskHealth::default(),
-            gauges,
-            notify,
-            lock: Mutex::new(lock),
-        };
-        shared.update(|_| ());
-        shared
-    }
-
     /// Changes the retention state, and updates the gauges that mirror it.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Retention) -> T) -> T {
         let mut retention = self.retention.lock();

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
+use parking_lot::{Condvar, Mutex};
 use star_core::StarId;
 
 use crate::{
@@ -10,11 +11,13 @@ use crate::{
     ballast::Ballast,
     checkpoint::CheckpointFile,
     directory::{Directory, Name},
+    disk_health::DiskHealth,
     disk_monitor::DiskMonitor,
     fs::Mode,
     key_index::Registry,
     retention::Retention,
-    shared::Shared,
+    scrub_position::ScrubPosition,
+    shared::{Gauges, Shared},
     wal::{Log, recovery::Recovered},
 };
 
@@ -75,11 +78,32 @@ impl Journal {
         file.write_watermark(log.durable);
         values.set_durable_batch(log.durable);
         values.advance_generations(false);
-        let mut shared =
-            Shared::new(options, directory, lock, log, retention, values, (is_incomplete, lacks_end), notify);
-        *shared.ballast.lock() = ballast;
-        shared.indexes = indexes;
-        shared.findings = findings;
+        let shared = Shared {
+            gauges: Gauges {
+                current_bytes: log.bytes().into(),
+                log_bytes_max: u64::MAX.into(),
+                is_incomplete: is_incomplete.into(),
+                lacks_end: lacks_end.into(),
+                ..Gauges::default()
+            },
+            options,
+            scrub_position: ScrubPosition::load(&directory),
+            directory,
+            reclaiming: Mutex::default(),
+            log: Mutex::new(log),
+            retention: Mutex::new(retention),
+            waiting: Mutex::default(),
+            ballast: Mutex::new(ballast),
+            has_work: Condvar::new(),
+            is_synced: Condvar::new(),
+            values,
+            indexes,
+            findings,
+            health: DiskHealth::default(),
+            notify,
+            lock: Mutex::new(lock),
+        };
+        shared.update(|_| ());
         shared.indexes.measure(&shared);
         Ok((shared, file))
     }

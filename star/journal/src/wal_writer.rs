@@ -89,18 +89,16 @@ enum Next {
 impl WalWriter {
     pub(crate) fn new(shared: Arc<Shared>, checkpoint: CheckpointFile) -> Self {
         let is_settled = !shared.gauges.lacks_end.load(Ordering::Relaxed);
-        let written = 0;
-        let measured_at_bytes = 0;
         Self {
             shared,
             checkpoint,
-            written,
+            written: 0,
             expects_more: false,
             unsynced: None,
             is_settled,
             has_lost_file: false,
             last_value: None,
-            measured_at_bytes,
+            measured_at_bytes: 0,
             seals_at_bytes: u64::MAX,
             is_scarce: false,
         }
