@@ -136,6 +136,11 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    /// Returns the star and the id of each key index.
+    pub(crate) fn indexes(&self) -> impl DoubleEndedIterator<Item = (StarId, u64)> {
+        self.names.iter().filter_map(|name| if let Name::Index(star, id) = name { Some((*star, *id)) } else { None })
+    }
+
     /// Returns the numbers of the value files.
     pub(crate) fn value_files(&self) -> impl Iterator<Item = u32> {
         self.names.iter().filter_map(|name| if let Name::Values(number) = name { Some(*number) } else { None })
@@ -189,7 +194,7 @@ impl Directory {
 
     /// Fsyncs all ancestors on the same file system, so that a newly created directory survives a crash.
     pub(crate) fn sync_parents(&self) -> io::Result<()> {
-        let device = self.handle.stat()?.device;
+        let device = self.device()?;
         let path = std::path::absolute(&self.path)?;
         for parent in path.ancestors().skip(1) {
             let parent = match self.fs.open(parent, Mode::Read) {

@@ -150,7 +150,7 @@ impl IoPool {
         self.work.waiting_bytes.fetch_add(job.bytes(), Relaxed);
         self.work.background_bytes.fetch_add(job.background_bytes(), Relaxed);
         let is_independent = matches!(job, Job::Remove(file) if self.files().is_written(Spot { file, at: u32::MAX }));
-        let remover = || self.remover.get_or_init(|| self.spawn_with(1, next_or_timeout, Work::remove));
+        let remover = || self.remover.get_or_init(|| self.spawn(1, next_or_timeout, Work::remove));
         if matches!(job, Job::Remove(_)) {
             // That thread also removes the spare file that this job may leave.
             remover();
@@ -161,8 +161,7 @@ impl IoPool {
             Job::Write(spot, _) => self.files().record_queued(*spot),
             Job::WriteLent(record) => self.files().record_queued(record.spot()),
         };
-        let _ =
-            self.writers.lock().entry(disk).or_insert_with(|| self.spawn_with(1, queued, Work::write_all)).send(job);
+        let _ = self.writers.lock().entry(disk).or_insert_with(|| self.spawn(1, queued, Work::write_all)).send(job);
     }
 
     /// Returns whether too much background work is queued for the disk. Clients' writes do not count, because they would starve it.
@@ -177,7 +176,7 @@ impl IoPool {
         if !self.work.journal.can_create_file() {
             return 0;
         }
-        let share = self.files().free_share(self.work.journal.journals_on_disk());
+        let share = self.files().free_bytes() / self.work.journal.journals_on_disk();
         share.saturating_sub(self.work.waiting_bytes.load(Relaxed))
     }
 
@@ -193,7 +192,7 @@ impl IoPool {
     pub fn fetch(&self, read: ValueRead) {
         self.has_read.store(true, Relaxed);
         let disk = self.files().disk_index_of(read.stored.spot.file);
-        let _ = self.readers.lock().entry(disk).or_insert_with(|| self.spawn(READERS, Work::read)).send(read);
+        let _ = self.readers.lock().entry(disk).or_insert_with(|| self.spawn(READERS, next, Work::read)).send(read);
     }
 
     /// Returns the reads that have finished since the last call.
@@ -203,7 +202,7 @@ impl IoPool {
 
     /// Checks a value on the disk itself, bypassing the page cache. [`IoPool::take_verified`] returns the result.
     pub fn verify(&self, read: ValueRead) {
-        let _ = self.checker.get_or_init(|| self.spawn(1, Work::verify)).send(read);
+        let _ = self.checker.get_or_init(|| self.spawn(1, next, Work::verify)).send(read);
     }
 
     /// Returns the checks that have finished since the last call.
@@ -225,7 +224,7 @@ impl IoPool {
     /// Searches the write-ahead log for values, and the value files for those [without a location](Stored::without_bytes). One search
     /// may be in flight at a time.
     pub fn search(&self, wanted: Vec<ValueRead>) {
-        let _ = self.searcher.get_or_init(|| self.spawn(1, Work::search)).send(wanted);
+        let _ = self.searcher.get_or_init(|| self.spawn(1, next, Work::search)).send(wanted);
     }
 
     /// Returns the result of the search once it has ended. Values that were found in a value file have their locations, and those
@@ -234,13 +233,8 @@ impl IoPool {
         self.work.located.lock().take()
     }
 
-    /// Starts threads that call `run` for each job until it returns false.
-    fn spawn<T: Send + 'static>(&self, threads: usize, run: fn(&Work, T) -> bool) -> Sender<T> {
-        self.spawn_with(threads, next, run)
-    }
-
-    /// Starts threads that call `run` for what `take` returns from their queue.
-    fn spawn_with<T: Send + 'static, U: 'static>(
+    /// Starts threads that call `run` for what `take` returns from their queue, until it returns false.
+    fn spawn<T: Send + 'static, U: 'static>(
         &self,
         threads: usize,
         take: fn(&Mutex<Receiver<T>>) -> Option<U>,
@@ -348,8 +342,7 @@ impl Work {
     fn verify(&self, mut read: ValueRead) -> bool {
         let is_wanted = !self.is_over() && self.wait_for(read.stored.spot);
         if is_wanted {
-            let checked = self.journal.values.verify(&read.key, read.version, read.encoding, read.stored);
-            read.value = checked.map(|()| Vec::new());
+            read.value = self.journal.values.verify(&read).map(|()| Vec::new());
             self.finish(&self.verified, read);
         }
         is_wanted

@@ -126,7 +126,7 @@ impl Journal {
             }
             progress.advance(1);
         }
-        attach_indexes(&directory, &listing.names, access, &mut snapshots)?;
+        attach_indexes(&directory, &listing, access, &mut snapshots)?;
         checkpoints.extend(checkpoint.records.clone());
         checkpoints.sort_by_key(|records| records.batch);
         checkpoints.dedup();
@@ -194,7 +194,7 @@ impl Journal {
             obsolete: Vec::new(),
             obsolete_values: if is_incomplete && owns_values { values.files_on_data_disks() } else { Vec::new() },
             replaced_indexes: if access == Access::Read {
-                open_replaced_indexes(&directory, &listing.names)
+                open_replaced_indexes(&directory, &listing)
             } else {
                 Vec::new()
             },

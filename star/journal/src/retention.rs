@@ -239,10 +239,6 @@ impl Retention {
         self.stars.iter().filter(|star| star.snapshot.is_none()).count() as u64
     }
 
-    pub(crate) fn has_all_snapshots(&self) -> bool {
-        self.stars.iter().all(|star| star.snapshot.is_some())
-    }
-
     fn find(&self, is_wanted: impl Fn(&Star) -> bool) -> Option<StarId> {
         let mut order = (1..=self.stars.len()).map(|step| (self.latest + step) % self.stars.len());
         let index = order.find(|index| !self.stars[*index].is_suspended && is_wanted(&self.stars[*index]))?;

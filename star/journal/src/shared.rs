@@ -300,7 +300,7 @@ impl Shared {
         let _reclaiming = self.reclaiming.lock();
         let directory = &self.directory;
         // Checked first: the files that these snapshots supersede must be gone before the journal is marked complete.
-        let is_complete = self.retention.lock().has_all_snapshots();
+        let is_complete = self.retention.lock().stars_without_snapshot() == 0;
         while !self.has_failed()
             && let Some((extent, is_reusable)) = self.update(Retention::pop_unneeded)
         {

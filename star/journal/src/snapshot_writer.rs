@@ -232,17 +232,12 @@ impl SnapshotWriter {
             thread::park_timeout(Duration::from_millis(10));
         }
         let deadline = Clock.now() + TIMEOUT;
+        let timed_out = |what| Err(io::Error::new(io::ErrorKind::TimedOut, what));
         if !shared.wait_for(turn, TIMEOUT) {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "the log records that it depends on were not synced in time",
-            ));
+            return timed_out("the log records that it depends on were not synced in time");
         }
         if last.is_some_and(|last| !shared.wait_for_values(last, || Clock.now() > deadline)) {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "the values that it references were not written in time",
-            ));
+            return timed_out("the values that it references were not written in time");
         }
         shared.values.sync().inspect_err(|error| shared.fail("cannot be synced", error))
     }

@@ -51,7 +51,7 @@ impl Journal {
             self.values.record_rollback(rollback)?;
         }
         let findings = self.findings();
-        let indexes = Registry::new(&self.listing.names, self.indexes().map(|(index, _)| Arc::clone(index)));
+        let indexes = Registry::new(&self.listing, self.indexes().map(|(index, _)| Arc::clone(index)));
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
         } = self;

@@ -147,7 +147,7 @@ impl<'t> Flush<'t> {
         let entry = InternalValue::from_components(&key[..], value.unwrap_or_default(), 0, kind);
         self.last_key = key;
         if self.writer.write(entry)? {
-            self.writer.table_bytes = self.tree.tree.table_bytes(self.tree_bytes + bytes_of(self.writer.tables()));
+            self.writer.table_bytes = self.tree.tree.table_bytes(self.tree_bytes + bytes_of(&self.writer.tables));
         }
         Ok(())
     }

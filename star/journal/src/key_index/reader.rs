@@ -216,9 +216,8 @@ fn readable<T>(result: Result<T, ValueFault>) -> Result<Option<T>, String> {
 }
 
 fn record_scan(scan: &KeyScan, sources: &[ScanSource]) -> Result<Vec<(StarId, Vec<Interval>)>, ValueFault> {
-    let recorder = |(tree, removed)| (IndexTree::star(tree), Recorder::new(tree, removed, &scan.prefix));
-    let recorders: Vec<_> = sources.iter().map(|(tree, removed)| recorder((&**tree, removed))).collect();
-    let state = RefCell::new((recorders, 0, Ok(())));
+    let recorders = sources.iter().map(|(tree, removed)| (tree.star, Recorder::new(tree, removed, &scan.prefix)));
+    let state = RefCell::new((recorders.collect::<Vec<_>>(), 0, Ok(())));
     scan.run(&|star, prefix, after, visit| {
         let (recorders, bytes, result) = &mut *state.borrow_mut();
         if let (Ok(found), Ok(())) = (recorders.binary_search_by_key(&star, |(star, _)| *star), &result) {

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Damage, DamageKind, JournalError,
-    directory::{Directory, Name},
+    directory::{Directory, Listing, Name},
     fs::is_io_error,
     journal::Access,
     snapshot::SnapshotFile,
@@ -34,6 +34,12 @@ pub(crate) struct Pointer {
 impl Pointer {
     pub(super) fn to_any_manifest(id: u64) -> Self {
         Self { id, manifest: 0 }
+    }
+
+    /// Returns the indexes that a lost snapshot file of a star may have named, the latest first.
+    pub(super) fn to_each_index(listing: &Listing, star: StarId) -> Vec<Self> {
+        let of_star = listing.indexes().rev().filter(|(of, id)| *of == star && *id != DAMAGED_ID);
+        of_star.map(|(_, id)| Self::to_any_manifest(id)).collect()
     }
 
     /// Fails if the manifest cannot be read back. The pointer would make a start refuse the earlier copy, and leave it with none.
@@ -67,13 +73,11 @@ pub(crate) struct OpenIndex {
 /// Gives each snapshot the index that it names. A star whose snapshot file is lost gets its latest index, which has a state of its own.
 pub(crate) fn attach_indexes(
     directory: &Directory,
-    names: &[Name],
+    listing: &Listing,
     access: Access,
     snapshots: &mut Vec<SnapshotFile>,
 ) -> Result<(), JournalError> {
-    let indexes =
-        || names.iter().filter_map(|name| if let Name::Index(star, id) = name { Some((*star, *id)) } else { None });
-    for (star, _) in indexes() {
+    for (star, _) in listing.indexes() {
         if let Err(place) = snapshots.binary_search_by_key(&star, |snapshot| snapshot.star) {
             snapshots.insert(place, SnapshotFile::missing(directory, star));
         }
@@ -82,10 +86,7 @@ pub(crate) fn attach_indexes(
         let star = snapshot.star;
         let candidates: Vec<Pointer> = match snapshot.stored_state().map(Pointer::decode) {
             Some(pointer) => pointer.into_iter().collect(),
-            None => {
-                let of_star = indexes().rev().filter(|(of, id)| *of == star && *id != DAMAGED_ID);
-                of_star.map(|(_, id)| Pointer::to_any_manifest(id)).collect()
-            }
+            None => Pointer::to_each_index(listing, star),
         };
         for pointer in candidates {
             let path = directory.path_of(Name::Index(star, pointer.id));
@@ -125,12 +126,11 @@ fn cannot_be_opened(star: StarId, path: &Path, why: &str) -> Damage {
 }
 
 /// Opens the damaged indexes that a server has kept while it copies their stars again, to read them. Omits those that cannot be opened.
-pub(crate) fn open_replaced_indexes(directory: &Directory, names: &[Name]) -> Vec<OpenIndex> {
-    let open_replaced = |name: &Name| {
-        let Name::Index(star, DAMAGED_ID) = *name else { return None };
-        open(star, Pointer::to_any_manifest(DAMAGED_ID), &directory.path_of(*name), Access::Read).ok()
+pub(crate) fn open_replaced_indexes(directory: &Directory, listing: &Listing) -> Vec<OpenIndex> {
+    let open_replaced = |(star, id)| {
+        open(star, Pointer::to_any_manifest(id), &directory.path_of(Name::Index(star, id)), Access::Read).ok()
     };
-    names.iter().filter_map(open_replaced).collect()
+    listing.indexes().filter(|(_, id)| *id == DAMAGED_ID).filter_map(open_replaced).collect()
 }
 
 pub(super) fn open(star: StarId, pointer: Pointer, path: &Path, access: Access) -> io::Result<OpenIndex> {

@@ -12,7 +12,7 @@ use star_core::{StarId, planted::is_planted};
 use super::{FlushRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
 use crate::{
     compat,
-    directory::{Directory, Name},
+    directory::{Directory, Listing, Name},
     shared::Shared,
 };
 
@@ -42,13 +42,11 @@ struct State {
 }
 
 impl Registry {
-    pub(crate) fn new(names: &[Name], published: impl Iterator<Item = Arc<IndexTree>>) -> Self {
+    pub(crate) fn new(listing: &Listing, published: impl Iterator<Item = Arc<IndexTree>>) -> Self {
         let mut state = State::default();
-        for name in names {
-            if let Name::Index(star, id) = name {
-                state.directories.insert((*star, *id), None);
-                state.last_id = state.last_id.max(*id);
-            }
+        for (star, id) in listing.indexes() {
+            state.directories.insert((star, id), None);
+            state.last_id = state.last_id.max(id);
         }
         for index in published {
             state.published.insert(index.star, index.id);

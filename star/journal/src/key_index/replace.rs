@@ -2,7 +2,7 @@
 //!
 //! The snapshot file names the new index only when that is complete. After a crash before that, the journal is as it was.
 
-use std::{cmp::Reverse, collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc};
 
 use star_core::{
     StarId,
@@ -40,7 +40,7 @@ impl Journal {
         adapt: impl Fn(&Self, StarId, &[u8]) -> Option<Vec<u8>>,
     ) -> Result<Self, JournalError> {
         let failed = || JournalError::io("rebuild a key index in", &self.directory.path);
-        let mut next_id = self.index_ids(None).max().unwrap_or(DAMAGED_ID);
+        let mut next_id = self.listing.indexes().map(|(_, id)| id).max().unwrap_or(DAMAGED_ID);
         let mut kept = None;
         for star in (0..stars).map(StarId) {
             let Some(damaged) = self.open_if_damaged(star).map_err(failed())? else { continue };
@@ -70,14 +70,6 @@ impl Journal {
         Self::open_on(fs, options)
     }
 
-    /// Iterates over the ids of the indexes of one star, or of all.
-    fn index_ids(&self, star: Option<StarId>) -> impl Iterator<Item = u64> {
-        self.listing.names.iter().filter_map(move |name| match *name {
-            Name::Index(of, id) if id != DAMAGED_ID && star.is_none_or(|star| star == of) => Some(id),
-            _ => None,
-        })
-    }
-
     /// Opens a star's index as a tool does. Returns `None` if it is intact, if there is none, or if nothing of it is readable.
     fn open_if_damaged(&self, star: StarId) -> io::Result<Option<OpenIndex>> {
         let snapshot = self.snapshots.iter().find(|snapshot| snapshot.star == star);
@@ -89,8 +81,7 @@ impl Journal {
             candidates.extend(Pointer::decode(state));
         } else {
             // The latest one may be from a rebuild that a crash has interrupted.
-            candidates.extend(self.index_ids(Some(star)).map(Pointer::to_any_manifest));
-            candidates.sort_by_key(|pointer| Reverse(pointer.id));
+            candidates = Pointer::to_each_index(&self.listing, star);
         }
         for pointer in candidates {
             // Otherwise a missing temporary directory would look like an unreadable index.

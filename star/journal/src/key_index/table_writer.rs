@@ -35,7 +35,8 @@ pub(super) struct TableWriter<'a> {
     file_bytes: u64,
     unmeasured_bytes: usize,
     was_object: bool,
-    tables: Vec<Table>,
+    /// The tables that are finished.
+    pub(super) tables: Vec<Table>,
 }
 
 impl<'a> TableWriter<'a> {
@@ -103,11 +104,6 @@ impl<'a> TableWriter<'a> {
         self.unfinished = None;
         self.file_bytes = 0;
         Ok(())
-    }
-
-    /// Returns the tables that are finished.
-    pub(super) fn tables(&self) -> &[Table] {
-        &self.tables
     }
 
     /// Ends the last table, and returns all.

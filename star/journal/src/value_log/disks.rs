@@ -345,11 +345,7 @@ impl ValueLog {
 
     /// Returns this journal's equal share of [`ValueLog::free_bytes`], before its threads run. This lists the parent directory.
     pub fn available_bytes(&self) -> u64 {
-        self.free_share(1 + neighbours(&*self.directory.fs, &self.directory.path).unwrap_or_default())
-    }
-
-    /// Returns one journal's equal share of [`ValueLog::free_bytes`], if `journals` share the disks.
-    pub(crate) fn free_share(&self, journals: u64) -> u64 {
+        let journals = 1 + neighbours(&*self.directory.fs, &self.directory.path).unwrap_or_default();
         self.free_bytes() / journals
     }
 

@@ -13,6 +13,7 @@ use tracing::warn;
 
 use super::{Spot, Stored, ValueLog, location};
 use crate::{
+    ValueRead,
     contents::Uncached,
     directory::Name,
     fs::{File, Mode, is_damage, is_io_error},
@@ -49,13 +50,8 @@ impl ValueLog {
     }
 
     /// Checks a value as the disk has it, bypassing the page cache.
-    pub(crate) fn verify(
-        &self,
-        key: &Key,
-        version: Version,
-        encoding: StoredEncoding,
-        stored: Stored,
-    ) -> Result<(), ValueFault> {
+    pub(crate) fn verify(&self, read: &ValueRead) -> Result<(), ValueFault> {
+        let &ValueRead { ref key, version, encoding, stored, .. } = read;
         let spot = stored.spot;
         let mut record = self.buffer_for(key, stored)?;
         let path = self.path_of(spot.file);

@@ -118,7 +118,7 @@ impl ValueLog {
 
     /// Makes all written records durable, on all disks at once. An error of the journal's disk is final, and every later call repeats it.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        let disks = self.state.lock().disks.clone();
+        let disks = self.disks();
         let busy = disks.iter().filter(|disk| !self.unsynced_on(disk).is_empty());
         let parallel: Vec<&Arc<Disk>> = busy.skip(1).collect();
         thread::scope(|scope| {
