@@ -83,11 +83,8 @@ impl Clients {
             self.free.push(slot);
             return (self.return_connection)(OffloadedConnection { stream, input, output, pass });
         }
-        let is_returning = false;
-        let is_due = false;
-        let is_stalled = false;
-        self.slots[slot] =
-            Some(Client { input: BytesMut::from(&input[..]), output, pass, is_returning, is_due, is_stalled });
+        let input = BytesMut::from(&input[..]);
+        self.slots[slot] = Some(Client { input, output, pass, is_returning: false, is_due: false, is_stalled: false });
         self.mark_due(slot);
     }
 

@@ -37,15 +37,12 @@ impl Epoll {
     pub(crate) fn new(wakeup: Arc<OwnedFd>) -> io::Result<Self> {
         let interest = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         epoll::add(&interest, &wakeup, epoll::EventData::new_u64(WAKEUP), epoll::EventFlags::IN)?;
-        let streams = Vec::new();
-        let unsent = Vec::new();
-        let leaving = Vec::new();
         Ok(Self {
             interest,
             wakeup,
-            streams,
-            unsent,
-            leaving,
+            streams: Vec::new(),
+            unsent: Vec::new(),
+            leaving: Vec::new(),
             ready: Vec::with_capacity(256),
             buffer: vec![0; READ_BYTES],
         })

@@ -222,16 +222,11 @@ impl Uring {
         self.pending -= 1;
         let is_short_of_buffers = result == -Errno::NOBUFS.raw_os_error();
         let was_cancelled = result == -Errno::CANCELED.raw_os_error();
-        let is_leaving = self.slots[slot].is_leaving;
-        if result > 0 || is_short_of_buffers || was_cancelled {
-            if !is_leaving && !self.is_closing {
-                return self.to_restart.push(slot);
-            }
-            if let Some(stream) = self.take(slot) {
-                on_event(Event::Over(slot, stream, false));
-            }
+        let is_open = result > 0 || is_short_of_buffers || was_cancelled;
+        if is_open && !self.slots[slot].is_leaving && !self.is_closing {
+            self.to_restart.push(slot);
         } else if let Some(stream) = self.take(slot) {
-            on_event(Event::Over(slot, stream, true));
+            on_event(Event::Over(slot, stream, !is_open));
         }
     }
 }
