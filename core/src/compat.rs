@@ -2,6 +2,10 @@
 //!
 //! `DESIGN/wire.md` lists both. Other crates have a `compat` module for their own encodings.
 
+mod marker;
+
+pub(crate) use self::marker::is_about_credentials;
+pub use self::marker::{Marker, names_setting};
 use crate::view::{ClusterState, ServerRecord};
 
 /// Something that only servers from a certain feature level on understand.
@@ -58,8 +62,16 @@ impl Feature {
             Self::Repair => 1,
             Self::VoterChanges | Self::Zones | Self::WriteLimit => 2,
             Self::Objects | Self::SpaceInquiry => 3,
-            Self::Extensions | Self::SnapshotRepair | Self::CopyProof | Self::Reserve | Self::Ring | Self::Times => 4,
-            Self::KeyIndex | Self::S3Format2 | Self::Capacity | Self::Maintenance => 4,
+            Self::Extensions
+            | Self::SnapshotRepair
+            | Self::CopyProof
+            | Self::Reserve
+            | Self::Ring
+            | Self::Times
+            | Self::KeyIndex
+            | Self::S3Format2
+            | Self::Capacity
+            | Self::Maintenance => 4,
             Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses => 5,
         }
     }

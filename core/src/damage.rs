@@ -11,9 +11,6 @@ use crate::{
     view::{ClusterState, ServerRecord, View},
 };
 
-/// The beginning of each error about a control plane that is older than a server's data. The status reports only that text.
-pub const LOST_STATE: &str = "the control plane lost its state";
-
 static START_COMMAND: OnceLock<String> = OnceLock::new();
 
 /// Records the shell command that starts this process again, without flags that consent to a repair. The first call counts.

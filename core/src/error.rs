@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::compat::Marker;
+
 /// The kinds of refusal. Each says by itself whether the same request may succeed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -45,15 +47,9 @@ pub enum ErrorCode {
     Forbidden,
 }
 
-/// How the message begins with which a cluster refuses a client without a key.
-pub(crate) const KEY_REQUIRED: &str = "this cluster requires keys";
-
-/// The message with which a server refuses the certificate of a connection that it had accepted.
-pub(crate) const CERTIFICATE_REFUSED: &str = "the certificate has expired, or is not that of a server of this cluster";
-
 /// Part of the message with which a server refuses to join the chunks of one more object.
 #[doc(hidden)]
-pub const ASSEMBLY_REFUSED: &str = "is assembling too many large responses";
+pub const ASSEMBLY_REFUSED: &str = Marker::AssemblyRefused.text();
 
 impl ErrorCode {
     /// Whether the same request, with the same request id, may succeed later or at another server.
@@ -125,23 +121,23 @@ impl Failure {
     /// Returns whether the client has no valid key, or lacks a right. Without TLS, that has the code `DISABLED`, which all releases know.
     pub fn is_access_denied(&self) -> bool {
         match self.code {
-            ErrorCode::Disabled => self.message.starts_with(KEY_REQUIRED),
+            ErrorCode::Disabled => Marker::KeyRequired.is_in(&self.message),
             code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
         }
     }
 
     /// Returns whether the cluster requires keys, and the connection has presented none.
     pub fn is_key_required(&self) -> bool {
-        self.is_access_denied() && self.message.starts_with(KEY_REQUIRED)
+        self.is_access_denied() && Marker::KeyRequired.is_in(&self.message)
     }
 
     /// Returns whether the server has no memory now to join an object's chunks. It can still send them one by one.
     pub fn is_assembly_refused(&self) -> bool {
-        self.code == ErrorCode::Overloaded && self.message.contains(ASSEMBLY_REFUSED)
+        self.code == ErrorCode::Overloaded && Marker::AssemblyRefused.is_in(&self.message)
     }
 
     /// Returns whether the server no longer accepts the certificate with which the connection was opened.
     pub fn is_certificate_refused(&self) -> bool {
-        self.code == ErrorCode::Unauthenticated && self.message == CERTIFICATE_REFUSED
+        self.code == ErrorCode::Unauthenticated && Marker::CertificateRefused.is_in(&self.message)
     }
 }

@@ -9,7 +9,7 @@ use super::{
     text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
-    compat::Feature,
+    compat::{Feature, Marker, is_about_credentials},
     network::is_name,
     status::{Readiness, ServerStatus},
     view::{ServerRecord, Standing},
@@ -69,21 +69,15 @@ fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
         return Some(Problem::new(ProblemKind::Address, &[name], format!("{name} is not reached, as {how}"), action));
     }
     let refusal = probe.refusal?;
-    if !["key", "certificate", "TLS"].iter().any(|word| refusal.contains(word)) {
-        let cause = format!("{name} gives no status ({refusal})");
-        return Some(Problem::new(ProblemKind::Silent, &[name], cause, "check its address and its log"));
-    }
-    if refusal.contains("certificate has expired") {
+    let (kind, what, action) = if !is_about_credentials(refusal) {
+        (ProblemKind::Silent, "gives no status", "check its address and its log")
+    } else if Marker::CertificateExpired.is_in(refusal) {
         let action = "replace the expired certificate in its key folder or in this machine's, or correct the clocks";
-        return Some(Problem::new(
-            ProblemKind::Keys,
-            &[name],
-            format!("{name} runs, but cannot be used ({refusal})"),
-            action,
-        ));
-    }
-    let cause = format!("{name} runs, but its keys do not match ({refusal})");
-    Some(Problem::new(ProblemKind::Keys, &[name], cause, "give it and this machine the current key folder"))
+        (ProblemKind::Keys, "runs, but cannot be used", action)
+    } else {
+        (ProblemKind::Keys, "runs, but its keys do not match", "give it and this machine the current key folder")
+    };
+    Some(Problem::new(kind, &[name], format!("{name} {what} ({refusal})"), action))
 }
 
 /// Returns the problem of a server's key folder. Its write threads share that folder.
@@ -214,7 +208,7 @@ fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
         .filter(|other| cluster.has_lease(other))
         .find_map(|other| cluster.plane(other)?.leader.as_ref());
     let action = match (note, leader) {
-        (Some(note), Some(leader)) if note.contains("respond") && leader != cluster.machine(name) => {
+        (Some(note), Some(leader)) if Marker::NoResponse.is_in(note) && leader != cluster.machine(name) => {
             format!("check DNS and the firewall between it and the control plane's leader {leader} ({note})")
         }
         _ => note.unwrap_or("wait, and if this lasts, check its network to the control plane").to_owned(),

@@ -8,7 +8,8 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::{Stream, resolve::resolve};
 use crate::{
-    error::{ErrorCode, Failure, KEY_REQUIRED},
+    compat::Marker::{CertificateExpired, DnsTimedOut, KeyRequired, TimedOut, TlsFailed},
+    error::{ErrorCode, Failure},
     message::{
         ResponseBody,
         frame::{Decoder, Frame, FrameKind},
@@ -19,8 +20,6 @@ use crate::{
 
 /// The least time that a handshake may take. Unlike TCP's, it waits for the server's thread, which may have many others to do.
 const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-
-const TLS_FAILED: &str = "TLS failed: ";
 
 /// Why no connection was made. Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +36,7 @@ pub enum DialError {
 impl DialError {
     /// Returns whether the text of an error says that TLS failed, or that keys are required. The server runs then.
     pub fn is_about_keys(text: &str) -> bool {
-        text.contains(TLS_FAILED) || text.contains(KEY_REQUIRED)
+        TlsFailed.is_in(text) || KeyRequired.is_quoted_in(text)
     }
 
     /// Returns the frame that reports a refusal to the caller of a request, or the reason why the server is unreachable.
@@ -58,14 +57,14 @@ impl From<io::Error> for DialError {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
         Self::Unreachable(match cause.map(tls::refusal_of) {
             Some(Refusal::ExpiredCertificate) => {
-                format!("{TLS_FAILED}a certificate has expired, or a clock is wrong ({error})")
+                format!("{TlsFailed}a {CertificateExpired}, or a clock is wrong ({error})")
             }
             Some(Refusal::UnknownCertificate) => {
                 format!(
-                    "{TLS_FAILED}the server is of another cluster, or the CA has changed and the server or this machine has an old key file or folder ({error})"
+                    "{TlsFailed}the server is of another cluster, or the CA has changed and the server or this machine has an old key file or folder ({error})"
                 )
             }
-            Some(_) => format!("{TLS_FAILED}{error}"),
+            Some(_) => format!("{TlsFailed}{error}"),
             None => error.to_string(),
         })
     }
@@ -95,26 +94,25 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
         Ok::<_, DialError>(Some(session))
     };
     let limit = connect_timeout.max(HANDSHAKE_TIMEOUT_MIN);
-    let late = |_| DialError::Unreachable(format!("the TLS handshake timed out after {} ms", limit.as_millis()));
+    let late = |_| DialError::Unreachable(format!("the TLS handshake {TimedOut} after {} ms", limit.as_millis()));
     match timeout(limit, secure).await.map_err(late)?? {
         Some(session) => Ok(Stream::new(socket, Some(session))),
         None if setup.may_fall_back => Ok(Stream::new(connect(addr, connect_timeout).await?, None)),
-        None => {
-            Err(DialError::Unreachable(format!("{TLS_FAILED}the server has no key folder, or is older than 0.1.2")))
-        }
+        None => Err(DialError::Unreachable(format!("{TlsFailed}the server has no key folder, or is older than 0.1.2"))),
     }
 }
 
 async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let mut step = "its DNS lookup ";
+    let mut late = ("its ", DnsTimedOut);
     let connect = async {
         let found = resolve(addr).await?;
-        step = "";
+        late = ("", TimedOut);
         TcpStream::connect(found.as_slice()).await
     };
     let socket = timeout(limit, connect).await;
+    let (prefix, marker) = late;
     let socket =
-        socket.map_err(|_| DialError::Unreachable(format!("{step}timed out after {} ms", limit.as_millis())))??;
+        socket.map_err(|_| DialError::Unreachable(format!("{prefix}{marker} after {} ms", limit.as_millis())))??;
     socket.set_nodelay(true)?;
     Ok(socket)
 }

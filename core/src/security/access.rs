@@ -11,7 +11,8 @@ use super::{
     tls,
 };
 use crate::{
-    error::{CERTIFICATE_REFUSED, ErrorCode, Failure, KEY_REQUIRED},
+    compat::Marker::{CertificateRefused, KeyRequired},
+    error::{ErrorCode, Failure},
     message::{Local, Request, RequestBody, ResponseBody},
     planted::is_planted,
     time::Clock,
@@ -274,13 +275,13 @@ impl Access {
         self.count(refusal);
         let text = match refusal {
             Refusal::NoKey => format!(
-                "{KEY_REQUIRED}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it (release 0.1.2 or later)"
+                "{KeyRequired}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it (release 0.1.2 or later)"
             ),
             Refusal::ServerFrame => format!(
-                "{KEY_REQUIRED}, and only its servers may send this. Copy the cluster's key folder to this machine"
+                "{KeyRequired}, and only its servers may send this. Copy the cluster's key folder to this machine"
             ),
             Refusal::RevokedKey => "the key was revoked. Ask for a new key file".to_owned(),
-            _ => CERTIFICATE_REFUSED.to_owned(),
+            _ => CertificateRefused.to_string(),
         };
         // Released clients have no TLS, and cannot decode a newer code.
         let code = if self.is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled };

@@ -15,7 +15,7 @@ const BACKLOG: i32 = 4096;
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address is taken.
-    #[error("{addr} is in use by another process; stop it, or choose another address")]
+    #[error("{addr} {}; stop it, or choose another address", crate::compat::Marker::AddressInUse)]
     InUse {
         /// The address.
         addr: String,

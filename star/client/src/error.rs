@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use star_core::{
     ErrorCode, Failure,
+    compat::Marker,
     network::{DialError, NetworkError},
 };
 
@@ -58,7 +59,7 @@ impl ClientError {
 
     /// Returns whether the only copy of a key index is damaged at the key. Unlike with a damaged value, writing the key fails too.
     pub fn is_index_damage(&self) -> bool {
-        matches!(self, Self::Refused(failure) if failure.code == ErrorCode::Damaged && failure.message.starts_with("the key index "))
+        matches!(self, Self::Refused(failure) if failure.code == ErrorCode::Damaged && Marker::IndexDamaged.is_in(&failure.message))
     }
 
     /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.

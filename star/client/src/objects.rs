@@ -17,6 +17,7 @@ mod writer;
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Version,
+    compat::Marker,
     message::{
         Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
@@ -326,7 +327,9 @@ impl StarClient {
 /// Turns the error of a server that cannot decode an object request into `DISABLED`.
 pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
     match &error {
-        ClientError::Refused(Failure { code: ErrorCode::BadRequest, message }) if is_decoding_error(message) => {
+        ClientError::Refused(Failure { code: ErrorCode::BadRequest, message })
+            if Marker::UnknownRequest.is_in(message) =>
+        {
             let text = "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade the servers";
             ClientError::refused(ErrorCode::Disabled, text)
         }
@@ -343,11 +346,6 @@ pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
         return ClientError::refused(ErrorCode::Unfinished, text);
     }
     error
-}
-
-/// Released servers have no error code for this. Their messages name the decoder's error, which mentions serde.
-fn is_decoding_error(message: &str) -> bool {
-    message.contains("Serde Deserialization Error")
 }
 
 fn replaced(key: &Key) -> ClientError {

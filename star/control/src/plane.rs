@@ -101,7 +101,7 @@ pub enum PlaneError {
     /// A document has an older revision than one that was seen before: the plane has lost memory.
     #[error(
         "{lost}: document {key:?} went back from revision {known} to {found}; {way_out}",
-        lost = star_core::damage::LOST_STATE,
+        lost = star_core::compat::Marker::LostState,
         way_out = WAY_OUT
     )]
     WentBack {

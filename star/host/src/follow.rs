@@ -5,6 +5,7 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 use star_control::{ClusterState, ControlEvent, ServerRecord, Standing};
 use star_core::{
     Time,
+    compat::Marker,
     protocol::Input,
     server::{Handle, Hello, Peer},
 };
@@ -70,7 +71,7 @@ impl<P: Hosted> Follow<P> {
         let Some(record) = cluster.server_named(&self.name) else { return };
         self.ending.has_joined.set(true);
         let (addr, id, incarnation) = (&self.addr, record.id, record.incarnation);
-        info!(%addr, %id, %incarnation, cluster = %cluster.cluster, "serving");
+        info!(%addr, %id, %incarnation, cluster = %cluster.cluster, "{}", Marker::Serving);
         self.handle.join(Hello { cluster: cluster.cluster.clone(), to: id, server: id, incarnation });
         self.tell(P::joined(id, incarnation));
     }

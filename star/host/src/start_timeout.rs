@@ -10,9 +10,9 @@ use std::{
 
 use star_core::{
     Time,
+    compat::Marker,
     status::{Readiness, ServerStatus},
 };
-use star_objstore::journal::Progress;
 
 /// The end of a log that is searched for a line of progress.
 const TAIL_BYTES: u64 = 8 << 10;
@@ -105,7 +105,7 @@ fn last_progress_line(log: &Path) -> io::Result<Option<String>> {
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     let mut tail = Vec::new();
     file.take(TAIL_BYTES).read_to_end(&mut tail)?;
-    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| line.contains(Progress::PREFIX)).map(str::to_owned))
+    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| Marker::LoadProgress.is_in(line)).map(str::to_owned))
 }
 
 /// Returns the sum of the minor and major page faults.
@@ -123,6 +123,7 @@ mod tests {
     };
 
     use star_core::status::StarStatus;
+    use star_objstore::journal::Progress;
 
     use super::*;
 

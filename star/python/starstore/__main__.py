@@ -28,6 +28,9 @@ MARKER = "supervised"
 SHARED_MEMORY_BYTES_MIN = 128 << 20
 STOP_SECONDS = 30.0
 PORT_ATTEMPTS = 5
+#: The texts of two variants of `Marker` in core/src/compat/marker.rs, which this script cannot import.
+SERVING = "serving"
+ADDRESS_IN_USE = b"is in use by another process"
 
 
 class StartError(Exception):
@@ -121,12 +124,12 @@ class Supervisor:
             address = free_address()
             server = self.spawn([*command, f'--set=cluster.servers=[{{name="a",addr="{address}"}}]'], log)
             while server.poll() is None and self.may_wait():
-                if f"serving addr={address}".encode() in log.read_bytes():
+                if f"{SERVING} addr={address}".encode() in log.read_bytes():
                     if caller_lock is not None:
                         self.cleanup.callback(os.close, caller_lock)
                     return {"address": address, "log": str(log)}
             # Another process can take the port before the server binds it.
-            if server.returncode is None or b"is in use by another process" not in log.read_bytes():
+            if server.returncode is None or ADDRESS_IN_USE not in log.read_bytes():
                 break
         if server.returncode is None:
             what = f"did not start within {self.timeout:g} s. If it was only slow, pass a longer timeout"

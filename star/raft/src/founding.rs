@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star_control::embedded::CarryError;
-use star_core::network::DialError;
+use star_core::{compat::Marker, network::DialError};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -107,7 +107,7 @@ fn obstacle(response: &Result<Told, CarryError>) -> Option<Obstacle> {
         Ok(_) => None,
         Err(error) => match error.to_string() {
             why if DialError::is_about_keys(&why) => Some(Obstacle::Refused(why)),
-            why if why.contains("Connection refused") => None,
+            why if Marker::ConnectionRefused.is_in(&why) => None,
             why => Some(Obstacle::Unreachable(why)),
         },
     }

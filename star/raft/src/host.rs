@@ -16,6 +16,7 @@ use star_control::{
     clock::PlaneClock,
     embedded::{Carried, Carrier, ClusterTimes, Envelope, TcpCarrier},
 };
+use star_core::compat::Marker::NoResponse;
 use tokio::{runtime, sync::watch};
 use tracing::{Instrument, error, info_span};
 
@@ -273,9 +274,9 @@ impl Carrier for LocalFirst {
         let answer = self.host.handle(call);
         Box::pin(async move {
             let late = |_| {
-                star_control::embedded::CarryError::NoAnswer(
-                    "this server's control-plane member did not respond in time".into(),
-                )
+                star_control::embedded::CarryError::NoAnswer(format!(
+                    "this server's control-plane member did not {NoResponse} in time"
+                ))
             };
             tokio::time::timeout(limit, answer).await.map(Bytes::from).map_err(late)
         })

@@ -24,6 +24,7 @@ use star_control::{
 };
 use star_core::{
     Time,
+    compat::Marker::{OtherGroup, OtherStore},
     message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
     planted::is_planted,
 };
@@ -34,7 +35,7 @@ use crate::{
     election::Grants,
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
-    rpc::{Ask, MemberCall, OTHER_GROUP, OTHER_STORE, Told},
+    rpc::{Ask, MemberCall, Told},
     store::{Durable, Log},
     types::{Group, LogId, Site, StoreId, Vote},
 };
@@ -136,7 +137,7 @@ impl Network {
             (Told::Append(_) | Told::Snapshot(_), Some(to)) => self.contacts.on_ack(PlaneClock::now(), to),
             // A server that has lost its disk is the right peer, with another store.
             (Told::Refused(why), _)
-                if why == OTHER_GROUP || why == OTHER_STORE && !self.directory.has_other(addr, to) =>
+                if OtherGroup.is_in(why) || OtherStore.is_in(why) && !self.directory.has_other(addr, to) =>
             {
                 self.carrier.on_wrong_peer(addr);
             }

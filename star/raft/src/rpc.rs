@@ -11,10 +11,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Group, StoreId};
 
-/// The refusals of a call that has reached the wrong member. Release 0.1.2 sends the same texts.
-pub(crate) const OTHER_GROUP: &str = "this member belongs to another Raft group, or has a different configuration";
-pub(crate) const OTHER_STORE: &str = "the request is for a store that this member has lost";
-
 /// A call from one member to another.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]

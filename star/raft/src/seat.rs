@@ -14,13 +14,13 @@ use openraft::{
     error::{InstallSnapshotError, RaftError},
     raft::AppendEntriesResponse,
 };
-use star_core::message::from_postcard;
+use star_core::{compat::Marker, message::from_postcard};
 use tokio::time::timeout;
 
 use crate::{
     leadership::is_quorum,
     links::Links,
-    rpc::{Ask, MemberCall, OTHER_GROUP, OTHER_STORE, Presence, Told},
+    rpc::{Ask, MemberCall, Presence, Told},
     store::{Durable, Log},
     types::{Group, LogId, Raft, Reign, Site, StoreId, place_of},
 };
@@ -71,10 +71,10 @@ impl<G: Group> Seat<G> {
         let MemberCall::<G> { plane, to, ask } =
             from_postcard(call).map_err(|why| format!("cannot decode the Raft request: {why}"))?;
         if plane != self.plane {
-            return Err(OTHER_GROUP.into());
+            return Err(Marker::OtherGroup.to_string());
         }
         if to.is_some_and(|to| to != self.store) {
-            return Err(OTHER_STORE.into());
+            return Err(Marker::OtherStore.to_string());
         }
         if ask.sender().is_some_and(|sender| self.links.is_cut(place_of(sender))) {
             return Err("the link is cut".into());

@@ -12,10 +12,13 @@ use openraft::{
 use star_control::{
     Revision,
     clock::PlaneClock,
-    embedded::{Call, CarryError, Envelope, OTHER_PLANE, Reply},
+    embedded::{Call, CarryError, Envelope, Reply},
     machine::{Answer, Command},
 };
-use star_core::message::{from_postcard, to_postcard};
+use star_core::{
+    compat::Marker::OtherPlane,
+    message::{from_postcard, to_postcard},
+};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -66,7 +69,7 @@ impl Answers for Service {
         let (envelope, names_plane) = match from_postcard(call) {
             Ok(Envelope::ForPlane(id, _)) if self.plane_id().is_some_and(|own| own != id) => {
                 return encoded(&Reply::Unsure(format!(
-                    "{} {OTHER_PLANE}. If that cluster was recreated on purpose, move this server's \
+                    "{} {OtherPlane}. If that cluster was recreated on purpose, move this server's \
                      control directory away",
                     self.options.own_addr()
                 )));

@@ -25,6 +25,7 @@ use serde::Serialize;
 use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ServerId,
+    compat::Marker,
     health::{Assessment, Probe, ProblemKind, assess, newest_state},
     machine,
     network::{DialError, NetworkError, is_name},
@@ -322,10 +323,12 @@ async fn ask_all(
                     }
                 }
                 Err(error) => {
-                    let has_no_dns = error.to_string().contains("DNS lookup timed out");
+                    let has_no_dns = Marker::DnsTimedOut.is_in(&error.to_string());
                     let note = has_no_dns.then(|| format!("the DNS server does not respond for {addr}"));
                     let (state, error) = match error {
-                        NetworkError::Unreachable { reason, .. } if is_name(&addr) && reason.contains("timed out") => {
+                        NetworkError::Unreachable { reason, .. }
+                            if is_name(&addr) && Marker::TimedOut.is_in(&reason) =>
+                        {
                             (SILENT, None)
                         }
                         NetworkError::TimedOut { .. } => (SILENT, None),

@@ -2,7 +2,8 @@
 
 use star_core::{
     ClusterState, StarId, View,
-    damage::{JournalFindings, LOST_STATE, shell_quoted},
+    compat::Marker::LostState,
+    damage::{JournalFindings, shell_quoted},
     health::{Assessment, Problem, ProblemKind},
     storage::{DiskState, DiskStatus},
 };
@@ -39,7 +40,7 @@ pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage
 fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str) -> Option<String> {
     let [server] = &cluster.servers[..] else { return None };
     let plane = server.own.as_ref()?.plane.as_ref().filter(|plane| plane.backend == "embedded")?;
-    plane.note.as_ref().filter(|note| note.contains(LOST_STATE))?;
+    plane.note.as_ref().filter(|note| LostState.is_in(note))?;
     let name = &server.name;
     let start = storage.findings.get(name)?.start_command.as_ref()?;
     let step = if start.contains(" --single ") {
@@ -48,7 +49,7 @@ fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str
         format!("`{star} server recover --name {name}`, and then `{start}`")
     };
     Some(format!(
-        "{LOST_STATE}. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
+        "{LostState}. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
          keeps all objects"
     ))
 }

@@ -13,6 +13,7 @@ use star_backup::{
     backup::{self, Event, Options, Summary},
     file::{Item, Reader},
 };
+use star_core::compat::Marker::ObjectDamaged;
 use star_s3::restore::{classify, is_match, is_selected};
 
 use crate::{
@@ -206,8 +207,8 @@ fn may_have_objects(path: &Path, name: &str, prefix: &str) -> bool {
 
 fn print_flaw(flaw: &Flaw) {
     output::note(match flaw {
-        Flaw::Omitted { key, reason } if reason.starts_with(Flaw::DAMAGED) => {
-            format!("damaged: {}{}", key_or_record(key), output::printable(&reason[Flaw::DAMAGED.len()..]))
+        Flaw::Omitted { key, reason } if ObjectDamaged.is_in(reason) => {
+            format!("damaged: {}{}", key_or_record(key), output::printable(&reason[ObjectDamaged.text().len()..]))
         }
         _ => output::printable(&flaw.to_string()),
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::damage::LOST_STATE;
+use star_core::compat::Marker;
 
 use crate::plane::{PlaneError, WAY_OUT};
 
@@ -13,13 +13,13 @@ pub enum AgentError {
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// The control plane did not respond in time for the lease to be renewed.
-    #[error("the control plane did not respond within {0:?}; retrying")]
+    #[error("the control plane did not {respond} within {0:?}; retrying", respond = Marker::NoResponse)]
     Slow(Duration),
     /// The control plane's state cannot be a successor of the state that this server has seen.
-    #[error("{lost}: {0}; {way_out}", lost = LOST_STATE, way_out = WAY_OUT)]
+    #[error("{lost}: {0}; {way_out}", lost = Marker::LostState, way_out = WAY_OUT)]
     Forgot(String),
     /// The control plane lost its state, and the operator has passed `--lose-objects`: the server sets its journal aside.
-    #[error("{lost}: {0}; --lose-objects sets the journal aside", lost = LOST_STATE)]
+    #[error("{lost}: {0}; --lose-objects sets the journal aside", lost = Marker::LostState)]
     GivenUp(String),
     /// The journal has committed writes that the other servers lacked when they resumed. The server stops and keeps the journal.
     #[error(
@@ -63,8 +63,9 @@ pub enum AgentError {
     /// The name belongs to a server at another location, which may have the last copy of some objects. This server stops.
     #[error(
         "server {name:?} is registered at {addr} with the store {store}, which may have the last copy of some objects; \
-         this process at {ours} has none of them. Move that store here, or discard its objects with --lose-objects (a \
-         separate cluster needs its own [cluster] name)"
+         this process at {ours} has none of them. {move_store}, or discard its objects with --lose-objects (a \
+         separate cluster needs its own [cluster] name)",
+        move_store = Marker::StoreElsewhere
     )]
     Elsewhere {
         /// The server's name.

@@ -17,6 +17,7 @@ use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 use star_core::{
     Time,
+    compat::Marker::{NoResponse, NotAMember, OtherPlane},
     message::{ResponseBody, frame::FrameKind, from_postcard, to_postcard},
     network::{ClientOptions, NetworkError, TcpClient},
     security::{Credentials, Purpose},
@@ -81,11 +82,11 @@ pub trait Carrier: Debug + Send + Sync + 'static {
 
 /// Part of a member's reply to a call that names another control plane.
 #[doc(hidden)]
-pub const OTHER_PLANE: &str = "belongs to another control plane";
+pub const OTHER_PLANE: &str = OtherPlane.text();
 
 /// Part of the error for a server that has no embedded control plane.
 #[doc(hidden)]
-pub const NOT_A_MEMBER: &str = "is not a member of the control plane";
+pub const NOT_A_MEMBER: &str = NotAMember.text();
 
 /// How long a connection to a wrong server is kept, so that a stale name causes only a few handshakes per second.
 const WRONG_PEER_KEPT_FOR: Duration = Duration::from_millis(250);
@@ -148,7 +149,7 @@ impl Carrier for TcpCarrier {
                 // A server that does not know such frames has done nothing.
                 Ok((kind, ..)) => {
                     self.on_wrong_peer(addr);
-                    Err(CarryError::NotSent(format!("the server at {addr} {NOT_A_MEMBER} (it sent a {kind:?} frame)")))
+                    Err(CarryError::NotSent(format!("the server at {addr} {NotAMember} (it sent a {kind:?} frame)")))
                 }
                 Err(error @ NetworkError::Unreachable { retry_in_ms, .. }) => {
                     // A member that is back must be heard of well within a lease, however long it was away.
@@ -287,7 +288,7 @@ impl Cluster {
         loop {
             let left = ends.since(PlaneClock::now());
             if left.is_zero() || self.count() == 0 {
-                return Err(self.unreachable(format!("no leader responded in time (last error: {why})")));
+                return Err(self.unreachable(format!("no leader {NoResponse}ed in time (last error: {why})")));
             }
             let within = |limit: Duration| if repeatable { left.min(limit + wait) } else { left };
             let member = self.preferred.load(Ordering::Relaxed) % self.count();
@@ -298,11 +299,12 @@ impl Cluster {
             }
             let answer = tokio::time::timeout(within(self.times.attempt), first(&mut asked)).await;
             let Ok((member, answer)) = answer else {
+                why = format!("{} does not {NoResponse}", self.addr(member));
                 if !repeatable {
-                    return Err(self.unreachable(format!("{} does not respond", self.addr(member))));
+                    return Err(self.unreachable(why));
                 }
                 self.give_up_on(member);
-                (why, hops) = (format!("{} does not respond", self.addr(member)), 0);
+                hops = 0;
                 continue;
             };
             match self.attempt(member, answer)? {
@@ -344,7 +346,7 @@ impl Cluster {
         Ok(match from_postcard::<Reply>(&bytes) {
             Ok(Reply::Answer(answer)) => Attempt::Done(answer),
             Ok(Reply::Unsure(why)) => {
-                if why.contains(OTHER_PLANE) {
+                if OtherPlane.is_in(&why) {
                     self.carrier.on_wrong_peer(&addr);
                 }
                 Attempt::Unsure(why)

@@ -11,14 +11,17 @@ use std::{
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use star_control::{clock::PlaneClock, embedded::CarryError};
-use star_core::Time;
+use star_core::{
+    Time,
+    compat::Marker::{NoResponse, OtherStore},
+};
 use tokio::{task::JoinSet, time::timeout};
 use tracing::warn;
 
 use super::position;
 use crate::{
     leadership::is_quorum,
-    rpc::{Ask, OTHER_STORE, Told},
+    rpc::{Ask, Told},
     serve::Service,
     types::{Membership, StoreId, Types, Vote},
 };
@@ -141,12 +144,12 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
 fn describe_refusal(request: &VoteRequest<StoreId>, result: &Result<Told, CarryError>) -> String {
     match result {
         Ok(Told::Vote(response)) if response.last_log_id > request.last_log_id => "has a longer log".to_owned(),
-        Ok(Told::Refused(why)) if why == OTHER_STORE => {
+        Ok(Told::Refused(why)) if OtherStore.is_in(why) => {
             "is not at its address: its DNS entry is stale, or it has lost its disk".to_owned()
         }
         Ok(Told::Refused(why)) => format!("refuses ({why})"),
         Ok(_) => "follows another server".to_owned(),
-        Err(error) => format!("does not respond ({error})"),
+        Err(error) => format!("does not {NoResponse} ({error})"),
     }
 }
 
@@ -158,7 +161,9 @@ fn describe_missing(
 ) -> String {
     let describe = |voter: StoreId| {
         let name = &membership.membership().get_node(&voter)?.name;
-        Some(format!("{name} {}", refusals.get(&voter).map_or("does not respond", String::as_str)))
+        Some(
+            refusals.get(&voter).map_or_else(|| format!("{name} does not {NoResponse}"), |why| format!("{name} {why}")),
+        )
     };
     let missing = membership.voter_ids().filter(|voter| !supporters.contains(voter));
     missing.filter_map(describe).collect::<Vec<_>>().join("; ")

@@ -16,6 +16,7 @@ use std::{
 
 use star::{Options, ServerOptions, StarServer};
 use star_core::{
+    compat::{Marker, names_setting},
     security::KeyFile,
     status::{Readiness, ServerStatus},
 };
@@ -137,7 +138,7 @@ fn bind_server(data: Option<&Path>) -> Result<TcpListener, CliError> {
 
 /// Explains how to change a setting that an error names as `[section] key`.
 fn with_settings_hint(error: CliError) -> CliError {
-    if !error.message().contains("] ") {
+    if !names_setting(&error.message()) {
         return error;
     }
     error.hint("`star s3 --single` reads no configuration file: change a setting with `--set SECTION.KEY=VALUE`")
@@ -146,7 +147,7 @@ fn with_settings_hint(error: CliError) -> CliError {
 async fn failure(server: &StarServer, data: &Path) -> CliError {
     let why = server.failure().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
     // The mapped store of each start has a new path, so the server takes an outdated journal for another machine's.
-    if why.as_ref().is_some_and(|why| why.contains("Move that store here")) {
+    if why.as_ref().is_some_and(|why| Marker::StoreElsewhere.is_in(why)) {
         let why = format!("{}/journal is an older copy, or has lost its end", data.display());
         return CliError::new(why).hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects");
     }

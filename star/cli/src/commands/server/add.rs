@@ -10,13 +10,13 @@ use clap::Args;
 use star::{ControlOptions, ServerOptions};
 use star_control::{
     ClusterState, ServerRecord,
-    embedded::NOT_A_MEMBER,
     plan::check_witness,
     settings::{Setting, SettingsDocument},
 };
 use star_core::{
     Clock,
     cluster::ServerInfo,
+    compat::Marker,
     config::{Config, system_file, system_key_folder},
 };
 use star_raft::Description;
@@ -353,7 +353,7 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
                 output::note("waiting for the cluster's first start");
             }
             Ok(None) => return Err(no_description()),
-            Err(error) if error.to_string().contains(NOT_A_MEMBER) => return Err(no_description()),
+            Err(error) if Marker::NotAMember.is_in(&error.to_string()) => return Err(no_description()),
             Err(error) if let Some(denial) = denied(&error, config) => return Err(denial),
             Err(error) if !std::mem::replace(&mut has_waited, true) => {
                 output::note(format!("waiting for the cluster: {error}"));

@@ -20,7 +20,7 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
-    compat::Feature,
+    compat::{Feature, Marker},
     config::Config,
     health::{Problem, ProblemKind},
 };
@@ -365,7 +365,7 @@ fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
 
 /// Returns whether a problem is more than the copy that every drain causes.
 fn blocks_drain(problem: &Problem) -> bool {
-    problem.kind != ProblemKind::Joining || problem.action.contains("no progress")
+    problem.kind != ProblemKind::Joining || Marker::JoinStalled.is_in(&problem.action)
 }
 
 /// Asks all servers for their status, which has the progress of those that replace a drained one.

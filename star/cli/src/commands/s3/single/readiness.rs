@@ -2,12 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use star_core::{
-    Clock,
-    damage::{LOST_STATE, start_command},
-    network::TcpClient,
-    status::ServerStatus,
-};
+use star_core::{Clock, compat::Marker, damage::start_command, network::TcpClient, status::ServerStatus};
 use star_s3::StartingGateway;
 use tracing::warn;
 
@@ -74,7 +69,7 @@ pub(super) async fn wait_for(
 impl Damage {
     fn of(status: &ServerStatus) -> Option<Self> {
         let note = status.plane.as_ref().and_then(|plane| plane.note.as_deref());
-        if note.is_some_and(|note| note.contains(LOST_STATE)) {
+        if note.is_some_and(|note| Marker::LostState.is_in(note)) {
             return Some(Self::OlderControl);
         }
         let cluster = status.cluster.as_ref()?;
