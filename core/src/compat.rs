@@ -2,11 +2,20 @@
 //!
 //! `DESIGN/wire.md` lists both. Other crates have a `compat` module for their own encodings.
 
+mod document;
 mod marker;
 
 pub(crate) use self::marker::is_about_credentials;
-pub use self::marker::{Marker, names_setting};
-use crate::view::{ClusterState, ServerRecord};
+pub use self::{
+    document::Impairment,
+    marker::{Marker, names_setting},
+};
+use crate::{
+    error::{ErrorCode, Failure},
+    object::trailer::{FIXED_BYTES, Trailer},
+    store::{Encoding, Modified},
+    view::{ClusterState, ServerRecord},
+};
 
 /// Something that only servers from a certain feature level on understand.
 ///
@@ -90,9 +99,50 @@ impl ServerRecord {
 }
 
 impl ClusterState {
+    /// The feature level that all servers have: see [`ServerRecord::level`].
+    pub fn level(&self) -> u32 {
+        self.present().map(|server| server.level).min().unwrap_or_default()
+    }
+
     /// Returns whether the cluster has servers, and all that are not removed have a feature.
     #[doc(hidden)]
     pub fn supports(&self, feature: Feature) -> bool {
         self.level() >= feature.level()
+    }
+}
+
+impl Failure {
+    /// Returns the refusal of a client without a valid key. Clients before 0.1.2 have no TLS, and cannot decode `UNAUTHENTICATED`.
+    #[cfg(feature = "server")]
+    pub(crate) fn unauthenticated(is_tls: bool, message: String) -> Self {
+        Self::new(if is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled }, message)
+    }
+
+    /// Returns whether the client has no valid key, or lacks a right. Without TLS, that has the code `DISABLED`, which all releases know.
+    pub fn is_access_denied(&self) -> bool {
+        match self.code {
+            ErrorCode::Disabled => Marker::KeyRequired.is_in(&self.message),
+            code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
+        }
+    }
+}
+
+impl<'a> Trailer<'a> {
+    /// Returns the trailer with which a snapshot stores the time of a plain value. It is the only trailer without a postcard.
+    ///
+    /// Release 0.1.2 loads such a value as an extended one, with the same bytes and time.
+    #[inline]
+    pub fn for_plain(encoding: Encoding, size: usize, modified: Modified) -> [u8; FIXED_BYTES] {
+        let mut bytes = [0; FIXED_BYTES];
+        bytes[..8].copy_from_slice(&(size as u64).to_le_bytes());
+        bytes[8..16].copy_from_slice(&modified.to_bytes());
+        bytes[28] = u8::from(encoding == Encoding::Json);
+        bytes
+    }
+
+    /// If a value ends with the result of [`Self::for_plain`], returns the plain value, its encoding and its encoded time.
+    pub fn split_plain(value: &'a [u8]) -> Option<(&'a [u8], Encoding, &'a [u8])> {
+        let (data, trailer) = Self::split(value).filter(|(_, trailer)| trailer.as_bytes().len() == FIXED_BYTES)?;
+        Some((data, trailer.encoding(), &trailer.as_bytes()[8..16]))
     }
 }

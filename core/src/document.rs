@@ -145,14 +145,7 @@ impl ClusterState {
                     view.star, before.epoch, view.epoch
                 ));
             }
-            // Released versions drop these fields when they write the document.
-            let as_released = |view: &View| View {
-                last_holders: Vec::new(),
-                may_lack_writes: false,
-                resumed_order: None,
-                ..view.clone()
-            };
-            if view.epoch == before.epoch && as_released(view) != as_released(before) {
+            if view.epoch == before.epoch && view.without_droppable_fields() != before.without_droppable_fields() {
                 return Err(format!("star {} has two different views in epoch {}", view.star, view.epoch));
             }
         }

@@ -118,14 +118,6 @@ impl Failure {
         Self { code, message: message.into() }
     }
 
-    /// Returns whether the client has no valid key, or lacks a right. Without TLS, that has the code `DISABLED`, which all releases know.
-    pub fn is_access_denied(&self) -> bool {
-        match self.code {
-            ErrorCode::Disabled => Marker::KeyRequired.is_in(&self.message),
-            code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
-        }
-    }
-
     /// Returns whether the cluster requires keys, and the connection has presented none.
     pub fn is_key_required(&self) -> bool {
         self.is_access_denied() && Marker::KeyRequired.is_in(&self.message)

@@ -3,7 +3,7 @@
 mod catalog;
 mod chunks;
 mod system;
-mod trailer;
+pub(crate) mod trailer;
 
 use std::{
     collections::BTreeMap,

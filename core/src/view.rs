@@ -2,7 +2,6 @@
 
 mod disaster;
 mod recovery;
-mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,8 +60,8 @@ pub struct ServerRecord {
     /// Whether it is to be in views. The planner goes by it; see `DESIGN/planner.md`.
     #[serde(default, skip_serializing_if = "Standing::is_active")]
     pub standing: Standing,
-    /// The living servers that it says it cannot reach. Only what a server that lives says of one that lives counts. With itself
-    /// among them it says that its disk is in trouble, or that it is a [witness](Self::is_witness).
+    /// The living servers that it says it cannot reach. Only what a server that lives says of one that lives counts. It also
+    /// encodes [`ClusterState::is_ailing`] and [`Self::is_witness`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<ServerId>,
     /// What its store held of each star when this life began. A star's is dropped as soon as the server is in its view again:
@@ -321,25 +320,9 @@ impl ClusterState {
         self.cluster.rsplit_once('-').map_or("", |(name, _)| name)
     }
 
-    /// Returns the [`Self::cluster`] of a new cluster. It is unique because incarnations are, so two clusters of one name do not mix.
-    pub fn new_id(name: &str, founder: Incarnation) -> String {
-        format!("{name}-0{:x}", founder.0)
-    }
-
-    /// Returns whether release 0.2.0 or later has created the cluster. Only their ids have a leading zero, which older servers keep.
-    pub fn has_key_index_by_default(&self) -> bool {
-        self.cluster.rsplit_once('-').is_some_and(|(_, number)| number.starts_with('0'))
-    }
-
     /// The server of this name.
     pub fn server_named(&self, name: &str) -> Option<&ServerRecord> {
         self.servers.iter().find(|server| server.name == name)
-    }
-
-    /// Whether two living servers reach each other, by the word of both.
-    pub fn reach(&self, one: ServerId, other: ServerId) -> bool {
-        let cannot = |from, to| self.server(from).is_some_and(|server| server.unreachable.contains(&to));
-        !cannot(one, other) && !cannot(other, one)
     }
 
     /// Whether journals count: all servers keep one. Until then their stores have the objects.
@@ -347,15 +330,14 @@ impl ClusterState {
         self.servers.iter().all(|server| server.journals || server.standing == Standing::Removed)
     }
 
-    /// Whether a server says that others are to go on without it for a while, because its disk is in trouble: it names itself
-    /// among those that it cannot reach. A witness always does so.
-    pub fn is_ailing(&self, id: ServerId) -> bool {
-        self.server(id).is_some_and(|server| server.unreachable.contains(&id))
-    }
-
     /// Whether a server may come into views and stay in them.
     pub fn is_active(&self, id: ServerId) -> bool {
         self.server(id).is_some_and(|server| server.standing.is_active()) && !self.is_ailing(id)
+    }
+
+    /// Returns the servers that may have objects: those that are neither removed nor witnesses.
+    pub fn data_servers(&self) -> impl Iterator<Item = &ServerRecord> + Clone {
+        self.present().filter(|server| !server.is_witness())
     }
 
     /// Whether two servers are on one machine. Each is with itself.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Probe;
 use crate::{
+    compat::Impairment,
     status::{PlaneStatus, ServerStatus},
     view::{ClusterState, ServerRecord, Standing, View},
 };
@@ -141,7 +142,7 @@ impl<'a> Cluster<'a> {
     pub(super) fn is_blocked(&self, record: &ServerRecord) -> bool {
         // Servers report only lease holders as unreachable, and the write threads of a process end together.
         self.records().filter(|other| self.is_alive(other)).any(|other| {
-            other.unreachable.contains(&record.id)
+            other.reports(Impairment::Link(record.id))
                 || (other.machine_name() == record.machine_name() && other.pid == record.pid)
         })
     }

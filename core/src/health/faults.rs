@@ -9,7 +9,7 @@ use super::{
     text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
-    compat::{Feature, Marker, is_about_credentials},
+    compat::{Feature, Impairment, Marker, is_about_credentials},
     network::is_name,
     status::{Readiness, ServerStatus},
     view::{ServerRecord, Standing},
@@ -172,7 +172,7 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
         (format!("the disk of {name} is nearly full"), "delete objects, or other files on that disk")
     } else if journal.is_slow {
         (format!("the disk of {name} is slow"), "check its kernel log")
-    } else if cluster.record(name).is_some_and(|record| record.unreachable.contains(&record.id)) {
+    } else if cluster.state.zip(cluster.record(name)).is_some_and(|(state, record)| state.is_ailing(record.id)) {
         (format!("the disk of {name} was slow or nearly full"), "wait until the server rejoins its stars")
     } else {
         return None;
@@ -219,7 +219,7 @@ fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
 /// Returns the broken links between a server and others that respond.
 fn link(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
     let record = cluster.record(name)?;
-    let is_cut = |other: &&ServerRecord| other.id != record.id && record.unreachable.contains(&other.id);
+    let is_cut = |other: &&ServerRecord| record.reports(Impairment::Link(other.id));
     let cut = cluster.records().filter(is_cut).filter(|other| cluster.is_alive(other));
     let mut names: Vec<&str> = cut.map(|other| other.name.as_str()).collect();
     if names.is_empty() {

@@ -9,10 +9,10 @@ use super::{Attributes, ObjectInfo, Run, RunId};
 use crate::{
     ids::Version,
     message::{from_postcard, to_postcard},
-    store::{Encoding, Modified},
+    store::Encoding,
 };
 
-const FIXED_BYTES: usize = 32;
+pub(crate) const FIXED_BYTES: usize = 32;
 
 /// The contents of a trailer that is being written.
 #[derive(Clone, Debug, Default)]
@@ -60,24 +60,6 @@ impl<'a> Trailer<'a> {
         let variable_bytes = u32::from_le_bytes(*fixed[24..].first_chunk()?) as usize;
         let (data, trailer) = value.split_at(value.len().checked_sub(FIXED_BYTES + variable_bytes)?);
         Some((data, Self(trailer)))
-    }
-
-    /// Returns the trailer with which a snapshot stores the time of a plain value. It is the only trailer without a postcard.
-    ///
-    /// Release 0.1.2 loads such a value as an extended one, with the same bytes and time.
-    #[inline]
-    pub fn for_plain(encoding: Encoding, size: usize, modified: Modified) -> [u8; FIXED_BYTES] {
-        let mut bytes = [0; FIXED_BYTES];
-        bytes[..8].copy_from_slice(&(size as u64).to_le_bytes());
-        bytes[8..16].copy_from_slice(&modified.to_bytes());
-        bytes[28] = u8::from(encoding == Encoding::Json);
-        bytes
-    }
-
-    /// If a value ends with the result of [`Self::for_plain`], returns the plain value, its encoding and its encoded time.
-    pub fn split_plain(value: &'a [u8]) -> Option<(&'a [u8], Encoding, &'a [u8])> {
-        let (data, trailer) = Self::split(value).filter(|(_, trailer)| trailer.0.len() == FIXED_BYTES)?;
-        Some((data, trailer.encoding(), &trailer.0[8..16]))
     }
 
     /// Returns its encoded form.
@@ -150,6 +132,7 @@ impl<'a> Trailer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::Modified;
 
     #[test]
     fn the_stored_form_is_stable() {

@@ -283,9 +283,7 @@ impl Access {
             Refusal::RevokedKey => "the key was revoked. Ask for a new key file".to_owned(),
             _ => CertificateRefused.to_string(),
         };
-        // Released clients have no TLS, and cannot decode a newer code.
-        let code = if self.is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled };
-        Denial { failure: Failure::new(code, text), ends_connection: true }
+        Denial { failure: Failure::unauthenticated(self.is_tls, text), ends_connection: true }
     }
 
     pub(crate) fn count(&self, refusal: Refusal) {

@@ -191,11 +191,6 @@ impl ClusterState {
         self.servers.iter().filter(|server| server.standing != Standing::Removed)
     }
 
-    /// The feature level that all servers have: see [`ServerRecord::level`].
-    pub fn level(&self) -> u32 {
-        self.present().map(|server| server.level).min().unwrap_or_default()
-    }
-
     /// The highest seq of a star that a restarted server is known to have committed.
     pub fn committed_floor(&self, view: &View) -> Seq {
         let logs = self.present().flat_map(|server| {

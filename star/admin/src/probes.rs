@@ -97,7 +97,7 @@ fn is_failed_witness(status: &ServerStatus) -> bool {
 
 /// Returns whether a server without stars is a witness or a spare, and has not left them because of its disk or its links.
 fn has_no_fault(status: &ServerStatus) -> bool {
-    status.record().is_some_and(|record| record.is_witness() || record.unreachable.is_empty())
+    status.record().is_some_and(|record| record.is_witness() || record.impairments().next().is_none())
 }
 
 /// The write's condition never holds, so it changes no object. It still needs the leader, and the disks of all members.

@@ -22,6 +22,7 @@ mod await_local;
 mod blocked;
 mod blocking;
 mod bulk;
+mod compat;
 mod directory;
 mod ears;
 mod error;
@@ -400,7 +401,7 @@ impl StarClient {
                 Response { body: ResponseBody::Error(failure), value: Bytes::new() }
             }
             Ok(response) => response,
-            Err(error) if may_be_done => return Err(objects::keep_doubt(&request, error)),
+            Err(error) if may_be_done => return Err(compat::keep_doubt(&request, error)),
             Err(error) => return Err(error),
         };
         let is_forgotten = match &response.body {

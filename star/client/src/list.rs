@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 
 use super::{
     ClientError, StarClient,
+    compat::explain_old_server,
     directory::{Attempt, Server},
-    objects::explain_old_server,
 };
 
 /// One page of keys from [`StarClient::list`].

@@ -16,8 +16,7 @@ mod writer;
 
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Version,
-    compat::Marker,
+    Clock, ErrorCode, Key, KeyRef, RequestId, Version,
     message::{
         Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
     },
@@ -31,7 +30,7 @@ pub(crate) use self::{no_space::RetryQueue, pacer::Pacer};
 pub use self::{
     reader::ObjectReader, spool::Spool, spooling_writer::SpoolingWriter, staged::Staged, writer::ObjectWriter,
 };
-use crate::{CasOutcome, ClientError, Object, StarClient, mapped::MappedRead, outcome};
+use crate::{CasOutcome, ClientError, Object, StarClient, compat::explain_old_server, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
 const READ_ATTEMPTS: usize = 8;
@@ -322,30 +321,6 @@ impl StarClient {
     async fn call_object(&self, request: Request) -> Result<Response, ClientError> {
         self.call(request).await.map_err(explain_old_server)
     }
-}
-
-/// Turns the error of a server that cannot decode an object request into `DISABLED`.
-pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
-    match &error {
-        ClientError::Refused(Failure { code: ErrorCode::BadRequest, message })
-            if Marker::UnknownRequest.is_in(message) =>
-        {
-            let text = "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade the servers";
-            ClientError::refused(ErrorCode::Disabled, text)
-        }
-        _ => error,
-    }
-}
-
-/// Keeps `DISABLED` from being reported for a PUT of which an earlier attempt may have been applied, at the end of an upgrade. Its caller
-/// would write the object a second time, as a plain value.
-pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
-    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. }));
-    if is_put && explain_old_server(error.clone()).has_code(ErrorCode::Disabled) {
-        let text = "the write may or may not have been applied: one server did not respond, and another does not accept it yet";
-        return ClientError::refused(ErrorCode::Unfinished, text);
-    }
-    error
 }
 
 fn replaced(key: &Key) -> ClientError {

@@ -9,6 +9,7 @@
 pub mod agent;
 #[doc(hidden)]
 pub mod clock;
+mod compat;
 pub mod embedded;
 pub mod key_index;
 pub mod lease;

@@ -40,12 +40,12 @@ pub use recovery::{
     compare_logs::{diverged_stars, needs_comparison, publish_logs, servers_yet_to_publish},
     last_holders::{clear_last_holders, record_log_ends},
     reports::record_offers,
-    restart::{register_restarted, register_restarted_with_logs, restore_dropped_fields, withdraw_claims},
+    restart::{register_restarted, register_restarted_with_logs, withdraw_claims},
 };
 #[doc(hidden)]
 pub use recovery::{
     reports::record_offers as offered,
-    restart::{register_restarted as returned, restore_dropped_fields as said_again, withdraw_claims as withdrawn},
+    restart::{register_restarted as returned, withdraw_claims as withdrawn},
 };
 pub use register::{
     CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
@@ -62,6 +62,9 @@ use self::{
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
     zones::Zones,
 };
+pub use crate::compat::restore_dropped_fields;
+#[doc(hidden)]
+pub use crate::compat::restore_dropped_fields as said_again;
 use crate::{
     plane::Lease,
     view::{ClusterState, ServerRecord, View},

@@ -25,6 +25,7 @@
 //! # Ok::<(), star_raft::StartError>(())
 //! ```
 
+mod compat;
 mod contacts;
 #[doc(hidden)]
 pub mod decoders;

@@ -22,7 +22,6 @@ use self::{
     grants::Grants,
     renewals::{Durations, Unlogged},
 };
-use crate::store::{decoded, encoded};
 use crate::types::{Entry, LogId, Membership, Proposal, Reign, Stamp, StoreId};
 
 /// A machine, how far in the log it is, and what the plane's time was there.
@@ -43,7 +42,7 @@ pub(crate) struct Replica {
 
 /// The state that exists from the first [`Command::Extend`] on, and that older releases do not have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Extension {
+pub(crate) struct Extension {
     plane_id: StoreId,
     predecessor: Option<Predecessor>,
     durations: Durations,
@@ -66,23 +65,12 @@ pub(crate) struct Content {
     time: Time,
     applied: Option<LogId>,
     membership: Membership,
-    /// Follows the other fields, if it exists. So older releases read exactly the snapshots without it.
+    /// Written by [`Self::encode`].
     #[serde(skip)]
-    extension: Option<Extension>,
+    pub(crate) extension: Option<Extension>,
 }
 
 impl Content {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        self.extension.as_ref().map_or_else(|| encoded(self), |extension| encoded(&(self, extension)))
-    }
-
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        match decoded::<(Self, Extension)>(bytes) {
-            Ok((content, extension)) => Ok(Self { extension: Some(extension), ..content }),
-            Err(_) => decoded(bytes),
-        }
-    }
-
     pub(crate) fn ttl_max(&self) -> Duration {
         self.machine.ttl_max()
     }

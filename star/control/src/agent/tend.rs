@@ -7,6 +7,7 @@ use std::{
 };
 
 use star_core::{
+    compat::Impairment,
     ids::{Epoch, Incarnation, ServerId, StarId},
     time::Time,
 };
@@ -210,11 +211,12 @@ impl Agent {
             tracing::info!("all stars are served, so --lose-objects no longer applies");
             self.store.lose_objects = false;
         }
+        let disk = Impairment::Disk.entry(me);
         let cut =
-            report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (me, since)));
+            report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (disk, since)));
         let mut unreachable = reach.say(now, &cut.collect(), &reportable).clone();
         if !can_do_without(&state, me, &alive) {
-            unreachable.remove(&me);
+            unreachable.remove(&disk);
         }
         // After a full stop the others come back, too. Nobody is taken out before.
         let is_patient = now < *grace_until && !are_all_there(&state, &alive);

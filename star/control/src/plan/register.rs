@@ -191,10 +191,8 @@ pub(super) fn is_credible(before: &ServerRecord, claim: &Claim) -> bool {
 /// The state in which a server says that it cannot reach these others; `None` if that is what it says already.
 pub fn reported(state: &ClusterState, me: ServerId, unreachable: &BTreeSet<ServerId>) -> Option<ClusterState> {
     let before = state.server(me).filter(|record| record.unreachable != *unreachable)?;
-    let mut record = ServerRecord { unreachable: unreachable.clone(), ..before.clone() };
-    if before.is_witness() {
-        record.mark_as_witness();
-    }
+    let mut record = before.clone();
+    record.set_impairments(unreachable.clone());
     (record != *before).then(|| {
         let mut next = state.clone();
         next.servers[usize::from(me.0)] = record;

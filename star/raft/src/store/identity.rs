@@ -9,19 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{FACTS, Kept, LOG, Log, Opened, encoded, fact, file::Place, read, read_log, text};
 use crate::{
-    options::{Member, RaftOptions, StartError, group_number},
-    replica::Content,
+    compat::identity_of_older_release,
+    options::{RaftOptions, StartError},
     types::{Group as _, Site, StoreId, Types, Vote},
 };
-
-/// The longest lease that is tried for a store of an older release.
-const TTL_MS_MAX: u64 = 600_000;
 
 /// What all members of a plane have in common, from its bootstrap on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: String,
-    /// Sent with every Raft call. See [`group_number`].
+    /// Sent with every Raft call. See [`crate::options::group_number`].
     pub(crate) group: u64,
     /// The longest lease before the first entry of the log.
     pub(crate) ttl_max: Duration,
@@ -71,20 +68,6 @@ fn sites(log: &Log, snapshot: Option<&Kept>) -> Vec<(StoreId, Site)> {
     });
     let membership = logged.or(snapshot.map(|(meta, _)| meta.last_membership.membership()));
     membership.into_iter().flat_map(|membership| membership.nodes()).map(|(id, site)| (*id, site.clone())).collect()
-}
-
-/// Older releases stored only the hash of the configuration. Their members never changed, so only the lease is unknown.
-fn identity_of_older_release(
-    cluster: &str,
-    group: u64,
-    sites: &[(StoreId, Site)],
-    snapshot: Option<&Kept>,
-) -> Option<Identity> {
-    let members: Vec<_> = sites.iter().map(|(_, site)| Member::new(&site.name, &site.addr)).collect();
-    let of_snapshot = snapshot.and_then(|(_, content)| Content::decode(content).ok()).map(|content| content.ttl_max());
-    let mut ttls = of_snapshot.into_iter().chain((1..=TTL_MS_MAX).map(Duration::from_millis));
-    let ttl_max = ttls.find(|ttl| group_number(cluster, &members, *ttl) == group)?;
-    Some(Identity { cluster: cluster.to_owned(), group, ttl_max })
 }
 
 fn identity_facts(identity: &Identity) -> Vec<(&'static str, Vec<u8>)> {

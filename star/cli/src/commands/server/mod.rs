@@ -20,7 +20,7 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
-    compat::{Feature, Marker},
+    compat::{Feature, Impairment, Marker},
     config::Config,
     health::{Problem, ProblemKind},
 };
@@ -167,9 +167,11 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
     for server in state.servers.iter().filter(|one| one.standing != Standing::Removed) {
         let holds = leases.iter().any(|lease| lease.name == server.name && lease.holder == server.incarnation);
         let part = Part::of(&state, server.id);
-        let disk = (!server.is_witness()).then_some("its disk");
-        let name = |id: &ServerId| if *id == server.id { disk } else { Some(state.server(*id)?.name.as_str()) };
-        let unreachable: Vec<&str> = server.unreachable.iter().filter_map(name).collect();
+        let name = |impairment| match impairment {
+            Impairment::Disk => Some("its disk"),
+            Impairment::Link(id) => Some(state.server(id)?.name.as_str()),
+        };
+        let unreachable: Vec<&str> = server.impairments().filter_map(name).collect();
         let standing = serde_json::to_value(server.standing)?;
         let maintenance = announced.get(server.machine_name());
         let mut row = vec![

@@ -15,7 +15,7 @@ use crate::{
         register::{bound_claims, of_this_cluster, remembering_last_holders, standing_of},
         take_out,
     },
-    view::{Claim, ClusterState, ServerRecord, Standing, View},
+    view::{Claim, ClusterState, ServerRecord, View},
 };
 
 /// Registers `me`, the new incarnation of a server that restarts from its journal, and keeps its memberships. Returns the new state and
@@ -91,42 +91,6 @@ pub(in crate::plan) fn is_in_view(state: &ClusterState, id: ServerId, star: Star
     state.stars.get(usize::from(star.0)).is_some_and(|view| named(view).any(|one| one == id))
 }
 
-/// Restores the fields of a server's record that a server of an older release has dropped.
-pub fn restore_dropped_fields(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
-    let is_dropped = |record: &ServerRecord| {
-        (&record.machine, &record.zone, record.level, record.durable) != (&me.machine, &me.zone, me.level, me.durable)
-            // Another process was started under this name, and did not register.
-            || record.returning.is_some()
-    };
-    if state.server(me.id).is_some_and(is_dropped) {
-        let mut next = state.clone();
-        let record = &mut next.servers[usize::from(me.id.0)];
-        record.machine.clone_from(&me.machine);
-        record.level = me.level;
-        record.durable = me.durable;
-        record.zone.clone_from(&me.zone);
-        record.returning = None;
-        return Some(next);
-    }
-    restore_journal_flag(state, me)
-}
-
-/// Restores the dropped `journals` flag of server `me`, once another server has that flag set.
-///
-/// A new epoch begins in each star that `me` leads: in the previous epoch, other members may have counted its stamps as acks.
-fn restore_journal_flag(state: &ClusterState, me: &ServerRecord) -> Option<ClusterState> {
-    let is_dropped = state.server(me.id).is_some_and(|record| !record.journals && record.standing == Standing::Active);
-    if !me.journals || !is_dropped || !state.servers.iter().any(|other| other.journals) {
-        return None;
-    }
-    let mut next = state.clone();
-    next.servers[usize::from(me.id.0)].journals = true;
-    next.stars.iter_mut().filter(|view| view.leader == me.id && view.is_member(me.id)).for_each(|view| {
-        view.epoch = view.epoch.next();
-    });
-    Some(chronicled(state, next))
-}
-
 /// Withdraws the claims of server `me` to stars that have another live holder. Returns `None` if nothing changes.
 pub fn withdraw_claims(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
     let mut next = state.clone();
@@ -145,7 +109,10 @@ mod tests {
     use star_core::ids::{Epoch, Incarnation};
 
     use super::*;
-    use crate::{plan::registered, view::View};
+    use crate::{
+        plan::{registered, restore_dropped_fields},
+        view::{Standing, View},
+    };
 
     /// Servers a, b and c are the members of the only star; a leads it.
     fn three_members() -> ClusterState {
