@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Probe, Problem, ProblemKind,
+    Detail, Probe, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
     text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
@@ -166,18 +166,20 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
 
 fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let journal = own.journal?;
-    let (cause, action) = if journal.damaged_values > 0 || journal.damaged_files > 0 {
-        (format!("the journal of {name} is damaged"), repair_action(cluster, name, own))
+    let problem = |what, action| Problem::new(ProblemKind::Disk, &[name], format!("the disk of {name} {what}"), action);
+    let detail = Some(Detail::LowDiskSpace);
+    if journal.damaged_values > 0 || journal.damaged_files > 0 {
+        let cause = format!("the journal of {name} is damaged");
+        Some(Problem::new(ProblemKind::Disk, &[name], cause, repair_action(cluster, name, own)))
     } else if journal.is_tight {
-        (format!("the disk of {name} is nearly full"), "delete objects, or other files on that disk")
+        Some(Problem { detail, ..problem("is nearly full", "delete objects, or other files on that disk") })
     } else if journal.is_slow {
-        (format!("the disk of {name} is slow"), "check its kernel log")
-    } else if cluster.state.zip(cluster.record(name)).is_some_and(|(state, record)| state.is_ailing(record.id)) {
-        (format!("the disk of {name} was slow or nearly full"), "wait until the server rejoins its stars")
+        Some(problem("is slow", "check its kernel log"))
+    } else if cluster.state?.is_ailing(cluster.record(name)?.id) {
+        Some(Problem { detail, ..problem("was slow or nearly full", "wait until the server rejoins its stars") })
     } else {
-        return None;
-    };
-    Some(Problem::new(ProblemKind::Disk, &[name], cause, action))
+        None
+    }
 }
 
 /// Returns the next step for a damaged journal. A repair may find no intact copy if the server is the only one, or not the only damaged one.
@@ -272,12 +274,8 @@ fn voters(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
     let is_removed = |name: &&str| cluster.record(name).is_some_and(|record| record.standing == Standing::Removed);
     if let Some(name) = quorum.voters.iter().copied().find(is_removed).filter(|_| quorum.is_reported) {
         let action = action("wait, and if this lasts, add a server with `star server add`");
-        return Some(Problem::new(
-            ProblemKind::Member,
-            &[name],
-            format!("{name} is removed, but still a voter"),
-            action,
-        ));
+        let cause = format!("{name} is removed, but still a voter");
+        return Some(Problem::new(ProblemKind::Member, &[name], cause, action));
     }
     let active = cluster.records().filter(|record| record.machine.is_empty() && record.standing.is_active()).count();
     let only = quorum.voters.first().filter(|_| quorum.voters.len() == 1 && active >= 3)?;

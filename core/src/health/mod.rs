@@ -5,19 +5,24 @@
 mod cluster;
 mod faults;
 mod outages;
+mod problem;
 mod quorum;
-mod space;
 #[cfg(test)]
 mod tests;
 mod text;
 mod tolerance;
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-pub use self::cluster::newest_state;
 use self::{cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
+pub use self::{
+    cluster::newest_state,
+    problem::{Problem, ProblemKind},
+};
+#[doc(hidden)]
+pub use self::{problem::Detail, text::list};
 use crate::status::ServerStatus;
 
 /// The result of one status request.
@@ -68,100 +73,6 @@ pub enum Level {
     Unavailable,
 }
 
-/// The class of a [`Problem`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum ProblemKind {
-    /// No server responds.
-    NoAnswer,
-    /// The cluster has not finished its start.
-    Starting,
-    /// Too few voters of the embedded control plane work.
-    NoMajority,
-    /// No server holds a lease, for another or an unknown reason.
-    NoControlPlane,
-    /// Some stars have no running replica.
-    Unserved,
-    /// A server is down.
-    Down,
-    /// A server runs, but its port cannot be reached.
-    Blocked,
-    /// A server does not respond, but the cluster has not noticed a failure.
-    Silent,
-    /// A server belongs to another cluster.
-    OtherCluster,
-    /// A server's control-plane member has failed, is rejected, or does not vote.
-    Member,
-    /// A server's journal is damaged, or its disk is slow or nearly full.
-    Disk,
-    /// A server's store file has been removed.
-    StoreFile,
-    /// A server holds no lease.
-    NoLease,
-    /// A server cannot reach other running servers.
-    Link,
-    /// A server does not serve all of its stars yet.
-    Joining,
-    /// The control plane has one voter, although there are servers for three.
-    OneVoter,
-    /// A server reports trouble with the control plane, but still holds its lease.
-    Warning,
-    /// A server refuses the key or is not trusted, or cannot use its key folder.
-    Keys,
-    /// A server's name resolves to another server.
-    Address,
-    /// A server's memory is full, and writes have been refused.
-    StoreFull,
-    /// Stars have too few replicas, and no other server has space for them.
-    FewReplicas,
-}
-
-impl ProblemKind {
-    /// Returns the level of a cluster that has this problem.
-    pub fn level(self) -> Level {
-        match self {
-            Self::NoAnswer | Self::Starting | Self::NoMajority | Self::NoControlPlane | Self::Unserved => {
-                Level::Unavailable
-            }
-            _ => Level::Degraded,
-        }
-    }
-}
-
-/// One thing that is wrong, and what to do about it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Problem {
-    /// Its class.
-    pub kind: ProblemKind,
-    /// The servers that need attention, if particular ones do.
-    pub servers: Vec<String>,
-    /// What is wrong.
-    pub cause: String,
-    /// What to do.
-    pub action: String,
-}
-
-impl Problem {
-    fn new(kind: ProblemKind, servers: &[&str], cause: impl Into<String>, action: impl AsRef<str>) -> Self {
-        let servers = servers.iter().map(ToString::to_string).collect();
-        Self { kind, servers, cause: cause.into(), action: action.as_ref().trim_end_matches('.').to_owned() }
-    }
-
-    /// Returns the sort key of its urgency. The variants of [`ProblemKind`] are in that order, except those added after a release.
-    fn rank(&self) -> (ProblemKind, ProblemKind) {
-        let is_late = matches!(self.kind, ProblemKind::Keys | ProblemKind::Address);
-        (if is_late { ProblemKind::Blocked } else { self.kind }, self.kind)
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.cause, self.action)
-    }
-}
-
 /// The judgement of a cluster. The write threads of a server count as one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -189,6 +100,29 @@ impl Assessment {
     /// Returns whether there is a problem of this kind.
     pub fn has(&self, kind: ProblemKind) -> bool {
         self.problems.iter().any(|problem| problem.kind == kind)
+    }
+
+    /// Appends a problem that [`assess`] cannot see. Its level must be [`Level::Degraded`].
+    #[doc(hidden)]
+    pub fn add(&mut self, problem: Problem) {
+        debug_assert_eq!(problem.kind.level(), Level::Degraded);
+        if self.level == Level::Ok {
+            self.level = Level::Degraded;
+            self.summary = format!("Degraded: {problem}.");
+        }
+        self.problems.push(problem);
+    }
+
+    /// Replaces the advice for each problem for which `advise` returns one, also in the summary.
+    #[doc(hidden)]
+    pub fn replace_advice(&mut self, mut advise: impl FnMut(&Problem) -> Option<String>) {
+        for (number, problem) in self.problems.iter_mut().enumerate() {
+            let Some(action) = advise(problem) else { continue };
+            if let Some(start) = self.summary.rfind(&problem.action).filter(|_| number == 0) {
+                self.summary.replace_range(start..start + problem.action.len(), &action);
+            }
+            problem.action = action;
+        }
     }
 }
 
@@ -218,7 +152,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let quorum = Quorum::of(&cluster);
     let mut problems = outages::find(&cluster, quorum.as_ref());
     faults::add(&cluster, quorum.as_ref(), &mut problems);
-    problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
+    problems.sort_by(|one, other| (one.kind.rank(), &one.servers).cmp(&(other.kind.rank(), &other.servers)));
     explain_outage_by_address(&mut problems);
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());
     let tolerance = Tolerance::of(&cluster, quorum.as_ref());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Problem, ProblemKind,
+    Detail, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
     text::{self, WAIT_FOR_JOURNAL, are_starting, list, plural},
@@ -20,6 +20,7 @@ pub(super) fn find(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Pr
     for problem in problems.iter_mut().filter(|problem| !problem.servers.is_empty()) {
         if problem.servers.iter().all(|name| loading.contains(&name.as_str())) {
             WAIT_FOR_JOURNAL.clone_into(&mut problem.action);
+            problem.detail = None;
         }
     }
     problems
@@ -132,6 +133,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
     let problems = groups.into_iter().map(|((blocked, down), stars)| {
         let subject = text::stars_are(&stars, state.stars.len());
         let down: Vec<&str> = down.into_iter().collect();
+        let detail = blocked.is_some().then_some(Detail::Blocked(stars[0]));
         let (cause, action) = match (blocked, down.as_slice()) {
             (Some(why), _) => (format!("{subject} not served"), why),
             (None, []) => {
@@ -151,7 +153,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
                 "start them; if they are lost for good, see `star server remove NAME --lose-objects`".to_owned(),
             ),
         };
-        Problem::new(ProblemKind::Unserved, &down, cause, action)
+        Problem { detail, ..Problem::new(ProblemKind::Unserved, &down, cause, action) }
     });
     problems.collect()
 }

@@ -82,7 +82,7 @@ pub(super) fn plural<T>(count: usize, one: T, many: T) -> T {
 }
 
 /// Formats a list: `a`, `a and b`, `a, b and c`.
-pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     match items.as_slice() {
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),

@@ -30,16 +30,18 @@ pub(super) async fn get(state: &State) -> Value {
             "traffic": charts.latest(&line.name),
         })
     };
+    let health = cluster.assess();
     json!({
         "cluster": state.options.config.cluster.name,
         "version": star_core::VERSION,
-        "health": cluster.assess(),
+        "health": health,
+        "is_transient": health.problems.iter().all(|problem| problem.kind.is_transient()),
         "plane": cluster.plane,
         "servers": cluster.servers.iter().map(server).collect::<Value>(),
         "stars": cluster.stars,
         "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
-        "storage": storage.lines(),
+        "storage": storage.lines_with("Usable"),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
     })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use star_core::{
-    health::Assessment,
+    health::{Problem, ProblemKind, list},
     status::{ServerStatus, field},
     storage::StorageStatus,
 };
@@ -13,38 +13,26 @@ use super::ClusterStatus;
 /// A store's reserve is an eighth of it, up to this size. Writes may be refused from twice the reserve on.
 const RESERVE_BYTES_MAX: u64 = 5 << 20;
 
-/// The write threads whose stores are full, once a write has been refused.
-#[derive(Debug, Default)]
-pub(super) struct FullStores {
-    names: Vec<String>,
-    /// Whether one of them has a journal, and so could have a key index.
-    lacks_index: bool,
-}
-
-impl FullStores {
-    pub(super) fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let statuses = || cluster.servers.iter().filter_map(|line| line.own.as_ref());
-        let mut full = Self::default();
-        if statuses().all(|own| own.counters.no_space == 0) {
-            return full;
-        }
-        for own in statuses() {
-            let storage = texts.get(&own.name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
-            let is_full = match own.journal {
-                Some(_) => storage.is_some_and(|storage| storage.is_memory_full),
-                None => has_little_free_memory(own),
-            };
-            if is_full {
-                full.names.push(own.name.clone());
-                full.lacks_index |= own.journal.is_some();
-            }
-        }
-        full
+/// Returns the problem of the write threads whose stores are full, once a write has been refused.
+pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Option<Problem> {
+    let statuses = || cluster.servers.iter().filter_map(|line| line.own.as_ref());
+    if statuses().all(|own| own.counters.no_space == 0) {
+        return None;
     }
-
-    pub(super) fn report(&self, health: &mut Assessment) {
-        health.add_full_stores(&self.names.iter().map(String::as_str).collect::<Vec<_>>(), self.lacks_index);
-    }
+    let is_full = |own: &&ServerStatus| {
+        let storage = texts.get(&own.name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
+        match own.journal {
+            Some(_) => storage.is_some_and(|storage| storage.is_memory_full),
+            None => has_little_free_memory(own),
+        }
+    };
+    let full: Vec<&ServerStatus> = statuses().filter(is_full).collect();
+    let names: Vec<&str> = full.iter().map(|own| own.name.as_str()).collect();
+    let cause = format!("the memory of {} is full, and writes have been refused", list(&names));
+    // Only a server with a journal can have a key index.
+    let first_step = if full.iter().any(|own| own.journal.is_some()) { "run `star index on`, " } else { "" };
+    let action = format!("{first_step}delete objects, or give the store more memory");
+    (!names.is_empty()).then(|| Problem::new(ProblemKind::StoreFull, &names, cause, action))
 }
 
 fn has_little_free_memory(own: &ServerStatus) -> bool {

@@ -13,6 +13,7 @@ use star_control::{
 };
 use star_core::{
     ServerId, StarId,
+    health::{Problem, ProblemKind},
     status::field,
     storage::{DiskState, DiskStatus, PlacementStatus, StorageStatus},
 };
@@ -55,7 +56,7 @@ pub struct WaitingMoves {
     log_disk: Option<(DiskStatus, u64)>,
     /// Whether one of the stars has too few replicas until then.
     #[serde(skip)]
-    pub(super) is_repair: bool,
+    is_repair: bool,
 }
 
 impl Moves {
@@ -112,6 +113,13 @@ impl Moves {
         moves.remaining_bytes = incoming.values().sum();
         moves.waiting = waiting.into_values().collect();
         moves
+    }
+
+    /// Returns the problem of stars that lack a replica, because it fits on no server.
+    pub(super) fn missing_replicas(&self) -> Option<Problem> {
+        let waiting = self.waiting.iter().find(|waiting| waiting.is_repair)?;
+        let cause = format!("some stars have too few replicas, and {} has no space for them", waiting.server);
+        Some(Problem::new(ProblemKind::FewReplicas, &[&waiting.server], cause, waiting.advice()))
     }
 
     /// Returns the sentence on the moves that proceed, if there are any.

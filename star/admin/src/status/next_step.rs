@@ -4,7 +4,7 @@ use star_core::{
     ClusterState, StarId, View,
     compat::Marker::LostState,
     damage::{JournalFindings, shell_quoted},
-    health::{Assessment, Problem, ProblemKind},
+    health::{Assessment, Detail, Problem, ProblemKind},
     storage::{DiskState, DiskStatus},
 };
 
@@ -18,22 +18,16 @@ const KEEPS_FILES: &str = "That serves what is readable, and keeps the damaged f
 
 /// Replaces the advice for damaged journals. `star` is the program with the flags that lead to this cluster.
 pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage: &Storage, star: &str) {
-    if let Some(action) = for_lost_control_plane(cluster, storage, star).filter(|_| !health.problems.is_empty()) {
-        return set_action(health, 0, action);
+    if let mut action @ Some(_) = for_lost_control_plane(cluster, storage, star) {
+        return health.replace_advice(|_| action.take());
     }
     let Some(state) = newest(&cluster.servers) else { return };
     let advisor = Advisor { cluster, state, storage, star };
-    for number in 0..health.problems.len() {
-        let problem = &health.problems[number];
-        let action = match problem.kind {
-            ProblemKind::Unserved => advisor.for_blocked_stars(problem),
-            ProblemKind::Disk => {
-                advisor.for_damaged_journal(problem).map(|action| advisor.after_io_error(problem, action))
-            }
-            _ => None,
-        };
-        action.into_iter().for_each(|action| set_action(health, number, action));
-    }
+    health.replace_advice(|problem| match problem.kind {
+        ProblemKind::Unserved => advisor.for_blocked_stars(problem),
+        ProblemKind::Disk => advisor.for_damaged_journal(problem).map(|action| advisor.after_io_error(problem, action)),
+        _ => None,
+    });
 }
 
 /// Returns the advice for the only server, if its control directory is lost or older than its journal.
@@ -52,15 +46,6 @@ fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str
         "{LostState}. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
          keeps all objects"
     ))
-}
-
-/// Replaces the advice for one problem, also in the summary.
-pub fn set_action(health: &mut Assessment, number: usize, action: String) {
-    let problem = &mut health.problems[number];
-    if let Some(start) = health.summary.rfind(&problem.action).filter(|_| number == 0) {
-        health.summary.replace_range(start..start + problem.action.len(), &action);
-    }
-    problem.action = action;
 }
 
 struct Advisor<'a> {
@@ -124,8 +109,9 @@ impl Advisor<'_> {
     }
 
     fn for_blocked_stars(&self, problem: &Problem) -> Option<String> {
-        let views: Vec<&View> =
-            self.blocked().filter(|(_, why)| *why == problem.action).map(|(view, _)| view).collect();
+        let Some(Detail::Blocked(star)) = problem.detail else { return None };
+        let reason = self.state.why_blocked(self.state.stars.iter().find(|view| view.star == star)?)?;
+        let views: Vec<&View> = self.blocked().filter(|(_, why)| *why == reason).map(|(view, _)| view).collect();
         let holders: Vec<&str> = self.last_holders(views.first()?).collect();
         if let Some(down) = problem.servers.first() {
             return Some(format!(

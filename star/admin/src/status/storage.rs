@@ -10,7 +10,7 @@ use star_control::{placement::unix_time, settings::Setting};
 use star_core::{
     StarId,
     damage::JournalFindings,
-    health::{Assessment, Level, ProblemKind},
+    health::{Assessment, Detail, Level, Problem, ProblemKind},
     status::field,
     storage::{DiskState, DiskStatus, KeyIndexStatus, MovedStar, PlacementStatus, SettingsStatus, StorageStatus, Wait},
 };
@@ -18,7 +18,7 @@ use star_core::{
 use super::{
     ClusterStatus,
     capacity::{Capacity, Machine},
-    full_stores::FullStores,
+    full_stores,
     moves::Moves,
     newest,
 };
@@ -64,13 +64,13 @@ pub struct Storage {
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
     #[serde(skip)]
-    full_stores: FullStores,
+    full_stores: Option<Problem>,
 }
 
 impl Storage {
     /// Combines the statuses, which are the result of [`super::status_texts`].
     pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let mut storage = Self { full_stores: FullStores::of(cluster, texts), ..Self::default() };
+        let mut storage = Self { full_stores: full_stores::find(cluster, texts), ..Self::default() };
         let mut machines = BTreeMap::<&str, Machine>::new();
         let mut waits = BTreeMap::<String, Wait>::new();
         let mut replicas = 0;
@@ -142,37 +142,32 @@ impl Storage {
         }
     }
 
-    /// Replaces the advice for problems whose cause is a data disk, or announced maintenance.
+    /// Adds the problems of servers that lack space. Replaces the advice for those whose cause is a data disk, or announced maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
-        self.full_stores.report(health);
-        if let Some(waiting) = self.moves.waiting.iter().find(|waiting| waiting.is_repair) {
-            health.add_missing_replicas(&waiting.server, waiting.advice());
+        for problem in [self.full_stores.clone(), self.moves.missing_replicas()].into_iter().flatten() {
+            health.add(problem);
         }
+        let is_degraded = health.level == Level::Degraded;
         let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
-        for problem in &mut health.problems {
-            let action = match problem.kind {
-                ProblemKind::Down if health.level == Level::Degraded && problem.servers.iter().all(is_announced) => {
-                    Some("that is planned maintenance".to_owned())
-                }
-                ProblemKind::Disk => problem.servers.first().and_then(|name| {
-                    let action = disk_advice(self.disks.get(machine_of(name))?, &problem.cause);
-                    let archives = self.archive_advice(name).filter(|_| problem.cause.ends_with("nearly full"));
-                    archives
-                        .map(|first| format!("{first}. Then: {}", action.as_ref().unwrap_or(&problem.action)))
-                        .or(action)
-                }),
-                ProblemKind::Joining if self.moves.copies == 0 => {
-                    let waiting = self.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
-                    waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
-                }
-                _ => None,
-            };
-            let Some(action) = action else { continue };
-            if health.summary.contains(&problem.cause) {
-                health.summary = health.summary.replace(&problem.action, &action);
+        health.replace_advice(|problem| match problem.kind {
+            ProblemKind::Down if is_degraded && problem.servers.iter().all(is_announced) => {
+                Some("that is planned maintenance".to_owned())
             }
-            problem.action = action;
-        }
+            ProblemKind::Disk => {
+                let name = problem.servers.first()?;
+                let lacks_space = problem.detail == Some(Detail::LowDiskSpace);
+                let action = disk_advice(self.disks.get(machine_of(name))?, lacks_space);
+                let archives = self.archive_advice(name).filter(|_| lacks_space);
+                archives
+                    .map(|first| format!("{first}. Then: {}", action.as_ref().unwrap_or(&problem.action)))
+                    .or(action)
+            }
+            ProblemKind::Joining if self.moves.copies == 0 => {
+                let waiting = self.moves.waiting.iter().find(|waiting| problem.servers.contains(&waiting.server));
+                waiting.map(|waiting| format!("they do not fit: {}", waiting.advice()))
+            }
+            _ => None,
+        });
     }
 
     /// Names the copies from before a repair that take space on a nearly full disk.
@@ -188,9 +183,14 @@ impl Storage {
         })
     }
 
-    /// Returns the sentences for `star status` and the console.
+    /// Returns the sentences for `star status`.
     pub fn lines(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
+        self.lines_with("usable")
+    }
+
+    /// Like [`Self::lines`], with this first word in the sentence on the usable space. The console capitalizes it.
+    pub(crate) fn lines_with(&self, usable: &str) -> Vec<String> {
+        let mut lines: Vec<String> = self.capacity.iter().map(|capacity| capacity.sentence(usable)).collect();
         lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().map(wait_line));
@@ -225,7 +225,7 @@ impl Storage {
 }
 
 /// Returns what to do about a problem of a server's disks, if its data disks are the cause.
-fn disk_advice(disks: &[DiskStatus], cause: &str) -> Option<String> {
+fn disk_advice(disks: &[DiskStatus], lacks_space: bool) -> Option<String> {
     if let Some(DiskStatus { directory, .. }) = disks.iter().find(|disk| disk.state == DiskState::Failed) {
         return Some(format!(
             "its disk {directory} has failed: if that is intact, mount it and restart the server. If it has a new path, first run \
@@ -234,7 +234,7 @@ fn disk_advice(disks: &[DiskStatus], cause: &str) -> Option<String> {
     }
     let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly)?;
     let free_bytes: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
-    (cause.ends_with("nearly full") && free_bytes < log.free_bytes).then(|| {
+    (lacks_space && free_bytes < log.free_bytes).then(|| {
         format!(
             "its data disks have only {} free: delete objects, or run `star disk add` there",
             format::bytes(free_bytes)

@@ -15,14 +15,14 @@ import { bytes, count, duration, rate } from "./format.js";
  * @typedef {{id: number, epoch: number, leader: string | null} & Record<"members" | "joining" | "leaving" | "learners", string[]>} Star
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
- *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: {kind: string, cause: string, action: string}[]},
- *   plane: {backend: string, leader: string | null} | null,
+ *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: {cause: string, action: string}[]},
+ *   is_transient: boolean, plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
  * }} Overview
  */
 
 const POLL_MS = 2000;
-/** The states and problems that end without an operator. */
+/** The states of servers that end without an operator. */
 const TRANSIENT = ["starting", "joining"];
 
 /** @type {(title: string, kind: string) => Chart} */
@@ -104,14 +104,13 @@ function show(overview) {
   const { health, plane } = overview;
   update(byId("cluster"), overview.cluster);
   update(byId("version"), `Star ${overview.version}`);
-  const tone = health.level === "ok" ? "good" : health.problems.every(({ kind }) => TRANSIENT.includes(kind)) ? "busy" : "bad";
+  const tone = health.level === "ok" ? "good" : overview.is_transient ? "busy" : "bad";
   const others = health.problems.slice(1).map(({ cause, action }) => `Also: ${cause}; ${action}.`);
   showHealth(tone, health.summary, [...others, ...overview.arriving]);
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
-  const capitalized = overview.storage.map((line) => line.replace(/^usable/, "Usable"));
-  update(byId("storage"), ...capitalized.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
+  update(byId("storage"), ...overview.storage.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
 
   const source = inputById("source");

@@ -1,6 +1,5 @@
 //! The advice for servers of this machine that do not run.
 
-use star_admin::status::next_step::set_action;
 use star_core::{
     config::Config,
     health::{Assessment, ProblemKind},
@@ -23,17 +22,14 @@ pub(super) fn failures<'c>(cluster: &'c ClusterStatus, config: &Config) -> Vec<(
 pub(super) fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, config: &Config) {
     let directory = &config.service.directory;
     let failures = failures(cluster, config);
-    for number in 0..health.problems.len() {
-        let problem = &health.problems[number];
+    health.replace_advice(|problem| {
         let is_total = problem.kind == ProblemKind::NoAnswer;
         let failure = failures.iter().find(|(name, _)| is_total || problem.servers.iter().any(|server| server == name));
-        let action = match failure {
-            Some((name, advice)) => format!("{name} has exited with an error: {advice}"),
-            None if is_total && problem.servers.is_empty() && is_single_directory(directory) => {
+        match failure {
+            Some((name, advice)) => Some(format!("{name} has exited with an error: {advice}")),
+            None => (is_total && problem.servers.is_empty() && is_single_directory(directory)).then(|| {
                 format!("start it with `star s3 --single --data {}`, and your usual flags", path_word(directory))
-            }
-            None => continue,
-        };
-        set_action(health, number, action);
-    }
+            }),
+        }
+    });
 }

@@ -1,0 +1,158 @@
+//! The kinds of problems, and what an operator is told about one.
+//!
+//! To add a problem, add a [`ProblemKind`], and detect it in `faults.rs`. If [`crate::status::ServerStatus`] lacks the facts, detect it in
+//! `Storage::improve_advice` of `star-admin` instead.
+
+use std::{cmp::Reverse, fmt};
+
+use serde::Serialize;
+
+use super::Level;
+use crate::ids::StarId;
+
+/// The class of a [`Problem`]. Its name in `snake_case` is its label in JSON.
+///
+/// The variants are in the order of their urgency, but a new one goes at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// No server responds.
+    NoAnswer,
+    /// The cluster has not finished its start.
+    Starting,
+    /// Too few voters of the embedded control plane work.
+    NoMajority,
+    /// No server holds a lease, for another or an unknown reason.
+    NoControlPlane,
+    /// Some stars have no running replica.
+    Unserved,
+    /// A server is down.
+    Down,
+    /// A server runs, but its port cannot be reached.
+    Blocked,
+    /// A server does not respond, but the cluster has not noticed a failure.
+    Silent,
+    /// A server belongs to another cluster.
+    OtherCluster,
+    /// A server's control-plane member has failed, is rejected, or does not vote.
+    Member,
+    /// A server's journal is damaged, or its disk is slow or nearly full.
+    Disk,
+    /// A server's store file has been removed.
+    StoreFile,
+    /// A server holds no lease.
+    NoLease,
+    /// A server cannot reach other running servers.
+    Link,
+    /// A server does not serve all of its stars yet.
+    Joining,
+    /// The control plane has one voter, although there are servers for three.
+    OneVoter,
+    /// A server reports trouble with the control plane, but still holds its lease.
+    Warning,
+    /// A server refuses the key or is not trusted, or cannot use its key folder.
+    Keys,
+    /// A server's name resolves to another server.
+    Address,
+    /// A server's memory is full, and writes have been refused.
+    StoreFull,
+    /// Stars have too few replicas, and no other server has space for them.
+    FewReplicas,
+}
+
+/// What ends a problem.
+#[derive(PartialEq, Eq)]
+enum Remedy {
+    Operator,
+    Waiting,
+}
+
+impl ProblemKind {
+    /// The only table of the kinds.
+    fn properties(self) -> (Level, Remedy) {
+        match self {
+            Self::Starting => (Level::Unavailable, Remedy::Waiting),
+            Self::NoAnswer | Self::NoMajority | Self::NoControlPlane | Self::Unserved => {
+                (Level::Unavailable, Remedy::Operator)
+            }
+            Self::Joining => (Level::Degraded, Remedy::Waiting),
+            Self::Down
+            | Self::Blocked
+            | Self::Silent
+            | Self::OtherCluster
+            | Self::Member
+            | Self::Disk
+            | Self::StoreFile
+            | Self::NoLease
+            | Self::Link
+            | Self::OneVoter
+            | Self::Warning
+            | Self::Keys
+            | Self::Address
+            | Self::StoreFull
+            | Self::FewReplicas => (Level::Degraded, Remedy::Operator),
+        }
+    }
+
+    /// Returns the level of a cluster that has this problem.
+    pub fn level(self) -> Level {
+        self.properties().0
+    }
+
+    /// Returns whether this problem usually ends without an operator.
+    #[doc(hidden)]
+    pub fn is_transient(self) -> bool {
+        self.properties().1 == Remedy::Waiting
+    }
+
+    /// Returns the sort key of its urgency.
+    pub(super) fn rank(self) -> impl Ord {
+        let is_late = matches!(self, Self::Keys | Self::Address);
+        (Reverse(self.level()), if is_late { Self::Blocked } else { self }, self)
+    }
+}
+
+/// A fact about a [`Problem`] that decides between pieces of advice.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detail {
+    /// A disk is nearly full, or may have been.
+    LowDiskSpace,
+    /// The advice is [`crate::ClusterState::why_blocked`] of this star.
+    Blocked(StarId),
+}
+
+/// One thing that is wrong, and what to do about it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Problem {
+    /// Its class.
+    pub kind: ProblemKind,
+    /// The servers that need attention, if particular ones do.
+    pub servers: Vec<String>,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do.
+    pub action: String,
+    /// What code needs to know besides the kind. No code reads `cause` for that.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub detail: Option<Detail>,
+}
+
+impl Problem {
+    /// Creates a problem without a detail.
+    #[doc(hidden)]
+    pub fn new(kind: ProblemKind, servers: &[&str], cause: impl Into<String>, action: impl AsRef<str>) -> Self {
+        let servers = servers.iter().map(ToString::to_string).collect();
+        let action = action.as_ref().trim_end_matches('.').to_owned();
+        Self { kind, servers, cause: cause.into(), action, detail: None }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.cause, self.action)
+    }
+}
