@@ -62,6 +62,11 @@ impl CliError {
         Self { exit: Exit::Usage, ..Self::new(message) }
     }
 
+    /// The command line names a server that is not among the `known` ones.
+    pub(crate) fn unknown_server(name: &str, known: &str) -> Self {
+        Self::usage(format!("there is no server {name:?}")).hint(format!("the servers are {known}"))
+    }
+
     /// Ends the program with this code.
     #[must_use]
     pub fn exit(self, exit: Exit) -> Self {

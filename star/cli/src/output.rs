@@ -12,6 +12,11 @@ use serde::Serialize;
 pub use star_admin::format::{bytes, count, uptime};
 pub(crate) use star_admin::format::{objects, printable, time};
 
+use crate::{
+    args::GlobalArgs,
+    error::{CliResult, Exit},
+};
+
 /// Green: as it should be.
 pub const GOOD: Style = Style::new().fg_color(Some(clap::builder::styling::Color::Ansi(AnsiColor::Green)));
 /// Red: wrong.
@@ -54,6 +59,12 @@ pub fn line(text: impl AsRef<str>) -> io::Result<()> {
     let mut out = anstream::stdout().lock();
     let written = out.write_all(text.as_ref().as_bytes());
     end_line(&mut out, written)
+}
+
+/// Prints the result of a command: `json` with `--json`, and otherwise `text`.
+pub(crate) fn result(global: &GlobalArgs, json: &impl Serialize, text: impl AsRef<str>) -> CliResult {
+    if global.json { json_line(json) } else { line(text) }?;
+    Ok(Exit::Done)
 }
 
 /// Prints a line that holds keys or values. A pipe gets every byte; a terminal gets control characters escaped.

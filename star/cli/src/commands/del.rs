@@ -9,7 +9,7 @@ use super::{get, ls::Pages, set};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
-    error::{CliError, CliResult, Exit},
+    error::{CliError, CliResult},
     output, value,
 };
 
@@ -57,19 +57,19 @@ pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
             return delete_prefix(global, &client, prefix, args.dry_run).await;
         }
         let key = args.key.as_deref().unwrap_or_default();
-        match client.delete(key, condition).await? {
-            None => get::missing(global, key),
-            Some(CasOutcome::Written(version)) if global.json => {
-                output::json_line(&json!({"status": "OK", "key": key, "version": version}))?;
-                Ok(Exit::Done)
-            }
-            Some(CasOutcome::Written(_)) => {
-                output::line("deleted")?;
-                Ok(Exit::Done)
-            }
-            Some(conflict) => set::report(global, key, conflict),
-        }
+        delete(global, &client, key, condition).await
     })
+}
+
+/// Deletes one key, and prints the outcome.
+pub(super) async fn delete(global: &GlobalArgs, client: &StarClient, key: &str, condition: Condition) -> CliResult {
+    match client.delete(key, condition).await? {
+        None => get::missing(global, key),
+        Some(CasOutcome::Written(version)) => {
+            output::result(global, &json!({"status": "OK", "key": key, "version": version}), "deleted")
+        }
+        Some(conflict) => set::report(global, key, conflict),
+    }
 }
 
 async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, dry_run: bool) -> CliResult {
@@ -78,11 +78,8 @@ async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, d
         while let Some(keys) = pages.next().await? {
             count += keys.len() as u64;
             for key in keys {
-                if global.json {
-                    output::json_line(&json!({"action": "delete", "key": key}))?;
-                } else {
-                    output::line(format!("delete {}", output::printable(&key)))?;
-                }
+                let text = format!("delete {}", output::printable(&key));
+                output::result(global, &json!({"action": "delete", "key": key}), text)?;
             }
         }
     } else {
@@ -94,10 +91,6 @@ async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, d
         }
         progress.finish_and_clear();
     }
-    if global.json {
-        output::json_line(&json!({"status": "OK", "prefix": prefix, "deleted": count, "dry_run": dry_run}))?;
-    } else {
-        output::line(format!("{} {}", if dry_run { "would delete" } else { "deleted" }, output::objects(count)))?;
-    }
-    Ok(Exit::Done)
+    let text = format!("{} {}", if dry_run { "would delete" } else { "deleted" }, output::objects(count));
+    output::result(global, &json!({"status": "OK", "prefix": prefix, "deleted": count, "dry_run": dry_run}), text)
 }

@@ -355,14 +355,8 @@ impl Command<'_> {
 
     fn done(&self, journals: &Journals, directory: &Path, state: &str, predicate: &str) -> CliResult {
         let directory = directory.display().to_string();
-        if self.global.json {
-            output::json_line(
-                &json!({ "status": "OK", "server": journals.server, "directory": directory, "state": state }),
-            )?;
-        } else {
-            output::line(format!("{directory} {predicate}"))?;
-        }
-        Ok(Exit::Done)
+        let line = json!({ "status": "OK", "server": journals.server, "directory": directory, "state": state });
+        output::result(self.global, &line, format!("{directory} {predicate}"))
     }
 }
 

@@ -9,7 +9,7 @@ use star_core::{message::Fault, security::Credentials};
 use crate::{
     args::GlobalArgs,
     connection,
-    error::{CliError, CliResult, Exit},
+    error::{CliError, CliResult},
     faults, output, settings, status,
 };
 
@@ -78,9 +78,7 @@ pub(super) async fn addr_of(
     }
     let cluster = status::gather_with(known, timeout, credentials).await;
     let names: Vec<&str> = cluster.servers.iter().map(|server| server.name.as_str()).collect();
-    let unknown = || {
-        CliError::usage(format!("there is no server {name:?}")).hint(format!("the servers are {}", names.join(", ")))
-    };
+    let unknown = || CliError::unknown_server(name, &names.join(", "));
     cluster.servers.iter().find(|server| server.name == name).map(|server| server.addr.clone()).ok_or_else(unknown)
 }
 
@@ -95,15 +93,11 @@ pub(super) async fn have(
 ) -> CliResult {
     let failed_links = faults::ask_with(addr, fault, timeout, credentials).await?;
     let has_ended = *fault == Fault::FailProcess;
-    if global.json {
-        let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
-        output::json_line(&json!({"status": "OK", "at": name, "server": state}))?;
-    } else if has_ended {
-        output::line(format!("server {name} has exited"))?;
-    } else if failed_links.is_empty() {
-        output::line(format!("server {name} has no cut links"))?;
-    } else {
-        output::line(format!("server {name} has cut its links to {}", failed_links.join(", ")))?;
-    }
-    Ok(Exit::Done)
+    let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
+    let what = match &failed_links[..] {
+        _ if has_ended => "has exited".to_owned(),
+        [] => "has no cut links".to_owned(),
+        links => format!("has cut its links to {}", links.join(", ")),
+    };
+    output::result(global, &json!({"status": "OK", "at": name, "server": state}), format!("server {name} {what}"))
 }

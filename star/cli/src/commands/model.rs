@@ -127,14 +127,14 @@ pub(crate) fn run(global: &GlobalArgs, args: &ModelArgs) -> CliResult {
             What::Ls { connect } => list(global, connect).await,
             What::Rm { name, connect } => {
                 models(global, connect).await?.remove(name).await.map_err(failed)?;
-                tell(global, format!("removed {name}"), &json!({"status": "OK", "model": name}))
+                output::result(global, &json!({"status": "OK", "model": name}), format!("removed {name}"))
             }
             What::Load { name, triton, connect } => load(global, name, &triton.addrs(global)?, connect).await,
             What::Unload { name, triton } => {
                 for addr in &triton.addrs(global)? {
                     Triton::new(addr).unload(name).await.map_err(failed)?;
                     let line = json!({"status": "OK", "model": name, "triton": addr});
-                    tell(global, format!("unloaded {name} at {addr}"), &line)?;
+                    output::result(global, &line, format!("unloaded {name} at {addr}"))?;
                 }
                 Ok(Exit::Done)
             }
@@ -173,16 +173,6 @@ fn failed(error: ModelError) -> CliError {
     }
 }
 
-/// Says what was done: for people, or as JSON.
-fn tell(global: &GlobalArgs, text: String, line: &serde_json::Value) -> CliResult {
-    if global.json {
-        output::json_line(line)?;
-    } else {
-        output::line(text)?;
-    }
-    Ok(Exit::Done)
-}
-
 async fn push(global: &GlobalArgs, name: &str, path: &std::path::Path, connect: &ConnectArgs) -> CliResult {
     let source = Source::open(path).map_err(failed)?;
     let models = models(global, connect).await?;
@@ -191,11 +181,8 @@ async fn push(global: &GlobalArgs, name: &str, path: &std::path::Path, connect: 
     bar.finish_and_clear();
     let pushed = pushed.map_err(failed)?;
     let (version, bytes, files) = (pushed.version, pushed.model.bytes(), pushed.model.files.len());
-    tell(
-        global,
-        format!("{name} version {version}: {}", output::bytes(bytes)),
-        &json!({"status": "OK", "model": name, "version": version, "bytes": bytes, "files": files}),
-    )
+    let line = json!({"status": "OK", "model": name, "version": version, "bytes": bytes, "files": files});
+    output::result(global, &line, format!("{name} version {version}: {}", output::bytes(bytes)))
 }
 
 async fn list(global: &GlobalArgs, connect: &ConnectArgs) -> CliResult {
@@ -233,12 +220,7 @@ async fn load(global: &GlobalArgs, name: &str, addrs: &[String], connect: &Conne
     while let Some(Ok((loaded, triton))) = loads.join_next().await {
         let (addr, version) = (triton.addr(), request.pushed.version);
         waiting.suspend(|| match loaded {
-            Ok(()) => tell(
-                global,
-                format!("loaded {name} version {version} at {addr}"),
-                &json!({"status": "OK", "model": name, "version": version, "triton": addr}),
-            )
-            .map(drop),
+            Ok(()) => report_loaded(global, name, version, addr).map(drop),
             // The others go on.
             Err(error) => {
                 exit = failed(error).report(global.json);
@@ -332,7 +314,7 @@ fn save(global: &GlobalArgs, model: &str, outputs: &[Tensor], directory: &std::p
         let path = directory.join(format!("{}.npy", output.name.replace('/', "_")));
         value::write_file(&path, &output.to_npy())?;
         let line = json!({"status": "OK", "model": model, "output": output.name, "file": path});
-        tell(global, format!("{} in {}", output.name, path.display()), &line)?;
+        output::result(global, &line, format!("{} in {}", output.name, path.display()))?;
     }
     Ok(Exit::Done)
 }
@@ -385,16 +367,16 @@ async fn keep(global: GlobalArgs, mut follower: Follower, addr: String) -> CliEr
 
 fn report(global: &GlobalArgs, addr: &str, change: Change) -> CliResult {
     match change {
-        Change::Loaded(name, version) => tell(
-            global,
-            format!("loaded {name} version {version} at {addr}"),
-            &json!({"status": "OK", "model": name, "version": version, "triton": addr}),
-        ),
-        Change::Unloaded(name) => tell(
-            global,
-            format!("unloaded {name} at {addr}"),
-            &json!({"status": "OK", "model": name, "version": null, "triton": addr}),
-        ),
+        Change::Loaded(name, version) => report_loaded(global, &name, version, addr),
+        Change::Unloaded(name) => {
+            let line = json!({"status": "OK", "model": name, "version": null, "triton": addr});
+            output::result(global, &line, format!("unloaded {name} at {addr}"))
+        }
         Change::Failed(_, error) => Ok(failed(error).report(global.json)),
     }
+}
+
+fn report_loaded(global: &GlobalArgs, name: &str, version: u64, addr: &str) -> CliResult {
+    let line = json!({"status": "OK", "model": name, "version": version, "triton": addr});
+    output::result(global, &line, format!("loaded {name} version {version} at {addr}"))
 }

@@ -77,13 +77,9 @@ async fn finalize(global: &GlobalArgs, client: &StarClient) -> CliResult {
         failed("cannot finalize the upgrade", &error)
             .hint("no version is lost. Remove the cause, and run the command again")
     })?;
-    if global.json {
-        output::json_line(&json!({"status": "OK", "keys": keys, "converted": converted}))?;
-    } else {
-        let counts = format!("{} of {}", output::count(converted), output::count(keys));
-        output::line(format!("finalized: converted the versions of {counts} keys"))?;
-    }
-    Ok(Exit::Done)
+    let text =
+        format!("finalized: converted the versions of {} of {} keys", output::count(converted), output::count(keys));
+    output::result(global, &json!({"status": "OK", "keys": keys, "converted": converted}), text)
 }
 
 fn failed(what: &str, error: &S3Error) -> CliError {

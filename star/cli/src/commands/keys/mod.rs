@@ -208,5 +208,5 @@ async fn check_first_folder(global: &GlobalArgs, config: &Config) -> Result<(), 
 /// Prints a command's result: `fields` for `--json`, and otherwise `text`.
 fn report(global: &GlobalArgs, mut fields: serde_json::Value, text: &str) -> Result<(), CliError> {
     fields["status"] = "OK".into();
-    Ok(if global.json { output::json_line(&fields) } else { output::line(text) }?)
+    output::result(global, &fields, text).map(drop)
 }

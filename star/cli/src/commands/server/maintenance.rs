@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 use star_control::{
-    ClusterState, Plane, ServerRecord, Standing, View,
+    ClusterState, Plane, ServerRecord, View,
     placement::{PlacementDocument, unix_time},
 };
 use star_core::{
@@ -82,11 +82,9 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     }
     let plane = star::control_plane(config)?;
     let (_, state) = state(&plane).await?;
-    let servers =
-        || state.servers.iter().filter(|server| server.standing != Standing::Removed && server.machine.is_empty());
+    let servers = || state.present().filter(|server| server.machine.is_empty());
     if servers().all(|server| server.name != *name) {
-        let hint = format!("the servers are {}", state.names(servers().map(|server| server.id)));
-        return Err(CliError::usage(format!("there is no server {name:?}")).hint(hint));
+        return Err(CliError::unknown_server(name, &state.names(servers().map(|server| server.id))));
     }
     // No star waits for a witness.
     let no_copy = *no_copy && !state.server_named(name).is_some_and(ServerRecord::is_witness);
@@ -106,13 +104,10 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     if no_copy && cluster_settings::replicas(&plane, &state, config).await?.is_some() {
         wait_until_known(config, &state, name, *duration).await;
     }
-    if global.json {
-        output::json_line(&json!({ "status": "OK", "server": name, "until_ms": until_ms, "no_copy": no_copy }))?;
-    } else if *end {
-        output::line(format!("server {name} is not in maintenance"))?;
-    } else {
-        output::line(format!("server {name} is in maintenance until {}", deadline(*duration)))?;
-    }
+    let what =
+        if *end { "not in maintenance".to_owned() } else { format!("in maintenance until {}", deadline(*duration)) };
+    let line = json!({ "status": "OK", "server": name, "until_ms": until_ms, "no_copy": no_copy });
+    output::result(global, &line, format!("server {name} is {what}"))?;
     if no_copy {
         output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
     } else if !end && !state.supports(Feature::Maintenance) {

@@ -28,7 +28,7 @@ use star_core::{
 use crate::{
     args::GlobalArgs,
     connection,
-    error::{CliError, CliResult, Exit},
+    error::{CliError, CliResult},
     output, settings,
     status::{self, moves::Moves},
 };
@@ -197,12 +197,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
             "witness": server.is_witness(), "maintenance": maintenance,
         }));
     }
-    if global.json {
-        output::json_line(&json!({ "servers": servers }))?;
-    } else {
-        output::line(table.to_string())?;
-    }
-    Ok(Exit::Done)
+    output::result(global, &json!({ "servers": servers }), table.to_string())
 }
 
 /// What a server has to do with the stars, in numbers of stars.
@@ -372,8 +367,7 @@ fn blocks_drain(problem: &Problem) -> bool {
 
 /// Asks all servers for their status, which has the progress of those that replace a drained one.
 async fn cluster_status(config: &Config, state: &ClusterState) -> status::ClusterStatus {
-    let there = state.servers.iter().filter(|one| one.standing != Standing::Removed);
-    let servers: Vec<_> = there.map(|one| (one.name.clone(), one.addr.clone())).collect();
+    let servers: Vec<_> = state.present().map(|one| (one.name.clone(), one.addr.clone())).collect();
     status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await
 }
 
@@ -391,10 +385,7 @@ async fn change(
     loop {
         let (revision, before) = state(plane).await?;
         let names: Vec<&str> = before.servers.iter().map(|server| server.name.as_str()).collect();
-        let Some(id) = before.server_named(name).map(|server| server.id) else {
-            let hint = format!("the servers are {}", names.join(", "));
-            return Err(CliError::usage(format!("there is no server {name:?}")).hint(hint));
-        };
+        let id = before.server_named(name).ok_or_else(|| CliError::unknown_server(name, &names.join(", ")))?.id;
         let Some(after) = next(&before, id)? else { return Ok(id) };
         let unleased = ended_lives(&before, &after, None);
         match plane.compare_and_set(CLUSTER_KEY, revision, after.encode(), &unleased).await {
@@ -423,15 +414,11 @@ async fn find_state(plane: &Plane) -> Result<Option<(Revision, ClusterState)>, C
 }
 
 fn done(global: &GlobalArgs, name: &str, standing: Standing, is_drained: bool) -> CliResult {
-    if global.json {
-        output::json_line(&json!({ "status": "OK", "server": name, "standing": standing }))?;
-    } else {
-        output::line(match standing {
-            Standing::Active => format!("server {name} is active again"),
-            Standing::Draining if is_drained => format!("server {name} is drained"),
-            Standing::Draining => format!("server {name} is draining; `star server list` shows the progress"),
-            Standing::Stopping | Standing::Removed => format!("server {name} is removed"),
-        })?;
-    }
-    Ok(Exit::Done)
+    let text = match standing {
+        Standing::Active => format!("server {name} is active again"),
+        Standing::Draining if is_drained => format!("server {name} is drained"),
+        Standing::Draining => format!("server {name} is draining; `star server list` shows the progress"),
+        Standing::Stopping | Standing::Removed => format!("server {name} is removed"),
+    };
+    output::result(global, &json!({ "status": "OK", "server": name, "standing": standing }), text)
 }

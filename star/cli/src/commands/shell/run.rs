@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use star::{CasOutcome, Options, Page, StarClient, Transport, WriteOptions};
+use star::{Options, Page, StarClient, Transport, WriteOptions};
 use star_core::{
     Clock, Version,
     config::Config,
@@ -13,7 +13,7 @@ use star_core::{
 use super::words;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    commands::{fault, get, set, stat, status as status_command},
+    commands::{del, fault, get, set, stat, status as status_command},
     connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
@@ -131,7 +131,7 @@ impl Session {
                 })?;
                 self.set(key, value, Condition::IfVersion(Version(version))).await
             }
-            ["del", key] => self.delete(key).await,
+            ["del", key] => del::delete(&self.global, self.client(), key, Condition::Always).await,
             ["ls"] => self.list("").await,
             ["ls", prefix] => self.list(prefix).await,
             ["status"] => self.status(true).await,
@@ -189,17 +189,6 @@ impl Session {
         set::report(&self.global, key, outcome)
     }
 
-    async fn delete(&self, key: &str) -> CliResult {
-        match self.client().delete(key, Condition::Always).await? {
-            None => get::missing(&self.global, key),
-            Some(CasOutcome::Written(_)) if !self.json() => {
-                output::line("deleted")?;
-                Ok(Exit::Done)
-            }
-            Some(outcome) => set::report(&self.global, key, outcome),
-        }
-    }
-
     async fn list(&self, prefix: &str) -> CliResult {
         let Page { keys, more } = self.client().list(prefix, None, LIST_KEYS).await?;
         if self.json() {
@@ -247,10 +236,7 @@ impl Session {
     async fn use_server(&mut self, name: &str) -> CliResult {
         let cluster = self.gather().await;
         let Some(server) = cluster.servers.iter().find(|server| server.name == name) else {
-            let names = self.server_names().join(", ");
-            return Err(
-                CliError::usage(format!("there is no server {name:?}")).hint(format!("the servers are {names}"))
-            );
+            return Err(CliError::unknown_server(name, &self.server_names().join(", ")));
         };
         let timeout = self.connect.timeout;
         // Not its mapped store either: who names a server wants to hear that server.
