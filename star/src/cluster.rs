@@ -238,8 +238,8 @@ fn options(
     }
 }
 
-/// a, b, … z, then s26, s27 …
-fn server_name(number: usize) -> String {
+/// Returns the name of a server that a program starts by itself: a, b, … z, then s26, s27 …
+pub fn server_name(number: usize) -> String {
     u8::try_from(number)
         .ok()
         .filter(|number| *number < 26)

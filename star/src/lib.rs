@@ -21,6 +21,8 @@ mod cluster;
 mod damaged_snapshots;
 mod server;
 
+#[doc(hidden)]
+pub use cluster::server_name;
 pub use cluster::{LocalError, StarCluster};
 #[doc(hidden)]
 pub use damaged_snapshots::add_damaged_snapshots;

@@ -123,14 +123,5 @@ impl NetworkError {
 }
 
 fn list(failed: &[(String, NetworkError)]) -> String {
-    let mut text = String::new();
-    for (name, error) in failed {
-        if !text.is_empty() {
-            text.push_str("; ");
-        }
-        text.push_str(name);
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-    }
-    text
+    failed.iter().map(|(name, error)| format!("{name}: {error}")).collect::<Vec<_>>().join("; ")
 }

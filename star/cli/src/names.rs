@@ -5,6 +5,8 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
+#[doc(inline)]
+pub use star::server_name;
 use star_core::cluster::ServerInfo;
 
 use crate::error::CliError;
@@ -13,14 +15,6 @@ use crate::error::CliError;
 /// server's start.
 const FIRST_PORT: u16 = 20_000;
 const PORTS: u16 = 12_000;
-
-/// a, b, … z, then s26, s27 …
-pub fn server_name(number: usize) -> String {
-    u8::try_from(number)
-        .ok()
-        .filter(|number| *number < 26)
-        .map_or_else(|| format!("s{number}"), |number| char::from(b'a' + number).to_string())
-}
 
 /// `count` servers on 127.0.0.1, on ports one after another.
 pub fn from_base_port(count: usize, base_port: u16) -> Result<Vec<ServerInfo>, CliError> {

@@ -21,7 +21,10 @@ use super::{
     Options, State,
     http::{self, Response},
 };
-use crate::status::{self, ClusterStatus};
+use crate::{
+    status::storage::split_name,
+    status::{self, ClusterStatus},
+};
 
 /// The unit of times in `/proc`, which Linux fixes.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -42,12 +45,13 @@ pub(super) async fn respond(state: &State) -> Response {
         if let Some(known) = &*known_buckets {
             buckets::add(&mut out, known);
         }
-        let own = cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split(&line.name).0));
+        let own =
+            cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split_name(&line.name).0));
         for (line, requests) in
             join_all(own.map(async |line| (line, state.request_metrics(line, u64::MAX).await))).await
         {
             let Some(status) = &line.own else { continue };
-            let (name, writer) = split(&line.name);
+            let (name, writer) = split_name(&line.name);
             out.common.truncate(1);
             out.common.push(("server", name.to_owned()));
             if name == line.name {
@@ -70,11 +74,6 @@ pub(super) async fn respond(state: &State) -> Response {
         }
     }
     http::content("text/plain; version=0.0.4; charset=utf-8", out.finish())
-}
-
-/// Splits the name of a write thread into its server and its number.
-fn split(name: &str) -> (&str, &str) {
-    name.split_once('.').unwrap_or((name, "0"))
 }
 
 fn add_process(out: &mut Exposition) {
@@ -153,9 +152,9 @@ fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
     let is_active =
         |name| state.and_then(|state| state.server_named(name)).is_none_or(|it| it.standing == Standing::Active);
     let active = || cluster.servers.iter().filter(|line| is_active(&line.name));
-    let servers: BTreeSet<_> = active().map(|line| split(&line.name).0).collect();
+    let servers: BTreeSet<_> = active().map(|line| split_name(&line.name).0).collect();
     for server in &servers {
-        let is_up = active().filter(|line| split(&line.name).0 == *server).all(|line| line.own.is_some());
+        let is_up = active().filter(|line| split_name(&line.name).0 == *server).all(|line| line.own.is_some());
         out.add_with("star_cluster_server_up", "Whether a server responds.", &[("server", server)], u8::from(is_up));
     }
     let stars = state.map_or_else(|| config.cluster.stars_of_new_cluster(), |state| state.stars.len() as u16);

@@ -154,6 +154,13 @@ pub struct ServerLine {
     pub own: Option<ServerStatus>,
 }
 
+impl ServerLine {
+    /// Returns the line of a server that gave no status.
+    fn new(name: String, addr: String, state: &'static str) -> Self {
+        Self { name, addr, pid: None, state, version: None, is_exposed: false, note: None, error: None, own: None }
+    }
+}
+
 /// One star: its view, with the names of servers.
 #[derive(Clone, Debug, Serialize)]
 pub struct StarLine {
@@ -249,17 +256,9 @@ fn check_address(line: &mut ServerLine, known: &[(String, String)]) {
     };
     let Some(own) = line.own.take_if(is_misdirected) else { return };
     let owner = own.cluster.iter().flat_map(ClusterState::present).find(|record| record.addr == line.addr);
-    *line = ServerLine {
-        name: owner.map(|record| &record.name).or(configured).unwrap_or(&line.addr).clone(),
-        addr: line.addr.clone(),
-        pid: None,
-        state: SILENT,
-        version: None,
-        is_exposed: false,
-        note: Some(format!("its address {} leads to server {}", line.addr, own.name)),
-        error: None,
-        own: None,
-    };
+    let name = owner.map(|record| &record.name).or(configured).unwrap_or(&line.addr).clone();
+    let note = Some(format!("its address {} leads to server {}", line.addr, own.name));
+    *line = ServerLine { note, ..ServerLine::new(name, line.addr.clone(), SILENT) };
 }
 
 fn assess_lines(lines: &[ServerLine]) -> Assessment {
@@ -310,17 +309,8 @@ async fn ask_all(
                     let note = note(&own, &addr, pid);
                     let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback())
                         && !own.security.as_ref().is_some_and(|security| security.is_required);
-                    ServerLine {
-                        name: own.name.clone(),
-                        addr,
-                        pid,
-                        state: state(own.readiness_with(text)),
-                        version: server_version(text),
-                        is_exposed,
-                        note,
-                        error: None,
-                        own: Some(own),
-                    }
+                    let line = ServerLine::new(own.name.clone(), addr, state(own.readiness_with(text)));
+                    ServerLine { pid, version: server_version(text), is_exposed, note, own: Some(own), ..line }
                 }
                 Err(error) => {
                     let has_no_dns = Marker::DnsTimedOut.is_in(&error.to_string());
@@ -340,17 +330,7 @@ async fn ask_all(
                         }
                         _ => (DOWN, None),
                     };
-                    ServerLine {
-                        name,
-                        addr,
-                        pid: None,
-                        state,
-                        version: None,
-                        is_exposed: false,
-                        note,
-                        error,
-                        own: None,
-                    }
+                    ServerLine { note, error, ..ServerLine::new(name, addr, state) }
                 }
             };
             (place, line, json)

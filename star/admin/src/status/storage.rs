@@ -80,9 +80,9 @@ impl Storage {
             own.journals = sharing_journals(&own, &all);
             let placement: PlacementStatus = field(text, PlacementStatus::FIELD).unwrap_or_default();
             replicas = replicas.max(placement.replicas);
-            add_space(machines.entry(machine_of(name)).or_default(), &own, &placement);
+            add_space(machines.entry(split_name(name).0).or_default(), &own, &placement);
             storage.disks_of_threads.insert(name.clone(), own.disks.clone());
-            storage.add_disks(machine_of(name), own.disks);
+            storage.add_disks(split_name(name).0, own.disks);
             storage.key_indexes.insert(name.clone(), own.key_index);
             storage.findings.insert(name.clone(), own.findings);
             if !own.moved.is_empty() {
@@ -101,7 +101,7 @@ impl Storage {
         storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
         for star in &cluster.stars {
             let staying = star.members.iter().filter(|name| !star.leaving.contains(name));
-            for machine in staying.map(|name| machine_of(name)).collect::<BTreeSet<_>>() {
+            for machine in staying.map(|name| split_name(name).0).collect::<BTreeSet<_>>() {
                 machines.entry(machine).or_default().stars += 1;
             }
         }
@@ -156,7 +156,7 @@ impl Storage {
             ProblemKind::Disk => {
                 let name = problem.servers.first()?;
                 let lacks_space = problem.detail == Some(Detail::LowDiskSpace);
-                let action = disk_advice(self.disks.get(machine_of(name))?, lacks_space);
+                let action = disk_advice(self.disks.get(split_name(name).0)?, lacks_space);
                 let archives = self.archive_advice(name).filter(|_| lacks_space);
                 archives
                     .map(|first| format!("{first}. Then: {}", action.as_ref().unwrap_or(&problem.action)))
@@ -265,9 +265,9 @@ fn space_line(name: &str, disks: &[DiskStatus]) -> Option<String> {
     Some(format!("{name}: {bytes} of values lie beside the log; `star disk drain {}` moves them", log.directory))
 }
 
-/// Returns the server of a write thread: `a` for `a.1`.
-fn machine_of(name: &str) -> &str {
-    name.split_once('.').map_or(name, |(machine, _)| machine)
+/// Splits the name of a write thread into its server and its number: `a` and `1` for `a.1`.
+pub(crate) fn split_name(name: &str) -> (&str, &str) {
+    name.split_once('.').unwrap_or((name, "0"))
 }
 
 /// Prefers the report of a server that has noticed the absence.

@@ -4,17 +4,7 @@ use super::*;
 
 #[test]
 fn servers_are_sorted_by_name_with_their_write_threads() {
-    let line = |name: &str| ServerLine {
-        name: name.to_owned(),
-        addr: String::new(),
-        pid: None,
-        state: DOWN,
-        version: None,
-        is_exposed: false,
-        error: None,
-        note: None,
-        own: None,
-    };
+    let line = |name: &str| ServerLine::new(name.to_owned(), String::new(), DOWN);
     let sorted = ["a", "a.2", "a.10", "a-b", "s2", "s2.1", "s10"];
     let servers = sorted.into_iter().rev().map(line).collect();
     let mut cluster = ClusterStatus { servers, stars: Vec::new(), arriving: Vec::new(), plane: None };
@@ -24,17 +14,7 @@ fn servers_are_sorted_by_name_with_their_write_threads() {
 
 #[test]
 fn a_star_that_a_server_does_not_serve_is_found() {
-    let server = |name: &str, state| ServerLine {
-        name: name.to_owned(),
-        addr: String::new(),
-        pid: None,
-        state,
-        version: None,
-        is_exposed: false,
-        error: None,
-        note: None,
-        own: None,
-    };
+    let server = |name: &str, state| ServerLine::new(name.to_owned(), String::new(), state);
     let star = |id, members: &str, learners: &str| StarLine {
         id,
         epoch: 1,

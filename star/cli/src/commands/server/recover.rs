@@ -148,7 +148,8 @@ fn read_control(config: &Config, name: &str) -> Result<(ClusterState, Revision, 
     Ok((ClusterState::decode(&document.value).map_err(CliError::new)?, document.revision, voters))
 }
 
-fn raft_options(config: &Config, name: &str, addr: &str) -> RaftOptions {
+/// Returns the options with which the control directory of a stopped server is read or written.
+pub(crate) fn raft_options(config: &Config, name: &str, addr: &str) -> RaftOptions {
     let directory = config.control_directory().join(&config.cluster.name).join(name);
     let ttl = std::time::Duration::from_millis(config.control.lease_ttl_ms);
     RaftOptions::new(&config.cluster.name, name, vec![Member::new(name, addr)], directory, ttl)

@@ -2,7 +2,7 @@
 //!
 //! A repair never changes the journal, and deletes nothing: what it replaces stays in the directory as `NAME.damaged-N`.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use star_control::{
     ClusterState, Versioned,
@@ -12,11 +12,14 @@ use star_control::{
 };
 use star_core::{Clock, cluster::ServerInfo, config::Config, security::ServerMode};
 use star_objstore::journal::has_recoverable_data;
-use star_raft::{Member, RaftOptions, StartError, recovery};
+use star_raft::{RaftOptions, StartError, recovery};
 use tracing::warn;
 
 use super::{DataDirectory, config::SERVER_NAME, key_folder::KeyDamage};
-use crate::{commands::store::journal::OfflineJournal, error::CliError};
+use crate::{
+    commands::{server::recover::raft_options, store::journal::OfflineJournal},
+    error::CliError,
+};
 
 /// What the operator allows a start to do. Each level includes the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +58,7 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
         return Err(CliError::new(format!("the journal {} is missing", journal.display()))
             .hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects"));
     }
-    let options = raft_options(config);
+    let options = raft_options(config, SERVER_NAME, &config.cluster.servers[0].addr);
     let control = options.directory.display();
     let stored = read_control(&options)?;
     let client_keys = stored.as_ref().ok().and_then(|stored| stored.client_keys.as_ref());
@@ -99,13 +102,6 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
         rebuild_control(&options, data, document, client_keys.is_some() && !loses_client_keys)?;
     }
     key_damage.map_or(Ok(()), |damage| damage.repair(data))
-}
-
-fn raft_options(config: &Config) -> RaftOptions {
-    let directory = config.control_directory().join(&config.cluster.name).join(SERVER_NAME);
-    let members = vec![Member::new(SERVER_NAME, &config.cluster.servers[0].addr)];
-    let ttl = Duration::from_millis(config.control.lease_ttl_ms);
-    RaftOptions::new(&config.cluster.name, SERVER_NAME, members, directory, ttl)
 }
 
 /// Reads the control plane's file. The inner error says why it is damaged.
