@@ -2,16 +2,14 @@
 //!
 //! It is separate from the cluster's document, from which older releases would drop it. Losing it loses no objects.
 
-use bytes::Bytes;
-
-use crate::{CasOutcome, ClusterState, ControlPlane, PlaneError, Revision};
+use crate::{ClusterState, ControlPlane, PlaneError, json_document};
 
 const KEY: &str = "key-index";
 const COMPACTION_KEY: &str = "key-index-compaction";
 
 /// Returns what an operator has set, if any has.
 pub async fn read_choice(plane: &impl ControlPlane) -> Result<Option<bool>, PlaneError> {
-    Ok(plane.get(KEY).await?.and_then(|found| serde_json::from_slice(&found.value).ok()))
+    Ok(json_document::read(plane, KEY).await?.1)
 }
 
 /// Returns whether the index is on in a cluster.
@@ -22,10 +20,8 @@ pub fn is_enabled(choice: Option<bool>, cluster: &ClusterState) -> bool {
 /// Turns the index on or off.
 pub async fn write_choice(plane: &impl ControlPlane, is_enabled: bool) -> Result<(), PlaneError> {
     loop {
-        let revision = plane.get(KEY).await?.map_or(Revision::ABSENT, |found| found.revision);
-        if let CasOutcome::Done(_) =
-            plane.compare_and_set(KEY, revision, Bytes::from(is_enabled.to_string()), &[]).await?
-        {
+        let (revision, _) = json_document::read::<bool>(plane, KEY).await?;
+        if json_document::write(plane, KEY, revision, &is_enabled).await? {
             return Ok(());
         }
     }
@@ -34,8 +30,7 @@ pub async fn write_choice(plane: &impl ControlPlane, is_enabled: bool) -> Result
 /// Returns the number of the last request to compact the indexes; 0 if there was none.
 #[doc(hidden)]
 pub async fn read_compaction_request(plane: &impl ControlPlane) -> Result<u64, PlaneError> {
-    let found = plane.get(COMPACTION_KEY).await?;
-    Ok(found.and_then(|found| serde_json::from_slice(&found.value).ok()).unwrap_or_default())
+    Ok(json_document::read(plane, COMPACTION_KEY).await?.1)
 }
 
 /// Asks all running servers to compact their indexes, and returns the request's number. That is above all earlier ones, and at least
@@ -43,13 +38,9 @@ pub async fn read_compaction_request(plane: &impl ControlPlane) -> Result<u64, P
 #[doc(hidden)]
 pub async fn request_compaction(plane: &impl ControlPlane, number_min: u64) -> Result<u64, PlaneError> {
     loop {
-        let found = plane.get(COMPACTION_KEY).await?;
-        let last = found.as_ref().and_then(|found| serde_json::from_slice::<u64>(&found.value).ok());
-        let number = last.unwrap_or_default().saturating_add(1).max(number_min);
-        let revision = found.map_or(Revision::ABSENT, |found| found.revision);
-        if let CasOutcome::Done(_) =
-            plane.compare_and_set(COMPACTION_KEY, revision, Bytes::from(number.to_string()), &[]).await?
-        {
+        let (revision, last) = json_document::read::<u64>(plane, COMPACTION_KEY).await?;
+        let number = last.saturating_add(1).max(number_min);
+        if json_document::write(plane, COMPACTION_KEY, revision, &number).await? {
             return Ok(number);
         }
     }

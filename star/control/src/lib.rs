@@ -11,6 +11,7 @@ pub mod agent;
 pub mod clock;
 mod compat;
 pub mod embedded;
+mod json_document;
 pub mod key_index;
 pub mod lease;
 pub mod machine;

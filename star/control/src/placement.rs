@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use star_core::time::Time;
 
-use crate::{CasOutcome, ControlPlane, PlaneError, Revision, agent::PlacementPolicy};
+use crate::{ControlPlane, PlaneError, agent::PlacementPolicy, json_document};
 
 const KEY: &str = "placement";
 
@@ -39,9 +39,7 @@ impl PlacementDocument {
     /// Reads the document, and writes it again if `change` changes it. An unreadable one counts as empty.
     pub async fn update(plane: &impl ControlPlane, change: impl Fn(&mut Self)) -> Result<Self, PlaneError> {
         loop {
-            let found = plane.get(KEY).await?;
-            let revision = found.as_ref().map_or(Revision::ABSENT, |found| found.revision);
-            let before: Self = found.and_then(|found| serde_json::from_slice(&found.value).ok()).unwrap_or_default();
+            let (revision, before) = json_document::read::<Self>(plane, KEY).await?;
             let mut after = before.clone();
             change(&mut after);
             if after == before {
@@ -49,8 +47,7 @@ impl PlacementDocument {
             }
             after.maintenance.retain(|_, end| Duration::from_millis(*end) > unix_time());
             after.no_copy.retain(|name| after.maintenance.contains_key(name));
-            let value = serde_json::to_vec(&after).map_err(|error| PlaneError::Refused(error.to_string()))?;
-            if let CasOutcome::Done(_) = plane.compare_and_set(KEY, revision, value.into(), &[]).await? {
+            if json_document::write(plane, KEY, revision, &after).await? {
                 return Ok(after);
             }
         }

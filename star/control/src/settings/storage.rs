@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::{ClusterSettings, Setting, SettingsDocument, Values};
-use crate::{CasOutcome, ClusterState, ControlPlane, PlaneError, Revision};
+use crate::{ClusterState, ControlPlane, PlaneError, Revision, json_document};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -19,15 +19,9 @@ fn key(state: &ClusterState) -> String {
     format!("settings-{}", state.cluster)
 }
 
-/// Reads the document. A missing or unreadable one counts as empty.
-async fn fetch(plane: &impl ControlPlane, state: &ClusterState) -> Result<(Revision, SettingsDocument), PlaneError> {
-    let Some(found) = plane.get(&key(state)).await? else { return Ok((Revision::ABSENT, SettingsDocument::default())) };
-    Ok((found.revision, serde_json::from_slice(&found.value).unwrap_or_default()))
-}
-
 /// Reads the settings of a cluster.
 pub async fn read(plane: &impl ControlPlane, state: &ClusterState) -> Result<SettingsDocument, PlaneError> {
-    Ok(fetch(plane, state).await?.1)
+    Ok(json_document::read(plane, &key(state)).await?.1)
 }
 
 /// Applies `change` by compare-and-set, and returns the document with the result of `change`.
@@ -40,7 +34,7 @@ pub async fn update<T>(
     change: impl Fn(&mut SettingsDocument) -> T,
 ) -> Result<(SettingsDocument, T), PlaneError> {
     loop {
-        let (revision, stored) = fetch(plane, state).await?;
+        let (revision, stored) = json_document::read::<SettingsDocument>(plane, &key(state)).await?;
         let is_stored_current = stored.generation >= known.generation;
         let before = if is_stored_current { &stored } else { known };
         let mut after = before.clone();
@@ -50,8 +44,7 @@ pub async fn update<T>(
         } else if is_stored_current {
             return Ok((after, result));
         }
-        let value = serde_json::to_vec(&after).map_err(|error| PlaneError::Refused(error.to_string()))?;
-        if let CasOutcome::Done(_) = plane.compare_and_set(&key(state), revision, value.into(), &[]).await? {
+        if json_document::write(plane, &key(state), revision, &after).await? {
             return Ok((after, result));
         }
     }

@@ -16,8 +16,9 @@ use tracing::warn;
 
 use self::receiver::{Assigned, Receiver};
 use crate::{
-    CasOutcome, ClusterState, ControlPlane, PlaneError, Revision, Standing,
+    ClusterState, ControlPlane, PlaneError, Revision, Standing,
     clock::PlaneClock,
+    json_document,
     plan::{Spaces, extra_member},
     settings::{ClusterSettings, KnownState},
 };
@@ -38,8 +39,7 @@ pub type SpaceDocument = BTreeMap<String, Space>;
 
 /// Reads the document. An unreadable one counts as empty.
 pub async fn read(plane: &impl ControlPlane) -> Result<(Revision, SpaceDocument), PlaneError> {
-    let Some(found) = plane.get(KEY).await? else { return Ok((Revision::ABSENT, SpaceDocument::new())) };
-    Ok((found.revision, serde_json::from_slice(&found.value).unwrap_or_default()))
+    json_document::read(plane, KEY).await
 }
 
 /// Returns whether a planner might decide differently by `new` than by `old`.
@@ -98,14 +98,11 @@ impl Publisher {
             // A server that this state lacks may have registered since.
             document.retain(|name, _| state.server_named(name).is_none_or(|one| one.standing != Standing::Removed));
             document.insert(self.name.clone(), space.clone());
-            let value = serde_json::to_vec(&document).map_err(|error| PlaneError::Refused(error.to_string()))?;
-            if let CasOutcome::Done(_) = plane.compare_and_set(KEY, revision, value.into(), &[]).await? {
+            if json_document::write(plane, KEY, revision, &document).await? {
                 self.published_at = now;
                 break;
             }
-            let latest = read(plane).await?;
-            revision = latest.0;
-            document = latest.1;
+            (revision, document) = read(plane).await?;
         }
         Ok(document)
     }
