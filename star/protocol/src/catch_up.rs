@@ -11,7 +11,10 @@
 
 mod apply;
 mod cold_keys;
+mod kept;
 mod large_parts;
+mod pace;
+mod recent_changes;
 mod requests;
 mod source;
 pub(crate) mod stall;
@@ -27,13 +30,19 @@ use star_core::{
     time::Time,
 };
 
-pub(crate) use self::{large_parts::LargePartQueue, requests::Transfer, source::Question, write_limit::WriteLimits};
+pub(crate) use self::{
+    large_parts::LargePartQueue,
+    pace::CopyPace,
+    recent_changes::{RecentChanges, Retention},
+    requests::Transfer,
+    source::Question,
+    write_limit::WriteLimits,
+};
 use super::{
     config::{Bug, NodeConfig},
     context::Context,
     disk_space::Skipped,
     message::Message,
-    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };

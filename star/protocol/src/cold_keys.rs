@@ -34,7 +34,7 @@ const FETCHED_AHEAD: usize = 64;
 /// The leader fetches this many of the chunks that a write references. It reads further ones on its own thread.
 const CHUNKS_FETCHED_MAX: usize = 4096;
 
-/// A value of this size fits into any store after a checkpoint.
+/// A value of this size fits into any store after a flush of its key index.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
 
 /// At the leader: the writes that get their stamps once their keys are in memory, each with whether its own key is being read.
@@ -56,19 +56,19 @@ pub(crate) fn has_cold_keys(store: &impl Store, star: StarId) -> bool {
     store.key_index().is_some_and(|index| index.has_cold_keys(star))
 }
 
-/// Returns the response to a write that lacks memory, if a checkpoint will free enough. Clients retry it.
-pub(crate) fn retry_after_checkpoint(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
-    store.key_index()?.will_have_space(value_bytes).then(checkpoint_pending)
+/// Returns the response to a write that lacks memory, if a flush of the key index will free enough. Clients retry it.
+pub(crate) fn retry_after_flush(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
+    store.key_index()?.will_have_space(value_bytes).then(flush_pending)
 }
 
-/// Like [`retry_after_checkpoint`], if any replica may lack the memory. Its store may be much smaller than this one.
-pub(crate) fn retry_after_any_checkpoint(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
+/// Like [`retry_after_flush`], if any replica may lack the memory. Its store may be much smaller than this one.
+pub(crate) fn retry_after_any_flush(store: &impl Store, value_bytes: usize) -> Option<ResponseBody> {
     let is_enabled = || store.storage().is_some_and(|storage| storage.key_index.is_enabled);
-    retry_after_checkpoint(store, value_bytes)
-        .or_else(|| (value_bytes <= SMALL_VALUE_BYTES && is_enabled()).then(checkpoint_pending))
+    retry_after_flush(store, value_bytes)
+        .or_else(|| (value_bytes <= SMALL_VALUE_BYTES && is_enabled()).then(flush_pending))
 }
 
-fn checkpoint_pending() -> ResponseBody {
+fn flush_pending() -> ResponseBody {
     let text = "the write was not applied: the memory of a replica is full until it has written more keys to its index. Try again";
     ResponseBody::error(ErrorCode::Overloaded, text)
 }

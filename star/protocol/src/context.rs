@@ -15,7 +15,7 @@ use star_core::{
 };
 
 use super::{
-    catch_up::LargePartQueue,
+    catch_up::{CopyPace, LargePartQueue},
     config::NodeConfig,
     invariants::Violation,
     journal::Journal,
@@ -23,7 +23,6 @@ use super::{
     message::Message,
     moved::Drops,
     objects::{Arrived, WallClock},
-    pace::CopyPace,
     peer_batch::PeerBatches,
     ring_route::RingState,
     slow::SlowLinks,

@@ -3,11 +3,11 @@
 //! [`StarNode`] is one server: it holds a [`replica::Replica`] for each star, the store, and the lease. The modules
 //! follow the life of a write: `propagate` brings it to every member, `leader` gives it its place and version,
 //! `commit` counts who has it and applies it, `read` answers from what was applied, `takeover` carries all of this over
-//! a change of view, and `repair` heals what a broken link lost. The whole design is in `DESIGN/star.md`.
+//! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
 
 mod acks;
-mod blocked_journal;
 mod catch_up;
+mod chain;
 mod cold_keys;
 mod commit;
 pub mod config;
@@ -17,7 +17,6 @@ mod disk_space;
 mod extension;
 pub mod invariants;
 mod journal;
-mod kept;
 mod leader;
 mod linger;
 mod list;
@@ -26,16 +25,12 @@ pub mod message;
 mod moved;
 mod node;
 mod objects;
-mod pace;
 mod peer_batch;
 mod propagate;
 mod read;
-mod recent_changes;
-mod repair;
 pub mod replica;
-mod reserve;
 mod resume;
-mod ring;
+mod retransmit;
 mod ring_route;
 pub mod salvage;
 mod sessions;

@@ -1,7 +1,7 @@
 //! What the servers of a star say to one another. Every message names its star and epoch; messages of older epochs are
 //! ignored, those of newer ones are kept until this server has the view (see `takeover`).
 //!
-//! All messages may be lost or come twice: each is idempotent, and `repair` says again what may be missing.
+//! All messages may be lost or come twice: each is idempotent, and `retransmit` sends again what may be missing.
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use star_core::{
     store::{Modified, StoredEncoding},
 };
 
-use crate::reserve::USES_RESERVE;
+use crate::space::USES_RESERVE;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -280,20 +280,20 @@ impl WriteHead {
 pub enum PassOn {
     /// To nobody.
     No,
-    /// To the next on the write's first ring, which does the same, until the next would be the origin.
+    /// To the next in the write's first chain, which does the same, until the next would be the origin.
     Chain,
-    /// The same along another of its rings: the first has a slow link in it.
+    /// The same in another of its chains: the first has a slow link in it.
     OtherChain(u8),
     /// To this member alone: the link from the origin to it is slow.
     To(ServerId),
 }
 
 impl PassOn {
-    /// The number of the ring, if it goes along one.
-    pub(crate) fn ring(self) -> Option<u8> {
+    /// The number of the chain, if it goes along one.
+    pub(crate) fn chain(self) -> Option<u8> {
         match self {
             Self::Chain => Some(0),
-            Self::OtherChain(ring) => Some(ring),
+            Self::OtherChain(index) => Some(index),
             Self::No | Self::To(_) => None,
         }
     }

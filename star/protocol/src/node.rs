@@ -32,7 +32,7 @@ use super::{
     objects::Arrived,
     peer_batch::Section,
     replica::Replica,
-    reserve::Allowance,
+    space::Allowance,
     status::PlaneStatus,
 };
 

@@ -31,7 +31,7 @@ use crate::{
     context::Context,
     message::Message,
     replica::{Buffered, Replica},
-    reserve::Allowance,
+    space::Allowance,
 };
 
 /// The leader starts no delete of its own while this many of the star's writes are uncommitted, so that clients' writes come first.

@@ -13,14 +13,13 @@ use star_core::{
 };
 
 use super::{
+    chain::{CHAINS, chain_of, links_of, next_in_chain},
     config::{Bug, Route},
     context::Context,
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
-    reserve::Allowance,
-    ring::{RINGS, links_of, next_on_ring, ring_of},
     sessions::Standing,
-    space::free_memory_advice,
+    space::{Allowance, free_memory_advice},
 };
 
 impl Replica {
@@ -161,22 +160,22 @@ impl Replica {
         }
     }
 
-    /// The first ring of a write of this server that has no slow link in it; if there is none, no ring.
+    /// The first chain of a write of this server that has no slow link in it; if there is none, no chain.
     fn chain_without_slow_links<S: Store, E: Effects<Message>>(
         &self,
         cx: &mut Context<'_, S, E>,
         number: u64,
     ) -> PassOn {
         let (me, slow) = (cx.me(), &cx.shared.slow);
-        let is_free = |ring: &u8| {
-            let order = ring_of(&self.view.members, number, *ring);
+        let is_free = |chain: &u8| {
+            let order = chain_of(&self.view.members, number, *chain);
             links_of(&order, me).all(|(from, to)| !slow.is_slow(from, to))
         };
-        let free = (0..RINGS).find(is_free);
+        let free = (0..CHAINS).find(is_free);
         cx.shared.counters.went_around += u64::from(free != Some(0));
         match free {
             Some(0) => PassOn::Chain,
-            Some(ring) => PassOn::OtherChain(ring),
+            Some(chain) => PassOn::OtherChain(chain),
             None => PassOn::No,
         }
     }
@@ -219,7 +218,7 @@ impl Replica {
         if let PassOn::To(member) = pass_on {
             return self.peers.contains(&member).then_some((member, PassOn::No));
         }
-        let next = next_on_ring(&ring_of(&self.view.members, id.number, pass_on.ring()?), me);
+        let next = next_in_chain(&chain_of(&self.view.members, id.number, pass_on.chain()?), me);
         // At the origin the next is never the origin, for a chain has others in it.
         (next != id.origin).then_some((next, pass_on))
     }
@@ -303,7 +302,7 @@ impl Replica {
                     let whole = if is_whole { bytes } else { &[] };
                     allowance.place_after(refusal, cx.store, (&head.key, encoding, value_bytes), whole)
                 });
-                // Without room the write stays unknown here; `repair` asks for it again.
+                // Without room the write stays unknown here; `retransmit` asks for it again.
                 let Ok(place) = placed else { return self.no_room_for(cx, &head) };
                 Some(place)
             }
@@ -321,7 +320,7 @@ impl Replica {
     }
 
     /// There is no room for another server's write. The leader refuses it; at a member with its stamp, writes without one
-    /// make room for it, and then `repair` asks for it again.
+    /// make room for it, and then `retransmit` asks for it again.
     fn no_room_for<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, head: &WriteHead) {
         cx.shared.counters.no_space += 1;
         if self.installed && self.leads(cx.me()) {
@@ -431,7 +430,7 @@ fn place<S: Store, E: Effects<Message>>(
     };
     match placed.or_else(|refusal| allowance.place_after(refusal, cx.store, (key, encoding, value.len()), value)) {
         Ok(place) => Ok(place),
-        Err(_) if let Some(refusal) = crate::cold_keys::retry_after_checkpoint(cx.store, value.len()) => Err(refusal),
+        Err(_) if let Some(refusal) = crate::cold_keys::retry_after_flush(cx.store, value.len()) => Err(refusal),
         Err(full) => {
             cx.shared.counters.no_space += 1;
             let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };

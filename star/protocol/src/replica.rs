@@ -29,7 +29,7 @@ use super::{
     objects::{Collector, WriteClock},
     peer_batch::Section,
     read::Read,
-    repair::Obstacle,
+    retransmit::Obstacle,
     sessions::Sessions,
     space::Space,
     uncommitted_writes::UncommittedWrites,
@@ -341,7 +341,7 @@ impl Replica {
         self.release_writes(cx);
         self.maintain_space(cx);
         self.answer_while_blocked(cx);
-        self.repair(cx);
+        self.retransmit(cx);
         self.ask_reads_again(cx);
         self.handle_index_damage(cx);
         self.tend_catch_up(cx);

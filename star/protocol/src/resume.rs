@@ -17,11 +17,11 @@ use star_core::{
 };
 
 use super::{
+    catch_up::RecentChanges,
     config::Bug,
     context::Context,
     journal::{Attachment, JournalBug},
     message::{Evicted, Message},
-    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };

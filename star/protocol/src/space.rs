@@ -4,6 +4,9 @@
 //! The leader *promises* a write that fits its share of the space that every store has. For any other write it *asks* the members first,
 //! and they allocate the value before they respond. Ordinary writes must leave each member's `reserve` free.
 
+mod blocked_journal;
+mod reserve;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -19,13 +22,13 @@ use star_core::{
     time::Time,
 };
 
+use self::blocked_journal::{BLOCKED_NUMBER, Blockage};
+pub(crate) use self::reserve::{Allowance, USES_RESERVE};
 use crate::{
-    blocked_journal::{BLOCKED_NUMBER, Blockage},
-    cold_keys::retry_after_any_checkpoint,
+    cold_keys::retry_after_any_flush,
     context::Context,
     message::{Body, Message, Operation, WriteHead, WriteId},
     replica::Replica,
-    reserve::Allowance,
 };
 
 /// The feature level that decodes the messages of this module.
@@ -271,7 +274,7 @@ impl Replica {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )
-        } else if let Some(refusal) = retry_after_any_checkpoint(cx.store, value_bytes as usize) {
+        } else if let Some(refusal) = retry_after_any_flush(cx.store, value_bytes as usize) {
             return refusal;
         } else if self.leader_acks && cx.level_of(leader) < LEVEL {
             "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()

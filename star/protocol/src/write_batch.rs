@@ -30,7 +30,7 @@ use super::{
     context::Context,
     message::{Message, Operation, PassOn, WriteHead, WriteId},
     replica::Replica,
-    reserve::Allowance,
+    space::Allowance,
 };
 
 /// The largest value in a batch. For larger ones the cost of a separate message is negligible.

@@ -9,14 +9,13 @@ use star_core::{
     store::{Modified, Store, Summary},
 };
 
-use super::{PLACEHOLDER_BYTES, times};
+use super::{PLACEHOLDER_BYTES, kept, times};
 use crate::{
+    catch_up::{RecentChanges, Retention},
     config::Bug,
     context::Context,
     journal::{CopiedValues, publish_reference},
-    kept,
     message::{Changed, ChangedObject, Changes, Message, Remembered},
-    recent_changes::{RecentChanges, Retention},
     replica::Replica,
     sessions::Sessions,
 };

@@ -52,7 +52,7 @@ impl Replica {
     ) -> Option<DeferredPart> {
         let Some(index) = cx.store.key_index() else { return Some(part) };
         let availability = match request {
-            // Only checkpoints free the memory of changed keys.
+            // Only flushes of the index free the memory of changed keys.
             _ if index.awaits_checkpoint() => Availability::Pending,
             Since::Objects { after, .. } => self.fetch_own_keys(cx, after.as_deref()),
             Since::Writes { .. } => {

@@ -11,6 +11,7 @@ use star_core::{
 
 use super::{
     cold_keys::{Deferred, DeferredPart},
+    kept,
     large_parts::{Ask, LargePart, allowed_bytes},
     stall::Response,
     write_limit::WriteBudget,
@@ -19,7 +20,6 @@ use crate::{
     config::{Bug, NodeConfig},
     context::Context,
     disk_space::Skipped,
-    kept,
     message::{Body, Changed, Changes, Evicted, Message},
     replica::Replica,
 };

@@ -11,12 +11,11 @@ use star_core::{
     store::{Availability, KeyScan, Modified, Store, StoredEncoding, Summary, ValueFault},
 };
 
-use super::{PLACEHOLDER_BYTES, large_parts::Ask, times, write_limit::RETAINED_PARTS};
+use super::{PLACEHOLDER_BYTES, kept::Offer, large_parts::Ask, times, write_limit::RETAINED_PARTS};
 use crate::{
     cold_keys::{IndexBug, fetch_key, fetch_scan, has_cold_keys},
     config::NodeConfig,
     context::Context,
-    kept::Offer,
     message::{Body, Changed, ChangedObject, Changes, Kept, Message, Remembered},
     objects::ObjectBug,
     replica::Replica,

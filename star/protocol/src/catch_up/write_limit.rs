@@ -18,10 +18,10 @@ use star_core::{
 };
 
 use crate::{
+    catch_up::{RecentChanges, Retention},
     config::NodeConfig,
     context::Context,
     message::{Body, Message, WriteId},
-    recent_changes::{RecentChanges, Retention},
     replica::{Buffered, Replica},
 };
 

@@ -14,7 +14,7 @@ use super::{
     salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
-use crate::{context::Context, message::Message, recent_changes::Retention, replica::Replica};
+use crate::{catch_up::Retention, context::Context, message::Message, replica::Replica};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Mode {

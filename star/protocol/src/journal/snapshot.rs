@@ -14,11 +14,11 @@ use star_core::{
 
 use super::{Change, Journal, JournalBug, Record};
 use crate::{
+    catch_up::RecentChanges,
     config::NodeConfig,
     context::Context,
     message::{Evicted, Message, Remembered},
     node::StarNode,
-    recent_changes::RecentChanges,
     replica::Replica,
     sessions::Sessions,
 };

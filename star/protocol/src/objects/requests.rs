@@ -22,7 +22,7 @@ use crate::{
     message::Message,
     node::StarNode,
     read::{Read, ReadKind},
-    reserve::Allowance,
+    space::Allowance,
 };
 
 /// The most runs of one object or hold: the number of parts that an S3 upload may have.

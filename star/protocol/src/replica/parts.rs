@@ -13,14 +13,13 @@ use star_core::{
 
 use super::Waiter;
 use crate::{
-    catch_up::{Question, Transfer, WriteLimits, stall::JoinProgress},
+    catch_up::{Question, RecentChanges, Transfer, WriteLimits, stall::JoinProgress},
     disk_space::Skipped,
     journal::{Attachment, JournalProgress, Tally},
     log_repair::LogRepair,
     message::Stamp,
     objects::Assembly,
     read::Read,
-    recent_changes::RecentChanges,
     resume::RecordedProgress,
     ring_route::RingLink,
     value_repair::ValueRepairs,

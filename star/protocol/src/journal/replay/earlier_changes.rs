@@ -6,9 +6,9 @@
 use star_core::ids::Seq;
 
 use crate::{
+    catch_up::{RecentChanges, Retention},
     journal::Change,
     message::{Stamp, WriteHead},
-    recent_changes::{RecentChanges, Retention},
     replica::Replica,
 };
 

@@ -13,7 +13,7 @@ use star_core::{
     store::{Store, Summary, ValueFault},
 };
 
-use super::{
+use crate::{
     config::{Bug, NodeConfig},
     message::{Changed, Kept},
 };

@@ -36,11 +36,11 @@ impl Replica {
     }
 
     /// Says again what may have been lost, if nothing has moved for long enough.
-    pub(crate) fn repair<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn retransmit<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.view.is_member(cx.me()) {
             return;
         }
-        self.repair_own(cx);
+        self.retransmit_own(cx);
         let obstacle = self.obstacle();
         let is_idle = self.is_idle() && !self.awaits_holders(cx.config, cx.shared.cluster.as_deref());
         if !self.progress.is_stuck(cx.now, cx.config.repair_after, is_idle, obstacle) {
@@ -63,7 +63,7 @@ impl Replica {
 
     /// Sends this server's own writes again that have been without a stamp for long: others may go on meanwhile, so
     /// that the star as a whole does move.
-    fn repair_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn retransmit_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let (me, leader) = (cx.me(), self.view.leader);
         if !self.installed || leader == me || cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
