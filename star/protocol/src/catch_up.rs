@@ -7,102 +7,268 @@
 //!
 //! A server that still has its state needs no scan, unless the sources have dropped the changes since then.
 //!
-//! This file has the transitions between those states. `DESIGN/catch_up.md` explains why the copy is consistent, and why it ends.
+//! [`Learner`], [`Source`] and [`WriteLimits`] decide. This file passes facts to them, and carries out their decisions.
+//! `DESIGN/catch_up.md` explains why the copy is consistent, and why it ends.
 
 mod apply;
-mod cold_keys;
 mod kept;
 mod large_parts;
+mod learner;
 mod pace;
 mod recent_changes;
-mod requests;
 mod source;
 pub(crate) mod stall;
-mod times;
 mod write_limit;
 
+use std::time::Duration;
+
 use star_core::{
+    compat::Feature,
     ids::{Seq, ServerId},
-    key::Key,
-    protocol::Effects,
+    protocol::{Effects, StalledJoin},
     replication::{catch_up::Since, log::Log},
     store::Store,
-    time::Time,
 };
 
 pub(crate) use self::{
     large_parts::LargePartQueue,
+    learner::{Learner, Part, Reply, is_retry_due, learns_without_space},
     pace::CopyPace,
     recent_changes::{RecentChanges, Retention},
-    requests::Transfer,
-    source::Question,
-    write_limit::WriteLimits,
+    source::{Request, Source},
+    write_limit::{WriteLimits, changes_retained},
+};
+use self::{
+    learner::{Advance, Decision, Step},
+    source::{Answer, Contents},
+    stall::Unmet,
 };
 use super::{
     config::{Bug, NodeConfig},
-    context::Context,
-    disk_space::Skipped,
-    message::Message,
-    replica::Replica,
+    context::{Context, Facts},
+    journal::CopiedValues,
+    message::{Body, Changes, Message, Remembered},
+    replica::{Buffered, Replica},
     sessions::Sessions,
 };
-
-/// The bytes that stand for a value of which no server has a copy: its length and its digest.
-const PLACEHOLDER_BYTES: usize = 12;
 
 impl Replica {
     /// Whether this server has come as far as it must for the next step towards serving.
     pub(crate) fn may_advance(&self, config: &NodeConfig) -> bool {
         let me = config.me;
         if self.view.learners.contains(&me) {
-            return self.copy.catch_up.is_exact() && self.has_synced(config, Seq(0));
+            return self.copy.learner.is_exact() && self.has_synced(config, Seq(0));
         }
         if self.view.leaving.contains(&me) {
             return self.leaving.is_ready();
         }
         // What an earlier run had begun to copy may be newer than the order that this server took over.
-        let is_of_one_seq = !config.is_durable || self.committed >= self.copy.catch_up.goal;
+        let is_of_one_seq = !config.is_durable || self.committed >= self.copy.learner.goal();
         let holds_base = self.installed && self.ready >= self.base && self.has_synced(config, self.base);
         self.view.joining.contains(&me) && holds_base && is_of_one_seq
     }
 
-    fn lacks_objects(&self, me: ServerId) -> bool {
-        self.view.learners.contains(&me) || (self.view.joining.contains(&me) && self.copy.catch_up.is_behind)
+    /// A new view: replies to requests of the one before are not taken any more.
+    pub(crate) fn restart_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+        self.copy.learner.on_view(&cx.facts(self.star, &self.view, self.committed));
+        self.copy.write_limits.on_view(&self.view, cx.now);
+        self.copy.source = Source::default();
     }
 
-    /// A new view: answers to questions of the one before are not taken any more.
-    pub(crate) fn restart_catch_up(&mut self, me: ServerId, now: Time) {
-        let serves = self.serves(me);
-        self.copy.catch_up.restart(serves);
-        self.copy.transfer.on_view(self.view.learners.contains(&me));
-        self.copy.write_limits.on_view(&self.view, now);
-        self.copy.questions.clear();
-        self.copy.offers_nothing &= !serves;
-        self.end_wait_for_space();
+    /// Sends the next request, unless a reply is still to be expected.
+    pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.run_learner(cx, Learner::resume);
+        let learner = &mut self.copy.learner;
+        if !self.moved.delays_catch_up(cx.config)
+            && learner.wants_request(&cx.facts(self.star, &self.view, self.committed))
+            && learner.is_request_due(cx.now, cx.config, self.star, &mut cx.shared.large_parts)
+        {
+            self.run_learner(cx, Learner::request_next);
+        }
+    }
+
+    /// Lets the learner decide, and carries out its decision.
+    pub(crate) fn run_learner<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        decide: impl FnOnce(&mut Learner, &Facts<'_, S>) -> Option<Decision>,
+    ) {
+        if let Some(decision) = decide(&mut self.copy.learner, &cx.facts(self.star, &self.view, self.committed)) {
+            self.carry_out(cx, decision);
+        }
+    }
+
+    fn carry_out<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, decision: Decision) {
+        match decision {
+            Decision::Send(to, request) => self.send(cx, to, request),
+            Decision::Poll => self.tend_catch_up(cx),
+            Decision::Retry(reply) => self.on_changes(cx, *reply),
+            Decision::Restart => {
+                self.forget_order(cx);
+                self.run_learner(cx, Learner::request_at_position);
+            }
+            Decision::RemoveSurplus(keys) => {
+                self.record_copy_start(cx);
+                keys.iter().for_each(|key| cx.store.remove(key, false));
+                self.run_learner(cx, Learner::request_at_position);
+            }
+            Decision::ApplyRemovals(part, skipped_bytes) => {
+                let next = part.changes.next.clone();
+                self.apply_part(cx, *part, &CopiedValues::new());
+                cx.shared.copy_pace.took(cx.now, skipped_bytes, cx.config.copy_bytes_per_second);
+                if !self.copy.learner.continue_pass(next) {
+                    self.forget_order(cx);
+                    self.copy.learner.end_pass();
+                }
+            }
+            Decision::Apply(part, step) => {
+                if part.is_none_or(|part| self.apply_part(cx, *part, &CopiedValues::new())) {
+                    self.take_step(cx, &step);
+                } else {
+                    cx.shared.counters.no_space += 1;
+                    self.copy.learner.on_store_full(&step);
+                }
+            }
+        }
+    }
+
+    /// Handles a part of what this server lacks.
+    pub(crate) fn on_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, reply: Reply) {
+        let facts = cx.facts(self.star, &self.view, self.committed);
+        let Some((request, was_queued)) = self.copy.learner.accept(&facts, &reply) else { return };
+        if was_queued {
+            cx.shared.large_parts.leave(self.star);
+        }
+        // A source that has yet to apply what clients may know from here is asked again.
+        if !self.has_recorded_beyond(reply.committed()) || cx.config.has_bug(Bug::OlderSourceTaken) {
+            self.run_learner(cx, |learner, facts| learner.on_reply(facts, &request, reply));
+        }
+    }
+
+    /// Applies a part to the store, the journal and the request results. Returns false if it does not fit.
+    pub(crate) fn apply_part<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        part: Part,
+        referenced: &CopiedValues,
+    ) -> bool {
+        self.record_copy_start(cx);
+        self.copy.learner.raise_goal(part.changes.committed);
+        if !part.store_objects(cx.store, cx.config, &mut cx.shared.counters, self.star, referenced) {
+            return false;
+        }
+        self.journal_copy(cx, &part);
+        let Changes { next, forgotten, version_floor, objects, mut remembered, evicted, .. } = part.changes;
+        if let (Some(Since::Objects { .. }), Since::Writes { objects_after, .. }) = (part.since, next) {
+            self.sessions = Sessions::default();
+            self.copy.recent = RecentChanges::after(objects_after);
+        }
+        self.copy.recent.push_copied(objects, forgotten, changes_retained(cx.config, &self.view));
+        if cx.config.has_bug(Bug::SessionsLostAtCatchUp) {
+            remembered.retain(|one| matches!(one, Remembered::Text(_)));
+        }
+        self.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);
+        self.version_floor = self.version_floor.max(version_floor);
+        true
+    }
+
+    fn take_step<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, step: &Step) {
+        self.record_source_early(cx, step.committed);
+        let advance = self.copy.learner.advance(cx.now, cx.config, &mut cx.shared.copy_pace, step);
+        if advance == Advance::Complete {
+            self.now_exact(cx, step.committed);
+        }
+        let facts = cx.facts(self.star, &self.view, self.committed);
+        if let Some(last) = self.copy.learner.renew_limit(&facts, &self.copy.recent, step, advance)
+            && cx.supports(self.view.leader, Feature::WriteLimit)
+        {
+            self.send(cx, self.view.leader, Body::WriteLimit { last });
+        }
+        self.run_learner(cx, |learner, facts| learner.request_more(facts, advance));
+    }
+
+    /// Updates the progress of this server's join. Runs on every tick.
+    pub(crate) fn watch_join<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+        let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.ready.min(self.base));
+        let facts = cx.facts(self.star, &self.view, self.committed);
+        self.copy.learner.watch_join(&facts, self.moved.delays_catch_up(cx.config), ready);
+    }
+
+    /// Returns this server's join and its time without progress, if that is long enough to report.
+    pub(crate) fn stalled_join<S>(&self, facts: &Facts<'_, S>) -> Option<(StalledJoin, Duration)> {
+        let learner = &self.copy.learner;
+        let is_member = self.view.is_member(facts.config.me);
+        learner.join().report(facts, || Unmet {
+            lacks_objects: learner.lacks_objects(facts) && !learner.is_exact(),
+            awaits_install: is_member && !self.installed,
+            lacks_writes: is_member && (self.ready < self.base || self.committed < learner.goal()),
+            awaits_own_sync: !self.may_advance(facts.config),
+            awaits_holders: self.awaits_holders(facts.config, facts.shared.cluster.as_deref()),
+        })
+    }
+
+    /// Handles another server's request for a part.
+    pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, request: Request) {
+        if !self.serves(cx.me()) {
+            return; // The asker asks another.
+        }
+        if matches!(request.since, Since::Writes { objects_after, .. } if self.is_behind(cx, objects_after)) {
+            return self.fail_as_behind(cx);
+        }
+        let from = request.from;
+        let contents = Contents {
+            recent: &self.copy.recent,
+            sessions: &self.sessions,
+            version_floor: self.version_floor,
+            repairs: &self.disk.value_repairs,
+        };
+        match self.copy.source.answer(&cx.facts(self.star, &self.view, self.committed), &contents, request) {
+            Some(Answer::Reply(body, values)) => self.send_with_tail(cx, from, body, values),
+            Some(Answer::Repair(keys)) => keys.iter().for_each(|key| drop(self.repair_value(cx, key))),
+            None => {}
+        }
+    }
+
+    /// Handles the requests again that have waited for the disk.
+    pub(crate) fn answer_catch_ups<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.copy.source.take_waiting().into_iter().for_each(|request| self.on_catch_up(cx, request));
+    }
+
+    /// Handles a learner's limit at the leader.
+    pub(crate) fn on_write_limit<S: Store, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        from: ServerId,
+        last: Seq,
+    ) {
+        if self.leads(cx.me()) && self.view.learners.contains(&from) {
+            self.copy.write_limits.set(from, last, cx.now);
+            self.release_writes(cx);
+        }
+    }
+
+    /// Expires old limits, and stamps the waiting writes that the others permit.
+    pub(crate) fn release_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.copy.write_limits.update(cx.now);
+        if !self.copy.write_limits.has_waiting() || !self.installed || !self.leads(cx.me()) {
+            return;
+        }
+        while let Some(id) = self.copy.write_limits.release(self.log.last()) {
+            // The write may have been dropped meanwhile, and a late copy of it may be incomplete.
+            if self.buffer.get(&id).is_some_and(Buffered::is_complete) {
+                self.stamp(cx, id);
+            }
+        }
+        self.advance(cx);
     }
 
     /// A joining member is behind `committed`, up to which the leader knows the order to be committed. What it had begun
     /// of that order comes another way now, object by object, so it must not stand beside it. Nothing is lost with it:
     /// a joining member is nobody's copy.
     pub(crate) fn fall_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, committed: Seq) {
-        if !self.copy.catch_up.is_behind {
-            self.copy.catch_up.is_behind = true;
+        if self.copy.learner.fall_behind(self.committed) {
             self.leave_order(cx, committed);
-            // A client's results are listed at its latest one, which is earlier in the leader's list than in that of a
-            // member that is ahead of it: how far this server has come in the one says nothing of the other.
-            if let Some(Since::Writes { after, .. }) = &mut self.copy.catch_up.since {
-                *after = self.committed.min(*after);
-            }
-            self.ask_for_changes(cx);
-        }
-    }
-
-    /// Moves the position back to `committed`, before writes of the log are applied. Those may overwrite later objects that a part has
-    /// brought, and a catch-up that continued behind that part would never fetch them again.
-    pub(crate) fn rewind_catch_up(&mut self) {
-        if let Some(Since::Writes { after, objects_after }) = &mut self.copy.catch_up.since {
-            *after = self.committed.min(*after);
-            *objects_after = self.committed.min(*objects_after);
+            self.run_learner(cx, Learner::request_at_position);
         }
     }
 
@@ -127,16 +293,14 @@ impl Replica {
             // A member that started again with writes under way may have been asked for a list meanwhile.
             self.release_waiters(cx);
         }
-        if self.copy.catch_up.finish(seq) {
+        if self.copy.learner.finish(seq) {
             self.report(cx);
         }
     }
 
     /// Leaves the order that a joining member had begun to take over: what it lacks up to `seq` has come another way.
     fn drop_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
-        let mut dirty: Vec<Key> = self.dirty.drain().map(|(key, _)| key).collect();
-        dirty.sort_unstable();
-        dirty.iter().for_each(|key| cx.store.mark_clean(key));
+        self.clear_dirty(cx.store);
         while let Some(stamp) = self.log.pop() {
             if self.log.base() <= seq {
                 self.missing.remove(&stamp.write);
@@ -166,8 +330,6 @@ impl Replica {
         self.reset_log(Seq(0));
         self.sessions = Sessions::default();
         self.copy.recent = RecentChanges::default();
-        self.copy.catch_up.reset();
-        self.copy.transfer = Transfer::default();
-        self.disk.skipped = Skipped::Nothing;
+        self.copy.learner.forget_position();
     }
 }

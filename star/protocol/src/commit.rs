@@ -11,6 +11,7 @@ use star_core::{
 };
 
 use super::{
+    catch_up::changes_retained,
     config::{Bug, NodeConfig},
     context::Context,
     invariants::Invariant,
@@ -235,7 +236,7 @@ impl Replica {
             cx.store.note_applying(self.star, seq, key, after);
             let written = (version, head.modified());
             dirty_keys::apply_with_time(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
-            self.copy.recent.push(seq, key, self.changes_retained(cx.config));
+            self.copy.recent.push(seq, key, changes_retained(cx.config, &self.view));
         } else if let Some(place) = write.place {
             cx.store.discard(place);
         }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use star_core::{
-    ClusterState,
+    ClusterState, View,
     admission::refuse_overload,
-    ids::{ServerId, StarId},
+    compat::Feature,
+    ids::{Seq, ServerId, StarId},
     key::Key,
     message::ResponseBody,
     protocol::Effects,
@@ -22,12 +23,14 @@ use super::{
     linger::Linger,
     message::Message,
     moved::Drops,
+    node::StarNode,
     objects::{Arrived, WallClock},
     peer_batch::PeerBatches,
+    repair::RepairPass,
+    replica::Replica,
     ring_route::RingState,
     slow::SlowLinks,
     status::Counters,
-    value_repair::RepairPass,
     write_batch::BatchedWrite,
 };
 
@@ -38,6 +41,30 @@ pub(crate) struct Context<'a, S, E> {
     pub(crate) store: &'a mut S,
     pub(crate) effects: &'a mut E,
     pub(crate) shared: &'a mut Shared,
+}
+
+/// What a part of a replica, such as its catch-up, may read of the replica and its server for one decision.
+pub(crate) struct Facts<'a, S> {
+    pub(crate) now: Time,
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) store: &'a S,
+    pub(crate) shared: &'a Shared,
+    pub(crate) star: StarId,
+    pub(crate) view: &'a View,
+    pub(crate) committed: Seq,
+}
+
+impl<S> Facts<'_, S> {
+    /// Returns whether the view names this server as a learner.
+    pub(crate) fn is_learner(&self) -> bool {
+        self.view.learners.contains(&self.config.me)
+    }
+
+    /// Returns whether this server is on its way into the star.
+    pub(crate) fn is_joining(&self) -> bool {
+        let me = self.config.me;
+        self.is_learner() || (self.view.joining.contains(&me) && !self.view.leaving.contains(&me))
+    }
 }
 
 /// What the replicas of a server have in common.
@@ -93,6 +120,16 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// Returns whether a server is known to have a feature.
+    pub(crate) fn supports(&self, server: ServerId, feature: Feature) -> bool {
+        self.cluster.as_ref().and_then(|cluster| cluster.server(server)).is_some_and(|record| record.supports(feature))
+    }
+
+    /// Returns whether all servers of the cluster are known to have a feature.
+    pub(crate) fn all_support(&self, feature: Feature) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.supports(feature))
+    }
+
     /// Refuses a request whose writes take `wanted_bytes` more, if this server holds too much unfinished already.
     pub(crate) fn refuse_overload(&self, config: &NodeConfig, wanted_bytes: u64) -> Option<ResponseBody> {
         refuse_overload(&config.name, self.own_bytes, wanted_bytes, config.buffer_bytes_max)
@@ -105,9 +142,15 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
         self.config.me
     }
 
-    /// Returns a server's feature level, which says which messages it decodes; 0 if it is unknown.
-    pub(crate) fn level_of(&self, server: ServerId) -> u32 {
-        self.shared.cluster.as_ref().and_then(|cluster| cluster.server(server)).map_or(0, |record| record.level)
+    /// Returns whether a server is known to have a feature.
+    pub(crate) fn supports(&self, server: ServerId, feature: Feature) -> bool {
+        self.shared.supports(server, feature)
+    }
+
+    /// Returns what a part of a replica may read. The replica's fields are separate arguments, so that the part can be borrowed too.
+    #[inline]
+    pub(crate) fn facts<'f>(&'f self, star: StarId, view: &'f View, committed: Seq) -> Facts<'f, S> {
+        Facts { now: self.now, config: self.config, store: self.store, shared: self.shared, star, view, committed }
     }
 
     /// Whether this server may answer reads now.
@@ -134,5 +177,23 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
         let (body, value) = ResponseBody::of_object(entry.object);
         asker.answer(self.effects, &mut self.shared.gathers, &body, value);
         true
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// A replica, and the rest of the server around it.
+    pub(crate) fn parts<'a, E>(&'a mut self, star: usize, effects: &'a mut E) -> (&'a mut Replica, Context<'a, S, E>) {
+        let Self { config, shared, store, replicas, .. } = self;
+        let now = shared.now;
+        let replica = &mut replicas[star];
+        replica.touch(shared);
+        (replica, Context { now, config, store, effects, shared })
+    }
+
+    /// Returns what a part of a replica may read.
+    pub(crate) fn facts<'a>(&'a self, replica: &'a Replica) -> Facts<'a, S> {
+        let Self { config, shared, store, .. } = self;
+        let Replica { star, view, committed, .. } = replica;
+        Facts { now: shared.now, config, store, shared, star: *star, view, committed: *committed }
     }
 }

@@ -1,78 +1,88 @@
-//! The messages between servers that are newer than the released enum [`Body`], which cannot gain variants.
+//! The messages between servers that are newer than the enum [`Body`](crate::Body), which cannot gain variants.
 //!
-//! A new message is a variant at the end of [`Extension`]. Only this file knows its form on the wire: the tail of
-//! [`Body::AskFragments`], which is otherwise empty.
+//! To add a message:
+//!
+//! 1. Add its [`Feature`] in `core/src/compat.rs`.
+//! 2. Add a variant at the end of [`Extension`]. The compiler then asks for its arms in [`Extension::feature`] and in
+//!    [`Replica::on_extension`].
+//! 3. Send it with [`Replica::send_extension`], which sends nothing to a server without the feature.
 
 use serde::{Deserialize, Serialize};
 use star_core::{
-    ids::{Epoch, Seq, ServerId},
+    compat::Feature,
+    ids::{Epoch, ServerId},
     message::{from_postcard, to_postcard},
     protocol::Effects,
     store::Store,
 };
 
 use crate::{
-    context::Context,
-    journal::SnapshotMessage,
-    message::{Body, Message},
-    moved::CopyState,
+    compat::EXTENSION_CARRIER, context::Context, message::Message, moved::CopyState, repair::SnapshotMessage,
     replica::Replica,
 };
 
-/// The lowest feature level that decodes an extension. Older servers would take it for a request for log entries.
-pub(crate) const LEVEL: u32 = 4;
-
-/// The body of every message that carries an extension.
-pub(crate) const CARRIER: Body = Body::AskFragments { after: (Seq(0), Epoch(0)) };
-
 /// A message between servers. Variants are encoded by index, and a server ignores those that it does not know.
+///
+/// Never reorder the variants, or change the fields of one that a release has.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Extension<'a> {
-    #[serde(borrow)]
-    Snapshot(SnapshotMessage<'a>),
+pub(crate) enum Extension {
+    Snapshot(SnapshotMessage),
     /// A former member wants to drop its copy, and asks for the state of the receiver's.
     AskCopy,
     Copy(CopyState),
 }
 
-impl Extension<'_> {
-    /// Returns whether a message carries an extension.
-    pub(crate) fn is_in(message: &Message) -> bool {
-        matches!(message.body, Body::AskFragments { .. }) && !message.tail.is_empty()
+impl Extension {
+    /// Returns the feature that the receiver needs.
+    fn feature(&self) -> Feature {
+        match self {
+            Self::Snapshot(_) => Feature::SnapshotRepair,
+            Self::AskCopy | Self::Copy(_) => Feature::CopyProof,
+        }
     }
 
-    /// Returns the tail of the message that carries this.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut tail = Vec::new();
-        to_postcard(self, &mut tail);
-        tail
+        let mut bytes = Vec::new();
+        to_postcard(self, &mut bytes);
+        bytes
     }
 }
 
 impl Replica {
-    /// Sends an extension to a server that has at least [`LEVEL`].
+    /// Sends an extension, unless the receiver lacks its feature.
     pub(crate) fn send_extension<S: Store, E: Effects<Message>>(
         &self,
         cx: &mut Context<'_, S, E>,
         to: ServerId,
-        extension: &Extension<'_>,
+        extension: &Extension,
     ) {
-        cx.effects.send(to, &Message { tail: extension.encode().into(), ..self.message(CARRIER) });
+        if cx.supports(to, extension.feature()) {
+            self.send_with_tail(cx, to, EXTENSION_CARRIER, extension.encode().into());
+        }
     }
 
-    /// Handles the extension in a message of any epoch, and from any server.
+    /// Handles an encoded extension from any server, which need not be in the view. Each arm returns its reply, if it has one.
     pub(crate) fn on_extension<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
-        carrier: &Message,
+        epoch: Epoch,
+        bytes: &[u8],
     ) {
-        let Ok(extension) = from_postcard(&carrier.tail) else { return };
-        match extension {
-            Extension::Snapshot(message) => self.on_snapshot_message(cx, from, &message),
-            Extension::AskCopy | Extension::Copy(_) if carrier.epoch != self.view.epoch => {}
-            Extension::AskCopy => self.on_ask_copy(cx, from),
-            Extension::Copy(state) => self.moved.record_reply(cx.now, from, state),
+        let Ok(extension) = from_postcard(bytes) else { return };
+        let reply = match extension {
+            Extension::Snapshot(message) => self.on_snapshot_message(cx, from, message).map(Extension::Snapshot),
+            // The arms above count in any epoch, and those below only in this server's.
+            _ if epoch != self.view.epoch => None,
+            Extension::AskCopy => Some(Extension::Copy(self.copy_state(cx))),
+            Extension::Copy(state) => {
+                self.moved.record_reply(cx.now, from, state);
+                None
+            }
+        };
+        // A reply has the feature of its request. The sender has shown that it has that, even if its record here is outdated.
+        if let Some(reply) = reply {
+            self.send_with_tail(cx, from, EXTENSION_CARRIER, reply.encode().into());
         }
     }
 }
@@ -86,7 +96,7 @@ mod tests {
     #[test]
     fn released_extensions_keep_their_encoding() {
         let owner = Incarnation(7);
-        let piece = SnapshotMessage::Piece { owner, offset: 3, is_last: true, bytes: b"ab" };
+        let piece = SnapshotMessage::Piece { owner, offset: 3, is_last: true, bytes: "ab".into() };
         assert_eq!(Extension::Snapshot(piece).encode(), [0, 0, 7, 3, 1, 2, b'a', b'b']);
         assert_eq!(Extension::Snapshot(SnapshotMessage::Received { owner, bytes: 5 }).encode(), [0, 1, 7, 5]);
         assert_eq!(Extension::AskCopy.encode(), [1]);

@@ -139,8 +139,8 @@ impl<S: Store> StarNode<S> {
         if held != counted {
             return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }
-        let assemblies = self.replicas.iter().flat_map(|replica| &replica.reads.assemblies);
-        let (held, counted): (usize, _) = (assemblies.map(|one| one.wanted_bytes).sum(), self.shared.assembling_bytes);
+        let held: usize = self.replicas.iter().map(|replica| replica.reads.disk.assembling_bytes()).sum();
+        let counted = self.shared.assembling_bytes;
         if held != counted {
             return Err(format!("{held} bytes of responses are being assembled, but the counter is {counted}"));
         }

@@ -23,11 +23,12 @@ use star_core::{
 
 pub(crate) use self::{
     attachment::Attachment,
+    damaged_snapshot::DamagedSnapshot,
     position::Tally,
     references::{CopiedValues, publish_reference},
-    salvaged_entries::{SalvagedEntries, SalvagedEntry},
-    snapshot_exchange::{DamagedSnapshots, SnapshotMessage},
-    snapshot_merge::{Correction, Known, MergedSnapshots},
+    salvaged_entries::{Path, SalvagedEntries, SalvagedEntry},
+    snapshot::State,
+    snapshot_merge::{Correction, Known, Latest, MergedSnapshots},
 };
 pub use self::{
     bug::{JournalBug, MergeBug},
@@ -40,9 +41,10 @@ use self::{
     record::{Change, Record, put_ready},
 };
 use super::{
+    catch_up::Part,
     config::NodeConfig,
     context::Context,
-    message::{Changes, Message, Stamp},
+    message::{Message, Stamp},
     node::StarNode,
     replica::{Buffered, Durability, Replica},
 };
@@ -290,19 +292,15 @@ impl Replica {
     }
 
     /// Records a catch-up reply that was applied.
-    pub(crate) fn journal_copy<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        changes: &Changes,
-        values: &[u8],
-    ) {
+    pub(crate) fn journal_copy<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, part: &Part) {
         if cx.shared.journal.is_on {
+            let Part { since, changes, values } = part;
             let mut changes = Cow::Borrowed(changes);
             let is_lost = cx.config.has_bug(JournalBug::CopiesNotInJournal);
             if is_lost {
                 changes.to_mut().objects.clear();
             }
-            let since = self.copy.catch_up.since.clone();
+            let since = since.clone();
             let may_reference = self.disk.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
             match may_reference.then(|| references::log_copied(cx.store, &changes, values)).flatten() {
                 Some((referenced, rest)) => {
@@ -461,8 +459,6 @@ mod references;
 mod replay;
 mod salvaged_entries;
 mod snapshot;
-mod snapshot_exchange;
 mod snapshot_merge;
-mod snapshot_repair;
 #[cfg(test)]
 mod tests;

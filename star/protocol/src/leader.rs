@@ -97,11 +97,7 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         head: &WriteHead,
     ) {
-        let stamp = match self.sessions.judge(head, cx.config.planted_bug()) {
-            Standing::Done(outcome) => Stamp { write: head.id, outcome, repeat: true },
-            Standing::Forgotten => Stamp { write: head.id, outcome: Outcome::Forgotten, repeat: false },
-            Standing::New => Stamp { write: head.id, outcome: Outcome::NoSpace, repeat: false },
-        };
+        let stamp = self.sessions.judge(head, cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);
         self.advance(cx);

@@ -4,23 +4,24 @@
 //! follow the life of a write: `propagate` brings it to every member, `leader` gives it its place and version,
 //! `commit` counts who has it and applies it, `read` answers from what was applied, `takeover` carries all of this over
 //! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
+//!
+//! `catch_up`, `repair`, `moved`, `cold_keys` and `read` each connect the replica to types in their submodules, which own their state
+//! and return decisions. A new message goes into `extension`, and `compat` has the encodings that exist only for older servers.
 
 mod acks;
 mod catch_up;
 mod chain;
 mod cold_keys;
 mod commit;
+mod compat;
 pub mod config;
 mod context;
-mod copies;
-mod disk_space;
 mod extension;
 pub mod invariants;
 mod journal;
 mod leader;
 mod linger;
 mod list;
-mod log_repair;
 pub mod message;
 mod moved;
 mod node;
@@ -28,6 +29,7 @@ mod objects;
 mod peer_batch;
 mod propagate;
 mod read;
+mod repair;
 pub mod replica;
 mod resume;
 mod retransmit;
@@ -40,7 +42,6 @@ mod space;
 mod status;
 mod takeover;
 mod uncommitted_writes;
-mod value_repair;
 mod write_batch;
 
 pub use cold_keys::IndexBug;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use star_core::{
     error::ErrorCode,
+    ids::StarId,
     message::ResponseBody,
     protocol::Effects,
     replication::lists::{List, ListKind},
@@ -11,7 +12,7 @@ use star_core::{
 };
 
 use super::{
-    cold_keys::{IndexBug, fetch_scan},
+    cold_keys::{IndexBug, fetch_scan, index_damaged_since},
     message::Message,
     node::StarNode,
     replica::{Replica, Waiter},
@@ -68,8 +69,8 @@ impl<S: Store> StarNode<S> {
             _ if self.config.has_bug(IndexBug::ListWithoutKeys) => {}
             Availability::Pending => return self.shared.lists.wait_for_disk(list),
             _ => {
-                let is_damaged = |star: &usize| self.replicas[*star].index_damaged_since(&self.store).is_some();
-                let star = list.stars.iter().map(|star| usize::from(star.0)).find(is_damaged).unwrap_or_default();
+                let is_damaged = |star: &&StarId| index_damaged_since(&self.store, **star).is_some();
+                let star = list.stars.iter().find(is_damaged).map_or(0, |star| usize::from(star.0));
                 let (replica, cx) = self.parts(star, effects);
                 let error = replica.index_damage_error(&cx);
                 return effects.reply(list.token, &error, &[]);

@@ -2,6 +2,8 @@
 //! ignored, those of newer ones are kept until this server has the view (see `takeover`).
 //!
 //! All messages may be lost or come twice: each is idempotent, and `retransmit` sends again what may be missing.
+//!
+//! [`Body`] cannot grow. Newer messages are in `extension`, and `compat` gives some variants and fields a second meaning.
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
@@ -12,10 +14,8 @@ use star_core::{
     ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
-    store::{Modified, StoredEncoding},
+    store::StoredEncoding,
 };
-
-use crate::space::USES_RESERVE;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -101,8 +101,7 @@ pub enum Body {
         /// Objects that are still the same are not sent again.
         kept: Vec<Kept>,
     },
-    /// The answer: a part of what the asker lacks. The values follow one another in the message's tail, and then their times
-    /// (see `catch_up::times`).
+    /// The answer: a part of what the asker lacks. The values follow one another in the message's tail.
     Changes {
         /// The asker's number.
         ask: u64,
@@ -136,15 +135,15 @@ pub enum Body {
     /// A peer batch: one section per star in the tail (see `peer_batch`). Only for servers that advertise `knows_letters`. The message's
     /// own star and epoch mean nothing.
     Letter,
-    /// Asks for the receiver's salvaged log entries of a star without members (see `log_repair`). This message and the next three go
-    /// only to servers of level 1, and count in any epoch.
+    /// Asks for the receiver's salvaged log entries of a star without members (see `repair`). This message and the next three go
+    /// only to servers with `Feature::Repair`, and count in any epoch.
     AskFragments {
         /// The seq and epoch of the last write that the asker has got.
         after: (Seq, Epoch),
     },
     /// The answer. The values follow one another in the tail.
     Fragments(SalvagedBatch),
-    /// Asks for a value that is damaged on the sender's disk (see `value_repair`).
+    /// Asks for a value that is damaged on the sender's disk (see `repair`).
     AskValue {
         /// The key.
         key: Key,
@@ -160,18 +159,18 @@ pub enum Body {
         /// False if the sender has no readable copy of that version.
         is_found: bool,
     },
-    /// From a learner to the leader: delay further writes, so that the learner can catch up. Only for servers of level 2.
+    /// From a learner to the leader: delay further writes, so that the learner can catch up. Only for servers with `Feature::WriteLimit`.
     WriteLimit {
         /// The last seq that the leader may assign, until the limit is replaced or expires.
         last: Seq,
     },
-    /// The sender's wall clock (see `objects::wall_clock`). Only for servers of level 3, and it counts in any epoch.
+    /// The sender's wall clock (see `objects::wall_clock`). Only for servers with `Feature::Objects`, and it counts in any epoch.
     WallClock {
         /// Milliseconds since 1970.
         unix_ms: u64,
     },
     /// From the leader: allocate this write's value, before it is stamped (see `space`). This message and the next three go only to
-    /// servers of level 3.
+    /// servers with `Feature::SpaceInquiry`.
     AskSpace(WriteHead),
     /// The response.
     Space {
@@ -182,8 +181,7 @@ pub enum Body {
     },
     /// To the leader: the sender is short of memory, so ask before each write.
     MemoryLow,
-    /// From the leader to an origin: the reason for this write's [`Outcome::NoSpace`] is the disk. Members send it too. With the write number 0,
-    /// it says that the sender cannot write its journal (see `blocked_journal`).
+    /// From the leader to an origin: the reason for this write's [`Outcome::NoSpace`] is the disk. Members send it too.
     DiskFull {
         /// The write.
         write: WriteId,
@@ -236,42 +234,11 @@ pub struct WriteHead {
     /// The value's length; 0 for a delete.
     pub value_bytes: u32,
     /// How many numbers before this write's the origin's oldest unfinished write of this star is: all that are older
-    /// are finished, so a late copy of one is dropped. This word may also hold the write's time, so read it with [`Self::distance`]
-    /// and [`Self::modified`]. Bit 63 marks a write that may use the reserve.
+    /// are finished, so a late copy of one is dropped. This word holds more than that, so read it with [`Self::distance`]
+    /// and [`Self::modified`].
     pub behind: u64,
     /// To whom the receiver passes it on.
     pub pass_on: PassOn,
-}
-
-/// Set in a [`WriteHead::behind`] that has a time above the distance. A server before 0.2.0 takes such a word for a great distance,
-/// which is always safe: it claims that no write is finished.
-const HAS_TIME: u64 = 1 << 62;
-const DISTANCE_BITS: u32 = 62 - Modified::BITS;
-/// Stands for all distances that do not fit beside a time.
-const DISTANCE_MAX: u64 = (1 << DISTANCE_BITS) - 1;
-
-impl WriteHead {
-    /// Returns the value of [`Self::behind`] for a distance and a time.
-    #[inline]
-    pub(crate) fn pack_behind(distance: u64, modified: Modified) -> u64 {
-        if modified == Modified::NONE {
-            return distance.min(HAS_TIME - 1);
-        }
-        HAS_TIME | modified.bits() << DISTANCE_BITS | distance.min(DISTANCE_MAX)
-    }
-
-    /// Returns at least the distance from this write's number to that of its origin's oldest unfinished write.
-    #[inline]
-    pub fn distance(&self) -> u64 {
-        let distance = self.behind & DISTANCE_MAX;
-        if self.behind & HAS_TIME != 0 && distance < DISTANCE_MAX { distance } else { self.behind & !USES_RESERVE }
-    }
-
-    /// Returns the time that the origin gave the write.
-    #[inline]
-    pub fn modified(&self) -> Modified {
-        if self.behind & HAS_TIME == 0 { Modified::NONE } else { Modified::from_bits(self.behind >> DISTANCE_BITS) }
-    }
 }
 
 /// To whom a server passes on what it gets of a write. The first two stand on the wire as the numbers 0 and 1, which is what
@@ -372,7 +339,7 @@ pub struct ChangedObject {
     pub version: Version,
     /// How its bytes came in.
     pub encoding: StoredEncoding,
-    /// How many bytes; 0 if it is kept. A kept object with bytes is damaged at every server: they are its length, digest and trailer.
+    /// How many bytes; 0 if it is kept, unless it is a placeholder for a damaged value (see `compat`).
     pub value_bytes: u32,
     /// The asker holds the same object: its bytes are not sent.
     pub is_kept: bool,
@@ -385,7 +352,7 @@ pub struct Kept {
     pub key_hash: u64,
     /// The object's version.
     pub version: Version,
-    /// See [`star_core::store::Object::digest`]. Between servers of level 4 it also covers the time of a plain value.
+    /// See [`star_core::store::Object::digest`]. It may also cover the time of a plain value (see `compat`).
     pub digest: u64,
 }
 

@@ -24,9 +24,10 @@ use star_core::{
 };
 
 use super::{
+    catch_up::{is_retry_due, learns_without_space},
+    cold_keys::index_damaged_since,
     config::{Bug, NodeConfig},
     context::{Context, Shared},
-    disk_space::is_retry_due,
     journal::{Attachment, JournalBug},
     message::{Body, Message},
     objects::Arrived,
@@ -135,7 +136,7 @@ impl<S: Store> StarNode<S> {
         let cluster = self.shared.cluster.as_deref();
         let is_ready = |one: &Replica| one.may_advance(&self.config) && !one.awaits_holders(&self.config, cluster);
         let may = |one: &&Replica| is_ready(one) || (hasty && one.installed) || (unsynced && holds_base(one));
-        let has_space = |one: &&Replica| !one.learns_without_space(self.config.me, &self.store);
+        let has_space = |one: &&Replica| !learns_without_space(&self.facts(one));
         self.replicas.iter().filter(may).filter(has_space).map(|one| (one.star, one.epoch())).collect()
     }
 
@@ -163,15 +164,6 @@ impl<S: Store> StarNode<S> {
     pub fn offers(&self) -> Vec<Offer> {
         let synced = self.store.synced_journal();
         self.replicas.iter().filter_map(|replica| replica.offer(synced)).collect()
-    }
-
-    /// A replica, and the rest of the server around it.
-    pub(crate) fn parts<'a, E>(&'a mut self, star: usize, effects: &'a mut E) -> (&'a mut Replica, Context<'a, S, E>) {
-        let Self { config, shared, store, replicas, .. } = self;
-        let now = shared.now;
-        let replica = &mut replicas[star];
-        replica.touch(shared);
-        (replica, Context { now, config, store, effects, shared })
     }
 
     fn on_control<E: Effects<Message>>(&mut self, effects: &mut E, control: Control) {
@@ -447,7 +439,7 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
     }
 
     fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
-        let damaged = self.replicas.iter().filter(|replica| replica.index_damaged_since(&self.store).is_some());
+        let damaged = self.replicas.iter().filter(|replica| index_damaged_since(&self.store, replica.star).is_some());
         let memberships = damaged.filter(|replica| replica.view.is_member(self.config.me));
         memberships.map(|replica| (replica.star, replica.view.epoch)).collect()
     }

@@ -24,8 +24,12 @@ use star_core::{
 
 pub use self::bug::ObjectBug;
 pub(crate) use self::{
-    assembly::Assembly, chunks::Collector, clock_wait::Arrived, early_collection::READER_REPORT, expiry::Expiration,
-    wall_clock::WallClock, write_time::WriteClock,
+    assembly::{Assembly, CopyEnd},
+    chunks::Collector,
+    clock_wait::Arrived,
+    expiry::Expiration,
+    wall_clock::WallClock,
+    write_time::WriteClock,
 };
 use crate::{
     context::Context,

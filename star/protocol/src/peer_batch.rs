@@ -42,9 +42,9 @@ pub(crate) const STAMP_BYTES: usize = 20;
 /// Section flags: `ready` is a valid ack; the sender requests immediate acks.
 const FLAG_ACK: u8 = 1;
 const FLAG_URGENT: u8 = 2;
-/// Only servers of level 4 get this flag.
+/// Only servers with `Feature::Ring` get this flag.
 const FLAG_ITEMS: u8 = 4;
-/// The sender has several writes of its own clients in flight. Earlier releases ignore this flag.
+/// The sender has several writes of its own clients in flight. Servers before 0.2.0 ignore this flag.
 const FLAG_CONCURRENT: u8 = 8;
 
 /// The peer batches of the current turn. Stars with the same set of peers share one batch.

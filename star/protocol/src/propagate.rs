@@ -75,7 +75,7 @@ impl Replica {
             operation: write.operation,
             condition: write.condition,
             value_bytes,
-            behind: WriteHead::pack_behind(number - self.oldest_own(cx.me(), number), modified) | allowance.bits(),
+            behind: WriteHead::pack_behind(number - self.oldest_own(cx.me(), number), modified, allowance),
             pass_on: self.way_of(cx, number, value_bytes as usize),
         };
         if self.installed {

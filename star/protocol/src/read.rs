@@ -4,23 +4,28 @@
 //! read that starts after that answer therefore meets the write here, as dirty (and waits for it) or as applied. The
 //! lease makes sure that this server is still one of those members.
 
+mod disk_waits;
+
 use star_core::{
     collections::Set,
     error::ErrorCode,
     ids::{Seq, ServerId, Version},
     key::Key,
-    message::{ReadPart, ResponseBody},
+    message::{ObjectResponse, ReadPart, ResponseBody},
+    object::{ObjectInfo, Trailer},
     protocol::Effects,
     replication::requests::Asker,
     store::{Availability, Store, ValueFault},
 };
 
+pub(crate) use self::disk_waits::DiskWaits;
 use super::{
+    catch_up::Learner,
     cold_keys::{IndexBug, fetch_key},
     config::{Bug, DirtyReads},
     context::Context,
     message::{Body, Message},
-    objects::{Expiration, ObjectBug, READER_REPORT},
+    objects::{Assembly, CopyEnd, Expiration, ObjectBug},
     replica::{Replica, Waiter},
 };
 
@@ -39,6 +44,17 @@ pub(crate) enum ReadKind {
     Get,
     /// The object's description and a part of it, if it has this version.
     Object { part: ReadPart, if_version: Option<Version> },
+}
+
+impl ReadKind {
+    /// Returns the response that precedes an object's bytes from `offset` on.
+    #[inline]
+    pub(crate) fn response(self, info: ObjectInfo, offset: u64) -> ResponseBody {
+        match self {
+            Self::Get => ResponseBody::Value { version: info.version, encoding: info.encoding },
+            Self::Object { .. } => ObjectResponse::Bytes(info, offset).into(),
+        }
+    }
 }
 
 impl Replica {
@@ -78,9 +94,9 @@ impl Replica {
             cx.shared.counters.reads_dirty += 1;
             return self.read_dirty(cx, read);
         }
-        let waiting = self.reads.fetching.len();
+        let waiting = self.reads.disk.read_count();
         self.respond(cx, read);
-        cx.shared.counters.reads_clean += u64::from(self.reads.fetching.len() == waiting);
+        cx.shared.counters.reads_clean += u64::from(self.reads.disk.read_count() == waiting);
     }
 
     /// Returns a read whose key is in memory. Otherwise the read waits for the key index, or is refused.
@@ -89,15 +105,11 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         read: Read,
     ) -> Option<Read> {
-        match fetch_key(cx.store, &read.key, true) {
-            Availability::Ready => return Some(read),
-            Availability::Pending => self.reads.fetching.push(read),
-            _ => {
-                let error = self.index_damage_error(cx);
-                cx.answer(read.asker, &error, &[]);
-            }
-        }
-        None
+        self.reads.disk.with_key(cx.store, read).unwrap_or_else(|asker| {
+            let error = self.index_damage_error(cx);
+            cx.answer(asker, &error, &[]);
+            None
+        })
     }
 
     fn read_dirty<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
@@ -148,20 +160,100 @@ impl Replica {
         }
     }
 
+    /// Responds to a read with the key's committed object, once its bytes are available.
+    pub(crate) fn respond<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+        let Some(read) = self.with_key(cx, read) else { return };
+        let Some(header) = cx.store.header_of(&read.key) else {
+            return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
+        };
+        let info = header.info();
+        let runs = header.trailer.map(Trailer::runs).unwrap_or_default();
+        let (part, if_version) = match read.kind {
+            ReadKind::Get => (ReadPart::Bytes((..).into()), None),
+            ReadKind::Object { part, if_version } => (part, if_version),
+        };
+        if if_version.is_some_and(|wanted| wanted != info.version) {
+            return cx.answer(read.asker, &ResponseBody::Conflict { version: info.version }, &[]);
+        }
+        let range = match part {
+            ReadPart::BytesOrRuns(_) if !runs.is_empty() => {
+                self.record_reader(cx, &read.key);
+                return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
+            }
+            ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),
+            _ => return cx.answer(read.asker, &ObjectResponse::Info(info).into(), &[]),
+        };
+        if !runs.is_empty() {
+            if let Some(assembly) = Assembly::begin(cx, read, (info, runs), range) {
+                self.assemble(cx, assembly);
+            }
+            return;
+        }
+        let Some(bytes) = cx.store.fetch_range(&read.key, range.start as usize..range.end as usize) else {
+            return self.wait_for_disk(cx, read);
+        };
+        let (body, bytes) = if bytes.len() as u64 == range.end - range.start {
+            (read.kind.response(info, range.start), bytes)
+        } else {
+            (ResponseBody::error(ErrorCode::Internal, "the object is shorter than its recorded size"), &[][..])
+        };
+        read.asker.answer(cx.effects, &mut cx.shared.gathers, &body, bytes);
+    }
+
+    /// Continues an assembly, and responds after its last chunk.
+    fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
+        match assembly.copy_chunks(cx.store, self.star, cx.config.stars) {
+            CopyEnd::Done => {}
+            CopyEnd::KeyPending => return self.reads.disk.await_chunk(assembly),
+            CopyEnd::KeyUnreadable => {
+                let error = self.index_damage_error(cx);
+                return assembly.fail(cx, &error);
+            }
+            CopyEnd::ValueMissing(key) => match self.refuse_unreadable(cx, &key) {
+                None => return self.reads.disk.await_chunk(assembly),
+                Some(refusal) if assembly.is_current(cx.store) => return assembly.fail(cx, &refusal),
+                // Other servers may have deleted their copies, so the failed repair says nothing of the key's object.
+                Some(_) => {}
+            },
+        }
+        if let Some(read) = assembly.finish(cx, self.serves(cx.me())) {
+            self.read(cx, read);
+        }
+    }
+
+    /// Continues the reads that wait for a chunk from the disk.
+    pub(crate) fn continue_assemblies<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        self.reads.disk.take_assemblies().into_iter().for_each(|assembly| self.assemble(cx, assembly));
+    }
+
+    /// Refuses all reads and lists that wait, because this server is no longer a member.
+    pub(crate) fn refuse_reads<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+        cx.shared.lists.give_up(self.star);
+        let text = "this server is no longer a member of the key's star; try another server";
+        let refusal = ResponseBody::error(ErrorCode::NotServing, text);
+        let waiters = std::mem::take(&mut self.reads.waiting).into_values().flatten();
+        let waiting = waiters.filter_map(|waiter| if let Waiter::Read(read) = waiter { Some(read) } else { None });
+        let asked = std::mem::take(&mut self.reads.asked).into_values().map(|(read, _)| read);
+        let reads =
+            waiting.chain(asked).chain(self.reads.disk.take_reads()).chain(std::mem::take(&mut self.reads.postponed));
+        reads.for_each(|read| cx.answer(read.asker, &refusal, &[]));
+        self.reads.disk.take_assemblies().into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
+    }
+
     /// Has a read whose bytes are not in memory wait for the disk or for a repair, or refuses it.
-    pub(crate) fn wait_for_disk<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    fn wait_for_disk<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
         if cx.store.value_fault(&read.key).is_some() && self.dirty.contains_key(&read.key) {
             // The unreadable value is about to be replaced.
             self.read_dirty(cx, read);
         } else if let Some(refusal) = self.refuse_unreadable(cx, &read.key) {
             cx.answer(read.asker, &refusal, &[]);
         } else {
-            self.reads.fetching.push(read);
+            self.reads.disk.await_value(read);
         }
     }
 
     /// Starts the repair of a damaged value. Returns the refusal for a value that cannot be had.
-    pub(crate) fn refuse_unreadable<S: Store, E: Effects<Message>>(
+    fn refuse_unreadable<S: Store, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         key: &Key,
@@ -177,18 +269,13 @@ impl Replica {
 
     /// Keys or values have come from the disk: those who wait for them read again, as if they had only asked now.
     pub(crate) fn on_fetched<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keys: &Set<Key>) {
-        let come: Vec<_> = self.reads.fetching.extract_if(.., |read| keys.contains(&read.key)).collect();
-        come.into_iter().for_each(|read| self.read(cx, read));
-        for ((from, read), (epoch, key)) in std::mem::take(&mut self.reads.fetching_remote) {
-            if epoch == self.view.epoch {
-                self.on_read(cx, from, read, &key);
-            }
-        }
+        self.reads.disk.take_fetched(keys).into_iter().for_each(|read| self.read(cx, read));
+        self.reads.disk.take_remote(self.view.epoch).for_each(|((from, read), key)| self.on_read(cx, from, read, &key));
         self.continue_assemblies(cx);
-        self.answer_questions(cx);
+        self.answer_catch_ups(cx);
         self.answer_value_requests(cx, keys);
         self.continue_writes(cx, keys);
-        self.continue_catch_up(cx);
+        self.run_learner(cx, Learner::resume);
         self.continue_collection(cx);
     }
 
@@ -203,19 +290,10 @@ impl Replica {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
         }
-        if read == READER_REPORT {
-            // The empty key stands for a reader of any object.
-            let is_known = key.is_empty() || fetch_key(cx.store, key, false) == Availability::Ready;
-            return self.record_reader(cx, &if is_known { key.clone() } else { Key::new("") });
-        }
-        match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
-            None | Some(Availability::Ready) => {}
-            Some(Availability::Pending) => {
-                self.reads.fetching_remote.insert((from, read), (self.view.epoch, key.clone()));
-                return;
-            }
-            // This server leaves the star, and the asker asks the next leader.
-            Some(_) => return,
+        if cx.store.catalog(self.star).has_deadlines()
+            && !self.reads.disk.has_remote_key(cx.store, (from, read), self.view.epoch, key)
+        {
+            return;
         }
         match self.expire_if_due(cx, key) {
             Expiration::NotDue => {}

@@ -4,6 +4,7 @@ mod parts;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use star_core::{
     View,
     collections::Map,
@@ -19,13 +20,14 @@ use star_core::{
 
 pub(crate) use self::parts::{Copying, Durability, Outgoing, WaitingReads};
 use super::{
-    cold_keys::AwaitingKeys,
+    catch_up::{Reply, Request},
+    cold_keys::KeyWaits,
+    compat::{self, Ask, Signal},
     config::Bug,
     context::{Context, Shared},
-    extension::Extension,
     invariants::Watermarks,
     message::{Body, Message, Stamp, WriteHead, WriteId},
-    moved::Moved,
+    moved::DropProgress,
     objects::{Collector, WriteClock},
     peer_batch::Section,
     read::Read,
@@ -80,12 +82,12 @@ pub struct Replica {
     /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.
     pub(crate) promised_bytes: u64,
     pub(crate) space: Space,
-    pub(crate) awaiting_keys: AwaitingKeys,
+    pub(crate) key_waits: KeyWaits,
     pub(crate) early: EarlyMessages<Message>,
     pub(crate) progress: RetransmitTimer<Obstacle>,
     /// The last seq of the order with which this server installed its view.
     pub(crate) base: Seq,
-    pub(crate) moved: Moved,
+    pub(crate) moved: DropProgress,
     pub(crate) reads: WaitingReads,
     pub(crate) outgoing: Outgoing,
     pub(crate) copy: Copying,
@@ -165,11 +167,11 @@ impl Replica {
             write_clock: WriteClock::default(),
             promised_bytes: 0,
             space: Space::default(),
-            awaiting_keys: AwaitingKeys::default(),
+            key_waits: KeyWaits::default(),
             early: EarlyMessages::default(),
             progress: RetransmitTimer::default(),
             base: Seq(0),
-            moved: Moved::default(),
+            moved: DropProgress::default(),
             reads: WaitingReads::default(),
             outgoing: Outgoing::default(),
             copy: Copying::default(),
@@ -207,6 +209,9 @@ impl Replica {
         from: ServerId,
         message: Message,
     ) {
+        if let Some(extension) = compat::extension_in(&message) {
+            return self.on_extension(cx, from, message.epoch, extension);
+        }
         if matches!(
             message.body,
             Body::AskFragments { .. }
@@ -236,6 +241,13 @@ impl Replica {
         from: ServerId,
         message: Message,
     ) {
+        if let Some(signal) = Signal::decode(&message.body) {
+            return match signal {
+                Signal::JournalBlocked(member) => self.space.blockage.record_notice(cx.now, member),
+                Signal::Reader(key) => self.on_reader(cx, &key),
+                Signal::PartRefused(ask) => self.run_learner(cx, |learner, facts| learner.on_refusal(facts, ask)),
+            };
+        }
         match message.body {
             Body::Write(head) => self.on_write(cx, head, &message.tail),
             Body::Piece { write, offset, pass_on } => self.on_piece(cx, (write, offset), pass_on, &message.tail),
@@ -248,21 +260,20 @@ impl Replica {
             Body::Install { from: base, stamps } => self.on_install(cx, from, base, &stamps),
             Body::AskUnderWay { writes } => self.on_ask_under_way(cx, from, writes),
             Body::Finished { writes } => self.on_finished(cx, &writes),
-            Body::CatchUp { ask, since, kept } => self.on_catch_up(cx, from, ask, since, &kept),
-            Body::Changes { ask, changes } => self.on_changes(cx, ask, changes, &message.tail),
-            Body::TooOld { ask } => self.on_too_old(cx, from, ask),
+            Body::CatchUp { ask, since, kept } => self.on_catch_up(cx, Request { from, ask: Ask(ask), since, kept }),
+            Body::Changes { ask, changes } => self.on_changes(cx, Reply::new(Ask(ask), changes, message.tail)),
+            Body::TooOld { ask } => self.run_learner(cx, |learner, facts| learner.on_too_old(facts, from, Ask(ask))),
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
             Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
             Body::AskSpace(head) => self.on_ask_space(cx, from, head),
             Body::Space { write, is_allocated } => self.on_space(cx, from, write, is_allocated),
             Body::MemoryLow => self.on_memory_low(cx.now),
-            Body::DiskFull { write } => self.on_disk_full(cx.now, write),
+            Body::DiskFull { write } => self.on_disk_full(write),
             Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
-            _ if Extension::is_in(&message) => self.on_extension(cx, from, &message),
             Body::AskFragments { after } => self.on_ask_salvaged(cx, from, after),
-            Body::Fragments(batch) => self.on_salvaged(cx, from, batch, &message.tail),
+            Body::Fragments(batch) => self.on_salvaged(cx, from, batch, message.tail),
             Body::AskValue { key, version } => self.on_ask_value(cx, from, key, version),
             Body::Value { key, version, is_found } => {
                 self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));
@@ -314,12 +325,22 @@ impl Replica {
         cx.effects.send(to, &self.message(body));
     }
 
+    pub(crate) fn send_with_tail<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &mut Context<'_, S, E>,
+        to: ServerId,
+        body: Body,
+        tail: Bytes,
+    ) {
+        cx.effects.send(to, &Message { star: self.star, epoch: self.view.epoch, body, tail });
+    }
+
     pub(crate) fn broadcast<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, body: Body) {
         cx.effects.broadcast(&self.peers, &self.message(body));
     }
 
     pub(crate) fn message(&self, body: Body) -> Message {
-        Message { star: self.star, epoch: self.view.epoch, body, tail: bytes::Bytes::new() }
+        Message { star: self.star, epoch: self.view.epoch, body, tail: Bytes::new() }
     }
 
     /// Whether nothing is unfinished here.
@@ -328,8 +349,7 @@ impl Replica {
             && self.committed == self.log.last()
             && self.reads.waiting.is_empty()
             && self.reads.asked.is_empty()
-            && self.reads.fetching.is_empty()
-            && self.reads.assemblies.is_empty()
+            && self.reads.disk.is_idle()
             && self.reads.postponed.is_empty()
             && (self.installed || !self.view.exists() || self.peers.is_empty())
     }

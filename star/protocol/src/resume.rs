@@ -72,7 +72,7 @@ impl Replica {
             self.forget_tail(cx, |_| true);
         }
         // This server may never have held any of the star.
-        if (self.disk.journaled.taken_over, self.ready, self.copy.catch_up.goal) == (Epoch(0), Seq(0), Seq(0))
+        if (self.disk.journaled.taken_over, self.ready, self.copy.learner.goal()) == (Epoch(0), Seq(0), Seq(0))
             && !is_damaged
         {
             return;
@@ -81,7 +81,7 @@ impl Replica {
         let epoch = self.disk.journaled.taken_over;
         let founded = self.view.founded;
         // The star cannot resume from a copy that was never completed.
-        let whole = self.ready >= self.copy.catch_up.goal;
+        let whole = self.ready >= self.copy.learner.goal();
         let base = self.ready;
         let ready = self.ready;
         let committed = self.ready;
@@ -183,7 +183,7 @@ impl Replica {
             let is_unknown = !record.is_exact() && record.founded == Epoch(0);
             // The journal may still have writes that the offering incarnation had truncated.
             let least = if self.disk.recorded.is_from_journal { self.committed } else { record.committed };
-            let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
+            let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced());
             let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
             let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.disk.recorded.is_from_journal);
             (is_same_history || is_unknown)
@@ -224,7 +224,7 @@ impl Replica {
         }
         let is_of_history = self.disk.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
         if self.disk.recorded.is_from_journal && is_of_history {
-            self.apply_readable_salvaged(cx, self.view.history());
+            self.apply_readable_salvaged(cx);
             record.version_floor = record.version_floor.max(self.version_floor);
         }
         self.reset_log(record.committed);

@@ -6,10 +6,11 @@ use star_core::{
     protocol::Effects,
     replication::retransmit::retransmit_timeout,
     store::Store,
+    time::Time,
 };
 
 use super::{
-    config::Bug,
+    config::{Bug, NodeConfig},
     context::Context,
     message::{Body, Message, WriteId},
     replica::Replica,
@@ -17,6 +18,29 @@ use super::{
 
 /// The most writes asked for, or sent again, at a time.
 const WRITES_AT_A_TIME: usize = 256;
+
+/// The transmissions of one request, whose timeout doubles with each.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backoff {
+    sent_at: Option<Time>,
+    repeats: u32,
+}
+
+impl Backoff {
+    pub(crate) fn has_sent(self) -> bool {
+        self.sent_at.is_some()
+    }
+
+    /// Returns whether the request is new or has timed out, and then counts it as sent. It transfers `value_bytes`.
+    pub(crate) fn try_send(&mut self, now: Time, config: &NodeConfig, value_bytes: u32) -> bool {
+        let timeout = retransmit_timeout(config.repair_after, self.repeats, value_bytes);
+        let is_due = self.sent_at.is_none_or(|at| now.since(at) >= timeout);
+        if is_due {
+            self.repeats += u32::from(self.sent_at.replace(now).is_some());
+        }
+        is_due
+    }
+}
 
 /// As long as this stays the same, nothing moves. What merely comes in on top does not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -13,6 +13,7 @@ use std::mem;
 
 use bytes::BytesMut;
 use star_core::{
+    compat::Feature,
     ids::{Seq, ServerId},
     protocol::{Effects, Load},
     store::Store,
@@ -33,8 +34,6 @@ use super::{
     replica::Replica,
 };
 
-/// The feature level from which a server decodes items.
-const RING_LEVEL: u32 = 4;
 /// The size at which forwarded items are sent before the turn ends.
 const FORWARDED_BYTES_MAX: usize = 64 << 10;
 /// For how many periods a member follows a coordinator that has not repeated its choice.
@@ -143,7 +142,7 @@ impl Replica {
         let me = cx.me();
         let is_possible = self.peers.len() > 1
             && self.outgoing.peers_support_batches
-            && self.peers.iter().all(|peer| cx.level_of(*peer) >= RING_LEVEL);
+            && self.peers.iter().all(|peer| cx.supports(*peer, Feature::Ring));
         let lowest = self.peers.iter().copied().min().unwrap_or(me);
         let next = self.peers.iter().copied().filter(|peer| *peer > me).min().unwrap_or(lowest);
         self.outgoing.ring.successor = is_possible.then_some(next);

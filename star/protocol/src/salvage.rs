@@ -119,11 +119,7 @@ impl Source {
     /// Takes the result of [`StarNode::recover_with_gaps`]. `name` is the server's likely name.
     /// `has_end` is false if the journal may lack its last writes without showing a gap.
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
-        node.each_replica(&mut crate::journal::NoEffects, |replica, cx| {
-            if replica.disk.log_repair.is_none() {
-                replica.begin_log_repair(cx, SalvagedEntries::default());
-            }
-        });
+        node.each_replica(&mut crate::journal::NoEffects, |replica, cx| replica.ensure_log_repair(cx.store));
         Self { name, node, recovered, has_end, unreadable: BTreeSet::new() }
     }
 
@@ -193,7 +189,7 @@ fn is_chunk(key: &Key) -> bool {
 }
 
 fn is_complete(replica: &Replica) -> bool {
-    replica.ready >= replica.copy.catch_up.goal
+    replica.ready >= replica.copy.learner.goal()
 }
 
 impl<'a> Merged<'a> {
@@ -246,7 +242,7 @@ impl<'a> Merged<'a> {
     /// Returns the source whose committed objects of a star are the best start.
     fn best_prefix(&self, history: &View) -> Option<usize> {
         let replicas = self.sources.iter().map(|source| source.replica(history.star)).enumerate();
-        let has_data = |replica: &Replica| replica.committed.max(replica.copy.catch_up.goal) > Seq(0);
+        let has_data = |replica: &Replica| replica.committed.max(replica.copy.learner.goal()) > Seq(0);
         // If a copy lacks keys, an intact one is better, provided that its log has the writes that the other has committed.
         let lacks_keys = |source: &Source| source.unreadable.contains(&history.star);
         let damaged = self.sources.iter().filter(|source| lacks_keys(source));
@@ -291,8 +287,8 @@ impl<'a> Merged<'a> {
         let mut writes = BTreeMap::<(Seq, Epoch), &'a SalvagedEntry>::new();
         for source in sources {
             let Some(repair) = source.replica(star).disk.log_repair.as_deref() else { continue };
-            repair.salvaged.commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
-            for (seq, epoch, entry) in repair.salvaged.after((Seq(0), Epoch(0))) {
+            repair.salvaged().commits().for_each(|(epoch, seq)| commits.commit(epoch, seq));
+            for (seq, epoch, entry) in repair.salvaged().after((Seq(0), Epoch(0))) {
                 if let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) {
                     self.logged.entry((head.key.clone(), version)).or_default().push((&source.node.store, entry));
                 } else if entry.stamp.effect().is_some() {
@@ -367,7 +363,7 @@ impl<'a> Merged<'a> {
     ) -> Seq {
         let stars = self.stars;
         let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).disk.log_repair.as_deref());
-        let snapshots = repairs.flat_map(|repair| repair.snapshots.decode(cluster, history, stars));
+        let snapshots = repairs.flat_map(|repair| repair.snapshots(cluster, history, stars));
         let snapshots: Vec<_> = snapshots.filter(|snapshot| snapshot.may_be_after(prefix, history)).collect();
         if snapshots.is_empty() {
             return Seq(0);

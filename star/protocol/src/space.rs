@@ -13,6 +13,7 @@ use std::{
 };
 
 use star_core::{
+    compat::Feature,
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
@@ -22,17 +23,14 @@ use star_core::{
     time::Time,
 };
 
-use self::blocked_journal::{BLOCKED_NUMBER, Blockage};
-pub(crate) use self::reserve::{Allowance, USES_RESERVE};
+use self::blocked_journal::Blockage;
+pub(crate) use self::reserve::Allowance;
 use crate::{
     cold_keys::retry_after_any_flush,
     context::Context,
     message::{Body, Message, Operation, WriteHead, WriteId},
     replica::Replica,
 };
-
-/// The feature level that decodes the messages of this module.
-pub(crate) const LEVEL: u32 = 3;
 
 /// How often a member repeats [`Body::MemoryLow`], and how long the leader acts on it.
 pub(crate) const WARN_EVERY: Duration = Duration::from_millis(250);
@@ -117,7 +115,7 @@ impl Replica {
         if self.peers.is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
             return Some(true);
         }
-        if self.peers.iter().any(|peer| cx.level_of(*peer) < LEVEL) {
+        if self.peers.iter().any(|peer| !cx.supports(*peer, Feature::SpaceInquiry)) {
             return Some(
                 self.fits_share(cx.shared.promised_bytes + u64::from(head.value_bytes), cx.store.free_bytes()),
             );
@@ -193,7 +191,10 @@ impl Replica {
         let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
         if is_short && cx.now >= self.space.next_warning {
             let leader = self.view.leader;
-            if self.view.is_member(cx.me()) && self.peers.contains(&leader) && cx.level_of(leader) >= LEVEL {
+            if self.view.is_member(cx.me())
+                && self.peers.contains(&leader)
+                && cx.supports(leader, Feature::SpaceInquiry)
+            {
                 self.space.next_warning = cx.now + WARN_EVERY;
                 self.send(cx, leader, Body::MemoryLow);
             }
@@ -247,17 +248,33 @@ impl Replica {
 
     /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
     fn report_full_disk<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
-        if !cx.store.has_disk_room() && self.peers.contains(&write.origin) && cx.level_of(write.origin) >= LEVEL {
+        if !cx.store.has_disk_room()
+            && self.peers.contains(&write.origin)
+            && cx.supports(write.origin, Feature::SpaceInquiry)
+        {
             self.send(cx, write.origin, Body::DiskFull { write });
         }
     }
 
-    pub(crate) fn on_disk_full(&mut self, now: Time, write: WriteId) {
-        if write.number == BLOCKED_NUMBER {
-            self.space.blockage.record_notice(now, write.origin);
-        } else {
-            self.space.disk_refusals.insert(write);
-        }
+    pub(crate) fn on_disk_full(&mut self, write: WriteId) {
+        self.space.disk_refusals.insert(write);
+    }
+
+    /// Answers [`star_core::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
+    pub(crate) fn check_space<S: Store, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+        value_bytes: u32,
+    ) -> ResponseBody {
+        self.refuse_service(cx).unwrap_or_else(|| {
+            if cx.store.can_spare(value_bytes as usize) {
+                return ResponseBody::Done;
+            }
+            let name = &cx.config.name;
+            let text =
+                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
+            ResponseBody::error(ErrorCode::NoSpace, text)
+        })
     }
 
     /// At the origin: returns the response to a write that the leader has refused for lack of space.
@@ -276,7 +293,7 @@ impl Replica {
             )
         } else if let Some(refusal) = retry_after_any_flush(cx.store, value_bytes as usize) {
             return refusal;
-        } else if self.leader_acks && cx.level_of(leader) < LEVEL {
+        } else if self.leader_acks && !cx.supports(leader, Feature::SpaceInquiry) {
             "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()
         } else {
             format!("the memory of a replica of star {star} is full. {}", free_memory_advice(cx.store))

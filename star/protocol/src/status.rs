@@ -79,11 +79,7 @@ impl<S: Store> StarNode<S> {
 
     /// Returns the stalled joins, each with its time without progress.
     pub(crate) fn timed_stalled_joins(&self) -> Vec<(StalledJoin, Duration)> {
-        let cluster = self.shared.cluster.as_deref();
-        self.replicas
-            .iter()
-            .filter_map(|replica| replica.stalled_join(self.shared.now, &self.config, cluster))
-            .collect()
+        self.replicas.iter().filter_map(|replica| replica.stalled_join(&self.facts(replica))).collect()
     }
 
     /// Returns the status of the control plane. Its note also has the protocol's warnings, so that clients of every release show them.
@@ -121,8 +117,8 @@ impl<S: Store> StarNode<S> {
             dirty: replica.dirty.len(),
             sessions: replica.sessions.len(),
             leader: replica.view.leader,
-            objects_scanned: replica.objects_scanned(),
-            writes_behind: replica.writes_behind(),
+            objects_scanned: replica.copy.learner.objects_scanned(),
+            writes_behind: replica.copy.learner.writes_behind(),
         };
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);

@@ -8,10 +8,8 @@
 use star_core::{
     View,
     collections::Set,
-    error::ErrorCode,
     ids::{Epoch, Seq, ServerId},
     key::Key,
-    message::ResponseBody,
     protocol::Effects,
     replication::log::Log,
     store::Store,
@@ -105,7 +103,7 @@ impl Replica {
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
         self.outgoing.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
         self.reset_ring(cx);
-        self.restart_catch_up(me, cx.now);
+        self.restart_catch_up(cx);
         self.update_resumability(me);
         self.restart_drop(cx);
         if cx.config.has_bug(Bug::SessionsLostAtTakeover) {
@@ -245,7 +243,7 @@ impl Replica {
         from: Seq,
         stamps: &[Stamp],
     ) {
-        self.rewind_catch_up();
+        self.copy.learner.rewind(self.committed);
         self.base = Seq(from.0 + stamps.len() as u64);
         // Stamps that this server already knows to be committed are the same in every log.
         let keep = from.max(self.committed);
@@ -309,9 +307,7 @@ impl Replica {
         cx: &mut Context<'_, S, E>,
         is_dropped: impl Fn(&Buffered) -> bool,
     ) {
-        let mut dirty: Vec<Key> = self.dirty.drain().map(|(key, _)| key).collect();
-        dirty.sort_unstable();
-        dirty.iter().for_each(|key| cx.store.mark_clean(key));
+        self.clear_dirty(cx.store);
         self.cut_log_after(cx, self.committed);
         self.log = Log::after(self.committed);
         self.missing.clear();
@@ -319,6 +315,13 @@ impl Replica {
             self.buffer.iter().filter(|(_, write)| is_dropped(write)).map(|(id, _)| id).collect();
         ids.sort_unstable();
         ids.into_iter().for_each(|id| self.drop_write(cx, id));
+    }
+
+    /// Marks all dirty keys clean.
+    pub(crate) fn clear_dirty(&mut self, store: &mut impl Store) {
+        let mut dirty: Vec<Key> = self.dirty.drain().map(|(key, _)| key).collect();
+        dirty.sort_unstable();
+        dirty.iter().for_each(|key| store.mark_clean(key));
     }
 
     /// Drops unstamped writes of other origins that came before this epoch: an origin that lives sends them again, and
@@ -397,12 +400,10 @@ impl Replica {
         let ring = std::mem::take(&mut self.outgoing.ring);
         let disk = Durability { tally, attachment, log_repair, ..Durability::default() };
         let outgoing = Outgoing { ring, ..Outgoing::default() };
-        let mut catch_up = std::mem::take(&mut self.copy.catch_up);
+        let learner = std::mem::take(&mut self.copy.learner);
         *self = Self { view, watermarks, early, outgoing, disk, is_touched, ..Self::new(self.star) };
-        // Within an epoch, only its number tells a reply for the old copy from one for the new.
         if !cx.config.has_bug(IndexBug::RequestNumbersReused) {
-            catch_up.restart(true);
-            self.copy.catch_up = catch_up;
+            self.copy.learner = learner.for_new_copy();
         }
     }
 
@@ -410,20 +411,6 @@ impl Replica {
     pub(crate) fn leave<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.forget_tail(cx, |_| true);
         self.record_truncation();
-        cx.shared.lists.give_up(self.star);
-        let text = "this server is no longer a member of the key's star; try another server";
-        let refusal = ResponseBody::error(ErrorCode::NotServing, text);
-        for waiter in std::mem::take(&mut self.reads.waiting).into_values().flatten() {
-            match waiter {
-                Waiter::Read(read) => cx.answer(read.asker, &refusal, &[]),
-                Waiter::List(_) | Waiter::Remote { .. } => {}
-            }
-        }
-        for (read, _) in std::mem::take(&mut self.reads.asked).into_values() {
-            cx.answer(read.asker, &refusal, &[]);
-        }
-        std::mem::take(&mut self.reads.fetching).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
-        std::mem::take(&mut self.reads.postponed).iter().for_each(|read| cx.answer(read.asker, &refusal, &[]));
-        std::mem::take(&mut self.reads.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
+        self.refuse_reads(cx);
     }
 }

@@ -13,7 +13,7 @@
 //!                                       `-- of the write --'`-- of the request; `client born` is 0 if it has no id  --'
 //! ```
 //!
-//! The operation [`TIME`] is followed by only a time (8 bytes), which applies to all further writes. Only servers of level 4 get it.
+//! The operation [`TIME`] is followed by only a time (8 bytes), which applies to all further writes. Only servers with `Feature::Times` get it.
 
 use std::ops::Range;
 
@@ -198,7 +198,7 @@ fn decode(origin: ServerId, batch: &[u8], mut at: usize, time: &mut Modified) ->
         operation,
         condition: Condition::Always,
         value_bytes: u16_at(3).into(),
-        behind: WriteHead::pack_behind(u32_at(13).into(), *time),
+        behind: WriteHead::pack_behind(u32_at(13).into(), *time, Allowance::Ordinary),
         pass_on: PassOn::No,
     };
     Some((head, value))
@@ -229,7 +229,10 @@ mod tests {
 
     #[test]
     fn batched_writes_round_trip() {
-        let at_time = |ms, head| WriteHead { behind: WriteHead::pack_behind(7, Modified::from_bits(ms)), ..head };
+        let at_time = |ms, head| WriteHead {
+            behind: WriteHead::pack_behind(7, Modified::from_bits(ms), Allowance::Ordinary),
+            ..head
+        };
         let writes = [
             (head(1 << 60, Operation::Set(StoredEncoding::Raw), counted(5), 5), &b"value"[..]),
             (head(2, Operation::Set(StoredEncoding::Json), RequestId::Unnamed, 0), b""),
@@ -265,7 +268,7 @@ mod tests {
     fn a_time_never_shortens_the_distance_for_any_release() {
         for modified in [Modified::NONE, Modified::from_bits(1), Modified::MAX] {
             for distance in [0, 1, (1 << 20) - 2, (1 << 20) - 1, 1 << 20, 1 << 61] {
-                let behind = WriteHead::pack_behind(distance, modified);
+                let behind = WriteHead::pack_behind(distance, modified, Allowance::Ordinary);
                 let head = WriteHead { behind, ..head(1, Operation::Delete, RequestId::Unnamed, 0) };
                 assert_eq!(head.modified(), modified);
                 assert!(head.behind >= distance && head.distance() >= distance);
@@ -283,7 +286,7 @@ mod tests {
             (WriteHead { condition: Condition::IfAbsent, ..fits.clone() }, 1),
             (WriteHead { pass_on: PassOn::Chain, ..fits.clone() }, 1),
             (WriteHead { behind: 1 << 32, ..fits.clone() }, 1),
-            (WriteHead { behind: Allowance::Reserve.bits(), ..fits.clone() }, 1),
+            (WriteHead { behind: WriteHead::pack_behind(0, Modified::NONE, Allowance::Reserve), ..fits.clone() }, 1),
             (head(1, set, text, 1), 1),
             (head(1, set, counted(1 << 32), 1), 1),
             (head(1, set, counted(0), 4097), 4097),

@@ -9,13 +9,15 @@ use star_core::{
     collections::{Map, Set},
     ids::{StarId, Version},
     key::Key,
-    object::TIMES_LEVEL,
+    replication::catch_up::Since,
     store::{Store, Summary, ValueFault},
 };
 
 use crate::{
+    compat::kept_summary,
     config::{Bug, NodeConfig},
-    message::{Changed, Kept},
+    context::Facts,
+    message::{Changed, Changes, Kept},
 };
 
 /// How many parts' worth of bytes are offered at a time: to make digests is faster than to send.
@@ -27,20 +29,20 @@ pub(crate) struct Offer {
     /// How many of them are not found to be the same; 0, too, if nothing was offered.
     left: usize,
     compares: bool,
-    /// The asker's feature level.
-    level: u32,
+    /// Whether the asker stores times.
+    has_times: bool,
 }
 
 impl Offer {
-    pub(crate) fn new(kept: &[Kept], config: &NodeConfig, level: u32) -> Self {
+    pub(crate) fn new(kept: &[Kept], config: &NodeConfig, has_times: bool) -> Self {
         let compares = !config.has_bug(Bug::KeptUncompared);
-        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares, level }
+        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares, has_times }
     }
 
     /// Whether the asker holds a key's object.
     pub(crate) fn has(&mut self, key: &Key, store: &impl Store) -> bool {
         let Some(kept) = self.kept.get(&key.hash()) else { return false };
-        let here = summary(store, key, self.level);
+        let here = kept_summary(store, key, self.has_times);
         let is_same =
             here.is_some_and(|here| !self.compares || (kept.version == here.version && kept.digest == here.digest));
         self.left -= usize::from(is_same && self.left > 0);
@@ -60,23 +62,9 @@ impl Offer {
     }
 }
 
-/// Returns an object's summary. Its digest also covers its time, if the other server's feature level has times.
-fn summary(store: &impl Store, key: &Key, level: u32) -> Option<Summary> {
-    let mut summary = store.summary(key)?;
-    if level >= TIMES_LEVEL {
-        summary.digest ^= store.header_of(key)?.modified.bits();
-    }
-    Some(summary)
-}
-
-/// What a server holds of a star after a key, as much as it offers at a time to a source of this feature level.
-pub(crate) fn offer(
-    store: &impl Store,
-    config: &NodeConfig,
-    star: StarId,
-    after: Option<&str>,
-    level: u32,
-) -> Vec<Kept> {
+/// What a server holds of a star after a key, as much as it offers at a time. `has_times`: whether the source stores times.
+pub(crate) fn offer(facts: &Facts<'_, impl Store>, after: Option<&str>, has_times: bool) -> Vec<Kept> {
+    let Facts { store, config, star, .. } = *facts;
     let (mut kept, mut bytes) = (Vec::new(), 0);
     store.list(star, "", after, &mut |key| {
         if kept.len() >= config.part_entries || bytes >= config.part_bytes.saturating_mul(PARTS_OFFERED) {
@@ -84,7 +72,9 @@ pub(crate) fn offer(
         }
         let key = Key::new(key);
         let is_readable = store.value_fault(&key) != Some(ValueFault::Damaged);
-        if let Some(Summary { version, value_bytes, digest }) = summary(store, &key, level).filter(|_| is_readable) {
+        if let Some(Summary { version, value_bytes, digest }) =
+            kept_summary(store, &key, has_times).filter(|_| is_readable)
+        {
             bytes += value_bytes;
             kept.push(Kept { key_hash: key.hash(), version, digest });
         }
@@ -96,7 +86,7 @@ pub(crate) fn offer(
 /// Whether what a source says to be kept is here. It always is, but for two keys of the same hash.
 pub(crate) fn are_here(store: &impl Store, config: &NodeConfig, objects: &[Changed]) -> bool {
     let is_here = |one: &Changed| {
-        one.object.as_ref().filter(|object| object.is_kept && object.value_bytes == 0).is_none_or(|object| {
+        one.object.as_ref().filter(|object| object.is_unchanged()).is_none_or(|object| {
             let version = store.look_up(&one.key).0;
             version == Some(object.version) || config.has_bug(Bug::KeptUncompared)
         })
@@ -104,19 +94,24 @@ pub(crate) fn are_here(store: &impl Store, config: &NodeConfig, objects: &[Chang
     objects.iter().all(is_here)
 }
 
-/// Removes what a server holds in a range of keys and its source does not; `range`: after the first, up to the second.
+/// Returns the last key that a part of the scan covers; `None` if it covers all further ones.
+pub(crate) fn range_end(part: &Changes) -> Option<&str> {
+    if let Since::Objects { after: end, .. } = &part.next { end.as_deref() } else { None }
+}
+
+/// Removes what a server holds in the range of a part, which begins behind `after`, and its source does not.
 pub(crate) fn remove_others(
     store: &mut impl Store,
     config: &NodeConfig,
     star: StarId,
-    range: (Option<&str>, Option<&str>),
-    objects: &[Changed],
+    after: Option<&str>,
+    part: &Changes,
 ) {
     if config.has_bug(Bug::KeptThoughDeleted) {
         return;
     }
-    let (after, end) = range;
-    let named: Set<&str> = objects.iter().map(|one| one.key.as_str()).collect();
+    let end = range_end(part);
+    let named: Set<&str> = part.objects.iter().map(|one| one.key.as_str()).collect();
     let mut others: Vec<CompactString> = Vec::new();
     store.list(star, "", after, &mut |key| {
         let is_in_range = end.is_none_or(|end| key <= end);

@@ -16,42 +16,9 @@ const ALLOWED_BYTES_MAX: u64 = 5 << 20;
 /// A star that has not polled for this long has stopped its catch-up, and loses its place.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-const NUMBER_BITS: u32 = 40;
-const REFUSAL_BIT: u64 = 1 << 63;
-
-/// The field `ask` of a request and its reply. A source of release 0.1.2 takes all of it for a number, and returns it unchanged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ask {
-    pub(crate) number: u64,
-    /// In a request, the longest value that the part may have; 0 for any. In a refusal, the length of the value. Rounded up to KiB.
-    pub(crate) value_bytes: u32,
-    pub(crate) is_refusal: bool,
-}
-
-impl Ask {
-    pub(crate) fn decode(ask: u64) -> Self {
-        let value_bytes = u32::try_from(((ask & !REFUSAL_BIT) >> NUMBER_BITS) << 10).unwrap_or(u32::MAX);
-        Self { number: ask % (1 << NUMBER_BITS), value_bytes, is_refusal: ask & REFUSAL_BIT != 0 }
-    }
-
-    pub(crate) fn encode(self) -> u64 {
-        let kibibytes = u64::from(self.value_bytes.div_ceil(1 << 10));
-        self.number | kibibytes << NUMBER_BITS | if self.is_refusal { REFUSAL_BIT } else { 0 }
-    }
-}
-
 /// Returns the longest value that all stars may request at the same time.
 pub(super) fn allowed_bytes(config: &NodeConfig) -> u32 {
     (config.catch_up_bytes_max / u64::from(config.stars)).clamp(ALLOWED_BYTES_MIN, ALLOWED_BYTES_MAX) as u32
-}
-
-/// A part that a source has refused.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LargePart {
-    pub(super) value_bytes: u32,
-    /// When it was last requested with that length, and how often.
-    pub(super) requested_at: Option<Time>,
-    pub(super) requests: u32,
 }
 
 /// The stars of one server that need a large part.
@@ -90,14 +57,6 @@ impl LargePartQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_request_of_an_older_learner_allows_any_length() {
-        assert_eq!(Ask::decode(77), Ask { number: 77, value_bytes: 0, is_refusal: false });
-        let refusal = Ask { number: 77, value_bytes: 2 << 30, is_refusal: true };
-        assert_eq!(Ask::decode(refusal.encode()), refusal);
-        assert_eq!(Ask::decode(Ask { value_bytes: 1025, ..refusal }.encode()).value_bytes, 2048);
-    }
 
     #[test]
     fn stars_take_turns_within_the_share_and_an_absent_one_loses_its_place() {

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use star_core::{ids::Seq, key::Key};
 
+use crate::message::Changed;
+
 /// The number of pages over which the retained changes are spread. Changes are dropped one page at a time.
 const PAGES: usize = 64;
 
@@ -90,6 +92,15 @@ impl RecentChanges {
         }
     }
 
+    /// Appends the changes in a catch-up part, whose source knows none up to `forgotten`.
+    pub(super) fn push_copied(&mut self, objects: Vec<Changed>, forgotten: Seq, retention: Retention) {
+        let mut changed: Vec<(Seq, Key)> = objects.into_iter().map(|one| (one.seq, one.key)).collect();
+        changed.retain(|(seq, _)| *seq > Seq(0));
+        changed.sort_unstable();
+        changed.into_iter().for_each(|(seq, key)| self.push(seq, &key, retention));
+        self.forget_up_to(forgotten);
+    }
+
     #[cold]
     fn start_next_page(&mut self, retention: Retention) {
         self.full_count += self.open.seqs.len();
@@ -121,7 +132,7 @@ impl RecentChanges {
     }
 
     /// Records that changes up to `seq` may be missing.
-    pub(crate) fn forget_up_to(&mut self, seq: Seq) {
+    fn forget_up_to(&mut self, seq: Seq) {
         self.forgotten = self.forgotten.max(seq);
     }
 

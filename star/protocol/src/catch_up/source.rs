@@ -1,39 +1,62 @@
 //! Answers catch-up requests: builds one part of a star (shard) for a learner or a joining member.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use star_core::{
     collections::{Map, Set},
-    ids::{Seq, ServerId},
+    compat::Feature,
+    ids::{Seq, ServerId, Version},
     key::Key,
-    object::{OBJECTS_LEVEL, TIMES_LEVEL, Trailer},
-    protocol::Effects,
     replication::catch_up::Since,
-    store::{Availability, KeyScan, Modified, Store, StoredEncoding, Summary, ValueFault},
+    store::{Availability, KeyScan, Store, StoredEncoding, ValueFault},
 };
 
-use super::{PLACEHOLDER_BYTES, kept::Offer, large_parts::Ask, times, write_limit::RETAINED_PARTS};
+use super::{RecentChanges, kept::Offer, write_limit::RETAINED_PARTS};
 use crate::{
     cold_keys::{IndexBug, fetch_key, fetch_scan, has_cold_keys},
+    compat::{self, Ask, Signal},
     config::NodeConfig,
-    context::Context,
-    message::{Body, Changed, ChangedObject, Changes, Kept, Message, Remembered},
+    context::Facts,
+    message::{Body, Changed, ChangedObject, Changes, Kept, Remembered},
     objects::ObjectBug,
-    replica::Replica,
+    repair::ValueRepairs,
+    sessions::Sessions,
 };
 
 /// What a key that is being read from disk counts towards a part. That bounds the reads of one part.
 const PENDING_KEY_BYTES: usize = 1024;
 
-/// A question for objects that waits for keys or values from the disk.
-#[derive(Debug)]
-pub(crate) struct Question {
-    from: ServerId,
-    ask: u64,
-    since: Since,
-    kept: Vec<Kept>,
+/// The answering side of a star's catch-ups.
+#[derive(Debug, Default)]
+pub(crate) struct Source {
+    /// The requests that wait for keys or values from the disk, one of each server.
+    waiting: Vec<Request>,
 }
 
-/// The part of an answer that is put together.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) from: ServerId,
+    pub(crate) ask: Ask,
+    pub(crate) since: Since,
+    pub(crate) kept: Vec<Kept>,
+}
+
+/// What a part is built from, besides the store.
+pub(super) struct Contents<'a> {
+    pub(super) recent: &'a RecentChanges,
+    pub(super) sessions: &'a Sessions,
+    pub(super) version_floor: Version,
+    pub(super) repairs: &'a ValueRepairs,
+}
+
+/// What the replica must do about a request.
+pub(super) enum Answer {
+    /// Send this reply and its tail.
+    Reply(Body, Bytes),
+    /// Repair these values, for which the request waits.
+    Repair(Vec<Key>),
+}
+
+/// A part that is being built.
 #[derive(Default)]
 struct Part {
     objects: Vec<Changed>,
@@ -97,15 +120,15 @@ impl Part {
         let missing_bytes = store.missing_bytes(key, false);
         let is_damaged = missing_bytes > 0 && store.value_fault(key) == Some(ValueFault::Damaged);
         let object = if is_damaged && self.unrepaired.contains(key) {
-            self.add_placeholder(store, key)
+            ChangedObject::put_placeholder(store, key, &mut self.values)
         } else if missing_bytes > 0 {
             self.missing_bytes += missing_bytes;
             self.damaged.extend(is_damaged.then(|| key.clone()));
             None
         } else {
             store.get(key).object.map(|object| {
-                // The times follow the last value, and must not move a long one.
-                self.values.reserve(object.value.len() + (self.objects.len() + 1) * Modified::BYTES);
+                // Appending the times must not move a long value.
+                self.values.reserve(object.value.len() + compat::times_bytes(self.objects.len() + 1));
                 self.values.extend_from_slice(object.value);
                 let value_bytes = object.value.len() as u32;
                 ChangedObject { version: object.version, encoding: object.encoding, value_bytes, is_kept: false }
@@ -115,123 +138,29 @@ impl Part {
         self.objects.push(Changed { seq, key: key.clone(), object });
     }
 
-    fn add_placeholder(&mut self, store: &impl Store, key: &Key) -> Option<ChangedObject> {
-        let Summary { version, value_bytes, digest } = store.summary(key)?;
-        let header = store.header_of(key)?;
-        let trailer = header.trailer.map_or(&[][..], Trailer::as_bytes);
-        self.values.put_u32_le(value_bytes as u32);
-        self.values.put_u64_le(digest);
-        self.values.extend_from_slice(trailer);
-        let value_bytes = (PLACEHOLDER_BYTES + trailer.len()) as u32;
-        Some(ChangedObject { version, encoding: header.encoding, value_bytes, is_kept: true })
-    }
-}
-
-impl Replica {
-    pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(
+    /// Adds the next keys of a scan, except those that are `deferred`. Returns the position after them.
+    fn add_scanned(
         &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        ask: u64,
-        since: Since,
-        kept: &[Kept],
-    ) {
-        if !self.serves(cx.me()) {
-            return; // The asker asks another.
-        }
-        if matches!(since, Since::Writes { objects_after, .. } if self.is_behind(cx, objects_after)) {
-            return self.fail_as_behind(cx);
-        }
-        let level = cx.level_of(from);
-        if level < OBJECTS_LEVEL && !cx.store.catalog(self.star).is_empty() {
-            return; // It would serve chunks as objects, and could not decode the rest.
-        }
-        let unrepaired = if level >= 1 { self.disk.value_repairs.failed() } else { Set::default() };
-        let mut part = Part { unrepaired, allowed_bytes: Ask::decode(ask).value_bytes as usize, ..Part::default() };
-        self.copy.questions.retain(|question| question.from != from);
-        let question = Question { from, ask, since: since.clone(), kept: kept.to_vec() };
-        let next = match since {
-            Since::Objects { begun, after } => {
-                match fetch_scan(cx.store, || {
-                    KeyScan::of_star(self.star, "", after.as_deref(), cx.config.part_entries + 1)
-                }) {
-                    Availability::Ready => {}
-                    _ if cx.config.has_bug(IndexBug::PartWithoutKeys) => {}
-                    Availability::Pending => return self.copy.questions.push(question),
-                    _ => return, // The asker asks another.
-                }
-                // Older learners fetch no changes before the scan ends, so the set would only grow.
-                let deferred = begun.filter(|_| level >= 2).map(|begun| self.changed_keys(cx.config, begun));
-                let offer = Offer::new(kept, cx.config, level);
-                let deferred = deferred.unwrap_or_default();
-                self.part_of_objects(cx, begun, after.as_deref(), offer, &deferred, &mut part)
-            }
-            // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
-            Since::Writes { after, objects_after }
-                if objects_after >= self.copy.recent.forgotten().min(self.committed) =>
-            {
-                self.part_of_writes(cx, after, objects_after, &mut part)
-            }
-            // Which objects were changed since then is forgotten here.
-            Since::Writes { .. } => return self.send(cx, from, Body::TooOld { ask }),
-        };
-        if part.is_unreadable {
-            return;
-        }
-        if let Some(value_bytes) = part.refused_bytes {
-            let ask = Ask { value_bytes: value_bytes as u32, is_refusal: true, ..Ask::decode(ask) }.encode();
-            return self.send(cx, from, Body::TooOld { ask });
-        }
-        if part.missing_bytes > 0 {
-            part.damaged.iter().for_each(|key| drop(self.repair_value(cx, key)));
-            return self.copy.questions.push(question);
-        }
-        let Part { objects, remembered, mut values, .. } = part;
-        if level >= TIMES_LEVEL && !cx.config.has_bug(ObjectBug::TimesNotCopied) {
-            times::append(cx.store, &objects, &mut values);
-        }
-        let forgotten = self.copy.recent.forgotten();
-        let evicted = self.sessions.evicted();
-        let committed = self.committed;
-        let version_floor = self.version_floor;
-        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
-        let body = Body::Changes { ask, changes };
-        cx.effects.send(from, &Message { tail: Bytes::from(values), ..self.message(body) });
-    }
-
-    /// Returns keys that changed after `begun`. The asker gets them with the changes, so the scan may omit any of them. If it sent them, a
-    /// scan with a rate limit would never overtake a client that appends keys.
-    fn changed_keys(&self, config: &NodeConfig, begun: Seq) -> Set<Key> {
-        self.copy
-            .recent
-            .after_seq(begun)
-            .take(config.part_entries.saturating_mul(RETAINED_PARTS))
-            .map(|(_, key)| key)
-            .collect()
-    }
-
-    fn part_of_objects<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
+        facts: &Facts<'_, impl Store>,
         begun: Option<Seq>,
         after: Option<&str>,
         mut offer: Offer,
         deferred: &Set<Key>,
-        part: &mut Part,
     ) -> Since {
+        let Facts { store, config, star, committed, .. } = *facts;
         // Parts can come from members that have applied less than the first one: what is missing since then comes later.
-        let begun = begun.map_or(self.committed, |begun| begun.min(self.committed));
+        let begun = begun.map_or(committed, |begun| begun.min(committed));
         let mut last = None;
         let mut is_all = true;
         // Only so many cold keys were fetched. Deferred keys add nothing to the part.
-        let mut keys_left = if has_cold_keys(cx.store, self.star) { cx.config.part_entries } else { usize::MAX };
-        cx.store.list(self.star, "", after, &mut |key| {
+        let mut keys_left = if has_cold_keys(store, star) { config.part_entries } else { usize::MAX };
+        store.list(star, "", after, &mut |key| {
             // The asker has more to offer, perhaps, when all that it offered is kept.
-            if part.is_full(cx.config) || offer.is_used_up() || keys_left == 0 {
+            if self.is_full(config) || offer.is_used_up() || keys_left == 0 {
                 is_all = false;
                 return false;
             }
-            part.add_unless_kept(cx.store, &Key::new(key), &mut offer, deferred);
+            self.add_unless_kept(store, &Key::new(key), &mut offer, deferred);
             last = Some(key.into());
             keys_left -= 1;
             true
@@ -243,39 +172,109 @@ impl Replica {
         Since::Writes { after: Seq(0), objects_after: begun }
     }
 
-    fn part_of_writes<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
+    /// Adds the next changes and request results. Returns the position after them.
+    fn add_changes(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        contents: &Contents<'_>,
         after: Seq,
         objects_after: Seq,
-        part: &mut Part,
     ) -> Since {
-        let mut changed = self.copy.recent.after_seq(after.max(objects_after)).peekable();
+        let Facts { store, config, committed, .. } = *facts;
+        let mut changed = contents.recent.after_seq(after.max(objects_after)).peekable();
         // The part is full before it reaches the last of that many results.
-        let texts_max = cx.config.part_entries.saturating_add(1);
-        let mut results = self.sessions.changes(after, self.committed, texts_max).into_iter().peekable();
+        let texts_max = config.part_entries.saturating_add(1);
+        let mut results = contents.sessions.changes(after, committed, texts_max).into_iter().peekable();
         let mut last = after;
         loop {
             let next = changed.peek().map(|(seq, _)| *seq).into_iter().chain(results.peek().map(|(seq, _)| *seq)).min();
-            let Some(next) = next.filter(|seq| *seq <= self.committed) else { break };
-            if part.is_full(cx.config) {
+            let Some(next) = next.filter(|seq| *seq <= committed) else { break };
+            if self.is_full(config) {
                 return Since::Writes { after: last, objects_after };
             }
             while let Some((seq, key)) = changed.next_if(|(seq, _)| *seq == next) {
-                part.add_object(cx.store, seq, &key);
+                self.add_object(store, seq, &key);
             }
             while let Some((_, change)) = results.next_if(|(seq, _)| *seq == next) {
-                part.remembered.push(change.to_remembered());
+                self.remembered.push(change.to_remembered());
             }
             last = next;
         }
-        Since::Writes { after: self.committed.max(after), objects_after }
+        Since::Writes { after: committed.max(after), objects_after }
+    }
+}
+
+impl Source {
+    /// Builds the part for a request. Returns `None` if the request waits for the disk, or the asker must ask another member.
+    pub(super) fn answer(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        contents: &Contents<'_>,
+        request: Request,
+    ) -> Option<Answer> {
+        let Facts { store, config, star, committed, .. } = *facts;
+        let Request { from, ask, .. } = request;
+        let supports = |feature| facts.shared.supports(from, feature);
+        if !supports(Feature::Objects) && !store.catalog(star).is_empty() {
+            return None; // It would serve chunks as objects, and could not decode the rest.
+        }
+        let unrepaired = if supports(Feature::Repair) { contents.repairs.failed() } else { Set::default() };
+        let mut part = Part { unrepaired, allowed_bytes: ask.value_bytes() as usize, ..Part::default() };
+        self.waiting.retain(|request| request.from != from);
+        let forgotten = contents.recent.forgotten();
+        let next = match request.since {
+            Since::Objects { begun, ref after } => {
+                match fetch_scan(store, || KeyScan::of_star(star, "", after.as_deref(), config.part_entries + 1)) {
+                    Availability::Ready => {}
+                    _ if config.has_bug(IndexBug::PartWithoutKeys) => {}
+                    Availability::Pending => {
+                        self.waiting.push(request);
+                        return None;
+                    }
+                    _ => return None,
+                }
+                // Older learners fetch no changes before the scan ends, so the set would only grow.
+                let followed = begun.filter(|_| supports(Feature::WriteLimit));
+                let deferred = followed.map(|begun| changed_keys(config, contents.recent, begun)).unwrap_or_default();
+                let offer = Offer::new(&request.kept, config, supports(Feature::Times));
+                part.add_scanned(facts, begun, after.as_deref(), offer, &deferred)
+            }
+            // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
+            Since::Writes { after, objects_after } if objects_after >= forgotten.min(committed) => {
+                part.add_changes(facts, contents, after, objects_after)
+            }
+            // Which objects were changed since then is forgotten here.
+            Since::Writes { .. } => return Some(Answer::Reply(Body::TooOld { ask: ask.0 }, Bytes::new())),
+        };
+        if part.is_unreadable {
+            return None;
+        }
+        if let Some(value_bytes) = part.refused_bytes {
+            let refusal = Signal::PartRefused(Ask::new(ask.number(), value_bytes as u32));
+            return Some(Answer::Reply(refusal.encode(), Bytes::new()));
+        }
+        if part.missing_bytes > 0 {
+            self.waiting.push(request);
+            return Some(Answer::Repair(part.damaged));
+        }
+        let Part { objects, remembered, mut values, .. } = part;
+        if supports(Feature::Times) && !config.has_bug(ObjectBug::TimesNotCopied) {
+            compat::append_times(store, &objects, &mut values);
+        }
+        let evicted = contents.sessions.evicted();
+        let version_floor = contents.version_floor;
+        let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
+        Some(Answer::Reply(Body::Changes { ask: ask.0, changes }, values.into()))
     }
 
-    /// Values have come from the disk that questions may wait for.
-    pub(crate) fn answer_questions<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        for Question { from, ask, since, kept } in std::mem::take(&mut self.copy.questions) {
-            self.on_catch_up(cx, from, ask, since, &kept);
-        }
+    /// Removes and returns the requests that wait for the disk.
+    pub(super) fn take_waiting(&mut self) -> Vec<Request> {
+        std::mem::take(&mut self.waiting)
     }
+}
+
+/// Returns keys that changed after `begun`. The asker gets them with the changes, so the scan may omit any of them. If it sent them, a
+/// scan with a rate limit would never overtake a client that appends keys.
+fn changed_keys(config: &NodeConfig, recent: &RecentChanges, begun: Seq) -> Set<Key> {
+    recent.after_seq(begun).take(config.part_entries.saturating_mul(RETAINED_PARTS)).map(|(_, key)| key).collect()
 }

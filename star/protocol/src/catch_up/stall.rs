@@ -5,14 +5,12 @@
 use std::time::Duration;
 
 use star_core::{
-    ClusterState,
     ids::{Epoch, Seq, ServerId},
-    protocol::{Effects, StalledJoin},
-    store::Store,
+    protocol::StalledJoin,
     time::Time,
 };
 
-use crate::{config::NodeConfig, context::Context, message::Message, replica::Replica};
+use crate::context::Facts;
 
 /// A join is reported after this fraction of its timeout.
 const REPORTS_PER_TIMEOUT: u32 = 3;
@@ -46,7 +44,7 @@ pub(super) enum Response {
 pub(crate) struct JoinProgress {
     /// The number of parts that have advanced the catch-up.
     parts: u64,
-    pub(super) response: Response,
+    response: Response,
     stage: Stage,
     /// When `stage` last changed; `None` without a join.
     progress_at: Option<Time>,
@@ -56,11 +54,19 @@ pub(crate) struct JoinProgress {
     restart_in: Option<Epoch>,
     restarted_at: Time,
     restarts: u32,
-    /// Whether it has ever been reported. The leader is then a source too.
-    pub(crate) has_stalled: bool,
+    has_stalled: bool,
 }
 
 impl JoinProgress {
+    /// Returns whether the join has ever been reported. The leader is then a source too.
+    pub(crate) fn has_stalled(&self) -> bool {
+        self.has_stalled
+    }
+
+    pub(super) fn record(&mut self, response: Response) {
+        self.response = response;
+    }
+
     /// Records a part that has advanced the catch-up.
     pub(super) fn count_part(&mut self) {
         self.parts += 1;
@@ -70,6 +76,24 @@ impl JoinProgress {
     /// Returns the time without progress, if that is long enough to report.
     fn stalled_for(&self, now: Time, timeout: Duration) -> Option<Duration> {
         self.progress_at.map(|at| now.since(at)).filter(|stalled| *stalled >= timeout / REPORTS_PER_TIMEOUT)
+    }
+
+    /// Restarts the time without progress, because the join waits on purpose.
+    pub(super) fn pause(&mut self) {
+        self.progress_at = None;
+    }
+
+    /// Forgets a join that has succeeded, or that no view has named for the timeout.
+    pub(super) fn expire(&mut self, now: Time, has_succeeded: bool, timeout: Duration) {
+        if has_succeeded || now.since(self.in_view_at) >= timeout {
+            *self = Self::default();
+        }
+    }
+
+    /// Records how far the join has come. Runs on every tick.
+    pub(super) fn watch<S>(&mut self, facts: &Facts<'_, S>, is_exact: bool, ready: Option<Seq>) {
+        let stage = Stage { parts: self.parts, is_exact, ready };
+        self.update(facts.now, stage, facts.view.epoch, facts.config.join_timeout);
     }
 
     fn update(&mut self, now: Time, stage: Stage, epoch: Epoch, timeout: Duration) {
@@ -88,55 +112,27 @@ impl JoinProgress {
         let is_due = now.since(progress_at.max(self.restarted_at)) >= timeout;
         self.restart_in = is_due.then_some(epoch);
     }
-}
 
-impl Replica {
-    pub(crate) fn is_joining(&self, me: ServerId) -> bool {
-        self.view.learners.contains(&me) || (self.view.joining.contains(&me) && !self.view.leaving.contains(&me))
-    }
-
-    /// Updates the progress of this server's join. Runs on every tick.
-    pub(crate) fn watch_join<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
-        let me = cx.me();
-        let timeout = cx.config.join_timeout;
-        if !self.is_joining(me) {
-            if self.serves(me) || cx.now.since(self.copy.join.in_view_at) >= timeout {
-                self.copy.join = JoinProgress::default();
-            }
-            return;
-        }
-        // The rate limit, the queue and a drop wait on purpose, and a full disk has its own report.
-        let is_waiting = self.is_ahead_of_pace(cx) || self.copy.transfer.is_queued() || self.awaits_drop(cx.config);
-        if is_waiting || self.learns_without_space(me, cx.store) {
-            self.copy.join.progress_at = None;
-        }
-        let ready = (self.view.is_member(me) && self.installed).then(|| self.ready.min(self.base));
-        let stage = Stage { parts: self.copy.join.parts, is_exact: self.copy.catch_up.is_exact(), ready };
-        self.copy.join.update(cx.now, stage, self.view.epoch, timeout);
-    }
-
-    /// Returns this server's join and its time without progress, if that is long enough to report.
-    pub(crate) fn stalled_join(
+    /// Returns the join and its time without progress, if that is long enough to report.
+    pub(super) fn report<S>(
         &self,
-        now: Time,
-        config: &NodeConfig,
-        cluster: Option<&ClusterState>,
+        facts: &Facts<'_, S>,
+        unmet: impl FnOnce() -> Unmet,
     ) -> Option<(StalledJoin, Duration)> {
-        let stalled_for =
-            self.copy.join.stalled_for(now, config.join_timeout).filter(|_| self.is_joining(config.me))?;
-        let restart = self.copy.join.restart_in.filter(|epoch| *epoch == self.view.epoch);
-        Some((StalledJoin::new(self.star, self.stall_cause(config, cluster), restart), stalled_for))
+        let stalled_for = self.stalled_for(facts.now, facts.config.join_timeout).filter(|_| facts.is_joining())?;
+        let restart = self.restart_in.filter(|epoch| *epoch == facts.view.epoch);
+        Some((StalledJoin::new(facts.star, self.cause(facts, &unmet()), restart), stalled_for))
     }
 
-    fn stall_cause(&self, config: &NodeConfig, cluster: Option<&ClusterState>) -> String {
-        let me = config.me;
+    fn cause<S>(&self, facts: &Facts<'_, S>, unmet: &Unmet) -> String {
+        let cluster = facts.shared.cluster.as_deref();
         let name =
             |id: ServerId| cluster.and_then(|it| it.server(id)).map_or_else(|| id.to_string(), |it| it.name.clone());
-        let leader = name(self.view.leader);
-        if self.lacks_objects(me) && !self.copy.catch_up.is_exact() {
-            let sources: Vec<String> = self.view.serving().map(name).collect();
+        let leader = name(facts.view.leader);
+        if unmet.lacks_objects {
+            let sources: Vec<String> = facts.view.serving().map(name).collect();
             let sources = sources.join(", ");
-            return match self.copy.join.response {
+            return match self.response {
                 Response::TooLarge => "its store is full: give the server more memory or a larger [store] \
                                        capacity_bytes, or delete objects"
                     .to_owned(),
@@ -148,18 +144,27 @@ impl Replica {
                 }
             };
         }
-        if self.view.is_member(me) && !self.installed {
+        if unmet.awaits_install {
             format!("the leader {leader} has not completed the view change: check its log, and the network to it")
-        } else if self.view.is_member(me) && (self.ready < self.base || self.committed < self.copy.catch_up.goal) {
+        } else if unmet.lacks_writes {
             format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
-        } else if !self.may_advance(config) {
+        } else if unmet.awaits_own_sync {
             "its journal is not synced: check its disk".to_owned()
-        } else if self.awaits_holders(config, cluster) {
+        } else if unmet.awaits_holders {
             "another member has not synced its journal: check the disks of the other servers".to_owned()
         } else {
             "the control plane has not recorded its next step: check the voters, or Redis".to_owned()
         }
     }
+}
+
+/// The conditions of a join's next step that do not hold.
+pub(super) struct Unmet {
+    pub(super) lacks_objects: bool,
+    pub(super) awaits_install: bool,
+    pub(super) lacks_writes: bool,
+    pub(super) awaits_own_sync: bool,
+    pub(super) awaits_holders: bool,
 }
 
 /// Describes stalled joins in one sentence, with the cause of the oldest.

@@ -12,17 +12,13 @@ use star_core::{
     View,
     collections::Set,
     ids::{Seq, ServerId},
-    protocol::Effects,
-    store::Store,
     time::Time,
 };
 
 use crate::{
     catch_up::{RecentChanges, Retention},
     config::NodeConfig,
-    context::Context,
-    message::{Body, Message, WriteId},
-    replica::{Buffered, Replica},
+    message::WriteId,
 };
 
 /// The least number of recent changes that members retain while a server joins, in full parts.
@@ -30,6 +26,16 @@ pub(super) const RETAINED_PARTS: usize = 64;
 
 /// The least memory that those changes may take, whatever the member's budget.
 const RETAINED_BYTES: usize = 4 << 20;
+
+/// Returns how many recent changes to retain in a view.
+#[inline]
+pub(crate) fn changes_retained(config: &NodeConfig, view: &View) -> Retention {
+    let (count, bytes) = (config.sessions_max, config.recent_bytes_max);
+    if view.learners.is_empty() && view.joining.is_empty() {
+        return Retention { count, bytes };
+    }
+    Retention { count: count.max(config.part_entries.saturating_mul(RETAINED_PARTS)), bytes: bytes.max(RETAINED_BYTES) }
+}
 
 /// Returns how many writes may get ahead of a learner that has caught up. The other retained changes are a margin for a new leader, and
 /// for a source that is behind.
@@ -105,7 +111,8 @@ impl WriteLimits {
         self.update(now);
     }
 
-    fn set(&mut self, learner: ServerId, last: Seq, now: Time) {
+    /// Records a learner's limit. It counts from the next [`Self::update`].
+    pub(super) fn set(&mut self, learner: ServerId, last: Seq, now: Time) {
         let limit = self.by_learner.entry(learner).or_insert(Limit { last, received_at: now, lifetime: LIFETIME_MIN });
         let interval = now.since(limit.received_at);
         // A longer interval was a stall, not a slow part.
@@ -116,67 +123,22 @@ impl WriteLimits {
         limit.received_at = now;
     }
 
-    fn update(&mut self, now: Time) {
+    /// Finds the lowest limit that has not expired.
+    pub(super) fn update(&mut self, now: Time) {
         let valid = self.by_learner.values().filter(|limit| now.since(limit.received_at) < limit.lifetime);
         self.lowest = valid.map(|limit| limit.last).min();
     }
 
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Dequeues the next write, if it may follow `last`.
-    fn release(&mut self, last: Seq) -> Option<WriteId> {
+    pub(super) fn release(&mut self, last: Seq) -> Option<WriteId> {
         let is_reached = self.is_reached(last);
         let id = self.waiting.pop_front_if(|_| !is_reached)?;
         self.waiting_ids.remove(&id);
         Some(id)
-    }
-}
-
-impl Replica {
-    /// Returns how many recent changes to retain.
-    #[inline]
-    pub(crate) fn changes_retained(&self, config: &NodeConfig) -> Retention {
-        let (count, bytes) = (config.sessions_max, config.recent_bytes_max);
-        if self.view.learners.is_empty() && self.view.joining.is_empty() {
-            return Retention { count, bytes };
-        }
-        Retention {
-            count: count.max(config.part_entries.saturating_mul(RETAINED_PARTS)),
-            bytes: bytes.max(RETAINED_BYTES),
-        }
-    }
-
-    /// Sends this learner's limit to the leader, if the leader can decode it.
-    pub(super) fn send_write_limit<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, last: Seq) {
-        if cx.level_of(self.view.leader) >= 2 {
-            self.send(cx, self.view.leader, Body::WriteLimit { last });
-        }
-    }
-
-    /// Handles a learner's limit at the leader.
-    pub(crate) fn on_write_limit<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        last: Seq,
-    ) {
-        if self.leads(cx.me()) && self.view.learners.contains(&from) {
-            self.copy.write_limits.set(from, last, cx.now);
-            self.release_writes(cx);
-        }
-    }
-
-    /// Expires old limits, and stamps the waiting writes that the others permit.
-    pub(crate) fn release_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        self.copy.write_limits.update(cx.now);
-        if self.copy.write_limits.waiting.is_empty() || !self.installed || !self.leads(cx.me()) {
-            return;
-        }
-        while let Some(id) = self.copy.write_limits.release(self.log.last()) {
-            // The write may have been dropped meanwhile, and a late copy of it may be incomplete.
-            if self.buffer.get(&id).is_some_and(Buffered::is_complete) {
-                self.stamp(cx, id);
-            }
-        }
-        self.advance(cx);
     }
 }
 

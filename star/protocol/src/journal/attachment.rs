@@ -83,7 +83,7 @@ impl Replica {
         let me = cx.me();
         let View { learners, .. } = &self.view;
         if learners.contains(&me) {
-            return self.copy.catch_up.is_exact();
+            return self.copy.learner.is_exact();
         }
         // The agent withdraws the claim once it has seen a holder run.
         let is_withdrawn = |record: &ServerRecord| record.doubtful.iter().all(|claim| claim.star != self.star);

@@ -1,6 +1,5 @@
 //! The readable part of a damaged snapshot, in the form in which a server keeps it and sends it to others for a merge.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 use star_core::{
     ClusterState, View,
@@ -99,7 +98,7 @@ pub(crate) struct DamagedSnapshot<'a> {
     cluster: Option<u64>,
     /// `None` if that is unknown, or if the snapshot is of an unfinished copy.
     pub(crate) base: Option<Base>,
-    pub(super) state: Option<State>,
+    pub(crate) state: Option<State>,
     /// In the order of the file.
     #[serde(borrow)]
     pub(crate) parts: Vec<SnapshotPart<'a>>,
@@ -188,20 +187,19 @@ impl<S: Store> StarNode<S> {
         // Without a repair, the log alone has rebuilt the star.
         let Some(repair) = replica.and_then(|replica| replica.disk.log_repair.as_deref_mut()) else { return Ok(()) };
         let mut snapshot = DamagedSnapshot { cluster: None, base: None, state: None, parts, is_own: true };
+        let mut collector = Collector::default();
         if let Some(state) = state {
-            let mut collector = Collector::default();
             if snapshot.read_state(star, state, &mut collector).is_err() {
                 return Ok(()); // The file is no snapshot of this star.
             }
             collector.salvaged.load_uncommitted(&self.store)?;
-            repair.salvaged.append(collector.salvaged);
         } else if is_in_log {
-            let first = repair.salvaged.first_snapshot.filter(|end| end.epoch > Epoch(0));
+            let first = repair.salvaged().first_snapshot.filter(|end| end.epoch > Epoch(0));
             snapshot.base = first.map(|end| Base { epoch: end.epoch, seq: end.committed });
         }
         let mut bytes = Vec::new();
         to_postcard(&snapshot, &mut bytes);
-        repair.snapshots.own = Some(Bytes::from(bytes));
+        repair.add_snapshot(bytes.into(), collector.salvaged);
         Ok(())
     }
 }

@@ -12,6 +12,7 @@ use star_core::{
 
 use super::{Change, CopiedValues, JournalBug, JournalProgress};
 use crate::{
+    catch_up::Part,
     context::Context,
     message::{Message, Operation, Stamp, WriteHead},
     replica::{Buffered, Replica},
@@ -49,8 +50,8 @@ impl Replica {
                 self.redo(cx, Change::CopiedByReference { since, changes, referenced: CopiedValues::new() }, value);
             }
             Change::CopiedByReference { since, changes, referenced } => {
-                self.copy.catch_up.since = since;
-                if !self.apply_part(cx, changes.into_owned(), &Bytes::copy_from_slice(value), &referenced) {
+                let part = Part { since, changes: changes.into_owned(), values: Bytes::copy_from_slice(value) };
+                if !self.apply_part(cx, part, &referenced) {
                     cx.shared.counters.no_space += 1;
                 }
             }
@@ -130,9 +131,9 @@ impl Replica {
             self.buffer.values_mut().filter(|write| write.head.id.origin == me).for_each(|write| write.is_own = true);
         }
         if cx.config.has_bug(JournalBug::GoalNotInJournal) {
-            self.copy.catch_up.reset();
+            self.copy.learner.forget_position();
         }
-        self.copy.catch_up = self.copy.catch_up.after_restart();
+        self.copy.learner.end_replay();
         let View { star, mut epoch, founded, resumed, .. } = self.view;
         if cx.config.has_bug(JournalBug::SameEpochAgain) {
             epoch = Epoch(epoch.0.saturating_sub(1));

@@ -56,7 +56,7 @@ pub(super) fn log_copied(
             None => rest.push(value),
         }
     }
-    // The times follow the values.
+    // What follows the values stays in the record.
     rest.push(values);
     (!referenced.is_empty()).then(|| (referenced, rest.concat()))
 }

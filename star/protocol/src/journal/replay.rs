@@ -14,7 +14,12 @@ use super::{
     salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
-use crate::{catch_up::Retention, context::Context, message::Message, replica::Replica};
+use crate::{
+    catch_up::{Retention, changes_retained},
+    context::Context,
+    message::Message,
+    replica::Replica,
+};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Mode {
@@ -80,7 +85,7 @@ impl<'b> StarReplay<'b> {
         match (self.mode, &change) {
             (Mode::Skipping(snapshot), Change::Snapshot(here)) if *here == snapshot => {
                 self.mode = Mode::Applying;
-                let retention = replica.changes_retained(cx.config);
+                let retention = changes_retained(cx.config, &replica.view);
                 self.skip_pending(retention);
                 std::mem::take(&mut self.earlier).restore(replica, retention);
             }
@@ -113,7 +118,7 @@ impl<'b> StarReplay<'b> {
                 if self.is_counted && (incarnation < snapshot.run || position.records < self.records) =>
             {
                 if incarnation == snapshot.run {
-                    self.skip_pending(replica.changes_retained(cx.config));
+                    self.skip_pending(changes_retained(cx.config, &replica.view));
                 } else {
                     self.pending.clear();
                     self.earlier = EarlierChanges::default();
@@ -152,7 +157,7 @@ impl<'b> StarReplay<'b> {
         cx: &mut Context<'_, S, E>,
     ) -> Result<(), RecoverError> {
         if !replica.load_referenced(cx)? {
-            replica.add_tail(cx, &mut self.collector.salvaged);
+            replica.add_tail(cx.store, &mut self.collector.salvaged);
             replica.discard_after(cx, replica.committed);
             self.mode = Mode::Collecting;
         }
@@ -171,7 +176,7 @@ impl<'b> StarReplay<'b> {
         }
         replica.disk.attachment = Attachment::Detached(self.end);
         cx.store.suspend_snapshots(replica.star);
-        replica.begin_log_repair(cx, self.collector.salvaged);
+        replica.begin_log_repair(cx.store, self.collector.salvaged);
         Replayed::Damaged { prefix: replica.log_end(), end: self.end.map(|position| position.end) }
     }
 }

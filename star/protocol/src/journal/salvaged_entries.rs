@@ -61,6 +61,9 @@ impl SalvagedEntry {
     }
 }
 
+/// Writes in order, each with whether it is committed.
+pub(crate) type Path = Vec<(SalvagedEntry, bool)>;
+
 /// The salvaged entries of one star.
 #[derive(Debug, Default)]
 pub(crate) struct SalvagedEntries {
@@ -76,7 +79,7 @@ impl SalvagedEntries {
         self.writes.entry((seq, epoch)).or_insert(entry);
     }
 
-    pub(super) fn append(&mut self, other: Self) {
+    pub(crate) fn append(&mut self, other: Self) {
         other.writes.into_iter().for_each(|((seq, epoch), entry)| self.insert(seq, epoch, entry));
         other.committed.into_iter().for_each(|(epoch, seq)| self.commit(epoch, seq));
     }
@@ -120,9 +123,9 @@ impl SalvagedEntries {
         later.map(|((seq, epoch), entry)| (*seq, *epoch, entry))
     }
 
-    /// The writes after `committed` that lead to the log `end`, each with whether it is committed; `None` if one is missing.
+    /// The writes after `committed` that lead to the log `end`; `None` if one is missing.
     /// Epochs before `history` gave the same seqs to other writes.
-    pub(crate) fn path(&self, committed: Seq, end: LogEnd, history: Epoch) -> Option<Vec<(SalvagedEntry, bool)>> {
+    pub(crate) fn path(&self, committed: Seq, end: LogEnd, history: Epoch) -> Option<Path> {
         let at = |seq: Seq| {
             let mut all = self.writes.range((seq, history)..=(seq, Epoch(u64::MAX)));
             let decided = all.find(|((_, epoch), _)| self.is_committed(seq, *epoch)).map(|(_, write)| (write, true));

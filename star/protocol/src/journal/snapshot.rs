@@ -32,12 +32,12 @@ pub(super) struct SnapshotId {
 
 /// A replica's state, without its objects and uncommitted writes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct State {
+pub(crate) struct State {
     epoch: Epoch,
     founded: Epoch,
     resumed: Option<Resumed>,
-    pub(super) committed: Seq,
-    pub(super) version_floor: Version,
+    pub(crate) committed: Seq,
+    pub(crate) version_floor: Version,
     goal: Seq,
     remembered: Vec<Remembered>,
     evicted: Evicted,
@@ -70,7 +70,7 @@ impl Replica {
             resumed,
             committed: self.committed,
             version_floor: self.version_floor,
-            goal: self.copy.catch_up.goal,
+            goal: self.copy.learner.goal(),
             remembered: remembered.iter().map(|(_, change)| change.to_remembered()).collect(),
             evicted: self.sessions.evicted(),
         }
@@ -85,11 +85,11 @@ impl Replica {
     }
 
     /// Restores such a state, but keeps the view.
-    pub(super) fn restore_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
+    pub(crate) fn restore_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
         let State { committed, version_floor, goal, remembered, evicted, .. } = state;
         self.reset_log(committed);
         self.version_floor = version_floor;
-        self.copy.catch_up.goal = goal;
+        self.copy.learner.restore_goal(goal);
         // Copied objects may be newer than the committed seq, and the snapshot does not record which ones.
         let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
         self.copy.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });

@@ -19,7 +19,7 @@ use star_core::{
 use super::*;
 use crate::{
     Bug, Control,
-    message::{Body, Changed, ChangedObject, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId},
+    message::{Body, Changed, ChangedObject, Changes, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId},
 };
 
 const A: ServerId = ServerId(0);

@@ -1,4 +1,4 @@
-//! Serves reads of objects with trailers, and reads of ranges. For clients that cannot read chunks, it assembles the bytes here.
+//! Assembles the bytes of an object from its chunks, for clients that cannot read chunks.
 //!
 //! Chunks never change, so the read takes effect when the trailer is read. If a chunk is gone later, the read starts again.
 
@@ -6,21 +6,16 @@ use std::iter::Peekable;
 
 use star_core::{
     error::{ASSEMBLY_REFUSED, ErrorCode},
+    ids::StarId,
+    key::Key,
     memory::LargeResponse,
-    message::{ObjectResponse, ReadPart, ResponseBody},
-    object::{ChunkRanges, ObjectInfo, Run, Trailer},
+    message::ResponseBody,
+    object::{ChunkRanges, ObjectInfo, Run},
     protocol::Effects,
     store::{Availability, Store},
 };
 
-use crate::{
-    cold_keys::fetch_key,
-    config::NodeConfig,
-    context::Context,
-    message::Message,
-    read::{Read, ReadKind},
-    replica::Replica,
-};
+use crate::{cold_keys::fetch_key, config::NodeConfig, context::Context, message::Message, read::Read};
 
 /// A server assembles at most this many times `[limits] value_bytes_max` at once.
 const BUFFERS_MAX: usize = 2;
@@ -34,68 +29,29 @@ pub(crate) struct Assembly {
     left: Peekable<ChunkRanges>,
     bytes: Vec<u8>,
     /// The final length of `bytes`, which counts against the server's limit.
-    pub(crate) wanted_bytes: usize,
+    wanted_bytes: usize,
     /// Set if the read exceeds the memory budget.
     permit: Option<LargeResponse>,
 }
 
-fn response(kind: ReadKind, info: ObjectInfo, offset: u64) -> ResponseBody {
-    match kind {
-        ReadKind::Get => ResponseBody::Value { version: info.version, encoding: info.encoding },
-        ReadKind::Object { .. } => ObjectResponse::Bytes(info, offset).into(),
-    }
+/// Why an assembly has stopped copying chunks.
+pub(crate) enum CopyEnd {
+    /// No chunk is left, or the next one is gone.
+    Done,
+    KeyPending,
+    KeyUnreadable,
+    /// The value of this chunk is not in memory.
+    ValueMissing(Key),
 }
 
-/// Returns whether the object that a read has found is still the key's, and no write to the key is in flight.
-fn is_current(store: &impl Store, read: &Read, info: &ObjectInfo) -> bool {
-    fetch_key(store, &read.key, true) == Availability::Ready && store.look_up(&read.key) == (Some(info.version), false)
-}
-
-impl Replica {
-    /// Responds to a read with the key's committed object, once its bytes are available.
-    pub(crate) fn respond<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
-        let Some(read) = self.with_key(cx, read) else { return };
-        let Some(header) = cx.store.header_of(&read.key) else {
-            return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
-        };
-        let info = header.info();
-        let runs = header.trailer.map(Trailer::runs).unwrap_or_default();
-        let (part, if_version) = match read.kind {
-            ReadKind::Get => (ReadPart::Bytes((..).into()), None),
-            ReadKind::Object { part, if_version } => (part, if_version),
-        };
-        if if_version.is_some_and(|wanted| wanted != info.version) {
-            return cx.answer(read.asker, &ResponseBody::Conflict { version: info.version }, &[]);
-        }
-        let range = match part {
-            ReadPart::BytesOrRuns(_) if !runs.is_empty() => {
-                self.record_reader(cx, &read.key);
-                return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
-            }
-            ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),
-            _ => return cx.answer(read.asker, &ObjectResponse::Info(info).into(), &[]),
-        };
-        if !runs.is_empty() {
-            return self.begin_assembly(cx, read, (info, runs), range);
-        }
-        let Some(bytes) = cx.store.fetch_range(&read.key, range.start as usize..range.end as usize) else {
-            return self.wait_for_disk(cx, read);
-        };
-        let (body, bytes) = if bytes.len() as u64 == range.end - range.start {
-            (response(read.kind, info, range.start), bytes)
-        } else {
-            (ResponseBody::error(ErrorCode::Internal, "the object is shorter than its recorded size"), &[][..])
-        };
-        read.asker.answer(cx.effects, &mut cx.shared.gathers, &body, bytes);
-    }
-
-    fn begin_assembly<S: Store, E: Effects<Message>>(
-        &mut self,
+impl Assembly {
+    /// Reserves the memory for a range of an object, or refuses the read.
+    pub(crate) fn begin<S: Store, E: Effects<Message>>(
         cx: &mut Context<'_, S, E>,
         read: Read,
         (info, runs): (ObjectInfo, Vec<Run>),
         range: std::ops::Range<u64>,
-    ) {
+    ) -> Option<Self> {
         let wanted_bytes = (range.end - range.start) as usize;
         let NodeConfig { value_bytes_max, assembly_bytes_max, .. } = *cx.config;
         if wanted_bytes > value_bytes_max {
@@ -103,7 +59,8 @@ impl Replica {
                 "the response would have {wanted_bytes} bytes; the limit is {value_bytes_max} ([limits] value_bytes_max). Read the \
                  object in ranges with READ, or with a client of release 0.1.2 or later"
             );
-            return cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
+            cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
+            return None;
         }
         let total_bytes = cx.shared.assembling_bytes + wanted_bytes;
         let fits_buffers = total_bytes <= BUFFERS_MAX * value_bytes_max;
@@ -115,67 +72,66 @@ impl Replica {
                 "server {} {ASSEMBLY_REFUSED} for its free memory. Retry later, or read the object in ranges",
                 cx.config.name
             );
-            return cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
+            cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
+            return None;
         }
         cx.shared.assembling_bytes += wanted_bytes;
         let offset = range.start;
         let bytes = Vec::with_capacity(wanted_bytes);
         let left = ChunkRanges::new(runs, range).peekable();
-        self.assemble(cx, Assembly { read, info, offset, left, bytes, wanted_bytes, permit });
+        Some(Self { read, info, offset, left, bytes, wanted_bytes, permit })
     }
 
-    /// Copies the chunks that are in memory, and responds after the last one.
-    fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
-        while let Some(part) = assembly.left.peek() {
-            let key = part.run.chunk_key(part.index, self.star, cx.config.stars);
-            match fetch_key(cx.store, &key, true) {
+    pub(crate) fn wanted_bytes(&self) -> usize {
+        self.wanted_bytes
+    }
+
+    /// Copies the chunks that are in memory.
+    pub(crate) fn copy_chunks(&mut self, store: &impl Store, star: StarId, stars: u16) -> CopyEnd {
+        while let Some(part) = self.left.peek() {
+            let key = part.run.chunk_key(part.index, star, stars);
+            match fetch_key(store, &key, true) {
                 Availability::Ready => {}
-                Availability::Pending => return self.reads.assemblies.push(assembly),
-                _ => {
-                    let error = self.index_damage_error(cx);
-                    return assembly.fail(cx, &error);
-                }
+                Availability::Pending => return CopyEnd::KeyPending,
+                _ => return CopyEnd::KeyUnreadable,
             }
-            let Some(bytes) = cx.store.fetch_range(&key, part.range.clone()) else {
-                match self.refuse_unreadable(cx, &key) {
-                    None => return self.reads.assemblies.push(assembly),
-                    Some(refusal) if is_current(cx.store, &assembly.read, &assembly.info) => {
-                        return assembly.fail(cx, &refusal);
-                    }
-                    // Other servers may have deleted their copies, so the failed repair says nothing of the key's object.
-                    Some(_) => break,
-                }
-            };
+            let Some(bytes) = store.fetch_range(&key, part.range.clone()) else { return CopyEnd::ValueMissing(key) };
             if bytes.len() < part.range.len() {
                 break;
             }
-            assembly.bytes.extend_from_slice(bytes);
-            assembly.left.next();
+            self.bytes.extend_from_slice(bytes);
+            self.left.next();
         }
-        let Assembly { read, info, offset, bytes, wanted_bytes, permit, .. } = assembly;
-        cx.shared.assembling_bytes -= wanted_bytes;
-        if bytes.len() == wanted_bytes {
-            let body = response(read.kind, info, offset);
-            return read.asker.answer_owned(cx.effects, &mut cx.shared.gathers, &body, bytes, permit);
-        }
-        drop((bytes, permit));
-        if is_current(cx.store, &read, &info) && self.serves(cx.me()) {
-            let text = format!("a chunk of {:?} is lost. Write the object again, or delete it", read.key);
-            cx.answer(read.asker, &ResponseBody::error(ErrorCode::Damaged, text), &[]);
-        } else {
-            self.read(cx, read);
-        }
+        CopyEnd::Done
     }
 
-    /// Continues the reads that wait for a chunk from the disk.
-    pub(crate) fn continue_assemblies<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
-        for assembly in std::mem::take(&mut self.reads.assemblies) {
-            self.assemble(cx, assembly);
-        }
+    /// Returns whether the object is still the key's, and no write to the key is in flight.
+    pub(crate) fn is_current(&self, store: &impl Store) -> bool {
+        let key = &self.read.key;
+        fetch_key(store, key, true) == Availability::Ready && store.look_up(key) == (Some(self.info.version), false)
     }
-}
 
-impl Assembly {
+    /// Responds with the bytes, or with the loss of a chunk. Returns the read if it must start again instead.
+    pub(crate) fn finish<S: Store, E: Effects<Message>>(
+        self,
+        cx: &mut Context<'_, S, E>,
+        serves: bool,
+    ) -> Option<Read> {
+        cx.shared.assembling_bytes -= self.wanted_bytes;
+        if self.bytes.len() == self.wanted_bytes {
+            let body = self.read.kind.response(self.info, self.offset);
+            self.read.asker.answer_owned(cx.effects, &mut cx.shared.gathers, &body, self.bytes, self.permit);
+            return None;
+        }
+        if !self.is_current(cx.store) || !serves {
+            return Some(self.read);
+        }
+        drop((self.bytes, self.permit));
+        let text = format!("a chunk of {:?} is lost. Write the object again, or delete it", self.read.key);
+        cx.answer(self.read.asker, &ResponseBody::error(ErrorCode::Damaged, text), &[]);
+        None
+    }
+
     /// Ends the read with an error.
     pub(crate) fn fail<S: Store, E: Effects<Message>>(self, cx: &mut Context<'_, S, E>, refusal: &ResponseBody) {
         cx.shared.assembling_bytes -= self.wanted_bytes;

@@ -6,23 +6,17 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star_core::{
+    compat::Feature,
     ids::Epoch,
     key::Key,
-    object::{RunId, TIMES_LEVEL, Trailer},
+    object::{RunId, Trailer},
     protocol::Effects,
-    store::Store,
+    store::{Availability, Store},
     time::Time,
 };
 
 use super::ObjectBug;
-use crate::{
-    context::Context,
-    message::{Body, Message},
-    replica::Replica,
-};
-
-/// The number in a [`Body::Read`] that reports a reader, and expects no answer. An empty key stands for readers of any object.
-pub(crate) const READER_REPORT: u64 = 0;
+use crate::{cold_keys::fetch_key, compat::Signal, context::Context, message::Message, replica::Replica};
 
 /// A member repeats a report after this fraction of the delay of the garbage collection.
 const REPORTS_PER_DELAY: u32 = 10;
@@ -52,7 +46,7 @@ impl RecentReaders {
 
 /// Whether all members report their readers.
 fn is_enabled<S: Store, E: Effects<Message>>(cx: &Context<'_, S, E>) -> bool {
-    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals() && cluster.level() >= TIMES_LEVEL)
+    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals() && cluster.supports(Feature::Times))
 }
 
 impl Replica {
@@ -75,7 +69,15 @@ impl Replica {
             return;
         }
         if !leads {
-            self.send(cx, self.view.leader, Body::Read { read: READER_REPORT, key: key.clone() });
+            self.send(cx, self.view.leader, Signal::Reader(key.clone()).encode());
+        }
+    }
+
+    /// Handles a member's report of a reader. The empty key stands for a reader of any object.
+    pub(crate) fn on_reader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+        if self.installed && self.leads(cx.me()) {
+            let is_known = key.is_empty() || fetch_key(cx.store, key, false) == Availability::Ready;
+            self.record_reader(cx, &if is_known { key.clone() } else { Key::new("") });
         }
     }
 

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use star_core::{
     admission::{refuse_condition, refuse_key, refuse_range, refuse_request_id, refuse_value},
+    compat::Feature,
     error::ErrorCode,
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
-    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, OBJECTS_LEVEL, ObjectInfo, Run, RunId, TIMES_LEVEL},
+    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, ObjectInfo, Run, RunId},
     protocol::{Effects, Token},
     replication::{
         lists::{List, ListKind},
@@ -68,7 +69,7 @@ impl<S: Store> StarNode<S> {
             }
             Ok(Step::Write(write, modified)) => {
                 let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
-                let allowance = Allowance::granted(&cx, wants_reserve);
+                let allowance = Allowance::granted(cx.shared, wants_reserve);
                 replica.begin(&mut cx, asker, write, allowance, modified);
             }
             Ok(Step::List(list)) => self.begin_list(list),
@@ -100,7 +101,7 @@ impl<S: Store> StarNode<S> {
                 now_ms = replica.write_clock.advance(now_ms);
             }
             let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
-            self.check_level()?;
+            self.check_support()?;
             if lacks_clocks {
                 return Ok(Step::AwaitClocks { request, value });
             }
@@ -170,18 +171,18 @@ impl<S: Store> StarNode<S> {
             || options.attributes != Attributes::default()
             || options.expiry != Expiry::Never
             || options.fence.is_some();
-        if needs_trailer || self.shared.cluster.as_ref()?.level() < TIMES_LEVEL {
+        if needs_trailer || !self.shared.all_support(Feature::Times) {
             return None;
         }
         Modified::from_ms(options.modified_ms?)
     }
 
     /// Refuses to store what some server of the cluster cannot replicate.
-    fn check_level(&self) -> Result<(), ResponseBody> {
-        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| cluster.level() < OBJECTS_LEVEL) else {
+    fn check_support(&self) -> Result<(), ResponseBody> {
+        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| !cluster.supports(Feature::Objects)) else {
             return Ok(());
         };
-        let older = cluster.names(cluster.present().filter(|one| one.level < OBJECTS_LEVEL).map(|one| one.id));
+        let older = cluster.names(cluster.present().filter(|one| !one.supports(Feature::Objects)).map(|one| one.id));
         let text = format!(
             "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade or remove these: {older}"
         );

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{ids::ServerId, object::OBJECTS_LEVEL, protocol::Effects, store::Store, time::Time};
+use star_core::{compat::Feature, ids::ServerId, protocol::Effects, store::Store, time::Time};
 
 use super::ObjectBug;
 use crate::{
@@ -137,7 +137,7 @@ impl<S: Store> StarNode<S> {
         }
         for replica in &self.replicas {
             for peer in &replica.peers {
-                let can_decode = || cluster.server(*peer).is_some_and(|record| record.level >= OBJECTS_LEVEL);
+                let can_decode = || cluster.server(*peer).is_some_and(|record| record.supports(Feature::Objects));
                 if clock.informed.insert(*peer) && can_decode() {
                     effects.send(*peer, &replica.message(Body::WallClock { unix_ms: own.at(now) }));
                 }

@@ -4,7 +4,7 @@
 //! a later write from getting an earlier time.
 
 use star_core::{
-    object::TIMES_LEVEL,
+    compat::Feature,
     protocol::Effects,
     store::{Modified, Store},
 };
@@ -34,7 +34,7 @@ enum CachedMedian {
 }
 
 impl WriteClock {
-    /// Has the next write compute the median again, and check the cluster's feature level.
+    /// Has the next write compute the median again, and check the cluster's features.
     pub(crate) fn invalidate(&mut self) {
         self.median = CachedMedian::Invalid;
     }
@@ -81,8 +81,7 @@ impl Replica {
 
     #[cold]
     fn compute_median_ms<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Option<u64> {
-        let level = cx.shared.cluster.as_ref().map_or(0, |cluster| cluster.level());
-        if level < TIMES_LEVEL || cx.shared.wall_clock.omits_set_times {
+        if !cx.shared.all_support(Feature::Times) || cx.shared.wall_clock.omits_set_times {
             self.write_clock.median = CachedMedian::Disabled;
             return None;
         }

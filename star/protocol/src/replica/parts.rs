@@ -4,25 +4,20 @@ use std::collections::BTreeMap;
 
 use bytes::BytesMut;
 use star_core::{
-    ids::{Epoch, Seq, ServerId},
-    key::Key,
-    replication::catch_up::CatchUp,
+    ids::{Seq, ServerId},
     store::Modified,
     time::Time,
 };
 
 use super::Waiter;
 use crate::{
-    catch_up::{Question, RecentChanges, Transfer, WriteLimits, stall::JoinProgress},
-    disk_space::Skipped,
+    catch_up::{Learner, RecentChanges, Source, WriteLimits},
     journal::{Attachment, JournalProgress, Tally},
-    log_repair::LogRepair,
     message::Stamp,
-    objects::Assembly,
-    read::Read,
+    read::{DiskWaits, Read},
+    repair::{LogRepair, ValueRepairs},
     resume::RecordedProgress,
     ring_route::RingLink,
-    value_repair::ValueRepairs,
 };
 
 /// The reads that wait at a replica.
@@ -33,12 +28,7 @@ pub(crate) struct WaitingReads {
     /// Reads for which the leader was asked.
     pub(crate) asked: BTreeMap<u64, (Read, Time)>,
     pub(crate) last_asked: u64,
-    /// Reads of keys or values that are being read from disk.
-    pub(crate) fetching: Vec<Read>,
-    /// At the leader: other servers' reads whose keys are being read from disk, each with the epoch in which it came.
-    pub(crate) fetching_remote: BTreeMap<(ServerId, u64), (Epoch, Key)>,
-    /// Reads that wait for a chunk from the disk.
-    pub(crate) assemblies: Vec<Assembly>,
+    pub(crate) disk: DiskWaits,
     /// At the leader: reads of objects that are due, and cannot be deleted yet.
     pub(crate) postponed: Vec<Read>,
 }
@@ -68,14 +58,9 @@ pub(crate) struct Outgoing {
 /// The copying of a star to a joining server, at that server and at its source.
 #[derive(Debug, Default)]
 pub(crate) struct Copying {
-    pub(crate) catch_up: CatchUp,
-    pub(crate) transfer: Transfer,
-    pub(crate) join: JoinProgress,
+    pub(crate) learner: Learner,
+    pub(crate) source: Source,
     pub(crate) write_limits: WriteLimits,
-    /// Something that this server said it had kept was not there: it offers nothing any more.
-    pub(crate) offers_nothing: bool,
-    /// Questions for objects that wait for such values, one of each server.
-    pub(crate) questions: Vec<Question>,
     /// The keys that were changed lately, for servers that catch up.
     pub(crate) recent: RecentChanges,
 }
@@ -83,7 +68,6 @@ pub(crate) struct Copying {
 /// What a replica's journal and store have recorded, and their repair.
 #[derive(Debug, Default)]
 pub(crate) struct Durability {
-    pub(crate) skipped: Skipped,
     pub(crate) journaled: JournalProgress,
     pub(crate) tally: Tally,
     pub(crate) attachment: Attachment,

@@ -16,6 +16,8 @@ use star_core::{
 use super::*;
 use crate::{Control, format_message};
 
+const RING_LEVEL: u32 = Feature::Ring.level();
+
 struct Cluster {
     nodes: Vec<StarNode<MemoryStore>>,
     levels: Vec<u32>,

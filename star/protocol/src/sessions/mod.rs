@@ -23,7 +23,7 @@ use texts::Texts;
 
 use super::{
     config::Bug,
-    message::{DoneText, Evicted, Outcome, Remembered, WriteHead},
+    message::{DoneText, Evicted, Outcome, Remembered, Stamp, WriteHead, WriteId},
 };
 
 /// The results of the writes of one star.
@@ -42,6 +42,18 @@ pub(crate) enum Standing {
     Done(Outcome),
     /// Nobody knows any more; it must not be done.
     Forgotten,
+}
+
+impl Standing {
+    /// Returns the stamp of a write that the leader does not apply, even if it is new.
+    #[inline]
+    pub(crate) fn refusal(self, write: WriteId) -> Stamp {
+        match self {
+            Self::Done(outcome) => Stamp { write, outcome, repeat: true },
+            Self::Forgotten => Stamp { write, outcome: Outcome::Forgotten, repeat: false },
+            Self::New => Stamp { write, outcome: Outcome::NoSpace, repeat: false },
+        }
+    }
 }
 
 /// A write as a counted client's.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use star_core::{
+    compat::Feature,
     error::ErrorCode,
     ids::{RequestId, ServerId},
     message::ResponseBody,
@@ -15,14 +16,12 @@ use star_core::{
 };
 
 use crate::{
+    compat::Signal,
     context::Context,
-    message::{Body, Message, WriteId},
+    message::Message,
     replica::{Replica, Waiter},
-    space::{LEAVE_TIMEOUT, LEVEL, WARN_EVERY, WARNING_LASTS},
+    space::{LEAVE_TIMEOUT, WARN_EVERY, WARNING_LASTS},
 };
-
-/// The write number in the [`Body::DiskFull`] that is the notice. No write has it, so older servers ignore the message.
-pub(crate) const BLOCKED_NUMBER: u64 = 0;
 
 /// The timeout of a star's only member. Removing unused files may free space meanwhile.
 const ALONE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,10 +105,9 @@ impl Replica {
             return;
         }
         self.space.blockage.next_notice = cx.now + WARN_EVERY;
-        let write = WriteId { origin: cx.me(), number: BLOCKED_NUMBER };
         for peer in &self.peers {
-            if cx.level_of(*peer) >= LEVEL {
-                self.send(cx, *peer, Body::DiskFull { write });
+            if cx.supports(*peer, Feature::SpaceInquiry) {
+                self.send(cx, *peer, Signal::JournalBlocked(cx.me()).encode());
             }
         }
     }

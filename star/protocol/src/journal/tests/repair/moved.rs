@@ -5,15 +5,11 @@ use std::{ops::Range, time::Duration};
 use star_core::message::from_postcard;
 
 use super::*;
-use crate::{
-    DropBug, DropPolicy,
-    extension::{CARRIER, Extension},
-    moved::CopyState,
-};
+use crate::{DropBug, DropPolicy, compat::EXTENSION_CARRIER as CARRIER, extension::Extension, moved::CopyState};
 
 const BOTH_VERIFIED: &[(ServerId, CopyState)] = &[(A, CopyState::Verified), (B, CopyState::Verified)];
 
-fn extension(server: ServerId, epoch: u64, message: &Extension<'_>) -> Input<Message, Control> {
+fn extension(server: ServerId, epoch: u64, message: &Extension) -> Input<Message, Control> {
     from(server, epoch, CARRIER, &message.encode())
 }
 

@@ -61,9 +61,9 @@ impl<S: Store> StarNode<S> {
         if self.shared.now < pass.paused_until || !self.store.accepts_repairs() {
             return;
         }
-        let running = || self.replicas.iter().flat_map(|replica| replica.disk.value_repairs.running.values());
+        let running = || self.replicas.iter().flat_map(|replica| replica.disk.value_repairs.running());
         let count = (WINDOW_MIN + pass.growth).saturating_sub(running().count());
-        let mut bytes: u64 = running().map(|repair| u64::from(repair.value_bytes)).sum();
+        let mut bytes: u64 = running().map(u64::from).sum();
         let keys = self.store.damaged_keys(pass.after.as_ref(), count);
         let is_at_end = keys.len() < count;
         for key in keys {
@@ -82,7 +82,7 @@ impl<S: Store> StarNode<S> {
         if is_at_end
             && pass.after.take().is_some()
             && !std::mem::take(&mut pass.has_progress)
-            && self.replicas.iter().all(|replica| replica.disk.value_repairs.running.is_empty())
+            && self.replicas.iter().all(|replica| replica.disk.value_repairs.running().next().is_none())
         {
             *pass = RepairPass { paused_until: self.shared.now + PASS_PAUSE, ..RepairPass::default() };
         }

@@ -4,27 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     View,
-    ids::{Seq, Version},
+    ids::{Seq, StarId, Version},
     key::Key,
-    protocol::Effects,
     store::{Hint, Store, Summary},
     view::LogEnd,
 };
 
-use super::{
-    MergeBug, SalvagedEntries, SalvagedEntry,
-    damaged_snapshot::{DamagedSnapshot, SnapshotObject},
-    publish_reference,
-    snapshot::State,
-    snapshot_merge::{Correction, Known, Latest, MergedSnapshots},
+use crate::{
+    compat,
+    config::NodeConfig,
+    journal::{
+        Correction, DamagedSnapshot, Known, Latest, MergeBug, MergedSnapshots, Path, SalvagedEntries, SalvagedEntry,
+        SnapshotObject, State, publish_reference,
+    },
 };
-use crate::{config::NodeConfig, context::Context, log_repair::LogRepair, message::Message, replica::Replica};
-
-/// Writes in order, each with whether it is committed.
-type Path = Vec<(SalvagedEntry, bool)>;
 
 /// A provably complete copy of a star.
-struct Plan<'s, 'a> {
+pub(super) struct Plan<'s, 'a> {
     merged: MergedSnapshots<'s, 'a>,
     /// The state of the latest snapshot that has one.
     state: &'s State,
@@ -35,7 +31,7 @@ struct Plan<'s, 'a> {
 
 impl<'s, 'a> Plan<'s, 'a> {
     /// Returns `None` unless the snapshots cover every key, and the log has every write from the oldest of them to the goal.
-    fn new(
+    pub(super) fn new(
         config: &NodeConfig,
         snapshots: &'s [DamagedSnapshot<'a>],
         salvaged: &SalvagedEntries,
@@ -60,12 +56,14 @@ impl<'s, 'a> Plan<'s, 'a> {
         Some(Self { merged, state, before, after })
     }
 
-    /// Stores the objects as of the state. Returns false if they do not fit.
-    fn store_objects(&self, store: &mut impl Store) -> bool {
+    /// Stores the objects as of the state. Returns that state and the writes after it, or `None` if the objects do not fit.
+    pub(super) fn store_objects(self, store: &mut impl Store) -> Option<(State, Path)> {
         let last_writes: BTreeMap<&Key, &SalvagedEntry> =
             self.before.iter().filter_map(|(entry, _)| Some((entry.change()?.0, entry))).collect();
         let mut unchanged = self.merged.objects.iter().filter(|(key, _)| !last_writes.contains_key(**key));
-        unchanged.all(|(_, latest)| store_latest(store, latest)) && last_writes.values().all(|entry| entry.apply(store))
+        let fits = unchanged.all(|(_, latest)| store_latest(store, latest))
+            && last_writes.values().all(|entry| entry.apply(store));
+        fits.then(|| (self.state.clone(), self.after))
     }
 }
 
@@ -92,71 +90,58 @@ fn store_latest(store: &mut impl Store, latest: &Latest<'_, '_>) -> bool {
         Some(reference) => {
             let value_bytes = reference.value_bytes as usize;
             let summary = Summary { version: *version, value_bytes, digest: reference.digest };
-            let time = modified.to_bytes();
-            let trailer = if encoding.plain().is_some() { &time[..] } else { &reference.trailer };
-            store.publish_damaged(key, *encoding, summary, trailer).is_ok()
+            compat::publish_damaged(store, key, *encoding, summary, (modified, &reference.trailer))
         }
     }
 }
 
-impl Replica {
-    /// Replaces this server's copy by a merge of the damaged snapshots, if that provably reaches the goal.
-    pub(crate) fn merge_snapshots<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
-        let is_due = |repair: &mut Box<LogRepair>| {
-            repair.snapshots.own.is_some() && repair.snapshots.unreached.replace(goal) != Some(goal)
-        };
-        if self.log_end().covers(goal) {
-            return;
-        }
-        let Some(mut repair) = self.disk.log_repair.take_if(is_due) else { return };
-        let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
-        if let Some(plan) = Plan::new(cx.config, &snapshots, &repair.salvaged, &self.view, goal) {
-            repair.has_advanced = true;
-            self.detach(cx);
-            self.forget_tail(cx, |_| true);
-            self.forget_objects(cx);
-            if plan.store_objects(cx.store) {
-                self.restore_state(cx, plan.state.clone());
-                self.redo_salvaged(cx, plan.after, goal);
-            } else {
-                cx.shared.counters.no_space += 1;
-                self.forget_objects(cx);
-                self.record_journal_progress(cx, cx.shared.cluster_mark);
-            }
-        }
-        self.disk.log_repair = Some(repair);
+/// Adds what can be read to a copy that lacks writes, once their loss is accepted.
+#[derive(Default)]
+pub(super) struct LossyRepair<'w> {
+    /// The last write of each key that was applied after the committed seq.
+    written: BTreeMap<&'w Key, Known>,
+    version_floor: Version,
+    /// The number of objects that did not fit.
+    refused: u64,
+}
+
+impl<'w> LossyRepair<'w> {
+    pub(super) fn apply_write(&mut self, store: &mut impl Store, seq: Seq, entry: &'w SalvagedEntry) {
+        let Some((key, version)) = entry.change() else { return };
+        self.version_floor = self.version_floor.max(version);
+        self.refused += u64::from(!entry.apply(store));
+        self.written.insert(key, Known { version: Some(version), seq });
     }
 
-    /// Adds what the damaged snapshots know to a copy that lacks writes, once their loss is accepted. `written` has the last write of
-    /// each key that was applied after the committed seq.
-    pub(crate) fn apply_readable_snapshots<S: Store, E: Effects<Message>>(
+    /// Corrects the objects with what damaged snapshots know. The writes must have been applied.
+    pub(super) fn apply_snapshots(
         &mut self,
-        cx: &mut Context<'_, S, E>,
-        repair: &LogRepair,
-        written: &BTreeMap<&Key, Known>,
+        store: &mut impl Store,
+        star: StarId,
+        view: &View,
+        committed: Seq,
+        snapshots: &[&DamagedSnapshot<'_>],
     ) {
-        let mut snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
-        snapshots.retain(|snapshot| snapshot.may_be_after(self.committed, &self.view));
-        if snapshots.is_empty() {
-            return;
-        }
-        self.detach(cx);
-        let snapshots: Vec<_> = snapshots.iter().collect();
-        let merged = MergedSnapshots::new(&snapshots, &self.view, |key| written.contains_key(key));
+        let merged = MergedSnapshots::new(snapshots, view, |key| self.written.contains_key(key));
         let states = snapshots.iter().filter_map(|snapshot| snapshot.state.as_ref());
         self.version_floor = states.map(|state| state.version_floor).fold(self.version_floor, Version::max);
-        let stored = cx.store.keys(self.star);
+        let stored = store.keys(star);
         for key in stored.iter().chain(merged.objects.keys().copied()).collect::<BTreeSet<_>>() {
-            let version = cx.store.look_up(key).0;
-            let known = written.get(key).copied().unwrap_or(Known { version, seq: self.committed });
+            let version = store.look_up(key).0;
+            let known = self.written.get(key).copied().unwrap_or(Known { version, seq: committed });
             match merged.correction(key, known) {
                 Some(Correction::Set(latest)) => {
                     self.version_floor = self.version_floor.max(latest.object.version);
-                    cx.shared.counters.no_space += u64::from(!store_latest(cx.store, &latest));
+                    self.refused += u64::from(!store_latest(store, &latest));
                 }
-                Some(Correction::Remove) => cx.store.remove(key, false),
+                Some(Correction::Remove) => store.remove(key, false),
                 None => {}
             }
         }
+    }
+
+    /// Returns the highest version that was seen, and the number of objects that did not fit.
+    pub(super) fn finish(self) -> (Version, u64) {
+        (self.version_floor, self.refused)
     }
 }

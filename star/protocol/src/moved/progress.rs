@@ -1,0 +1,279 @@
+//! Decides when the copy of a moved star (shard) may be dropped, and when the space of dropped copies is reclaimed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use star_core::{
+    ClusterState, View,
+    compat::Feature,
+    ids::{ServerId, StarId},
+    space::CopyRole,
+    store::{Store, first_keys},
+    time::Time,
+    view::ServerRecord,
+};
+
+use super::{DropBug, DropPolicy};
+use crate::{cold_keys::has_cold_keys, config::NodeConfig, context::Facts};
+
+/// The members are asked this many times in a grace period. A confirmation counts for three of those intervals.
+const ASKS_PER_GRACE: u32 = 10;
+
+/// With this many damaged values, a member confirms no star at all.
+const DAMAGED_KEYS_MAX: usize = 1024;
+
+/// A member's reply to a server that wants to drop its copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CopyState {
+    /// It has every committed write on disk, and has read back all values.
+    Verified,
+    Verifying,
+    Damaged,
+    /// Its copy may be incomplete, or not on disk.
+    Unsynced,
+}
+
+/// Continues the verification of a copy that is complete and on disk, and returns its state.
+pub(super) fn verify_copy(store: &mut impl Store, config: &NodeConfig, star: StarId) -> CopyState {
+    let is_verified = store.verify_star(star, config.copy_bytes_per_second);
+    let damaged = store.damaged_keys(None, DAMAGED_KEYS_MAX);
+    let is_damaged = damaged.len() == DAMAGED_KEYS_MAX || damaged.iter().any(|key| key.star(config.stars) == star);
+    if is_damaged && !config.has_bug(DropBug::DamageIgnored) {
+        CopyState::Damaged
+    } else if is_verified {
+        CopyState::Verified
+    } else {
+        CopyState::Verifying
+    }
+}
+
+/// Returns whether this server has objects of a star whose view does not name it.
+pub(super) fn has_moved(facts: &Facts<'_, impl Store>) -> bool {
+    facts.view.exists() && !facts.view.is_member(facts.config.me) && !facts.is_learner() && has_objects(facts)
+}
+
+fn has_objects(facts: &Facts<'_, impl Store>) -> bool {
+    has_cold_keys(facts.store, facts.star) || !first_keys(facts.store, facts.star, 1).is_empty()
+}
+
+/// What comes before a drop at this server.
+#[derive(Clone, Copy)]
+pub(super) struct Needs {
+    /// The star may resume from this copy, or its journal is being repaired.
+    pub(super) is_in_recovery: bool,
+    pub(super) joins_others: bool,
+}
+
+/// Why a copy is kept for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Obstacle {
+    /// A recovery may still need it.
+    Recovery,
+    FewReplicas,
+    /// No number of replicas is known to be enough.
+    UnknownReplicas,
+    ViewChange,
+    /// The server is joining other stars, and may get this one back next.
+    OwnJoin,
+    /// This member cannot confirm, or its disk is less durable.
+    Unfit(ServerId),
+    Unconfirmed(ServerId, Option<CopyState>),
+}
+
+impl Obstacle {
+    fn describe(self, cluster: &ClusterState) -> String {
+        let name = |id: ServerId| cluster.names(std::iter::once(id));
+        match self {
+            Self::Recovery => "a recovery may need this copy".to_owned(),
+            Self::FewReplicas => "the other servers have fewer replicas than configured".to_owned(),
+            Self::UnknownReplicas => {
+                "the cluster has not adopted its number of replicas yet, or keeps one on every server".to_owned()
+            }
+            Self::ViewChange => "members are still joining or leaving".to_owned(),
+            Self::OwnJoin => "this server is joining other stars first".to_owned(),
+            Self::Unfit(id) => format!("{} runs an older release, or keeps no journal on a disk", name(id)),
+            Self::Unconfirmed(id, Some(CopyState::Verifying)) => format!("{} is verifying its copy", name(id)),
+            Self::Unconfirmed(id, Some(CopyState::Damaged)) => format!("{} has damaged values", name(id)),
+            Self::Unconfirmed(id, _) => format!("{} has not confirmed its copy", name(id)),
+        }
+    }
+}
+
+/// The progress of dropping one star.
+#[derive(Debug, Default)]
+pub(crate) struct DropProgress {
+    /// The latest reply of each member in this epoch.
+    replies: BTreeMap<ServerId, (CopyState, Time)>,
+    /// Since when all members have confirmed their copies.
+    confirmed_since: Option<Time>,
+    is_removing: bool,
+    /// Whether all its objects come from a catch-up that has not made this server a member.
+    is_partial: bool,
+}
+
+impl DropProgress {
+    /// Forgets the confirmations of the previous view.
+    pub(super) fn on_view(&mut self, facts: &Facts<'_, impl Store>) {
+        let is_new = facts.is_learner() && (self.is_removing || !has_objects(facts));
+        let is_partial = is_new || (self.is_partial && !facts.view.is_member(facts.config.me));
+        *self = Self { is_removing: self.is_removing, is_partial, ..Self::default() };
+    }
+
+    pub(crate) fn record_reply(&mut self, now: Time, from: ServerId, state: CopyState) {
+        self.replies.insert(from, (state, now));
+    }
+
+    /// Returns whether the members are asked for their copies.
+    pub(super) fn may_ask<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy, needs: Needs) -> bool {
+        self.obstacle(facts, policy, needs).is_none()
+    }
+
+    /// Returns whether all members have confirmed their copies for the grace period.
+    pub(super) fn may_drop<S>(&mut self, facts: &Facts<'_, S>, policy: DropPolicy) -> bool {
+        if self.unconfirmed(facts, policy).is_some() {
+            self.restart_grace();
+            return false;
+        }
+        facts.now.since(*self.confirmed_since.get_or_insert(facts.now)) >= policy.grace
+    }
+
+    pub(super) fn restart_grace(&mut self) {
+        self.confirmed_since = None;
+    }
+
+    pub(super) fn is_in_grace(&self) -> bool {
+        self.confirmed_since.is_some()
+    }
+
+    pub(super) fn begin_removal(&mut self) {
+        *self = Self { is_removing: true, is_partial: self.is_partial, ..Self::default() };
+    }
+
+    pub(super) fn end_removal(&mut self) {
+        self.is_removing = false;
+    }
+
+    /// Returns whether the copy is void, and some of its objects remain.
+    pub(super) fn is_removing(&self) -> bool {
+        self.is_removing
+    }
+
+    /// Returns whether a catch-up must wait, because it would lose the objects that it copies.
+    pub(crate) fn delays_catch_up(&self, config: &NodeConfig) -> bool {
+        self.is_removing && !config.has_bug(DropBug::CatchUpDuringDrop)
+    }
+
+    /// Returns what the copy is to the planner.
+    pub(super) fn role(&self, view: &View, me: ServerId) -> CopyRole {
+        if view.holders().any(|id| id == me) {
+            CopyRole::Complete
+        } else if !self.is_partial {
+            CopyRole::Outdated
+        } else if view.learners.contains(&me) {
+            CopyRole::Arriving
+        } else {
+            CopyRole::Abandoned
+        }
+    }
+
+    /// Returns the reason why the objects are still here.
+    pub(super) fn describe<S>(
+        &self,
+        facts: &Facts<'_, S>,
+        cluster: &ClusterState,
+        policy: DropPolicy,
+        needs: Needs,
+    ) -> String {
+        match self.obstacle(facts, policy, needs).or_else(|| self.unconfirmed(facts, policy)) {
+            _ if self.is_removing => "they are being removed".to_owned(),
+            Some(obstacle) => obstacle.describe(cluster),
+            None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
+        }
+    }
+
+    /// Returns why the members are not even asked.
+    fn obstacle<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy, needs: Needs) -> Option<Obstacle> {
+        let Facts { config, star, view, .. } = *facts;
+        let Some(cluster) = facts.shared.cluster.as_deref() else { return Some(Obstacle::Recovery) };
+        let Some(me) = cluster.server(config.me) else { return Some(Obstacle::Recovery) };
+        let is_offered = me.claims.iter().chain(&me.doubtful).any(|claim| claim.star == star);
+        let is_needed = is_offered || me.held.contains_key(&star) || !view.last_holders.is_empty();
+        if is_needed || view.members.is_empty() || needs.is_in_recovery {
+            return Some(Obstacle::Recovery);
+        }
+        // A partial copy never counted as a replica, so it waits only for the proofs of the members.
+        if !view.is_settled() && !self.is_partial {
+            return Some(Obstacle::ViewChange);
+        }
+        let members = || view.members.iter().filter_map(|id| cluster.server(*id));
+        let machines: BTreeSet<&str> = members().map(ServerRecord::machine_name).collect();
+        let is_replicated =
+            machines.contains(me.machine_name()) || policy.replicas.is_some_and(|wanted| machines.len() >= wanted);
+        if !is_replicated && !self.is_partial && !config.has_bug(DropBug::MissingReplicaIgnored) {
+            return Some(if policy.replicas.is_some() { Obstacle::FewReplicas } else { Obstacle::UnknownReplicas });
+        }
+        let unfit = members().find(|member| !member.supports(Feature::CopyProof) || (me.durable && !member.durable));
+        unfit.map(|member| Obstacle::Unfit(member.id)).or(needs.joins_others.then_some(Obstacle::OwnJoin))
+    }
+
+    /// Returns a member without a recent confirmation.
+    fn unconfirmed<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
+        let reply_of = |id: &ServerId| {
+            let recent =
+                self.replies.get(id).filter(|(_, at)| facts.now.since(*at) <= policy.grace * 3 / ASKS_PER_GRACE);
+            (*id, recent.map(|(state, _)| *state))
+        };
+        let mut replies = facts.view.members.iter().map(reply_of);
+        if facts.config.has_bug(DropBug::UnconfirmedMemberIgnored)
+            && replies.clone().any(|(_, state)| state == Some(CopyState::Verified))
+        {
+            return None;
+        }
+        replies
+            .find(|(_, state)| *state != Some(CopyState::Verified))
+            .map(|(id, state)| Obstacle::Unconfirmed(id, state))
+    }
+}
+
+/// What a server has dropped of all stars.
+#[derive(Debug, Default)]
+pub(crate) struct Drops {
+    objects: u64,
+    next_round: Time,
+    /// Unless their space is reclaimed: when the last of them was removed, or a star last moved since.
+    reclaim_after: Option<Time>,
+}
+
+impl Drops {
+    pub(super) fn objects(&self) -> u64 {
+        self.objects
+    }
+
+    pub(super) fn record_removal(&mut self, now: Time, objects: usize) {
+        self.objects += objects as u64;
+        self.reclaim_after = Some(now);
+    }
+
+    /// Returns whether it is time to ask the members again, and then schedules the next time.
+    pub(super) fn begin_round(&mut self, now: Time, policy: DropPolicy) -> bool {
+        let is_due = now >= self.next_round;
+        if is_due {
+            self.next_round = now + policy.grace / ASKS_PER_GRACE;
+        }
+        is_due
+    }
+
+    /// Each star has values in nearly all files. So they are compacted once, when no further drop is to be expected.
+    pub(super) fn is_reclaim_due(
+        &mut self,
+        now: Time,
+        policy: DropPolicy,
+        expects_drops: impl FnOnce() -> bool,
+    ) -> bool {
+        if self.reclaim_after.is_some() && expects_drops() {
+            self.reclaim_after = Some(now);
+            return false;
+        }
+        self.reclaim_after.take_if(|after| now.since(*after) >= policy.grace * 3 / ASKS_PER_GRACE).is_some()
+    }
+}

@@ -1,0 +1,196 @@
+//! Repairs a star (shard) whose write-ahead log is damaged on every server, by merging the intact entries of all those logs.
+//!
+//! While such a star has no members, each server with a consistent prefix fetches the salvaged entries of the others. If they lead from its
+//! prefix to the [goal](star_core::view::RecoveryGoal), it applies them and reports the longer log. The planner then resumes the star from it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use star_core::{
+    ClusterState, View,
+    compat::Feature,
+    ids::{Epoch, Incarnation, Seq, ServerId},
+    store::{Store, ValueFault},
+    time::Time,
+    view::LogEnd,
+};
+
+use super::snapshot_exchange::DamagedSnapshots;
+use crate::{
+    config::NodeConfig,
+    context::Facts,
+    journal::{DamagedSnapshot, JournalBug, Path, SalvagedEntries, SalvagedEntry},
+    message::{Body, SalvagedBatch, SalvagedHead},
+    retransmit::Backoff,
+};
+
+/// The most epochs of which one message says how far they are committed.
+const COMMITS_MAX: usize = 4096;
+
+/// The state of one star's repair.
+#[derive(Debug, Default)]
+pub(crate) struct LogRepair {
+    salvaged: SalvagedEntries,
+    snapshots: DamagedSnapshots,
+    sources: BTreeMap<ServerId, Source>,
+    /// The goal that the salvaged entries were last found not to reach.
+    unreached: Option<LogEnd>,
+    has_advanced: bool,
+}
+
+/// How far the salvaged entries of another server are fetched.
+#[derive(Debug)]
+struct Source {
+    /// Another incarnation may have other files.
+    incarnation: Incarnation,
+    /// The last salvaged entry that has come; `None` once all have.
+    after: Option<(Seq, Epoch)>,
+    request: Backoff,
+}
+
+impl Source {
+    /// Returns the request for the next salvaged entries, unless a reply is still expected.
+    fn request(&mut self, now: Time, config: &NodeConfig) -> Option<Body> {
+        let after = self.after?;
+        self.request.try_send(now, config, 0).then_some(Body::AskFragments { after })
+    }
+}
+
+impl LogRepair {
+    pub(super) fn new(salvaged: SalvagedEntries) -> Self {
+        Self { salvaged, ..Self::default() }
+    }
+
+    pub(crate) fn salvaged(&self) -> &SalvagedEntries {
+        &self.salvaged
+    }
+
+    /// Returns whether the star has moved beyond what this server first reported.
+    pub(crate) fn has_advanced(&self) -> bool {
+        self.has_advanced
+    }
+
+    /// Returns the requests that are due to the other servers.
+    pub(super) fn requests<S>(&mut self, facts: &Facts<'_, S>, cluster: &ClusterState) -> Vec<(ServerId, Body)> {
+        let after = Some((facts.committed, Epoch(u64::MAX)));
+        let mut requests = Vec::new();
+        for peer in cluster.data_servers().filter(|peer| peer.id != facts.config.me && peer.supports(Feature::Repair)) {
+            let new = || Source { incarnation: peer.incarnation, after, request: Backoff::default() };
+            let source = self.sources.entry(peer.id).or_insert_with(new);
+            if source.incarnation != peer.incarnation {
+                *source = new();
+            }
+            requests.extend(source.request(facts.now, facts.config).map(|request| (peer.id, request)));
+        }
+        requests
+    }
+
+    /// Returns the reply to another server's request, and its tail. Without one, that server asks again.
+    pub(super) fn answer(&self, store: &impl Store, config: &NodeConfig, after: (Seq, Epoch)) -> Option<(Body, Bytes)> {
+        let commits = self.salvaged.commits().take(COMMITS_MAX).collect();
+        let mut batch = SalvagedBatch { after, writes: Vec::new(), commits, is_last: true };
+        let mut values = Vec::new();
+        for (seq, epoch, entry) in self.salvaged.after(after) {
+            if values.len() >= config.part_bytes || batch.writes.len() >= config.part_entries {
+                batch.is_last = false;
+                break;
+            }
+            let value = match entry.read(store) {
+                Ok(value) => value,
+                Err(ValueFault::Damaged) => continue,
+                Err(_) => return None, // The value may be intact.
+            };
+            let value_bytes = value.len() as u32;
+            batch.writes.push(SalvagedHead { seq, epoch, stamp: entry.stamp, head: entry.head.clone(), value_bytes });
+            values.extend_from_slice(&value);
+        }
+        Some((Body::Fragments(batch), values.into()))
+    }
+
+    /// Adds the entries of a reply, unless it is stale. Returns the next request to its sender.
+    pub(super) fn on_batch(
+        &mut self,
+        now: Time,
+        config: &NodeConfig,
+        from: ServerId,
+        batch: SalvagedBatch,
+        mut values: Bytes,
+    ) -> Option<Body> {
+        let source = self.sources.get_mut(&from).filter(|source| source.after == Some(batch.after))?;
+        if batch.writes.iter().map(|write| write.value_bytes as usize).sum::<usize>() != values.len() {
+            return None;
+        }
+        source.after = batch.writes.last().map(|write| (write.seq, write.epoch)).filter(|_| !batch.is_last);
+        source.request = Backoff::default();
+        for SalvagedHead { seq, epoch, stamp, head, value_bytes } in batch.writes {
+            let value = values.split_to(value_bytes as usize);
+            self.salvaged.insert(seq, epoch, SalvagedEntry { stamp, head, value, reference: None });
+        }
+        batch.commits.into_iter().for_each(|(epoch, seq)| self.salvaged.commit(epoch, seq));
+        if batch.is_last {
+            self.unreached = None;
+            self.snapshots.allow_merge();
+        }
+        source.request(now, config)
+    }
+
+    /// Returns the seq up to which a log is kept, and the writes that lead from there to `goal`, if none is missing.
+    ///
+    /// `taken_over` is the latest epoch in which the log held all writes that preceded it.
+    pub(super) fn path<S>(
+        &mut self,
+        facts: &Facts<'_, S>,
+        log: LogEnd,
+        taken_over: Epoch,
+        goal: LogEnd,
+    ) -> Option<(Seq, Path)> {
+        let view = facts.view;
+        let is_empty = log.committed == Seq(0) && view.resumed.is_none();
+        let from = if is_empty || taken_over >= view.history() {
+            Some(log.committed).filter(|_| !log.covers(goal))?
+        } else {
+            // The log is of an earlier history. The present one can follow it only where the star has resumed from that order.
+            let start = view.resumed_log()?;
+            let is_same_order = log.covers(start) && (taken_over >= start.epoch || log.epoch == start.epoch);
+            (is_same_order && log.committed <= start.ready).then_some(start.ready)?
+        };
+        if self.unreached.replace(goal) == Some(goal) {
+            return None;
+        }
+        let mut path = self.salvaged.path(from, goal, view.history());
+        if path.is_none() && facts.config.has_bug(JournalBug::MissingFragmentSkipped) {
+            let all = self.salvaged.after((log.committed, Epoch(u64::MAX)));
+            path = Some(all.map(|(.., entry)| (entry.clone(), true)).collect());
+        }
+        self.has_advanced |= path.is_some();
+        Some((from, path?))
+    }
+
+    /// Returns the writes after `committed`, of the epochs from `history` on, that may have been acknowledged. Some may be missing.
+    pub(super) fn readable_writes(&self, committed: Seq, history: Epoch) -> Vec<(Seq, Epoch, &SalvagedEntry)> {
+        let later = || self.salvaged.after((committed, Epoch(u64::MAX))).filter(|(_, epoch, _)| *epoch >= history);
+        // What the latest order has beyond its committed part may have been acknowledged too.
+        let latest = later().map(|(_, epoch, _)| epoch).max();
+        later().filter(|(seq, epoch, _)| self.salvaged.is_committed(*seq, *epoch) || Some(*epoch) == latest).collect()
+    }
+
+    /// Adds this server's encoded [`DamagedSnapshot`], and the uncommitted writes in its state.
+    pub(crate) fn add_snapshot(&mut self, snapshot: Bytes, writes: SalvagedEntries) {
+        self.salvaged.append(writes);
+        self.snapshots.set_own(snapshot);
+    }
+
+    /// Decodes this server's damaged snapshot, and those that have arrived completely.
+    pub(crate) fn snapshots(&self, cluster: Option<u64>, view: &View, stars: u16) -> Vec<DamagedSnapshot<'_>> {
+        self.snapshots.decode(cluster, view, stars)
+    }
+
+    pub(super) fn exchange(&mut self) -> &mut DamagedSnapshots {
+        &mut self.snapshots
+    }
+
+    /// Records that a merge of the snapshots has replaced this server's copy.
+    pub(super) fn record_merge(&mut self) {
+        self.has_advanced = true;
+    }
+}

@@ -1,0 +1,238 @@
+//! Repairs a value that is damaged on this server's disk by fetching it from another server, and answers such requests of others.
+//!
+//! Any server's copy of the same version will do, because the store compares its digest. So no epoch matters here. Reads of the key
+//! wait for the repair, and all other keys are served meanwhile.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use star_core::{
+    ClusterState,
+    collections::Set,
+    compat::Feature,
+    error::ErrorCode,
+    ids::{ServerId, Version},
+    key::Key,
+    message::ResponseBody,
+    object::is_internal,
+    replication::retransmit::retransmit_timeout,
+    store::{Availability, Object, Store, Summary, ValueFault},
+    time::Time,
+};
+
+use crate::{cold_keys::fetch_key, context::Facts, message::Body};
+
+/// How long reads get the error of a failed repair, before the other servers are asked again.
+const FAILURE_KEPT: Duration = Duration::from_secs(2);
+
+/// How long reads wait for the search of this server's own files, once no other server has a copy.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The repairs of one star's values.
+#[derive(Debug, Default)]
+pub(crate) struct ValueRepairs {
+    /// The repairs that wait for a reply.
+    running: BTreeMap<Key, Repair>,
+    /// Those that have recently failed. No key is in both.
+    failed: BTreeMap<Key, Repair>,
+    /// The requests of other servers that wait for this server's disk.
+    requests: Vec<(ServerId, Key, Version)>,
+}
+
+#[derive(Debug, Default)]
+struct Repair {
+    version: Version,
+    value_bytes: u32,
+    /// The servers that are still to answer. The first one has been asked. Empty once the repair has failed.
+    sources: VecDeque<ServerId>,
+    /// The servers that have not answered, or may still find a copy.
+    unanswered: Vec<ServerId>,
+    /// An intact copy has arrived, and the store had no space for it.
+    lacks_space: bool,
+    /// Whether it has failed, and reads wait for the search of this server's own files.
+    awaits_search: bool,
+    /// When the latest request was sent, or the repair failed.
+    at: Time,
+}
+
+/// What a repair needs next.
+pub(super) enum Next {
+    /// Send this request.
+    Ask(ServerId, Body),
+    /// No server is left to ask, so the reads that wait must try again.
+    Failed,
+}
+
+impl ValueRepairs {
+    /// Returns the keys whose repair has recently failed.
+    pub(crate) fn failed(&self) -> Set<Key> {
+        self.failed.keys().cloned().collect()
+    }
+
+    /// Returns the length of each value whose repair waits for a reply.
+    pub(super) fn running(&self) -> impl Iterator<Item = u32> {
+        self.running.values().map(|repair| repair.value_bytes)
+    }
+
+    /// Starts the repair of a damaged value, unless that version has one.
+    pub(super) fn start<S>(
+        &mut self,
+        facts: &Facts<'_, S>,
+        cluster: &ClusterState,
+        key: &Key,
+        Summary { version, value_bytes, .. }: Summary,
+    ) -> Option<Next> {
+        if self.running.get(key).or_else(|| self.failed.get(key)).is_some_and(|repair| repair.version == version) {
+            return None;
+        }
+        let others =
+            cluster.data_servers().filter(|server| server.id != facts.config.me && server.supports(Feature::Repair));
+        let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
+        sources.sort_by_key(|id| (!facts.view.is_member(*id), !facts.view.learners.contains(id)));
+        let repair = Repair { version, value_bytes: value_bytes as u32, sources: sources.into(), ..Repair::default() };
+        self.failed.remove(key);
+        self.running.insert(key.clone(), repair);
+        self.ask(facts.now, key)
+    }
+
+    fn ask(&mut self, now: Time, key: &Key) -> Option<Next> {
+        let repair = self.running.get_mut(key)?;
+        repair.at = now;
+        if let Some(source) = repair.sources.front() {
+            return Some(Next::Ask(*source, Body::AskValue { key: key.clone(), version: repair.version }));
+        }
+        self.failed.extend(self.running.remove_entry(key));
+        Some(Next::Failed)
+    }
+
+    /// Turns to the next server, because the last one has no copy or has timed out.
+    pub(super) fn next_source(&mut self, now: Time, key: &Key) -> Option<Next> {
+        self.running.get_mut(key)?.sources.pop_front();
+        self.ask(now, key)
+    }
+
+    /// Returns the error for the readers of a value, once no copy can be found.
+    pub(super) fn refusal(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        cluster: &ClusterState,
+        key: &Key,
+    ) -> Option<ResponseBody> {
+        let repair = self.failed.get_mut(key)?;
+        let older =
+            cluster.present().filter(|server| !server.supports(Feature::Repair) && server.id != facts.config.me);
+        let older = older.map(|server| server.id);
+        let unanswered = cluster.names(repair.unanswered.iter().copied().chain(older));
+        let (code, reason) = if repair.lacks_space {
+            (ErrorCode::NotServing, "that server has no space for an intact copy. Try another server".into())
+        } else if facts.store.is_searching_for(key) {
+            if facts.now.since(repair.at) < SEARCH_TIMEOUT {
+                repair.awaits_search = true;
+                return None;
+            }
+            (ErrorCode::NotServing, "that server is still searching its files for a copy. Try again".into())
+        } else if !unanswered.is_empty() {
+            let advice = "Retry when they are running, or overwrite the object";
+            (ErrorCode::NotServing, format!("these servers have not supplied their copy: {unanswered}. {advice}"))
+        } else {
+            let advice = "If `star status` shows a failed disk, try to mount it first. Otherwise write the object again, for \
+                example from a backup, or delete it";
+            (ErrorCode::Damaged, format!("no other server has a readable copy. {advice}"))
+        };
+        let what =
+            if is_internal(key.as_str()) { "a chunk of the object".into() } else { format!("the value of {key:?}") };
+        let text = format!("{what} is damaged on the disk of {}, and {reason}", facts.config.name);
+        Some(ResponseBody::error(code, text))
+    }
+
+    /// Returns the reply to another server's request, and its tail. Without one, the request waits for the disk, or times out.
+    pub(super) fn answer(
+        &mut self,
+        store: &impl Store,
+        from: ServerId,
+        key: Key,
+        version: Version,
+    ) -> Option<(Body, Bytes)> {
+        let availability = fetch_key(store, &key, false);
+        let is_pending = availability == Availability::Pending;
+        let tail = match store.value_fault(&key) {
+            _ if availability == Availability::Damaged => return None, // The copy may be intact.
+            _ if !is_pending && store.look_up(&key).0 != Some(version) => None,
+            Some(ValueFault::Damaged) if !store.is_searching_for(&key) => None,
+            Some(_) => return None, // The copy may be intact, so the requester must not treat it as lost.
+            None if is_pending || store.missing_bytes(&key, false) > 0 => {
+                let request = (from, key, version);
+                if !self.requests.contains(&request) {
+                    self.requests.push(request);
+                }
+                return None;
+            }
+            None => store.get(&key).object.map(|object| Bytes::copy_from_slice(object.value)),
+        };
+        Some((Body::Value { key, version, is_found: tail.is_some() }, tail.unwrap_or_default()))
+    }
+
+    /// Removes and returns the requests of other servers that have waited for these keys.
+    pub(super) fn take_requests(&mut self, keys: &Set<Key>) -> Vec<(ServerId, Key, Version)> {
+        self.requests.extract_if(.., |(_, key, _)| keys.contains(key)).collect()
+    }
+
+    /// Ends the repair of a value that the store has accepted. Returns how long the reply has taken, if it was awaited.
+    pub(super) fn finish(&mut self, now: Time, key: &Key) -> Option<Duration> {
+        self.failed.remove(key);
+        self.running.remove(key).map(|repair| now.since(repair.at))
+    }
+
+    /// Records a reply without a copy that the store accepts. Returns whether it was awaited, so that the next server is due.
+    pub(super) fn on_useless_reply(
+        &mut self,
+        facts: &Facts<'_, impl Store>,
+        from: ServerId,
+        (key, version): (&Key, Version),
+        value: Option<&[u8]>,
+    ) -> bool {
+        let store = facts.store;
+        let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
+        let Some(repair) = self.running.get_mut(key).filter(is_awaited) else { return false };
+        // The key may have left memory meanwhile. The copy is then not known to be wrong.
+        let is_unchecked = value.is_some() && fetch_key(store, key, false) != Availability::Ready;
+        if let Some(value) = value.filter(|_| !is_unchecked)
+            && let (Some(encoding), Some(summary)) =
+                (store.header_of(key).map(|header| header.encoding), store.summary(key))
+        {
+            repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
+        }
+        // A learner searches its value files once it has copied the key.
+        if is_unchecked || facts.view.learners.contains(&from) {
+            repair.unanswered.push(from);
+        }
+        true
+    }
+
+    /// Records the servers that have not replied in time, and returns the keys that they were asked for.
+    pub(super) fn expire_requests(&mut self, now: Time, repair_after: Duration) -> Vec<Key> {
+        let mut late = Vec::new();
+        for (key, repair) in &mut self.running {
+            let is_late = now.since(repair.at) >= retransmit_timeout(repair_after, 3, repair.value_bytes);
+            if let Some(source) = repair.sources.front().filter(|_| is_late) {
+                repair.unanswered.push(*source);
+                late.push(key.clone());
+            }
+        }
+        late
+    }
+
+    /// Forgets old failures. Returns the keys whose reads no longer wait for a search.
+    pub(super) fn expire_failures(&mut self, now: Time, store: &impl Store) -> Set<Key> {
+        self.failed.retain(|_, repair| repair.awaits_search || now.since(repair.at) < FAILURE_KEPT);
+        let mut searched = Set::default();
+        for (key, repair) in self.failed.iter_mut().filter(|(_, repair)| repair.awaits_search) {
+            repair.awaits_search = store.is_searching_for(key) && now.since(repair.at) < SEARCH_TIMEOUT;
+            searched.extend((!repair.awaits_search).then(|| key.clone()));
+        }
+        searched
+    }
+}
