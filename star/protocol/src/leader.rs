@@ -10,7 +10,7 @@ use super::{
     config::Bug,
     context::Context,
     message::{Message, Operation, Outcome, Stamp, WriteHead, WriteId},
-    replica::Replica,
+    replica::{Buffered, Replica},
     sessions::Standing,
 };
 
@@ -134,14 +134,9 @@ impl Replica {
     /// Stamps what came before this server could: at the leader, when it has installed its view.
     pub(crate) fn stamp_waiting<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let epoch = self.view.epoch;
-        let mut waiting: Vec<WriteId> = self
-            .buffer
-            .iter()
-            .filter(|(_, write)| write.seq.is_none() && write.is_complete() && (write.epoch == epoch || write.is_own))
-            .map(|(id, _)| id)
-            .collect();
-        waiting.sort_unstable();
-        for id in waiting {
+        let is_waiting =
+            |write: &Buffered| write.seq.is_none() && write.is_complete() && (write.epoch == epoch || write.is_own);
+        for id in self.buffer.ids_where(is_waiting) {
             self.stamp(cx, id);
         }
     }

@@ -327,9 +327,7 @@ impl Replica {
             self.refuse_unheld(cx, head);
         } else if self.missing.contains_key(&head.id) {
             self.record_stall(cx.now);
-            let unstamped = self.buffer.iter().filter(|(_, write)| write.seq.is_none() && !write.is_own);
-            let mut unstamped: Vec<WriteId> = unstamped.map(|(id, _)| id).collect();
-            unstamped.sort_unstable();
+            let unstamped = self.buffer.ids_where(|write| write.seq.is_none() && !write.is_own);
             unstamped.into_iter().for_each(|id| self.drop_write(cx, id));
         }
     }

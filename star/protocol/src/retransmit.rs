@@ -178,13 +178,8 @@ impl Replica {
     /// Asks the origins of writes that have been here long without a stamp whether they are still under way.
     fn ask_under_way<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
         for peer in &self.peers {
-            let mut writes: Vec<WriteId> = self
-                .buffer
-                .iter()
-                .filter(|(id, write)| id.origin == *peer && write.seq.is_none() && !write.is_own)
-                .map(|(id, _)| id)
-                .collect();
-            writes.sort_unstable();
+            let mut writes =
+                self.buffer.ids_where(|write| write.head.id.origin == *peer && write.seq.is_none() && !write.is_own);
             writes.truncate(WRITES_AT_A_TIME);
             if !writes.is_empty() {
                 self.send(cx, *peer, Body::AskUnderWay { writes });

@@ -311,10 +311,7 @@ impl Replica {
         self.cut_log_after(cx, self.committed);
         self.log = Log::after(self.committed);
         self.missing.clear();
-        let mut ids: Vec<WriteId> =
-            self.buffer.iter().filter(|(_, write)| is_dropped(write)).map(|(id, _)| id).collect();
-        ids.sort_unstable();
-        ids.into_iter().for_each(|id| self.drop_write(cx, id));
+        self.buffer.ids_where(is_dropped).into_iter().for_each(|id| self.drop_write(cx, id));
     }
 
     /// Marks all dirty keys clean.
@@ -329,9 +326,7 @@ impl Replica {
     fn drop_stale<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let keeps_dead = cx.config.has_bug(Bug::UnstampedKeptOfDeadOrigin);
         let is_kept = |id: &WriteId| keeps_dead && !self.view.is_member(id.origin);
-        let mut stale: Vec<WriteId> =
-            self.buffer.iter().filter(|(id, write)| self.is_stale(write) && !is_kept(id)).map(|(id, _)| id).collect();
-        stale.sort_unstable();
+        let stale = self.buffer.ids_where(|write| self.is_stale(write) && !is_kept(&write.head.id));
         stale.into_iter().for_each(|id| self.drop_write(cx, id));
     }
 
@@ -357,10 +352,7 @@ impl Replica {
         if cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
         }
-        let mut own: Vec<WriteId> =
-            self.buffer.iter().filter(|(_, write)| write.is_own && write.seq.is_none()).map(|(id, _)| id).collect();
-        own.sort_unstable();
-        for id in own {
+        for id in self.buffer.ids_where(|write| write.is_own && write.seq.is_none()) {
             self.send_again(cx, to, id);
         }
     }

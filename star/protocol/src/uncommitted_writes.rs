@@ -3,8 +3,6 @@
 //! A write takes about 250 bytes, so it never moves within a slab, and freed slots are reused soon: few cache lines are touched, however
 //! many writes pass through. A ring indexed by write number holds each write's slot. Only collisions need a hash map.
 
-use std::ops::Index;
-
 use star_core::{collections::Map, ids::WriteId};
 
 use crate::replica::Buffered;
@@ -120,20 +118,19 @@ impl UncommittedWrites {
         self.values().map(|write| (write.head.id, write))
     }
 
+    /// Returns the ids of the writes that match, in ascending order.
+    pub(crate) fn ids_where(&self, matches: impl Fn(&Buffered) -> bool) -> Vec<WriteId> {
+        let mut ids: Vec<WriteId> = self.values().filter(|write| matches(write)).map(|write| write.head.id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
     pub(crate) fn values(&self) -> impl Iterator<Item = &Buffered> {
         self.buffered.iter().flatten()
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut Buffered> {
         self.buffered.iter_mut().flatten()
-    }
-}
-
-impl Index<&WriteId> for UncommittedWrites {
-    type Output = Buffered;
-
-    fn index(&self, id: &WriteId) -> &Buffered {
-        self.get(id).expect("the write is buffered")
     }
 }
 

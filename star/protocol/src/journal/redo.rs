@@ -65,9 +65,7 @@ impl Replica {
     pub(crate) fn discard_after<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
         let dirty: Vec<_> = self.dirty.keys().cloned().collect();
         self.cut_log_after(cx, keep);
-        let mut cut: Vec<_> = self.buffer.iter().filter(|(_, write)| write.seq.is_none()).map(|(id, _)| id).collect();
-        cut.sort_unstable();
-        cut.into_iter().for_each(|id| self.drop_write(cx, id));
+        self.buffer.ids_where(|write| write.seq.is_none()).into_iter().for_each(|id| self.drop_write(cx, id));
         dirty.iter().filter(|key| !self.dirty.contains_key(*key)).for_each(|key| cx.store.mark_clean(key));
     }
 
