@@ -10,15 +10,14 @@ use star_core::{
     ClusterState,
     ids::{Seq, ServerId},
     protocol::Effects,
-    store::Store,
     time::Time,
 };
 
 use super::{
     config::{DirtyReads, NodeConfig},
-    context::Context,
+    context::{Context, Io},
     journal::JournalBug,
-    message::{Body, Message},
+    message::Body,
     replica::Replica,
 };
 
@@ -48,7 +47,7 @@ impl Replica {
     }
 
     /// Acknowledges what became ready in this turn, in a message of its own instead of a peer batch.
-    pub(crate) fn send_ack<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_ack(&self, cx: &mut Context<'_, impl Io>) {
         let ack = self.message(Body::Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
         for to in &self.peers {
             if self.is_ack_urgent(cx.config, *to) {
@@ -80,13 +79,7 @@ impl Replica {
         now < self.outgoing.urgent_acks_until
     }
 
-    pub(crate) fn on_ack<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        ready: Seq,
-        hurry: bool,
-    ) {
+    pub(crate) fn on_ack(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, ready: Seq, hurry: bool) {
         self.record_ack(from, ready, hurry);
         self.advance(cx);
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use star_core::{
     compat::Feature,
     ids::{Seq, ServerId},
-    protocol::{Effects, StalledJoin},
+    protocol::StalledJoin,
     replication::{catch_up::Since, log::Log},
     store::Store,
 };
@@ -45,9 +45,9 @@ use self::{
 };
 use super::{
     config::{Bug, NodeConfig},
-    context::{Context, Facts},
+    context::{Context, Facts, Io},
     journal::CopiedValues,
-    message::{Body, Changes, Message, Remembered},
+    message::{Body, Changes, Remembered},
     replica::{Buffered, Replica},
     sessions::Sessions,
 };
@@ -69,14 +69,14 @@ impl Replica {
     }
 
     /// A new view: replies to requests of the one before are not taken any more.
-    pub(crate) fn restart_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    pub(crate) fn restart_catch_up(&mut self, cx: &Context<'_, impl Io>) {
         self.copy.learner.on_view(&cx.facts(self.star, &self.view, self.committed));
         self.copy.write_limits.on_view(&self.view, cx.now);
         self.copy.source = Source::default();
     }
 
     /// Sends the next request, unless a reply is still to be expected.
-    pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn tend_catch_up(&mut self, cx: &mut Context<'_, impl Io>) {
         self.run_learner(cx, Learner::resume);
         let learner = &mut self.copy.learner;
         if !self.moved.delays_catch_up(cx.config)
@@ -88,17 +88,17 @@ impl Replica {
     }
 
     /// Lets the learner decide, and carries out its decision.
-    pub(crate) fn run_learner<S: Store, E: Effects<Message>>(
+    pub(crate) fn run_learner<I: Io>(
         &mut self,
-        cx: &mut Context<'_, S, E>,
-        decide: impl FnOnce(&mut Learner, &Facts<'_, S>) -> Option<Decision>,
+        cx: &mut Context<'_, I>,
+        decide: impl FnOnce(&mut Learner, &Facts<'_, I::Store>) -> Option<Decision>,
     ) {
         if let Some(decision) = decide(&mut self.copy.learner, &cx.facts(self.star, &self.view, self.committed)) {
             self.carry_out(cx, decision);
         }
     }
 
-    fn carry_out<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, decision: Decision) {
+    fn carry_out(&mut self, cx: &mut Context<'_, impl Io>, decision: Decision) {
         match decision {
             Decision::Send(to, request) => self.send(cx, to, request),
             Decision::Poll => self.tend_catch_up(cx),
@@ -133,7 +133,7 @@ impl Replica {
     }
 
     /// Handles a part of what this server lacks.
-    pub(crate) fn on_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, reply: Reply) {
+    pub(crate) fn on_changes(&mut self, cx: &mut Context<'_, impl Io>, reply: Reply) {
         let facts = cx.facts(self.star, &self.view, self.committed);
         let Some((request, was_queued)) = self.copy.learner.accept(&facts, &reply) else { return };
         if was_queued {
@@ -146,12 +146,7 @@ impl Replica {
     }
 
     /// Applies a part to the store, the journal and the request results. Returns false if it does not fit.
-    pub(crate) fn apply_part<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        part: Part,
-        referenced: &CopiedValues,
-    ) -> bool {
+    pub(crate) fn apply_part(&mut self, cx: &mut Context<'_, impl Io>, part: Part, referenced: &CopiedValues) -> bool {
         self.record_copy_start(cx);
         self.copy.learner.raise_goal(part.changes.committed);
         if !part.store_objects(cx.store, cx.config, &mut cx.shared.counters, self.star, referenced) {
@@ -172,7 +167,7 @@ impl Replica {
         true
     }
 
-    fn take_step<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, step: &Step) {
+    fn take_step(&mut self, cx: &mut Context<'_, impl Io>, step: &Step) {
         self.record_source_early(cx, step.committed);
         let advance = self.copy.learner.advance(cx.now, cx.config, &mut cx.shared.copy_pace, step);
         if advance == Advance::Complete {
@@ -188,7 +183,7 @@ impl Replica {
     }
 
     /// Updates the progress of this server's join. Runs on every tick.
-    pub(crate) fn watch_join<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    pub(crate) fn watch_join(&mut self, cx: &Context<'_, impl Io>) {
         let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.ready.min(self.base));
         let facts = cx.facts(self.star, &self.view, self.committed);
         self.copy.learner.watch_join(&facts, self.moved.delays_catch_up(cx.config), ready);
@@ -208,7 +203,7 @@ impl Replica {
     }
 
     /// Handles another server's request for a part.
-    pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, request: Request) {
+    pub(crate) fn on_catch_up(&mut self, cx: &mut Context<'_, impl Io>, request: Request) {
         if !self.serves(cx.me()) {
             return; // The asker asks another.
         }
@@ -230,17 +225,12 @@ impl Replica {
     }
 
     /// Handles the requests again that have waited for the disk.
-    pub(crate) fn answer_catch_ups<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn answer_catch_ups(&mut self, cx: &mut Context<'_, impl Io>) {
         self.copy.source.take_waiting().into_iter().for_each(|request| self.on_catch_up(cx, request));
     }
 
     /// Handles a learner's limit at the leader.
-    pub(crate) fn on_write_limit<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        last: Seq,
-    ) {
+    pub(crate) fn on_write_limit(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, last: Seq) {
         if self.leads(cx.me()) && self.view.learners.contains(&from) {
             self.copy.write_limits.set(from, last, cx.now);
             self.release_writes(cx);
@@ -248,7 +238,7 @@ impl Replica {
     }
 
     /// Expires old limits, and stamps the waiting writes that the others permit.
-    pub(crate) fn release_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn release_writes(&mut self, cx: &mut Context<'_, impl Io>) {
         self.copy.write_limits.update(cx.now);
         if !self.copy.write_limits.has_waiting() || !self.installed || !self.leads(cx.me()) {
             return;
@@ -265,7 +255,7 @@ impl Replica {
     /// A joining member is behind `committed`, up to which the leader knows the order to be committed. What it had begun
     /// of that order comes another way now, object by object, so it must not stand beside it. Nothing is lost with it:
     /// a joining member is nobody's copy.
-    pub(crate) fn fall_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, committed: Seq) {
+    pub(crate) fn fall_behind(&mut self, cx: &mut Context<'_, impl Io>, committed: Seq) {
         if self.copy.learner.fall_behind(self.committed) {
             self.leave_order(cx, committed);
             self.run_learner(cx, Learner::request_at_position);
@@ -273,7 +263,7 @@ impl Replica {
     }
 
     /// Takes back what it had begun of the order, which others know to be committed up to `seq`.
-    pub(crate) fn leave_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn leave_order(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.journal_behind(cx, seq);
         self.drop_order(cx, seq);
         self.ready = self.committed;
@@ -281,7 +271,7 @@ impl Replica {
     }
 
     /// This server holds the star as it was at `seq`.
-    pub(crate) fn now_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn now_exact(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.journal_exact(cx, seq);
         self.drop_order(cx, seq);
         self.reset_log(seq);
@@ -299,7 +289,7 @@ impl Replica {
     }
 
     /// Leaves the order that a joining member had begun to take over: what it lacks up to `seq` has come another way.
-    fn drop_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    fn drop_order(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.clear_dirty(cx.store);
         while let Some(stamp) = self.log.pop() {
             if self.log.base() <= seq {
@@ -312,7 +302,7 @@ impl Replica {
     }
 
     /// Forgets all objects of the star, to begin with nothing.
-    pub(crate) fn forget_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn forget_objects(&mut self, cx: &mut Context<'_, impl Io>) {
         self.forget_order(cx);
         if cx.config.has_bug(Bug::FoundingKeepsObjects) {
             return;
@@ -324,7 +314,7 @@ impl Replica {
     }
 
     /// Forgets which point of the order the objects are of.
-    pub(crate) fn forget_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn forget_order(&mut self, cx: &mut Context<'_, impl Io>) {
         self.journal_forgotten(cx);
         self.drop_order(cx, Seq(0));
         self.reset_log(Seq(0));

@@ -13,7 +13,6 @@ use star_core::{
     ids::StarId,
     key::Key,
     message::ResponseBody,
-    protocol::Effects,
     store::{Availability, KeyScan, Store},
     time::Time,
 };
@@ -22,8 +21,8 @@ pub use self::bug::IndexBug;
 pub(crate) use self::waits::KeyWaits;
 use self::waits::{Keys, Remedy, fetch_next_keys};
 use crate::{
-    context::Context,
-    message::{Message, Outcome, WriteId},
+    context::{Context, Io},
+    message::{Outcome, WriteId},
     replica::Replica,
 };
 
@@ -75,7 +74,7 @@ pub(crate) fn worse(one: Availability, other: Availability) -> Availability {
 
 impl Replica {
     /// Returns the response to a request that needs an unreadable part of the index.
-    pub(crate) fn index_damage_error<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> ResponseBody {
+    pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
         // `ClientError::is_index_damage` depends on the first words.
         let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
         if self.peers.is_empty() {
@@ -88,16 +87,12 @@ impl Replica {
 
     /// Returns whether the leader has in memory all keys that decide a write. If not, the write waits, or is refused.
     #[inline]
-    pub(crate) fn has_keys_for<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        id: WriteId,
-    ) -> bool {
+    pub(crate) fn has_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
         cx.store.key_index().is_none() || cx.config.has_bug(IndexBug::StampWithoutKey) || self.fetch_keys_for(cx, id)
     }
 
     #[inline(never)]
-    fn fetch_keys_for<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) -> bool {
+    fn fetch_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return false };
         let keys = self.key_waits.fetch(&cx.facts(self.star, &self.view, self.committed), write, self.peers.is_empty());
         if keys == Keys::Unreadable {
@@ -107,7 +102,7 @@ impl Replica {
     }
 
     /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
-    fn refuse_unreadable_write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    fn refuse_unreadable_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.get_mut(&id) else { return };
         let stamp = self.sessions.judge(&write.head, None).refusal(id);
         if let Some(asker) = write.asker.take_if(|_| stamp.outcome == Outcome::NoSpace) {
@@ -121,18 +116,14 @@ impl Replica {
 
     /// Returns whether a member must wait for the key of the next write that gets ready. A write may replace an unreadable object.
     #[inline]
-    pub(crate) fn awaits_key<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    pub(crate) fn awaits_key(&self, cx: &Context<'_, impl Io>) -> bool {
         cx.store.key_index().is_some()
             && !self.leads(cx.me())
             && fetch_next_keys(cx.store, &self.log, self.ready, &self.buffer)
     }
 
     /// Continues the writes that wait for keys.
-    pub(crate) fn continue_writes<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        fetched: &Set<Key>,
-    ) {
+    pub(crate) fn continue_writes(&mut self, cx: &mut Context<'_, impl Io>, fetched: &Set<Key>) {
         let waiting = self.key_waits.take_fetched(&self.buffer, fetched);
         // A new leader stamps all writes when it installs its view.
         if self.installed && self.leads(cx.me()) {
@@ -142,7 +133,7 @@ impl Replica {
     }
 
     /// With a damaged index, starts a learner's copy again, or ends the writes that have waited for another leader in vain.
-    pub(crate) fn handle_index_damage<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn handle_index_damage(&mut self, cx: &mut Context<'_, impl Io>) {
         match self.key_waits.remedy(&cx.facts(self.star, &self.view, self.committed)) {
             Some(Remedy::CopyAgain) => {
                 // The source may fail, so the star's files stay until the new copy is complete.

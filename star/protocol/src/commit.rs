@@ -5,7 +5,6 @@ use star_core::{
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
-    protocol::Effects,
     replication::{dirty_keys, requests::charged_bytes},
     store::Store,
 };
@@ -13,10 +12,10 @@ use star_core::{
 use super::{
     catch_up::changes_retained,
     config::{Bug, NodeConfig},
-    context::Context,
+    context::{Context, Io},
     invariants::Invariant,
     journal::JournalBug,
-    message::{Message, Operation, Outcome, Stamp},
+    message::{Operation, Outcome, Stamp},
     replica::Replica,
 };
 
@@ -25,13 +24,7 @@ const AHEAD: u32 = 16;
 
 impl Replica {
     /// Stamps from the leader.
-    pub(crate) fn on_stamps<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        first: Seq,
-        stamps: &[Stamp],
-    ) {
+    pub(crate) fn on_stamps(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, first: Seq, stamps: &[Stamp]) {
         self.take_stamps(cx.config, from, first, stamps.iter().copied());
         self.advance(cx);
     }
@@ -77,13 +70,13 @@ impl Replica {
     }
 
     /// Moves `ready` and `committed` as far as they go.
-    pub(crate) fn advance<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn advance(&mut self, cx: &mut Context<'_, impl Io>) {
         self.advance_ready(cx);
         self.advance_committed(cx);
     }
 
     /// Moves `ready` over stamps whose writes are here, marking their keys dirty.
-    pub(crate) fn advance_ready<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn advance_ready(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.installed {
             return;
         }
@@ -105,7 +98,7 @@ impl Replica {
     }
 
     /// Has the store prefetch for the next writes that get ready, and says up to which. They may have come many turns before their stamps.
-    fn expect_ready<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Seq {
+    fn expect_ready(&self, cx: &Context<'_, impl Io>) -> Seq {
         let mut keys = [None; AHEAD as usize];
         for (key, (_, stamp)) in keys.iter_mut().zip(self.log.iter_after(self.ready)) {
             let Some(write) = self.buffer.get(&stamp.write) else { break };
@@ -127,12 +120,7 @@ impl Replica {
     }
 
     /// Marks and remembers a write at its place; false if the store cannot mark its key now.
-    pub(crate) fn make_ready<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        seq: Seq,
-        stamp: &Stamp,
-    ) -> bool {
+    pub(crate) fn make_ready(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq, stamp: &Stamp) -> bool {
         if !stamp.is_remembered() {
             return true;
         }
@@ -168,7 +156,7 @@ impl Replica {
     }
 
     /// Applies what every member has acked.
-    fn advance_committed<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn advance_committed(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.installed {
             return;
         }
@@ -186,7 +174,7 @@ impl Replica {
     }
 
     /// Applies the writes up to `seq`, which this server holds and every member has, in order.
-    pub(crate) fn commit_to<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn commit_to(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         let seq = seq.min(self.ready);
         if seq <= self.committed || !self.verify_order(cx.shared) {
             return;
@@ -214,7 +202,7 @@ impl Replica {
     }
 
     /// Applies one committed write and answers its client if this server is its origin.
-    fn apply<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq, stamp: &Stamp) {
+    fn apply(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq, stamp: &Stamp) {
         cx.shared.counters.committed += 1;
         if !self.missing.is_empty() {
             self.missing.remove(&stamp.write);

@@ -34,12 +34,23 @@ use super::{
     write_batch::BatchedWrite,
 };
 
+/// The types of a server's store and of the sink for its messages and replies.
+pub(crate) trait Io {
+    type Store: Store;
+    type Effects: Effects<Message>;
+}
+
+impl<S: Store, E: Effects<Message>> Io for (S, E) {
+    type Store = S;
+    type Effects = E;
+}
+
 /// The server around a replica, for one step.
-pub(crate) struct Context<'a, S, E> {
+pub(crate) struct Context<'a, I: Io> {
     pub(crate) now: Time,
     pub(crate) config: &'a NodeConfig,
-    pub(crate) store: &'a mut S,
-    pub(crate) effects: &'a mut E,
+    pub(crate) store: &'a mut I::Store,
+    pub(crate) effects: &'a mut I::Effects,
     pub(crate) shared: &'a mut Shared,
 }
 
@@ -136,7 +147,7 @@ impl Shared {
     }
 }
 
-impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
+impl<I: Io> Context<'_, I> {
     /// This server.
     pub(crate) fn me(&self) -> ServerId {
         self.config.me
@@ -149,7 +160,7 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
 
     /// Returns what a part of a replica may read. The replica's fields are separate arguments, so that the part can be borrowed too.
     #[inline]
-    pub(crate) fn facts<'f>(&'f self, star: StarId, view: &'f View, committed: Seq) -> Facts<'f, S> {
+    pub(crate) fn facts<'f>(&'f self, star: StarId, view: &'f View, committed: Seq) -> Facts<'f, I::Store> {
         Facts { now: self.now, config: self.config, store: self.store, shared: self.shared, star, view, committed }
     }
 
@@ -182,7 +193,11 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
 
 impl<S: Store> StarNode<S> {
     /// A replica, and the rest of the server around it.
-    pub(crate) fn parts<'a, E>(&'a mut self, star: usize, effects: &'a mut E) -> (&'a mut Replica, Context<'a, S, E>) {
+    pub(crate) fn parts<'a, E: Effects<Message>>(
+        &'a mut self,
+        star: usize,
+        effects: &'a mut E,
+    ) -> (&'a mut Replica, Context<'a, (S, E)>) {
         let Self { config, shared, store, replicas, .. } = self;
         let now = shared.now;
         let replica = &mut replicas[star];

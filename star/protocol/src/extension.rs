@@ -12,12 +12,13 @@ use star_core::{
     compat::Feature,
     ids::{Epoch, ServerId},
     message::{from_postcard, to_postcard},
-    protocol::Effects,
-    store::Store,
 };
 
 use crate::{
-    compat::EXTENSION_CARRIER, context::Context, message::Message, moved::CopyState, repair::SnapshotMessage,
+    compat::EXTENSION_CARRIER,
+    context::{Context, Io},
+    moved::CopyState,
+    repair::SnapshotMessage,
     replica::Replica,
 };
 
@@ -50,25 +51,14 @@ impl Extension {
 
 impl Replica {
     /// Sends an extension, unless the receiver lacks its feature.
-    pub(crate) fn send_extension<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        to: ServerId,
-        extension: &Extension,
-    ) {
+    pub(crate) fn send_extension(&self, cx: &mut Context<'_, impl Io>, to: ServerId, extension: &Extension) {
         if cx.supports(to, extension.feature()) {
             self.send_with_tail(cx, to, EXTENSION_CARRIER, extension.encode().into());
         }
     }
 
     /// Handles an encoded extension from any server, which need not be in the view. Each arm returns its reply, if it has one.
-    pub(crate) fn on_extension<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        epoch: Epoch,
-        bytes: &[u8],
-    ) {
+    pub(crate) fn on_extension(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, epoch: Epoch, bytes: &[u8]) {
         let Ok(extension) = from_postcard(bytes) else { return };
         let reply = match extension {
             Extension::Snapshot(message) => self.on_snapshot_message(cx, from, message).map(Extension::Snapshot),

@@ -43,7 +43,7 @@ use self::{
 use super::{
     catch_up::Part,
     config::NodeConfig,
-    context::Context,
+    context::{Context, Io},
     message::{Message, Stamp},
     node::StarNode,
     replica::{Buffered, Durability, Replica},
@@ -154,13 +154,13 @@ impl Replica {
     }
 
     /// Schedules an immediate ack to all peers, after a view is installed or a copy is complete. Any member may be waiting for that.
-    pub(crate) fn schedule_ack_to_all<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    pub(crate) fn schedule_ack_to_all(&mut self, cx: &Context<'_, impl Io>) {
         self.outgoing.ack_awaited_by.clone_from(&self.peers);
         self.schedule_ack(cx);
     }
 
     /// Schedules an ack after `ready` has advanced. It is sent once that is on disk, and then without delay to origins whose clients wait.
-    pub(crate) fn schedule_ack<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    pub(crate) fn schedule_ack(&mut self, cx: &Context<'_, impl Io>) {
         if cx.config.is_durable {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
             let journal = &cx.shared.journal;
@@ -188,7 +188,7 @@ impl Replica {
     }
 
     /// Acknowledges what is due, now that all batches up to that of `turn` are on disk.
-    fn on_synced<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, turn: u64) {
+    fn on_synced(&mut self, cx: &mut Context<'_, impl Io>, turn: u64) {
         let before = self.disk.journaled.synced;
         while let Some(DueAck { seq, .. }) = self.disk.journaled.due.pop_front_if(|due| due.turn <= turn) {
             self.disk.journaled.synced = Some(seq);
@@ -205,7 +205,7 @@ impl Replica {
     }
 
     /// Records the start of a new epoch, in which nothing is acknowledged yet.
-    pub(crate) fn journal_epoch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_epoch(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.journaled.synced = None;
         self.disk.journaled.due.clear();
         self.disk.journaled.awaited_by.clear();
@@ -220,7 +220,7 @@ impl Replica {
 
     /// Records the epoch a second time once this server holds all writes that preceded it. Otherwise the journal would not show that until
     /// the next write.
-    pub(crate) fn journal_taken_over<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_taken_over(&mut self, cx: &mut Context<'_, impl Io>) {
         let View { founded, resumed, .. } = self.view;
         let epoch = self.taken_over();
         if self.disk.journaled.taken_over < epoch {
@@ -230,25 +230,25 @@ impl Replica {
         }
     }
 
-    pub(crate) fn journal_reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_reset(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write(cx, Change::Anew, &[]);
         self.disk.tally.order = Epoch(0);
     }
 
-    pub(crate) fn journal_cut<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
+    pub(crate) fn journal_cut(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
         if keep < self.ready {
             self.write(cx, Change::CutAfter(keep), &[]);
         }
     }
 
     /// Records that the star resumes from this server's state alone.
-    pub(crate) fn journal_resumed<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_resumed(&mut self, cx: &mut Context<'_, impl Io>) {
         let state = self.state(cx.config);
         self.write(cx, Change::State(Box::new(state)), &[]);
     }
 
     /// Records the next ready write with its value.
-    pub(crate) fn journal_ready<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, stamp: &Stamp) {
+    pub(crate) fn journal_ready(&mut self, cx: &mut Context<'_, impl Io>, stamp: &Stamp) {
         if self.disk.tally.order != self.view.epoch {
             self.follow_order(&mut cx.shared.journal, Seq(self.ready.0 - 1));
         }
@@ -281,18 +281,18 @@ impl Replica {
         is_written
     }
 
-    pub(crate) fn journal_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn journal_behind(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.write(cx, Change::FellBehind(seq), &[]);
     }
 
-    pub(crate) fn journal_forgotten<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn journal_forgotten(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write(cx, Change::OrderForgotten, &[]);
         self.disk.journaled.committed = Seq(0);
         self.disk.tally.order = Epoch(0);
     }
 
     /// Records a catch-up reply that was applied.
-    pub(crate) fn journal_copy<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, part: &Part) {
+    pub(crate) fn journal_copy(&mut self, cx: &mut Context<'_, impl Io>, part: &Part) {
         if cx.shared.journal.is_on {
             let Part { since, changes, values } = part;
             let mut changes = Cow::Borrowed(changes);
@@ -311,14 +311,14 @@ impl Replica {
         }
     }
 
-    pub(crate) fn journal_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn journal_exact(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
         self.write(cx, Change::Exact(seq), &[]);
         self.disk.journaled.committed = seq;
         self.disk.tally.order = Epoch(0);
     }
 
     /// Records a change, preceded by the committed seq if that has changed.
-    fn write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, change: Change<'_>, value: &[u8]) {
+    fn write(&mut self, cx: &mut Context<'_, impl Io>, change: Change<'_>, value: &[u8]) {
         self.journal_committed(&mut cx.shared.journal);
         if self.count_record(&mut cx.shared.journal) {
             cx.shared.journal.add(&Record::Star(self.star, change), value);

@@ -2,21 +2,20 @@
 
 use star_core::{
     ids::Version,
-    protocol::Effects,
     store::{Hint, Store, StoredEncoding},
 };
 
 use super::{
     config::Bug,
-    context::Context,
-    message::{Message, Operation, Outcome, Stamp, WriteHead, WriteId},
+    context::{Context, Io},
+    message::{Operation, Outcome, Stamp, WriteHead, WriteId},
     replica::{Buffered, Replica},
     sessions::Standing,
 };
 
 impl Replica {
     /// Stamps a write that is complete here, unless it has a stamp or must wait for keys, a learner or space. Only called at the leader, once installed.
-    pub(crate) fn stamp<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    pub(crate) fn stamp(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         if !self.has_keys_for(cx, id) {
             return;
         }
@@ -53,13 +52,7 @@ impl Replica {
     }
 
     /// What comes of a write that is next in the order. `hint` becomes the place of its key in the store.
-    fn decide<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        head: &WriteHead,
-        has_space: bool,
-        hint: &mut Hint,
-    ) -> Outcome {
+    fn decide(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead, has_space: bool, hint: &mut Hint) -> Outcome {
         let (committed, found) = cx.store.look_for(&head.key);
         let committed = committed.unwrap_or_default();
         let latest = self.dirty.get(&head.key).map_or(committed, |dirty| dirty.version);
@@ -92,11 +85,7 @@ impl Replica {
     }
 
     /// Refuses a write for which this leader has no room. Nobody needs its value for that.
-    pub(crate) fn refuse_unheld<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        head: &WriteHead,
-    ) {
+    pub(crate) fn refuse_unheld(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead) {
         let stamp = self.sessions.judge(head, cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);
@@ -104,12 +93,7 @@ impl Replica {
     }
 
     /// A write that this leader stamped is applied: its room is not promised any more.
-    pub(crate) fn note_settled<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        value_bytes: u32,
-        stamp: &Stamp,
-    ) {
+    pub(crate) fn note_settled(&mut self, cx: &mut Context<'_, impl Io>, value_bytes: u32, stamp: &Stamp) {
         let was_asked = !self.space.inquiries.is_empty() && self.space.inquiries.remove(&stamp.write).is_some();
         if stamp.effect().is_some() && self.promised_bytes > 0 && !was_asked {
             let bytes = u64::from(value_bytes).min(self.promised_bytes);
@@ -119,7 +103,7 @@ impl Replica {
     }
 
     /// Finds anew what this server has promised as the leader of this star; nothing if it is not.
-    pub(crate) fn recount_promised<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn recount_promised(&mut self, cx: &mut Context<'_, impl Io>) {
         cx.shared.promised_bytes -= self.promised_bytes;
         self.promised_bytes = 0;
         self.reset_space();
@@ -132,7 +116,7 @@ impl Replica {
     }
 
     /// Stamps what came before this server could: at the leader, when it has installed its view.
-    pub(crate) fn stamp_waiting<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn stamp_waiting(&mut self, cx: &mut Context<'_, impl Io>) {
         let epoch = self.view.epoch;
         let is_waiting =
             |write: &Buffered| write.seq.is_none() && write.is_complete() && (write.epoch == epoch || write.is_own);

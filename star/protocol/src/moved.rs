@@ -16,7 +16,12 @@ pub use self::bug::DropBug;
 pub(crate) use self::progress::{CopyState, DropProgress, Drops};
 use self::progress::{Needs, has_moved, verify_copy};
 use crate::{
-    context::Context, extension::Extension, journal::Attachment, message::Message, node::StarNode, replica::Replica,
+    context::{Context, Io},
+    extension::Extension,
+    journal::Attachment,
+    message::Message,
+    node::StarNode,
+    replica::Replica,
 };
 
 /// When a server drops its copy of a star that has moved away.
@@ -38,7 +43,7 @@ impl DropPolicy {
 
 impl Replica {
     /// Starts to collect confirmations again, because the view has changed.
-    pub(crate) fn restart_drop<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn restart_drop(&mut self, cx: &mut Context<'_, impl Io>) {
         self.moved.on_view(&cx.facts(self.star, &self.view, self.committed));
         if !self.serves(cx.me()) {
             cx.store.forget_verification(self.star);
@@ -46,7 +51,7 @@ impl Replica {
     }
 
     /// Returns the state of this member's copy, for a server that wants to drop its own.
-    pub(crate) fn copy_state<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) -> CopyState {
+    pub(crate) fn copy_state(&self, cx: &mut Context<'_, impl Io>) -> CopyState {
         let relies_on_journal = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.relies_on_journals());
         let is_imported = !relies_on_journal || cx.store.journal_usage().is_none_or(|journal| journal.counts);
         let is_complete = self.serves(cx.me()) && cx.lease_valid() && self.installed && self.committed >= self.base;
@@ -63,7 +68,7 @@ impl Replica {
     }
 
     /// Gives up the copy's place in the order, in the journal and in the store's progress record.
-    fn void_copy<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn void_copy(&mut self, cx: &mut Context<'_, impl Io>) {
         if !cx.config.has_bug(DropBug::OrderKept) {
             self.journal_reset(cx);
             self.leave(cx);
@@ -74,7 +79,7 @@ impl Replica {
         self.moved.begin_removal();
     }
 
-    fn remove_some<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn remove_some(&mut self, cx: &mut Context<'_, impl Io>) {
         let count = cx.store.drop_objects(self.star, cx.config.part_entries);
         cx.shared.drops.record_removal(cx.now, count);
         if count >= cx.config.part_entries {

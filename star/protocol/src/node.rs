@@ -260,7 +260,7 @@ impl<S: Store> StarNode<S> {
     pub(crate) fn each_replica<E: Effects<Message>>(
         &mut self,
         effects: &mut E,
-        mut act: impl FnMut(&mut Replica, &mut Context<'_, S, E>),
+        mut act: impl FnMut(&mut Replica, &mut Context<'_, (S, E)>),
     ) {
         for star in 0..self.replicas.len() {
             let (replica, mut cx) = self.parts(star, effects);

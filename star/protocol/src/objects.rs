@@ -17,7 +17,6 @@ use star_core::{
     key::Key,
     message::Condition,
     object::Trailer,
-    protocol::Effects,
     replication::requests::{NewWrite, Operation},
     store::{Modified, Store, StoredEncoding},
 };
@@ -32,8 +31,7 @@ pub(crate) use self::{
     write_time::WriteClock,
 };
 use crate::{
-    context::Context,
-    message::Message,
+    context::{Context, Io},
     replica::{Buffered, Replica},
     space::Allowance,
 };
@@ -54,7 +52,7 @@ impl Replica {
     }
 
     /// Returns whether this server leads the star, and would stamp a write of its own at once.
-    fn can_delete<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn can_delete(&self, cx: &Context<'_, impl Io>) -> bool {
         self.installed
             && self.leads(cx.me())
             && self.serves(cx.me())
@@ -65,12 +63,7 @@ impl Replica {
     /// Starts a delete that no client has asked for. [`Self::advance`] is due.
     ///
     /// After a view change, any later leader may stamp it. So its safety must follow from its condition and the leader's checks.
-    fn delete_internally<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        key: Key,
-        condition: Condition,
-    ) {
+    fn delete_internally(&mut self, cx: &mut Context<'_, impl Io>, key: Key, condition: Condition) {
         let operation = Operation::Delete;
         let request_id = RequestId::Unnamed;
         let value = Bytes::new();
@@ -79,7 +72,7 @@ impl Replica {
     }
 
     /// Deletes expired objects and unreferenced chunks, and continues the reads that wait for chunks or for expiry.
-    pub(crate) fn maintain_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn maintain_objects(&mut self, cx: &mut Context<'_, impl Io>) {
         self.continue_assemblies(cx);
         std::mem::take(&mut self.reads.postponed).into_iter().for_each(|read| self.read(cx, read));
         let was_refused = self.collector.record_shortages(cx.shared.counters.no_space);

@@ -24,12 +24,11 @@ use bytes::{Bytes, BytesMut};
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId, Version, WriteId},
     protocol::Effects,
-    store::Store,
 };
 
 use super::{
     config::Bug,
-    context::Context,
+    context::{Context, Io},
     message::{Body, Message, Outcome, Stamp},
     replica::Replica,
     ring_route::format_items,
@@ -215,7 +214,7 @@ fn read_stamp(bytes: &[u8; STAMP_BYTES]) -> Option<Stamp> {
 
 impl Replica {
     /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
-    pub(crate) fn add_to_peer_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn add_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
         let is_ack_due = self.take_ack_due(cx.config);
         if self.peers.is_empty()
             || (self.outgoing.write_batch.is_empty() && self.outgoing.stamps_due.is_empty() && !is_ack_due)
@@ -261,7 +260,7 @@ impl Replica {
     }
 
     /// Sends the write batch before the turn ends.
-    pub(crate) fn flush_write_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn flush_write_batch(&mut self, cx: &mut Context<'_, impl Io>) {
         let mut section = BytesMut::new();
         let stamps = mem::take(&mut self.outgoing.stamps_due);
         self.put_section(&mut section, None, true);
@@ -270,9 +269,9 @@ impl Replica {
     }
 
     /// Processes this star's section of a received peer batch.
-    pub(crate) fn on_section<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_section(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         from: ServerId,
         section: &Section,
         batch: &Bytes,

@@ -15,7 +15,7 @@ use star_core::{
 use super::{
     chain::{CHAINS, chain_of, links_of, next_in_chain},
     config::{Bug, Route},
-    context::Context,
+    context::{Context, Io},
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
     sessions::Standing,
@@ -24,9 +24,9 @@ use super::{
 
 impl Replica {
     /// A client's write: this server is its origin. `modified` replaces the current time.
-    pub(crate) fn begin<S: Store, E: Effects<Message>>(
+    pub(crate) fn begin(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         asker: Asker,
         write: NewWrite,
         allowance: Allowance,
@@ -54,9 +54,9 @@ impl Replica {
 
     /// Sends out an admitted write whose value is at `place`. [`Self::advance`] is due.
     #[inline]
-    pub(crate) fn originate<S: Store, E: Effects<Message>>(
+    pub(crate) fn originate(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         asker: Option<Asker>,
         write: NewWrite,
         place: Option<Place>,
@@ -121,7 +121,7 @@ impl Replica {
     }
 
     /// Why this server can do nothing for a client of this star now, if so.
-    pub(crate) fn refuse_service<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<ResponseBody> {
+    pub(crate) fn refuse_service(&self, cx: &Context<'_, impl Io>) -> Option<ResponseBody> {
         let joins = cx.config.has_bug(Bug::JoiningServesReads) && self.view.is_member(cx.me());
         if !self.serves(cx.me()) && !joins {
             let (me, star) = (&cx.config.name, self.star);
@@ -141,12 +141,7 @@ impl Replica {
     }
 
     /// How a new write of this server goes on from whom it is sent to.
-    fn way_of<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        number: u64,
-        value_bytes: usize,
-    ) -> PassOn {
+    fn way_of(&self, cx: &mut Context<'_, impl Io>, number: u64, value_bytes: usize) -> PassOn {
         let takes_chain = self.peers.len() > 1
             && match cx.config.route {
                 Route::Fanout => false,
@@ -161,11 +156,7 @@ impl Replica {
     }
 
     /// The first chain of a write of this server that has no slow link in it; if there is none, no chain.
-    fn chain_without_slow_links<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        number: u64,
-    ) -> PassOn {
+    fn chain_without_slow_links(&self, cx: &mut Context<'_, impl Io>, number: u64) -> PassOn {
         let (me, slow) = (cx.me(), &cx.shared.slow);
         let is_free = |chain: &u8| {
             let order = chain_of(&self.view.members, number, *chain);
@@ -181,7 +172,7 @@ impl Replica {
     }
 
     /// Sends a write of this server on its way, as its head says.
-    fn send_out<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, head: &WriteHead, value: &Bytes) {
+    fn send_out(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, value: &Bytes) {
         if let Some((next, _)) = self.passes_on(cx.me(), head.id, head.pass_on) {
             self.send_value(cx, &[next], head, value);
         } else if cx.shared.slow.any() && cx.config.route == Route::Auto {
@@ -192,7 +183,7 @@ impl Replica {
     }
 
     /// Sends a write to each member, to those behind a slow link by another one, which passes it on: one for each.
-    fn send_around<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, head: &WriteHead, value: &Bytes) {
+    fn send_around(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead, value: &Bytes) {
         let (me, slow) = (cx.me(), &cx.shared.slow);
         let mut straight = self.peers.clone();
         let mut around: Vec<(ServerId, ServerId)> = Vec::new();
@@ -224,13 +215,7 @@ impl Replica {
     }
 
     /// Sends a write to some servers, its value in pieces.
-    fn send_value<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        to: &[ServerId],
-        head: &WriteHead,
-        value: &Bytes,
-    ) {
+    fn send_value(&self, cx: &mut Context<'_, impl Io>, to: &[ServerId], head: &WriteHead, value: &Bytes) {
         let piece_bytes = cx.config.piece_bytes;
         let tail = value.slice(..value.len().min(piece_bytes));
         let message = Message { tail, ..self.message(Body::Write(head.clone())) };
@@ -245,24 +230,14 @@ impl Replica {
     }
 
     /// Sends a write that is held here to one server directly, from the store.
-    pub(crate) fn send_again<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        to: &[ServerId],
-        id: WriteId,
-    ) {
+    pub(crate) fn send_again(&self, cx: &mut Context<'_, impl Io>, to: &[ServerId], id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.is_complete()) else { return };
         let value = write.place.map_or_else(Bytes::new, |place| Bytes::copy_from_slice(cx.store.placed(place)));
         cx.shared.counters.sent_again += 1;
         self.send_value(cx, to, &WriteHead { pass_on: PassOn::No, ..write.head.clone() }, &value);
     }
 
-    pub(crate) fn on_write<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        head: WriteHead,
-        tail: &Bytes,
-    ) {
+    pub(crate) fn on_write(&mut self, cx: &mut Context<'_, impl Io>, head: WriteHead, tail: &Bytes) {
         let id = head.id;
         if let Some((next, pass_on)) = self.passes_on(cx.me(), id, head.pass_on) {
             let head = WriteHead { pass_on, ..head.clone() };
@@ -273,12 +248,7 @@ impl Replica {
     }
 
     /// A write of another server, with the first bytes of its value.
-    pub(crate) fn take_write<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        head: WriteHead,
-        bytes: &[u8],
-    ) {
+    pub(crate) fn take_write(&mut self, cx: &mut Context<'_, impl Io>, head: WriteHead, bytes: &[u8]) {
         let id = head.id;
         if self.is_finished(cx.me(), &head) {
             return;
@@ -321,7 +291,7 @@ impl Replica {
 
     /// There is no room for another server's write. The leader refuses it; at a member with its stamp, writes without one
     /// make room for it, and then `retransmit` asks for it again.
-    fn no_room_for<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, head: &WriteHead) {
+    fn no_room_for(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead) {
         cx.shared.counters.no_space += 1;
         if self.installed && self.leads(cx.me()) {
             self.refuse_unheld(cx, head);
@@ -332,9 +302,9 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_piece<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_piece(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         (id, offset): (WriteId, u32),
         pass_on: PassOn,
         tail: &Bytes,
@@ -348,13 +318,7 @@ impl Replica {
     }
 
     /// Bytes of a value have come.
-    fn receive<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        id: WriteId,
-        offset: u32,
-        bytes: &[u8],
-    ) {
+    fn receive(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId, offset: u32, bytes: &[u8]) {
         let Some(write) = self.buffer.get_mut(&id).filter(|write| !write.is_own) else { return };
         write.epoch = self.view.epoch;
         let end = offset as usize + bytes.len();
@@ -373,7 +337,7 @@ impl Replica {
     }
 
     /// All of a write is here. [`Self::advance`] is due.
-    fn on_complete<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    fn on_complete(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         if self.installed && self.leads(cx.me()) {
             self.stamp(cx, id);
         } else if let Some(index) = cx.store.key_index()
@@ -384,19 +348,14 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_fetch<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        writes: &[WriteId],
-    ) {
+    pub(crate) fn on_fetch(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, writes: &[WriteId]) {
         for write in writes {
             self.send_again(cx, &[from], *write);
         }
     }
 
     /// Takes a write out that never will be done here, and gives its room back.
-    pub(crate) fn drop_write<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    pub(crate) fn drop_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.remove(&id) else { return };
         if let Some(place) = write.place {
             cx.store.discard(place);
@@ -413,8 +372,8 @@ impl Replica {
     }
 }
 
-fn place<S: Store, E: Effects<Message>>(
-    cx: &mut Context<'_, S, E>,
+fn place(
+    cx: &mut Context<'_, impl Io>,
     key: &Key,
     encoding: StoredEncoding,
     value: &Bytes,

@@ -13,7 +13,6 @@ use star_core::{
     key::Key,
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ObjectInfo, Trailer},
-    protocol::Effects,
     replication::requests::Asker,
     store::{Availability, Store, ValueFault},
 };
@@ -23,8 +22,8 @@ use super::{
     catch_up::Learner,
     cold_keys::{IndexBug, fetch_key},
     config::{Bug, DirtyReads},
-    context::Context,
-    message::{Body, Message},
+    context::{Context, Io},
+    message::Body,
     objects::{Assembly, CopyEnd, Expiration, ObjectBug},
     replica::{Replica, Waiter},
 };
@@ -59,7 +58,7 @@ impl ReadKind {
 
 impl Replica {
     /// A client's GET. A clean, plain object in memory is served here, and all else by [`Self::read`].
-    pub(crate) fn get<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
+    pub(crate) fn get(&mut self, cx: &mut Context<'_, impl Io>, asker: Asker, key: &Key) {
         if self.refuse_service(cx).is_none()
             && (fetch_key(cx.store, key, true) == Availability::Ready || cx.config.has_bug(IndexBug::ReadWithoutKey))
             && cx.store.missing_bytes(key, true) == 0
@@ -73,7 +72,7 @@ impl Replica {
 
     /// Any read, from its beginning.
     #[inline(never)]
-    pub(crate) fn read<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    pub(crate) fn read(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         if let Some(refusal) = self.refuse_service(cx) {
             return cx.answer(read.asker, &refusal, &[]);
         }
@@ -100,11 +99,7 @@ impl Replica {
     }
 
     /// Returns a read whose key is in memory. Otherwise the read waits for the key index, or is refused.
-    pub(crate) fn with_key<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        read: Read,
-    ) -> Option<Read> {
+    pub(crate) fn with_key(&mut self, cx: &mut Context<'_, impl Io>, read: Read) -> Option<Read> {
         self.reads.disk.with_key(cx.store, read).unwrap_or_else(|asker| {
             let error = self.index_damage_error(cx);
             cx.answer(asker, &error, &[]);
@@ -112,7 +107,7 @@ impl Replica {
         })
     }
 
-    fn read_dirty<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    fn read_dirty(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         if cx.config.dirty_reads == DirtyReads::Leader && !self.leads(cx.me()) {
             return self.ask_leader(cx, read);
         }
@@ -120,7 +115,7 @@ impl Replica {
         self.wait(self.last_change(&read.key), Waiter::Read(read));
     }
 
-    fn ask_leader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    fn ask_leader(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         self.reads.last_asked += 1;
         self.send(cx, self.view.leader, Body::Read { read: self.reads.last_asked, key: read.key.clone() });
         self.reads.asked.insert(self.reads.last_asked, (read, cx.now));
@@ -136,7 +131,7 @@ impl Replica {
     }
 
     /// Serves those who waited for what is committed now.
-    pub(crate) fn release_waiters<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn release_waiters(&mut self, cx: &mut Context<'_, impl Io>) {
         while let Some(entry) = self.reads.waiting.first_entry() {
             if *entry.key() > self.committed {
                 break;
@@ -153,7 +148,7 @@ impl Replica {
     }
 
     /// Answers a read that has waited; the lease may have run out meanwhile.
-    fn answer_read<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    fn answer_read(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         match self.refuse_service(cx) {
             Some(refusal) => cx.answer(read.asker, &refusal, &[]),
             None => self.respond(cx, read),
@@ -161,7 +156,7 @@ impl Replica {
     }
 
     /// Responds to a read with the key's committed object, once its bytes are available.
-    pub(crate) fn respond<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    pub(crate) fn respond(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         let Some(read) = self.with_key(cx, read) else { return };
         let Some(header) = cx.store.header_of(&read.key) else {
             return cx.answer(read.asker, &ResponseBody::NotFound, &[]);
@@ -201,7 +196,7 @@ impl Replica {
     }
 
     /// Continues an assembly, and responds after its last chunk.
-    fn assemble<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, mut assembly: Assembly) {
+    fn assemble(&mut self, cx: &mut Context<'_, impl Io>, mut assembly: Assembly) {
         match assembly.copy_chunks(cx.store, self.star, cx.config.stars) {
             CopyEnd::Done => {}
             CopyEnd::KeyPending => return self.reads.disk.await_chunk(assembly),
@@ -222,12 +217,12 @@ impl Replica {
     }
 
     /// Continues the reads that wait for a chunk from the disk.
-    pub(crate) fn continue_assemblies<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn continue_assemblies(&mut self, cx: &mut Context<'_, impl Io>) {
         self.reads.disk.take_assemblies().into_iter().for_each(|assembly| self.assemble(cx, assembly));
     }
 
     /// Refuses all reads and lists that wait, because this server is no longer a member.
-    pub(crate) fn refuse_reads<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn refuse_reads(&mut self, cx: &mut Context<'_, impl Io>) {
         cx.shared.lists.give_up(self.star);
         let text = "this server is no longer a member of the key's star; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
@@ -241,7 +236,7 @@ impl Replica {
     }
 
     /// Has a read whose bytes are not in memory wait for the disk or for a repair, or refuses it.
-    fn wait_for_disk<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, read: Read) {
+    fn wait_for_disk(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         if cx.store.value_fault(&read.key).is_some() && self.dirty.contains_key(&read.key) {
             // The unreadable value is about to be replaced.
             self.read_dirty(cx, read);
@@ -253,11 +248,7 @@ impl Replica {
     }
 
     /// Starts the repair of a damaged value. Returns the refusal for a value that cannot be had.
-    fn refuse_unreadable<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        key: &Key,
-    ) -> Option<ResponseBody> {
+    fn refuse_unreadable(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) -> Option<ResponseBody> {
         match cx.store.value_fault(key)? {
             ValueFault::Inaccessible(why) => {
                 let text = format!("server {} cannot read the value now: {why}. Try another server", cx.config.name);
@@ -268,7 +259,7 @@ impl Replica {
     }
 
     /// Keys or values have come from the disk: those who wait for them read again, as if they had only asked now.
-    pub(crate) fn on_fetched<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keys: &Set<Key>) {
+    pub(crate) fn on_fetched(&mut self, cx: &mut Context<'_, impl Io>, keys: &Set<Key>) {
         self.reads.disk.take_fetched(keys).into_iter().for_each(|read| self.read(cx, read));
         self.reads.disk.take_remote(self.view.epoch).for_each(|((from, read), key)| self.on_read(cx, from, read, &key));
         self.continue_assemblies(cx);
@@ -280,13 +271,7 @@ impl Replica {
     }
 
     /// At the leader: another server asks which write to a key is the latest.
-    pub(crate) fn on_read<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        read: u64,
-        key: &Key,
-    ) {
+    pub(crate) fn on_read(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, read: u64, key: &Key) {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
         }
@@ -309,12 +294,7 @@ impl Replica {
     }
 
     /// The leader says that everything up to `seq` is committed: this server has acked it, so it holds it.
-    pub(crate) fn on_read_answer<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        read: u64,
-        seq: Seq,
-    ) {
+    pub(crate) fn on_read_answer(&mut self, cx: &mut Context<'_, impl Io>, read: u64, seq: Seq) {
         let Some((read, _)) = self.reads.asked.remove(&read) else { return };
         self.commit_to(cx, seq);
         self.answer_read(cx, read);

@@ -15,7 +15,6 @@ use star_core::{
     ids::{Epoch, Seq, ServerId, Version},
     key::Key,
     message::ResponseBody,
-    protocol::Effects,
     store::Store,
     view::{Claim, LogEnd, RecoveryGoal},
 };
@@ -26,10 +25,10 @@ use self::{
     values::Next,
 };
 use crate::{
-    context::Context,
+    context::{Context, Io},
     extension::Extension,
     journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry},
-    message::{Message, SalvagedBatch},
+    message::SalvagedBatch,
     replica::Replica,
 };
 
@@ -62,7 +61,7 @@ impl Replica {
     }
 
     /// Fetches and applies salvaged entries while the star has no members, and no server has a copy to resume from.
-    pub(crate) fn repair_log<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn repair_log(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.view.is_lost() || !self.is_journal_in_doubt() {
             return;
         }
@@ -86,12 +85,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_ask_salvaged<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        after: (Seq, Epoch),
-    ) {
+    pub(crate) fn on_ask_salvaged(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, after: (Seq, Epoch)) {
         if !self.view.is_lost() {
             return; // The sender retries its request.
         }
@@ -102,9 +96,9 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_salvaged<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_salvaged(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         from: ServerId,
         batch: SalvagedBatch,
         values: Bytes,
@@ -116,9 +110,9 @@ impl Replica {
     }
 
     /// Returns the reply to a message about a damaged snapshot. Without a repair there is none, so the sender repeats its piece.
-    pub(crate) fn on_snapshot_message<S, E>(
+    pub(crate) fn on_snapshot_message(
         &mut self,
-        cx: &Context<'_, S, E>,
+        cx: &Context<'_, impl Io>,
         from: ServerId,
         message: SnapshotMessage,
     ) -> Option<SnapshotMessage> {
@@ -127,7 +121,7 @@ impl Replica {
     }
 
     /// Applies the salvaged entries that lead to `goal`, if none is missing.
-    fn apply_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
+    fn apply_salvaged(&mut self, cx: &mut Context<'_, impl Io>, goal: LogEnd) {
         if self.claim().is_some_and(|claim| claim.damaged && Claim { whole: true, ..claim }.covers(&self.view, goal)) {
             return self.request_attachment(cx);
         }
@@ -145,7 +139,7 @@ impl Replica {
     }
 
     /// Replaces this server's copy by a merge of the damaged snapshots, if that provably reaches the goal.
-    fn merge_snapshots<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, goal: LogEnd) {
+    fn merge_snapshots(&mut self, cx: &mut Context<'_, impl Io>, goal: LogEnd) {
         if self.log_end().covers(goal) {
             return;
         }
@@ -169,7 +163,7 @@ impl Replica {
     }
 
     /// Appends the writes that lead to `goal` to the log of a detached star, and asks for its snapshot.
-    fn redo_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, path: Path, goal: LogEnd) {
+    fn redo_salvaged(&mut self, cx: &mut Context<'_, impl Io>, path: Path, goal: LogEnd) {
         let taken_over = self.disk.journaled.taken_over;
         let no_space = cx.shared.counters.no_space;
         for (SalvagedEntry { stamp, head, value, reference }, is_committed) in path {
@@ -196,7 +190,7 @@ impl Replica {
 
     /// Applies the salvaged entries of the present history and the damaged snapshots, although writes are missing. Only where
     /// their loss is accepted.
-    pub(crate) fn apply_readable_salvaged<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn apply_readable_salvaged(&mut self, cx: &mut Context<'_, impl Io>) {
         let Some(repair) = self.disk.log_repair.take() else { return };
         let mut lossy = LossyRepair::default();
         let writes = repair.readable_writes(self.committed, self.view.history());
@@ -216,11 +210,7 @@ impl Replica {
     }
 
     /// Starts the repair of a damaged value, if none is running. Returns the error for its readers once no copy can be found.
-    pub(crate) fn repair_value<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        key: &Key,
-    ) -> Option<ResponseBody> {
+    pub(crate) fn repair_value(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) -> Option<ResponseBody> {
         let summary = cx.store.summary(key)?;
         let facts = cx.facts(self.star, &self.view, self.committed);
         // A server has no list of peers until it has registered.
@@ -232,7 +222,7 @@ impl Replica {
         None
     }
 
-    fn ask_next_source<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+    fn ask_next_source(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) {
         match self.disk.value_repairs.next_source(cx.now, key) {
             Some(Next::Ask(to, request)) => self.send(cx, to, request),
             Some(Next::Failed) => self.on_fetched(cx, &Set::from_iter([key.clone()])),
@@ -240,33 +230,23 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_ask_value<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        key: Key,
-        version: Version,
-    ) {
+    pub(crate) fn on_ask_value(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, key: Key, version: Version) {
         if let Some((reply, value)) = self.disk.value_repairs.answer(cx.store, from, key, version) {
             self.send_with_tail(cx, from, reply, value);
         }
     }
 
     /// Answers the requests of other servers for values that have been read from disk.
-    pub(crate) fn answer_value_requests<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        keys: &Set<Key>,
-    ) {
+    pub(crate) fn answer_value_requests(&mut self, cx: &mut Context<'_, impl Io>, keys: &Set<Key>) {
         for (from, key, version) in self.disk.value_repairs.take_requests(keys) {
             self.on_ask_value(cx, from, key, version);
         }
     }
 
     /// Handles another server's reply, with or without a copy.
-    pub(crate) fn on_value<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_value(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         from: ServerId,
         (key, version): (&Key, Version),
         value: Option<&[u8]>,
@@ -287,7 +267,7 @@ impl Replica {
     }
 
     /// Handles the timeouts of repairs.
-    pub(crate) fn expire_value_repairs<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn expire_value_repairs(&mut self, cx: &mut Context<'_, impl Io>) {
         let late = self.disk.value_repairs.expire_requests(cx.now, cx.config.repair_after);
         if !late.is_empty() {
             cx.shared.repair_pass.on_timeout();

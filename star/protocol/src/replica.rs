@@ -14,7 +14,7 @@ use star_core::{
         dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave, log::Log, requests::Asker,
         retransmit::RetransmitTimer,
     },
-    store::{Hint, Place, Store},
+    store::{Hint, Place},
     time::Time,
 };
 
@@ -24,7 +24,7 @@ use super::{
     cold_keys::KeyWaits,
     compat::{self, Ask, Signal},
     config::Bug,
-    context::{Context, Shared},
+    context::{Context, Io, Shared},
     invariants::Watermarks,
     message::{Body, Message, Stamp, WriteHead, WriteId},
     moved::DropProgress,
@@ -203,12 +203,7 @@ impl Replica {
     }
 
     /// A message of another server.
-    pub(crate) fn on_message<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        message: Message,
-    ) {
+    pub(crate) fn on_message(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, message: Message) {
         if let Some(extension) = compat::extension_in(&message) {
             return self.on_extension(cx, from, message.epoch, extension);
         }
@@ -235,12 +230,7 @@ impl Replica {
         }
     }
 
-    fn dispatch<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        message: Message,
-    ) {
+    fn dispatch(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, message: Message) {
         if let Some(signal) = Signal::decode(&message.body) {
             return match signal {
                 Signal::JournalBlocked(member) => self.space.blockage.record_notice(cx.now, member),
@@ -287,12 +277,7 @@ impl Replica {
     }
 
     /// Whether what this server says in an epoch, which is none to come, counts here.
-    pub(crate) fn listens_to<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        epoch: Epoch,
-    ) -> bool {
+    pub(crate) fn listens_to(&self, cx: &mut Context<'_, impl Io>, from: ServerId, epoch: Epoch) -> bool {
         let is_known = self.view.is_member(from) || self.view.learners.contains(&from);
         cx.shared.counters.ignored_old_epoch += u64::from(epoch < self.view.epoch);
         cx.shared.counters.ignored_stranger += u64::from(epoch == self.view.epoch && !is_known);
@@ -300,7 +285,7 @@ impl Replica {
     }
 
     /// The end of a turn: says once what the turn's inputs gave cause to say.
-    pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn end_turn(&mut self, cx: &mut Context<'_, impl Io>) {
         self.collect_released(cx);
         self.reserve_memory(cx);
         if self.outgoing.peers_support_batches {
@@ -321,21 +306,15 @@ impl Replica {
         self.record_progress(cx);
     }
 
-    pub(crate) fn send<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId, body: Body) {
+    pub(crate) fn send(&self, cx: &mut Context<'_, impl Io>, to: ServerId, body: Body) {
         cx.effects.send(to, &self.message(body));
     }
 
-    pub(crate) fn send_with_tail<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        to: ServerId,
-        body: Body,
-        tail: Bytes,
-    ) {
+    pub(crate) fn send_with_tail(&self, cx: &mut Context<'_, impl Io>, to: ServerId, body: Body, tail: Bytes) {
         cx.effects.send(to, &Message { star: self.star, epoch: self.view.epoch, body, tail });
     }
 
-    pub(crate) fn broadcast<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, body: Body) {
+    pub(crate) fn broadcast(&self, cx: &mut Context<'_, impl Io>, body: Body) {
         cx.effects.broadcast(&self.peers, &self.message(body));
     }
 
@@ -355,7 +334,7 @@ impl Replica {
     }
 
     /// Some time has passed.
-    pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn on_tick(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write_clock.invalidate();
         self.sessions.expire(cx.now, cx.config.session_age_max);
         self.release_writes(cx);

@@ -11,7 +11,6 @@ use star_core::{
     ClusterState, View,
     ids::{ClientId, Epoch, Incarnation, Seq, ServerId, Version},
     note::Note,
-    protocol::Effects,
     store::Store,
     view::{Claim, Offer},
 };
@@ -19,9 +18,9 @@ use star_core::{
 use super::{
     catch_up::RecentChanges,
     config::Bug,
-    context::Context,
+    context::{Context, Io},
     journal::{Attachment, JournalBug},
-    message::{Evicted, Message},
+    message::Evicted,
     replica::Replica,
     sessions::Sessions,
 };
@@ -58,11 +57,7 @@ impl Replica {
 
     /// Records what the journal has of the star. All ready writes count, because no other copy may be left. They stay ready until this
     /// server rejoins the star or catches up from others, or the star continues without it.
-    pub(crate) fn record_journal_progress<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        cluster: u64,
-    ) {
+    pub(crate) fn record_journal_progress(&mut self, cx: &mut Context<'_, impl Io>, cluster: u64) {
         // A damaged star always has a claim: its files stay until that is withdrawn.
         let is_damaged = !self.disk.attachment.is_writing();
         if self.view.founded == Epoch(0) && !is_damaged {
@@ -148,7 +143,7 @@ impl Replica {
     }
 
     /// Gives up resuming from this server's copy, on which the star does not depend.
-    pub(crate) fn end_doubt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn end_doubt(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.recorded.may_resume = false;
         self.leave(cx);
     }
@@ -177,7 +172,7 @@ impl Replica {
     }
 
     /// Returns whether this view resumes the star from this server's store.
-    pub(crate) fn is_to_resume<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, view: &View) -> bool {
+    pub(crate) fn is_to_resume(&self, cx: &Context<'_, impl Io>, view: &View) -> bool {
         let fits = |record: Note| {
             let is_same_history = record.cluster == cx.shared.cluster_mark && record.founded == view.founded;
             let is_unknown = !record.is_exact() && record.founded == Epoch(0);
@@ -208,7 +203,7 @@ impl Replica {
 
     /// Resumes from the store, whose contents become the order up to the recorded committed seq. Unless a journal has every write, the
     /// request results are lost, so every retry by a client of that time is refused.
-    pub(crate) fn resume<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+    pub(crate) fn resume(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let Some(mut record) = self.disk.recorded.record else { return };
         if self.disk.recorded.is_from_journal {
             record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
@@ -243,7 +238,7 @@ impl Replica {
 
     /// Raises the version floor above the versions that servers may have issued before they were lost in a disaster. Returns whether it
     /// has changed.
-    pub(crate) fn skip_lost_versions<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> bool {
+    pub(crate) fn skip_lost_versions(&mut self, cx: &Context<'_, impl Io>) -> bool {
         let floor = cx.shared.cluster.as_ref().map_or(Version(0), |cluster| cluster.version_floor_after_loss());
         let is_raised = floor > self.version_floor;
         self.version_floor = self.version_floor.max(floor);
@@ -251,7 +246,7 @@ impl Replica {
     }
 
     /// Discards this server's order when the star resumes from another server's store: it may extend beyond the resume point.
-    pub(crate) fn discard_unresumed_order<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn discard_unresumed_order(&mut self, cx: &mut Context<'_, impl Io>) {
         self.leave(cx);
         self.forget_order(cx);
     }
@@ -272,7 +267,7 @@ impl Replica {
 
     /// Marks the store as incomplete, just before it copies objects from another server one by one. Until then it is unchanged, and the
     /// star may resume from it if no server is left to copy from.
-    pub(crate) fn record_copy_start<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn record_copy_start(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.recorded.is_complete = false;
         let is_outdated = |record: &&mut Note| record.whole || record.life != cx.config.incarnation;
         if let Some(record) = self.disk.recorded.record.as_mut().filter(is_outdated) {
@@ -285,11 +280,7 @@ impl Replica {
     }
 
     /// Implements [`Bug::WholeIgnored`]: records the source's progress as this server's before the copy is complete.
-    pub(crate) fn record_source_early<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        committed: Seq,
-    ) {
+    pub(crate) fn record_source_early(&mut self, cx: &mut Context<'_, impl Io>, committed: Seq) {
         if cx.config.has_bug(Bug::WholeIgnored) {
             let cluster = cx.shared.cluster_mark;
             let life = cx.config.incarnation;
@@ -305,7 +296,7 @@ impl Replica {
     }
 
     /// Clears the progress record, because the star is reset.
-    pub(crate) fn clear_progress_record<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn clear_progress_record(&mut self, cx: &mut Context<'_, impl Io>) {
         if self.disk.recorded.record.take().is_some() {
             cx.store.note(self.star, &Note::default());
         }
@@ -314,7 +305,7 @@ impl Replica {
 
     /// Records that the star starts empty, and that this server has not acknowledged anything in it yet. Nothing is committed before it
     /// does.
-    pub(crate) fn record_creation<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+    pub(crate) fn record_creation(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let cluster = cx.shared.cluster_mark;
         let life = cx.config.incarnation;
         let founded = view.founded;
@@ -325,7 +316,7 @@ impl Replica {
     }
 
     /// Records an epoch as soon as a write may be committed in it: direct readers of the store do not wait for the end of the turn.
-    pub(crate) fn record_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn record_install(&mut self, cx: &mut Context<'_, impl Io>) {
         if !cx.config.has_bug(Bug::EpochNotedLate) {
             self.record_progress(cx);
         }
@@ -337,14 +328,14 @@ impl Replica {
     }
 
     /// Records progress as soon as the store has every write up to the base. A direct reader of the store may see the very next write.
-    pub(crate) fn record_if_complete<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn record_if_complete(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.disk.recorded.is_complete && self.committed >= self.base {
             self.record_progress(cx);
         }
     }
 
     /// Records this server's progress, before any ack or reply reports it.
-    pub(crate) fn record_progress<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn record_progress(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.installed || !self.verify_order(cx.shared) {
             return;
         }
@@ -385,7 +376,7 @@ impl Replica {
     }
 
     /// Records the version floor and the youngest client before a write is applied.
-    pub(crate) fn record_bounds<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn record_bounds(&mut self, cx: &mut Context<'_, impl Io>) {
         let version_floor = self.version_floor;
         let youngest = self.sessions.youngest();
         if let Some(record) = &mut self.disk.recorded.record

@@ -3,16 +3,14 @@
 
 use star_core::{
     ids::{Seq, ServerId},
-    protocol::Effects,
     replication::retransmit::retransmit_timeout,
-    store::Store,
     time::Time,
 };
 
 use super::{
     config::{Bug, NodeConfig},
-    context::Context,
-    message::{Body, Message, WriteId},
+    context::{Context, Io},
+    message::{Body, WriteId},
     replica::Replica,
 };
 
@@ -60,7 +58,7 @@ impl Replica {
     }
 
     /// Says again what may have been lost, if nothing has moved for long enough.
-    pub(crate) fn retransmit<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn retransmit(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.view.is_member(cx.me()) {
             return;
         }
@@ -87,7 +85,7 @@ impl Replica {
 
     /// Sends this server's own writes again that have been without a stamp for long: others may go on meanwhile, so
     /// that the star as a whole does move.
-    fn retransmit_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn retransmit_own(&mut self, cx: &mut Context<'_, impl Io>) {
         let (me, leader) = (cx.me(), self.view.leader);
         if !self.installed || leader == me || cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
@@ -107,7 +105,7 @@ impl Replica {
     }
 
     /// The link to a server is new: what was sent before may be lost.
-    pub(crate) fn on_link_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, peer: ServerId) {
+    pub(crate) fn on_link_up(&mut self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
         if !self.peers.contains(&peer) || !self.view.is_member(cx.me()) {
             return;
         }
@@ -122,7 +120,7 @@ impl Replica {
     }
 
     /// Tells a server where this one stands, so that it says what is missing.
-    fn greet<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, peer: ServerId) {
+    fn greet(&self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
         self.send(cx, peer, Body::Hello { installed: self.installed, ready: self.seq_for_hello(cx.config) });
         if self.leads(cx.me()) {
             self.bring_up(cx, peer);
@@ -130,20 +128,14 @@ impl Replica {
     }
 
     /// At the leader: sends a server the stamps that it may lack. INSTALL also does for one that has installed.
-    fn bring_up<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, peer: ServerId) {
+    fn bring_up(&self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
         let behind = self.acked.iter().any(|(member, acked)| *member == peer && *acked < self.ready);
         if behind {
             self.send_install(cx, peer);
         }
     }
 
-    pub(crate) fn on_hello<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        installed: bool,
-        ready: Seq,
-    ) {
+    pub(crate) fn on_hello(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, installed: bool, ready: Seq) {
         if installed {
             self.count_ack(from, ready);
             self.advance(cx);
@@ -158,7 +150,7 @@ impl Replica {
     }
 
     /// Asks the leader for the values of stamps that wait for them.
-    pub(crate) fn fetch_missing<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn fetch_missing(&self, cx: &mut Context<'_, impl Io>) {
         if self.leads(cx.me()) {
             return;
         }
@@ -176,7 +168,7 @@ impl Replica {
     }
 
     /// Asks the origins of writes that have been here long without a stamp whether they are still under way.
-    fn ask_under_way<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    fn ask_under_way(&self, cx: &mut Context<'_, impl Io>) {
         for peer in &self.peers {
             let mut writes =
                 self.buffer.ids_where(|write| write.head.id.origin == *peer && write.seq.is_none() && !write.is_own);
@@ -187,12 +179,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_ask_under_way<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        mut writes: Vec<WriteId>,
-    ) {
+    pub(crate) fn on_ask_under_way(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, mut writes: Vec<WriteId>) {
         writes.retain(|id| id.origin == cx.me() && !self.buffer.contains_key(id));
         if !writes.is_empty() {
             self.send(cx, from, Body::Finished { writes });
@@ -201,11 +188,7 @@ impl Replica {
 
     /// An origin says that these writes are not under way. One that is committed has its stamp here already, because
     /// this server acked it: what is here without a stamp is a late copy.
-    pub(crate) fn on_finished<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        writes: &[WriteId],
-    ) {
+    pub(crate) fn on_finished(&mut self, cx: &mut Context<'_, impl Io>, writes: &[WriteId]) {
         for id in writes {
             if self.buffer.get(id).is_some_and(|write| write.seq.is_none() && id.origin != cx.me()) {
                 self.drop_write(cx, *id);
@@ -214,7 +197,7 @@ impl Replica {
     }
 
     /// Asks the leader again about reads that it has not answered for long: their question may be lost.
-    pub(crate) fn ask_reads_again<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn ask_reads_again(&mut self, cx: &mut Context<'_, impl Io>) {
         if !self.installed {
             return; // They are looked at anew once the view is installed, by whoever leads then.
         }

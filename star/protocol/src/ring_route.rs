@@ -27,7 +27,7 @@ use self::{
 };
 use super::{
     config::{NodeConfig, Route},
-    context::Context,
+    context::{Context, Io},
     message::{Body, Message},
     node::StarNode,
     peer_batch::{put_item_section, read_stamps},
@@ -138,7 +138,7 @@ impl<S: Store> StarNode<S> {
 
 impl Replica {
     /// Finds this server's place in the ring of a new view.
-    pub(crate) fn reset_ring<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    pub(crate) fn reset_ring(&mut self, cx: &Context<'_, impl Io>) {
         let me = cx.me();
         let is_possible = self.peers.len() > 1
             && self.outgoing.peers_support_batches
@@ -160,7 +160,7 @@ impl Replica {
 
     /// Returns whether this turn's own writes, stamps and ack take the ring. They do not before the view's first commit, because
     /// stamps must not overtake `Install`.
-    fn takes_ring<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn takes_ring(&self, cx: &Context<'_, impl Io>) -> bool {
         // The last member of a lap commits at once, so it may have nothing in flight.
         (cx.shared.ring.in_flight > cx.config.ring.direct_up_to || !self.outgoing.ring.forwarded_acks.is_empty())
             && cx.shared.ring.is_chosen_by(cx.now, self.outgoing.ring.coordinator)
@@ -169,7 +169,7 @@ impl Replica {
     }
 
     /// Adds the forwarded items to the successor's batch, and this server's own if they take the ring.
-    pub(crate) fn add_to_ring_batch<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn add_to_ring_batch(&mut self, cx: &mut Context<'_, impl Io>) {
         let Some(successor) = self.outgoing.ring.successor else { return };
         if self.takes_ring(cx) {
             self.add_own_items(cx);
@@ -187,7 +187,7 @@ impl Replica {
         }
     }
 
-    fn add_own_items<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) {
+    fn add_own_items(&mut self, cx: &Context<'_, impl Io>) {
         let me = cx.me();
         if self.take_ack_due(cx.config) {
             let ready = self.seq_to_ack(cx.config);
@@ -218,12 +218,7 @@ impl Replica {
     }
 
     /// Processes a section of items, and keeps those that the successor needs.
-    pub(crate) fn on_items<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        mut section: &[u8],
-    ) {
+    pub(crate) fn on_items(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, mut section: &[u8]) {
         while let Some((author, item, encoded)) = items::read(section) {
             section = &section[encoded.len()..];
             if !self.peers.contains(&author) {
@@ -254,12 +249,7 @@ impl Replica {
         }
     }
 
-    fn forward<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        to: Option<ServerId>,
-        item: &[u8],
-    ) {
+    fn forward(&mut self, cx: &mut Context<'_, impl Io>, to: Option<ServerId>, item: &[u8]) {
         let Some(to) = to else { return };
         self.outgoing.ring.forwarded.extend_from_slice(item);
         if self.outgoing.ring.forwarded.len() >= FORWARDED_BYTES_MAX {

@@ -10,7 +10,7 @@ use star_core::{ids::ServerId, protocol::Effects, store::Store};
 
 use super::{
     config::Route,
-    context::Context,
+    context::{Context, Io},
     message::{Body, Message},
     node::StarNode,
     replica::Replica,
@@ -81,13 +81,7 @@ impl Replica {
         others().nth(number.checked_rem(count)? as usize)
     }
 
-    pub(crate) fn on_sounding<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        origin: ServerId,
-        number: u64,
-    ) {
+    pub(crate) fn on_sounding(&self, cx: &mut Context<'_, impl Io>, from: ServerId, origin: ServerId, number: u64) {
         let me = cx.me();
         // No values go over a slow link, so what comes over it comes soon, and says nothing of how they would.
         if origin == me || cx.shared.slow.is_slow(from, me) || cx.shared.slow.is_slow(origin, me) {

@@ -27,8 +27,8 @@ use self::blocked_journal::Blockage;
 pub(crate) use self::reserve::Allowance;
 use crate::{
     cold_keys::retry_after_any_flush,
-    context::Context,
-    message::{Body, Message, Operation, WriteHead, WriteId},
+    context::{Context, Io},
+    message::{Body, Operation, WriteHead, WriteId},
     replica::Replica,
 };
 
@@ -80,11 +80,7 @@ pub(crate) struct Inquiry {
 impl Replica {
     /// At the leader: returns whether all members have space for a write, or `None` if [`Self::ask_for_space`] must find out.
     #[inline]
-    pub(crate) fn has_space<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
-        head: &WriteHead,
-    ) -> Option<bool> {
+    pub(crate) fn has_space(&self, cx: &Context<'_, impl Io>, head: &WriteHead) -> Option<bool> {
         if head.operation == Operation::Delete {
             return Some(true);
         }
@@ -101,12 +97,7 @@ impl Replica {
     }
 
     #[cold]
-    fn space_by_inquiry<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
-        head: &WriteHead,
-        can_promise: bool,
-    ) -> Option<bool> {
+    fn space_by_inquiry(&self, cx: &Context<'_, impl Io>, head: &WriteHead, can_promise: bool) -> Option<bool> {
         if let Some(inquiry) = self.space.inquiries.get(&head.id) {
             return inquiry.awaited.is_empty().then_some(!inquiry.is_refused);
         }
@@ -131,12 +122,12 @@ impl Replica {
 
     /// Returns whether this server's own promises still fit its share. Otherwise a value that it has just placed takes space that other
     /// members need for them.
-    fn keeps_promises<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn keeps_promises(&self, cx: &Context<'_, impl Io>) -> bool {
         self.fits_share(cx.shared.promised_bytes, cx.store.free_bytes())
     }
 
     /// At the leader: asks the members to allocate a write's value, unless it has asked already.
-    pub(crate) fn ask_for_space<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    pub(crate) fn ask_for_space(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|_| !self.space.inquiries.contains_key(&id)) else { return };
         self.broadcast(cx, Body::AskSpace(write.head.clone()));
         let key_hash = write.head.key.hash();
@@ -144,12 +135,7 @@ impl Replica {
         self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, asked_at: cx.now, repeats: 0 });
     }
 
-    pub(crate) fn on_ask_space<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        head: WriteHead,
-    ) {
+    pub(crate) fn on_ask_space(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, head: WriteHead) {
         let write = head.id;
         let lacks_disk = head.allowance() == Allowance::Ordinary && !cx.store.has_disk_room();
         if lacks_disk && cx.store.disk_trouble().is_some_and(|since| cx.now.since(since) < LEAVE_TIMEOUT) {
@@ -166,13 +152,7 @@ impl Replica {
         self.advance(cx);
     }
 
-    pub(crate) fn on_space<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        id: WriteId,
-        is_allocated: bool,
-    ) {
+    pub(crate) fn on_space(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, id: WriteId, is_allocated: bool) {
         let Some(inquiry) = self.space.inquiries.get_mut(&id).filter(|inquiry| inquiry.awaited.contains(&from)) else {
             return;
         };
@@ -187,7 +167,7 @@ impl Replica {
     /// Reserves memory for the next writes, and warns the leader if memory or disk are short. The warning must precede the acks of this
     /// turn, because they let the leader promise more.
     #[inline]
-    pub(crate) fn reserve_memory<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn reserve_memory(&mut self, cx: &mut Context<'_, impl Io>) {
         let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
         if is_short && cx.now >= self.space.next_warning {
             let leader = self.view.leader;
@@ -212,7 +192,7 @@ impl Replica {
     }
 
     /// Repeats questions that may be lost, and forgets what is finished.
-    pub(crate) fn maintain_space<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn maintain_space(&mut self, cx: &mut Context<'_, impl Io>) {
         let mut inquiries = std::mem::take(&mut self.space.inquiries);
         inquiries.retain(|id, inquiry| {
             let Some(write) = self.buffer.get(id) else { return false };
@@ -241,13 +221,13 @@ impl Replica {
     }
 
     /// At the leader: counts a refusal.
-    pub(crate) fn report_no_space<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
+    pub(crate) fn report_no_space(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
         cx.shared.counters.no_space += 1;
         self.report_full_disk(cx, write);
     }
 
     /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
-    fn report_full_disk<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, write: WriteId) {
+    fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
         if !cx.store.has_disk_room()
             && self.peers.contains(&write.origin)
             && cx.supports(write.origin, Feature::SpaceInquiry)
@@ -261,11 +241,7 @@ impl Replica {
     }
 
     /// Answers [`star_core::message::ObjectRequest::CheckSpace`] from this server's store. The other members are assumed to be alike.
-    pub(crate) fn check_space<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
-        value_bytes: u32,
-    ) -> ResponseBody {
+    pub(crate) fn check_space(&self, cx: &Context<'_, impl Io>, value_bytes: u32) -> ResponseBody {
         self.refuse_service(cx).unwrap_or_else(|| {
             if cx.store.can_spare(value_bytes as usize) {
                 return ResponseBody::Done;
@@ -279,12 +255,7 @@ impl Replica {
 
     /// At the origin: returns the response to a write that the leader has refused for lack of space.
     #[cold]
-    pub(crate) fn no_space_error<S: Store, E: Effects<Message>>(
-        &self,
-        cx: &Context<'_, S, E>,
-        write: WriteId,
-        value_bytes: u32,
-    ) -> ResponseBody {
+    pub(crate) fn no_space_error(&self, cx: &Context<'_, impl Io>, write: WriteId, value_bytes: u32) -> ResponseBody {
         let star = self.star;
         let leader = self.view.leader;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {

@@ -10,7 +10,6 @@ use star_core::{
     collections::Set,
     ids::{Epoch, Seq, ServerId},
     key::Key,
-    protocol::Effects,
     replication::log::Log,
     store::Store,
 };
@@ -18,16 +17,16 @@ use star_core::{
 use super::{
     cold_keys::IndexBug,
     config::Bug,
-    context::Context,
+    context::{Context, Io},
     journal::{Attachment, JournalBug},
-    message::{Body, Message, Stamp, WriteId},
+    message::{Body, Stamp, WriteId},
     replica::{Buffered, Durability, Outgoing, Replica, Waiter},
     sessions::Sessions,
 };
 
 impl Replica {
     /// Acts on a new view from now on. Views of older epochs are ignored.
-    pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+    pub(crate) fn adopt(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let is_known = (view.epoch, view.founded) == (self.view.epoch, self.view.founded);
         let is_named = view.is_member(cx.me()) || view.learners.contains(&cx.me());
         let awaits_holders = matches!(self.disk.attachment, Attachment::Detached(_)) && !is_named;
@@ -134,7 +133,7 @@ impl Replica {
     }
 
     /// Tells the leader of this view what this server holds.
-    pub(crate) fn report<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn report(&mut self, cx: &mut Context<'_, impl Io>) {
         if self.leads(cx.me()) {
             self.on_report(cx, cx.me(), self.ready, self.committed);
         } else {
@@ -144,13 +143,7 @@ impl Replica {
     }
 
     /// At the leader: a member has reported.
-    pub(crate) fn on_report<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        ready: Seq,
-        committed: Seq,
-    ) {
+    pub(crate) fn on_report(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, ready: Seq, committed: Seq) {
         if !self.leads(cx.me()) || !self.view.is_member(from) {
             return;
         }
@@ -168,13 +161,13 @@ impl Replica {
     }
 
     /// Whether another server's `committed` proves that this holder's journal has lost its end.
-    pub(crate) fn is_behind<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, committed: Seq) -> bool {
+    pub(crate) fn is_behind(&self, cx: &Context<'_, impl Io>, committed: Seq) -> bool {
         committed > self.ready && cx.config.is_durable && self.view.holders().any(|holder| holder == cx.me())
     }
 
     /// Whether the cluster's document says of servers outside this view that their logs have every committed write. Nothing may be
     /// committed then. The planner removes them with the next epoch.
-    fn has_last_holders<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn has_last_holders(&self, cx: &Context<'_, impl Io>) -> bool {
         cx.shared.cluster.as_ref().is_some_and(|cluster| {
             let is_recorded = |id: &ServerId| cluster.server(*id).is_some_and(|one| one.held.contains_key(&self.star));
             self.view.last_holders.iter().any(is_recorded)
@@ -182,7 +175,7 @@ impl Replica {
     }
 
     /// At the leader: all have reported, so its own log is the order now.
-    fn install_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn install_own(&mut self, cx: &mut Context<'_, impl Io>) {
         let stamps = self.stamps_after(self.committed, self.ready);
         self.replace_order(cx, self.committed, &stamps);
         for member in self.peers.clone() {
@@ -193,7 +186,7 @@ impl Replica {
     }
 
     /// At the leader: brings a member to its order.
-    pub(crate) fn send_install<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId) {
+    pub(crate) fn send_install(&self, cx: &mut Context<'_, impl Io>, to: ServerId) {
         // Stamps of this very turn go out at its end, after this.
         let last = Seq(self.log.last().0 - self.outgoing.stamps_due.len() as u64);
         let stamps = self.stamps_after(self.committed, last);
@@ -205,13 +198,7 @@ impl Replica {
     }
 
     /// The leader's order for this epoch.
-    pub(crate) fn on_install<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        leader: ServerId,
-        from: Seq,
-        stamps: &[Stamp],
-    ) {
+    pub(crate) fn on_install(&mut self, cx: &mut Context<'_, impl Io>, leader: ServerId, from: Seq, stamps: &[Stamp]) {
         if leader != self.view.leader && !cx.config.has_bug(Bug::StaleInstallAccepted) {
             return;
         }
@@ -237,12 +224,7 @@ impl Replica {
     }
 
     /// Keeps the log up to `from`, which is committed, and puts `stamps` after it.
-    fn replace_order<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: Seq,
-        stamps: &[Stamp],
-    ) {
+    fn replace_order(&mut self, cx: &mut Context<'_, impl Io>, from: Seq, stamps: &[Stamp]) {
         self.copy.learner.rewind(self.committed);
         self.base = Seq(from.0 + stamps.len() as u64);
         // Stamps that this server already knows to be committed are the same in every log.
@@ -272,7 +254,7 @@ impl Replica {
     }
 
     /// Takes the stamps after `keep` back: their writes have no place any more.
-    pub(crate) fn cut_log_after<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
+    pub(crate) fn cut_log_after(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
         self.journal_cut(cx, keep);
         let cut = self.log.cut_after(keep);
         for (seq, stamp) in (keep.0 + 1..).map(Seq).zip(&cut) {
@@ -296,17 +278,13 @@ impl Replica {
     }
 
     /// Others have gone on, and not with what the journal has after what was committed.
-    fn forget_old_tail<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn forget_old_tail(&mut self, cx: &mut Context<'_, impl Io>) {
         let epoch = self.view.epoch;
         self.forget_tail(cx, |write| write.epoch < epoch && !write.is_own);
     }
 
     /// Forgets what is not committed, and the writes that are not, of those that `is_dropped` names.
-    pub(crate) fn forget_tail<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        is_dropped: impl Fn(&Buffered) -> bool,
-    ) {
+    pub(crate) fn forget_tail(&mut self, cx: &mut Context<'_, impl Io>, is_dropped: impl Fn(&Buffered) -> bool) {
         self.clear_dirty(cx.store);
         self.cut_log_after(cx, self.committed);
         self.log = Log::after(self.committed);
@@ -323,7 +301,7 @@ impl Replica {
 
     /// Drops unstamped writes of other origins that came before this epoch: an origin that lives sends them again, and
     /// no client of one that does not was told anything.
-    fn drop_stale<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn drop_stale(&mut self, cx: &mut Context<'_, impl Io>) {
         let keeps_dead = cx.config.has_bug(Bug::UnstampedKeptOfDeadOrigin);
         let is_kept = |id: &WriteId| keeps_dead && !self.view.is_member(id.origin);
         let stale = self.buffer.ids_where(|write| self.is_stale(write) && !is_kept(&write.head.id));
@@ -336,7 +314,7 @@ impl Replica {
     }
 
     /// What is to be said and done once the order is known.
-    fn after_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn after_install(&mut self, cx: &mut Context<'_, impl Io>) {
         self.outgoing.ack_due = true;
         self.outgoing.ack_awaited_by.clone_from(&self.peers);
         self.progress.touch(cx.now);
@@ -348,7 +326,7 @@ impl Replica {
     }
 
     /// Sends this server's own writes that the leader has not stamped.
-    pub(crate) fn send_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: &[ServerId]) {
+    pub(crate) fn send_own(&mut self, cx: &mut Context<'_, impl Io>, to: &[ServerId]) {
         if cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
         }
@@ -358,7 +336,7 @@ impl Replica {
     }
 
     /// Looks at every waiting read anew: what it waited for may have another place now, or none.
-    fn read_again<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn read_again(&mut self, cx: &mut Context<'_, impl Io>) {
         let waiting = std::mem::take(&mut self.reads.waiting);
         for (seq, waiter) in waiting.into_iter().flat_map(|(seq, list)| list.into_iter().map(move |one| (seq, one))) {
             match waiter {
@@ -375,7 +353,7 @@ impl Replica {
 
     /// The star's history begins anew with this view, because all copies of its objects were lost: what this server may
     /// still hold is of the history before.
-    pub(crate) fn begin_anew<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn begin_anew(&mut self, cx: &mut Context<'_, impl Io>) {
         self.journal_reset(cx);
         self.leave(cx);
         self.clear_progress_record(cx);
@@ -384,7 +362,7 @@ impl Replica {
     }
 
     /// Clears all state that belongs to a copy of the star.
-    pub(crate) fn reset<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn reset(&mut self, cx: &mut Context<'_, impl Io>) {
         cx.shared.promised_bytes -= self.promised_bytes;
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
         let (tally, attachment, log_repair) = (self.disk.tally, self.disk.attachment, self.disk.log_repair.take());
@@ -400,7 +378,7 @@ impl Replica {
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
-    pub(crate) fn leave<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn leave(&mut self, cx: &mut Context<'_, impl Io>) {
         self.forget_tail(cx, |_| true);
         self.record_truncation();
         self.refuse_reads(cx);

@@ -22,13 +22,12 @@ use star_core::{
     ids::{ClientId, RequestId, ServerId},
     key::KeyRef,
     message::Condition,
-    protocol::Effects,
     store::{Modified, Store, StoredEncoding},
 };
 
 use super::{
-    context::Context,
-    message::{Message, Operation, PassOn, WriteHead, WriteId},
+    context::{Context, Io},
+    message::{Operation, PassOn, WriteHead, WriteId},
     replica::Replica,
     space::Allowance,
 };
@@ -48,12 +47,7 @@ pub(crate) type BatchedWrite = (WriteHead, Range<usize>);
 
 impl Replica {
     /// Adds one of this server's writes to the batch that is sent at the end of the turn. Returns false if it needs a separate message.
-    pub(crate) fn add_to_write_batch<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        head: &WriteHead,
-        value: &[u8],
-    ) -> bool {
+    pub(crate) fn add_to_write_batch(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, value: &[u8]) -> bool {
         if self.peers.is_empty() {
             return true;
         }
@@ -67,12 +61,7 @@ impl Replica {
     }
 
     /// Processes a batch of writes whose origin is `from`, and returns their number.
-    pub(crate) fn on_write_batch<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        from: ServerId,
-        batch: &[u8],
-    ) -> u64 {
+    pub(crate) fn on_write_batch(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, batch: &[u8]) -> u64 {
         if batch.is_empty() {
             return 0;
         }

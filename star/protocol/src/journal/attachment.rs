@@ -4,10 +4,13 @@
 //! all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is repaired, or
 //! other servers hold it, a new snapshot *attaches* it again.
 
-use star_core::{View, protocol::Effects, store::Store, view::ServerRecord};
+use star_core::{View, store::Store, view::ServerRecord};
 
 use super::{Change, position::Position};
-use crate::{context::Context, message::Message, replica::Replica};
+use crate::{
+    context::{Context, Io},
+    replica::Replica,
+};
 
 /// Whether a restart would find a star as it is in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,13 +50,13 @@ impl Attachment {
 
 impl Replica {
     /// Stops writing records, before the star is changed in a way that no record describes.
-    pub(crate) fn detach<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn detach(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.attachment = Attachment::Detached(self.position());
         cx.store.suspend_snapshots(self.star);
     }
 
     /// Asks for the snapshot that attaches a detached star again.
-    pub(crate) fn request_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn request_attachment(&mut self, cx: &mut Context<'_, impl Io>) {
         if let Attachment::Detached(position) = self.disk.attachment {
             self.disk.attachment = Attachment::Requested(position);
             cx.store.request_snapshot(self.star);
@@ -61,7 +64,7 @@ impl Replica {
     }
 
     /// Takes the next step towards attachment, if one is due.
-    pub(crate) fn update_attachment<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn update_attachment(&mut self, cx: &mut Context<'_, impl Io>) {
         match self.disk.attachment {
             Attachment::Detached(_) if self.may_replace_files(cx) => self.request_attachment(cx),
             Attachment::Snapshotting if cx.store.has_requested_snapshot(self.star) => {
@@ -79,7 +82,7 @@ impl Replica {
     }
 
     /// Whether the damaged files can hold nothing that is needed: this server has the complete star, or running servers have.
-    fn may_replace_files<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn may_replace_files(&self, cx: &Context<'_, impl Io>) -> bool {
         let me = cx.me();
         let View { learners, .. } = &self.view;
         if learners.contains(&me) {
@@ -92,7 +95,7 @@ impl Replica {
     }
 
     /// Prepares the star for a snapshot. Returns false if it must not have one.
-    pub(super) fn attach_for_snapshot<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) -> bool {
+    pub(super) fn attach_for_snapshot(&mut self, cx: &mut Context<'_, impl Io>) -> bool {
         if let Attachment::Requested(frozen) = self.disk.attachment {
             self.disk.attachment = Attachment::Snapshotting;
             self.disk.tally.records = self.disk.tally.records.max(frozen.map_or(0, |frozen| frozen.records));
@@ -108,7 +111,7 @@ impl Replica {
 
     /// Stops serving the star, because another server has committed a write that this holder lacks: its journal was truncated. The next
     /// start finds the star damaged.
-    pub(crate) fn fail_as_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn fail_as_behind(&mut self, cx: &mut Context<'_, impl Io>) {
         self.leave(cx);
         self.write(cx, Change::Detached, &[]);
         self.disk.attachment = Attachment::Failed;

@@ -6,27 +6,21 @@ use bytes::Bytes;
 use star_core::{
     View,
     ids::{Epoch, Seq},
-    protocol::Effects,
     store::{Hint, Store, ValueRef},
 };
 
 use super::{Change, CopiedValues, JournalBug, JournalProgress};
 use crate::{
     catch_up::Part,
-    context::Context,
-    message::{Message, Operation, Stamp, WriteHead},
+    context::{Context, Io},
+    message::{Operation, Stamp, WriteHead},
     replica::{Buffered, Replica},
     sessions::Sessions,
 };
 
 impl Replica {
     /// Applies a change that an earlier incarnation has recorded.
-    pub(super) fn redo<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        change: Change<'_>,
-        value: &[u8],
-    ) {
+    pub(super) fn redo(&mut self, cx: &mut Context<'_, impl Io>, change: Change<'_>, value: &[u8]) {
         match change {
             Change::Epoch { epoch, founded, resumed } => {
                 if self.view.epoch == epoch {
@@ -62,7 +56,7 @@ impl Replica {
     }
 
     /// Cuts a replayed log after `keep`, and drops the values and dirty marks of the writes that follow.
-    pub(crate) fn discard_after<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
+    pub(crate) fn discard_after(&mut self, cx: &mut Context<'_, impl Io>, keep: Seq) {
         let dirty: Vec<_> = self.dirty.keys().cloned().collect();
         self.cut_log_after(cx, keep);
         self.buffer.ids_where(|write| write.seq.is_none()).into_iter().for_each(|id| self.drop_write(cx, id));
@@ -70,9 +64,9 @@ impl Replica {
     }
 
     /// Makes a recorded write ready again. A `reference` stands for its value.
-    pub(crate) fn redo_ready<S: Store, E: Effects<Message>>(
+    pub(crate) fn redo_ready(
         &mut self,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         stamp: Stamp,
         head: Option<WriteHead>,
         value: &[u8],
@@ -111,7 +105,7 @@ impl Replica {
     }
 
     /// Ends the replay. The replica then waits for a view that is newer than any of an earlier incarnation.
-    pub(super) fn finish_replay<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(super) fn finish_replay(&mut self, cx: &mut Context<'_, impl Io>) {
         if cx.config.has_bug(JournalBug::ReadyNotInJournal) {
             self.redo(cx, Change::CutAfter(self.committed), &[]);
         }

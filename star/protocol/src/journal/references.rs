@@ -7,14 +7,13 @@ use std::{borrow::Cow, collections::BTreeMap};
 use star_core::{
     ids::{StarId, Version},
     key::Key,
-    protocol::Effects,
     store::{Hint, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
 
 use super::{Change, Journal, Record, RecoverError};
 use crate::{
-    context::Context,
-    message::{Changed, Changes, Message, Operation, Stamp},
+    context::{Context, Io},
+    message::{Changed, Changes, Operation, Stamp},
     node::StarNode,
     replica::{Buffered, Replica},
 };
@@ -75,10 +74,7 @@ pub(crate) fn publish_reference(
 
 impl Replica {
     /// Replaces the references of uncommitted writes by their values. Returns false if a value is damaged; its write keeps the reference.
-    pub(super) fn load_referenced<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-    ) -> Result<bool, RecoverError> {
+    pub(super) fn load_referenced(&mut self, cx: &mut Context<'_, impl Io>) -> Result<bool, RecoverError> {
         let mut is_intact = true;
         for write in self.buffer.values_mut() {
             let (Some(stub), Operation::Set(encoding)) = (write.place, write.head.operation) else { continue };

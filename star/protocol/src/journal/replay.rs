@@ -5,7 +5,7 @@
 
 mod earlier_changes;
 
-use star_core::{ids::Incarnation, protocol::Effects, store::Store, view::Replayed};
+use star_core::{ids::Incarnation, store::Store, view::Replayed};
 
 use self::earlier_changes::EarlierChanges;
 use super::{
@@ -16,8 +16,7 @@ use super::{
 };
 use crate::{
     catch_up::{Retention, changes_retained},
-    context::Context,
-    message::Message,
+    context::{Context, Io},
     replica::Replica,
 };
 
@@ -75,10 +74,10 @@ impl<'b> StarReplay<'b> {
         self.pending.drain(..).for_each(|(change, _)| self.earlier.take_change(&change, retention));
     }
 
-    pub(super) fn take_change<S: Store, E: Effects<Message>>(
+    pub(super) fn take_change(
         &mut self,
         replica: &mut Replica,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         change: Change<'b>,
         value: &'b [u8],
     ) {
@@ -105,10 +104,10 @@ impl<'b> StarReplay<'b> {
     }
 
     /// Checks the count of replayed records against a position. Fails if records are missing although the log shows no gap.
-    pub(super) fn take_position<S: Store, E: Effects<Message>>(
+    pub(super) fn take_position(
         &mut self,
         replica: &mut Replica,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
         (incarnation, position): (Incarnation, Position),
     ) -> Result<(), RecoverError> {
         let is_complete = self.records + self.pending.len() as u64 == position.records;
@@ -151,10 +150,10 @@ impl<'b> StarReplay<'b> {
 
     /// Reads the referenced values of writes that may be uncommitted, because other servers may have to fetch them from here. If one
     /// is damaged, the star has lost that record as if in a gap.
-    pub(super) fn load_uncommitted<S: Store, E: Effects<Message>>(
+    pub(super) fn load_uncommitted(
         &mut self,
         replica: &mut Replica,
-        cx: &mut Context<'_, S, E>,
+        cx: &mut Context<'_, impl Io>,
     ) -> Result<(), RecoverError> {
         if !replica.load_referenced(cx)? {
             replica.add_tail(cx.store, &mut self.collector.salvaged);
@@ -165,11 +164,7 @@ impl<'b> StarReplay<'b> {
     }
 
     /// Finishes the replay at the end of the log. A star that has lost records is detached.
-    pub(super) fn finish<S: Store, E: Effects<Message>>(
-        self,
-        replica: &mut Replica,
-        cx: &mut Context<'_, S, E>,
-    ) -> Replayed {
+    pub(super) fn finish(self, replica: &mut Replica, cx: &mut Context<'_, impl Io>) -> Replayed {
         replica.disk.tally.records = self.records;
         if self.mode == Mode::Applying {
             return Replayed::Intact(replica.log_end());

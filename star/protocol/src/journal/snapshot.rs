@@ -16,7 +16,7 @@ use super::{Change, Journal, JournalBug, Record};
 use crate::{
     catch_up::RecentChanges,
     config::NodeConfig,
-    context::Context,
+    context::{Context, Io},
     message::{Evicted, Message, Remembered},
     node::StarNode,
     replica::Replica,
@@ -77,7 +77,7 @@ impl Replica {
     }
 
     /// Restores the state of a snapshot whose objects are already in the store.
-    pub(super) fn redo_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
+    pub(super) fn redo_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
         self.view.epoch = state.epoch;
         self.view.founded = state.founded;
         self.view.resumed = state.resumed;
@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Restores such a state, but keeps the view.
-    pub(crate) fn restore_state<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, state: State) {
+    pub(crate) fn restore_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
         let State { committed, version_floor, goal, remembered, evicted, .. } = state;
         self.reset_log(committed);
         self.version_floor = version_floor;

@@ -11,11 +11,15 @@ use star_core::{
     memory::LargeResponse,
     message::ResponseBody,
     object::{ChunkRanges, ObjectInfo, Run},
-    protocol::Effects,
     store::{Availability, Store},
 };
 
-use crate::{cold_keys::fetch_key, config::NodeConfig, context::Context, message::Message, read::Read};
+use crate::{
+    cold_keys::fetch_key,
+    config::NodeConfig,
+    context::{Context, Io},
+    read::Read,
+};
 
 /// A server assembles at most this many times `[limits] value_bytes_max` at once.
 const BUFFERS_MAX: usize = 2;
@@ -46,8 +50,8 @@ pub(crate) enum CopyEnd {
 
 impl Assembly {
     /// Reserves the memory for a range of an object, or refuses the read.
-    pub(crate) fn begin<S: Store, E: Effects<Message>>(
-        cx: &mut Context<'_, S, E>,
+    pub(crate) fn begin(
+        cx: &mut Context<'_, impl Io>,
         read: Read,
         (info, runs): (ObjectInfo, Vec<Run>),
         range: std::ops::Range<u64>,
@@ -112,11 +116,7 @@ impl Assembly {
     }
 
     /// Responds with the bytes, or with the loss of a chunk. Returns the read if it must start again instead.
-    pub(crate) fn finish<S: Store, E: Effects<Message>>(
-        self,
-        cx: &mut Context<'_, S, E>,
-        serves: bool,
-    ) -> Option<Read> {
+    pub(crate) fn finish(self, cx: &mut Context<'_, impl Io>, serves: bool) -> Option<Read> {
         cx.shared.assembling_bytes -= self.wanted_bytes;
         if self.bytes.len() == self.wanted_bytes {
             let body = self.read.kind.response(self.info, self.offset);
@@ -133,7 +133,7 @@ impl Assembly {
     }
 
     /// Ends the read with an error.
-    pub(crate) fn fail<S: Store, E: Effects<Message>>(self, cx: &mut Context<'_, S, E>, refusal: &ResponseBody) {
+    pub(crate) fn fail(self, cx: &mut Context<'_, impl Io>, refusal: &ResponseBody) {
         cx.shared.assembling_bytes -= self.wanted_bytes;
         cx.answer(self.read.asker, refusal, &[]);
     }

@@ -14,7 +14,6 @@ use star_core::{
     key::Key,
     message::Condition,
     object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
-    protocol::Effects,
     store::{Availability, KeyScan, Store},
     time::Time,
 };
@@ -22,8 +21,8 @@ use star_core::{
 use super::{ObjectBug, early_collection::RecentReaders, trailer_of};
 use crate::{
     cold_keys::fetch_scan,
-    context::Context,
-    message::{Message, Operation, WriteHead},
+    context::{Context, Io},
+    message::{Operation, WriteHead},
     replica::Replica,
 };
 
@@ -72,7 +71,7 @@ impl Collector {
 impl Replica {
     /// Rule 1: returns whether all chunks that a write references exist, with the sizes that it expects, and its fence too.
     #[cold]
-    pub(crate) fn has_chunks<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, head: &WriteHead) -> bool {
+    pub(crate) fn has_chunks(&self, cx: &Context<'_, impl Io>, head: &WriteHead) -> bool {
         if is_internal(head.key.as_str()) || cx.config.has_bug(ObjectBug::ChunksNotChecked) {
             return true;
         }
@@ -91,7 +90,7 @@ impl Replica {
     }
 
     /// Returns the length that a key's value has after all stamped writes.
-    fn latest_value_bytes<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> Option<usize> {
+    fn latest_value_bytes(&self, cx: &Context<'_, impl Io>, key: &Key) -> Option<usize> {
         match self.latest_write(key).map(|write| &write.head) {
             Some(head) if head.operation != Operation::Delete => Some(head.value_bytes as usize),
             Some(_) if !cx.config.has_bug(ObjectBug::UncommittedDeleteIgnored) => None,
@@ -101,7 +100,7 @@ impl Replica {
 
     /// Rule 2: returns whether a key is a chunk that must stay.
     #[inline]
-    pub(crate) fn is_referenced_chunk<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
+    pub(crate) fn is_referenced_chunk(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
         RunId::of_chunk(key.as_str()).is_some_and(|run| {
             !cx.config.has_bug(ObjectBug::ReferencesNotRechecked)
                 && (cx.store.catalog(self.star).is_referenced(run) || self.uncommitted_references(cx).contains(&run))
@@ -109,7 +108,7 @@ impl Replica {
     }
 
     /// Returns the runs that stamped, uncommitted writes reference.
-    fn uncommitted_references<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> BTreeSet<RunId> {
+    fn uncommitted_references(&self, cx: &Context<'_, impl Io>) -> BTreeSet<RunId> {
         if cx.config.has_bug(ObjectBug::UncommittedReferenceIgnored) {
             return BTreeSet::new();
         }
@@ -119,7 +118,7 @@ impl Replica {
     }
 
     /// Continues a collection that waits for keys from the disk.
-    pub(crate) fn continue_collection<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn continue_collection(&mut self, cx: &mut Context<'_, impl Io>) {
         let has_capacity = self.log.last().0 - self.committed.0 < super::UNCOMMITTED_MAX;
         if std::mem::take(&mut self.collector.awaits_keys) && has_capacity && self.can_delete(cx) {
             self.collect_chunks(cx, false);
@@ -128,11 +127,7 @@ impl Replica {
     }
 
     /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
-    pub(super) fn collect_chunks<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        was_refused: bool,
-    ) {
+    pub(super) fn collect_chunks(&mut self, cx: &mut Context<'_, impl Io>, was_refused: bool) {
         let garbage = cx.store.catalog(self.star).garbage();
         if garbage.is_empty() || cx.config.has_bug(ObjectBug::GarbageKept) {
             return;

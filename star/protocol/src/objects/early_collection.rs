@@ -10,13 +10,17 @@ use star_core::{
     ids::Epoch,
     key::Key,
     object::{RunId, Trailer},
-    protocol::Effects,
     store::{Availability, Store},
     time::Time,
 };
 
 use super::ObjectBug;
-use crate::{cold_keys::fetch_key, compat::Signal, context::Context, message::Message, replica::Replica};
+use crate::{
+    cold_keys::fetch_key,
+    compat::Signal,
+    context::{Context, Io},
+    replica::Replica,
+};
 
 /// A member repeats a report after this fraction of the delay of the garbage collection.
 const REPORTS_PER_DELAY: u32 = 10;
@@ -45,13 +49,13 @@ impl RecentReaders {
 }
 
 /// Whether all members report their readers.
-fn is_enabled<S: Store, E: Effects<Message>>(cx: &Context<'_, S, E>) -> bool {
+fn is_enabled(cx: &Context<'_, impl Io>) -> bool {
     cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals() && cluster.supports(Feature::Times))
 }
 
 impl Replica {
     /// Records that a client has got the runs of a key's object, here or at a member that has reported it.
-    pub(crate) fn record_reader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+    pub(crate) fn record_reader(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) {
         if !is_enabled(cx) || cx.config.has_bug(ObjectBug::ReadersNotRecorded) {
             return;
         }
@@ -74,7 +78,7 @@ impl Replica {
     }
 
     /// Handles a member's report of a reader. The empty key stands for a reader of any object.
-    pub(crate) fn on_reader<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: &Key) {
+    pub(crate) fn on_reader(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) {
         if self.installed && self.leads(cx.me()) {
             let is_known = key.is_empty() || fetch_key(cx.store, key, false) == Availability::Ready;
             self.record_reader(cx, &if is_known { key.clone() } else { Key::new("") });
@@ -82,7 +86,7 @@ impl Replica {
     }
 
     /// Records the readers that nobody reports: those of an earlier view, and those of release 0.1.2 that read the mapped store.
-    pub(super) fn check_unknown_readers<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(super) fn check_unknown_readers(&mut self, cx: &mut Context<'_, impl Io>) {
         let readers = &mut self.collector.readers;
         let is_new_view = std::mem::replace(&mut readers.epoch, self.view.epoch) != self.view.epoch;
         if cx.store.catalog(self.star).internal_keys() == 0 || !is_enabled(cx) || !self.serves(cx.me()) {
@@ -99,14 +103,14 @@ impl Replica {
 
     /// At the end of a turn: starts to delete the runs that have lost their last reference in it.
     #[inline]
-    pub(crate) fn collect_released<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn collect_released(&mut self, cx: &mut Context<'_, impl Io>) {
         if cx.store.catalog(self.star).release_count() != self.collector.readers.seen_releases {
             self.collect_unread(cx);
         }
     }
 
     #[cold]
-    fn collect_unread<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn collect_unread(&mut self, cx: &mut Context<'_, impl Io>) {
         let seen =
             std::mem::replace(&mut self.collector.readers.seen_releases, cx.store.catalog(self.star).release_count());
         if !is_enabled(cx) || !self.can_delete(cx) {

@@ -5,15 +5,14 @@ use star_core::{
     key::Key,
     message::Condition,
     object::Trailer,
-    protocol::Effects,
     store::{Availability, Store},
 };
 
 use super::{ObjectBug, trailer_of};
 use crate::{
     cold_keys::fetch_key,
-    context::Context,
-    message::{Message, Operation, WriteId},
+    context::{Context, Io},
+    message::{Operation, WriteId},
     replica::Replica,
 };
 
@@ -33,7 +32,7 @@ pub(crate) enum Expiration {
 
 impl Replica {
     /// Returns whether the object that a key has after all stamped writes is due at `now_ms`.
-    fn is_due<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key, now_ms: u64) -> bool {
+    fn is_due(&self, cx: &Context<'_, impl Io>, key: &Key, now_ms: u64) -> bool {
         let trailer = match self.latest_write(key) {
             Some(_) if cx.config.has_bug(ObjectBug::UncommittedDeadlineIgnored) => None,
             Some(write) => trailer_of(cx.store, write),
@@ -44,16 +43,12 @@ impl Replica {
     }
 
     /// Returns whether an object is due by this server's clock, so that a read must ask the leader.
-    pub(crate) fn seems_due<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
+    pub(crate) fn seems_due(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
         self.is_due(cx, key, cx.shared.wall_clock.own_ms(cx.now)) && !cx.config.has_bug(ObjectBug::DueObjectServed)
     }
 
     /// At the leader: stamps the delete of an object if it is due.
-    pub(crate) fn expire_if_due<S: Store, E: Effects<Message>>(
-        &mut self,
-        cx: &mut Context<'_, S, E>,
-        key: &Key,
-    ) -> Expiration {
+    pub(crate) fn expire_if_due(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) -> Expiration {
         // Most objects have no deadline, and need no comparison of clocks.
         if !self.is_due(cx, key, u64::MAX) {
             return Expiration::NotDue;
@@ -72,7 +67,7 @@ impl Replica {
 
     /// At the leader: expires the object of a write that is about to be stamped, if the write's outcome depends on it.
     #[cold]
-    pub(crate) fn expire_before<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, id: WriteId) {
+    pub(crate) fn expire_before(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return };
         let is_internal_delete = write.is_own && write.asker.is_none() && write.place.is_none();
         let depends = write.head.condition != Condition::Always || write.head.operation == Operation::Delete;
@@ -83,7 +78,7 @@ impl Replica {
     }
 
     /// At the leader: stamps the deletes of the objects that have been due longest.
-    pub(super) fn expire_due<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(super) fn expire_due(&mut self, cx: &mut Context<'_, impl Io>) {
         let catalog = cx.store.catalog(self.star);
         let Some(now_ms) = catalog.has_deadlines().then(|| self.expiry_time_ms(cx)).flatten() else { return };
         if cx.config.has_bug(ObjectBug::ExpiredOnlyByReads) {
@@ -97,7 +92,7 @@ impl Replica {
         }
     }
 
-    fn expire<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, key: Key) {
+    fn expire(&mut self, cx: &mut Context<'_, impl Io>, key: Key) {
         let Some(version) = cx.store.look_up(&key).0 else { return };
         let is_unconditional = cx.config.has_bug(ObjectBug::ExpiryUnconditional);
         self.delete_internally(

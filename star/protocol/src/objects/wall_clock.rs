@@ -11,7 +11,7 @@ use star_core::{compat::Feature, ids::ServerId, protocol::Effects, store::Store,
 
 use super::ObjectBug;
 use crate::{
-    context::Context,
+    context::{Context, Io},
     message::{Body, Message},
     node::StarNode,
     replica::Replica,
@@ -100,7 +100,7 @@ impl WallClock {
 
 impl Replica {
     /// Returns the time by which the leader deletes objects. `None` while it knows the clocks of no majority.
-    pub(super) fn expiry_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<u64> {
+    pub(super) fn expiry_time_ms(&self, cx: &Context<'_, impl Io>) -> Option<u64> {
         if cx.config.has_bug(ObjectBug::OwnClockTrusted) {
             return Some(cx.shared.wall_clock.own_ms(cx.now));
         }
@@ -108,14 +108,14 @@ impl Replica {
     }
 
     /// Returns the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
-    pub(super) fn median_time_ms<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> u64 {
+    pub(super) fn median_time_ms(&self, cx: &Context<'_, impl Io>) -> u64 {
         let peers = if cx.config.has_bug(ObjectBug::DeadlineByOwnClock) { &[][..] } else { &self.peers };
         let times = cx.shared.wall_clock.times(cx.now, peers);
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// Returns whether this server knows enough clocks to compute a deadline.
-    pub(super) fn knows_time<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    pub(super) fn knows_time(&self, cx: &Context<'_, impl Io>) -> bool {
         self.expiry_time_ms(cx).is_some() || cx.config.has_bug(ObjectBug::DeadlineWithoutMajority)
     }
 }

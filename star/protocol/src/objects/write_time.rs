@@ -5,12 +5,15 @@
 
 use star_core::{
     compat::Feature,
-    protocol::Effects,
     store::{Modified, Store},
 };
 
 use super::{ObjectBug, wall_clock::Reading};
-use crate::{context::Context, message::Message, node::StarNode, replica::Replica};
+use crate::{
+    context::{Context, Io},
+    node::StarNode,
+    replica::Replica,
+};
 
 /// An earlier write's time is ignored if it is further ahead of the median. A client chose it, or the clocks were set back.
 const LEAD_MS_MAX: u64 = 1000;
@@ -53,14 +56,14 @@ impl WriteClock {
 impl Replica {
     /// Returns the time of a new write that has none in a trailer.
     #[inline]
-    pub(crate) fn write_time<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Modified {
+    pub(crate) fn write_time(&mut self, cx: &Context<'_, impl Io>) -> Modified {
         let Some(median_ms) = self.cached_median_ms(cx) else { return Modified::NONE };
         Modified::from_ms(self.write_clock.advance(median_ms)).unwrap_or(Modified::MAX)
     }
 
     /// Records the time of another origin's write.
     #[inline]
-    pub(crate) fn observe_time<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>, modified: Modified) {
+    pub(crate) fn observe_time(&mut self, cx: &Context<'_, impl Io>, modified: Modified) {
         let time_ms = modified.bits();
         if time_ms > self.write_clock.latest_ms
             && self.cached_median_ms(cx).is_some_and(|median_ms| time_ms.saturating_sub(median_ms) <= LEAD_MS_MAX)
@@ -71,7 +74,7 @@ impl Replica {
     }
 
     #[inline]
-    fn cached_median_ms<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Option<u64> {
+    fn cached_median_ms(&mut self, cx: &Context<'_, impl Io>) -> Option<u64> {
         match self.write_clock.median {
             CachedMedian::Valid(reading) => Some(reading.at(cx.now)),
             CachedMedian::Disabled => None,
@@ -80,7 +83,7 @@ impl Replica {
     }
 
     #[cold]
-    fn compute_median_ms<S: Store, E: Effects<Message>>(&mut self, cx: &Context<'_, S, E>) -> Option<u64> {
+    fn compute_median_ms(&mut self, cx: &Context<'_, impl Io>) -> Option<u64> {
         if !cx.shared.all_support(Feature::Times) || cx.shared.wall_clock.omits_set_times {
             self.write_clock.median = CachedMedian::Disabled;
             return None;

@@ -17,8 +17,7 @@ use star_core::{
 
 use crate::{
     compat::Signal,
-    context::Context,
-    message::Message,
+    context::{Context, Io},
     replica::{Replica, Waiter},
     space::{LEAVE_TIMEOUT, WARN_EVERY, WARNING_LASTS},
 };
@@ -46,7 +45,7 @@ impl Blockage {
 }
 
 #[cold]
-fn error<S, E>(cx: &Context<'_, S, E>, member: ServerId, code: ErrorCode, outcome: &str) -> ResponseBody {
+fn error(cx: &Context<'_, impl Io>, member: ServerId, code: ErrorCode, outcome: &str) -> ResponseBody {
     let name = cx.shared.cluster.as_ref().map(|cluster| cluster.names([member].into_iter())).unwrap_or_default();
     let text = format!(
         "{outcome}: server {name} cannot write its journal, because it has no disk space, inodes or file descriptors left. Its log \
@@ -69,7 +68,7 @@ fn is_same_request(one: &RequestId, other: &RequestId) -> bool {
 impl Replica {
     /// Returns the response to a write while the star is blocked. `NO_SPACE` promises that no attempt of it is applied later.
     #[inline]
-    pub(crate) fn refuse_while_blocked<S, E>(&self, cx: &Context<'_, S, E>, id: &RequestId) -> Option<ResponseBody> {
+    pub(crate) fn refuse_while_blocked(&self, cx: &Context<'_, impl Io>, id: &RequestId) -> Option<ResponseBody> {
         let member = self.space.blockage.member?;
         if self.buffer.values().any(|write| is_same_request(&write.head.request_id, id)) {
             return Some(error(cx, member, ErrorCode::Unfinished, UNFINISHED));
@@ -78,7 +77,7 @@ impl Replica {
     }
 
     /// Finds out whether the star is blocked, and if so answers all requests that wait for a commit.
-    pub(crate) fn answer_while_blocked<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn answer_while_blocked(&mut self, cx: &mut Context<'_, impl Io>) {
         self.space.blockage.member = self.blocking_member(cx);
         let Some(member) = self.space.blockage.member else { return };
         if member == cx.me() {
@@ -93,14 +92,14 @@ impl Replica {
         self.answer_waiting_reads(cx, member);
     }
 
-    fn blocking_member<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<ServerId> {
+    fn blocking_member(&self, cx: &Context<'_, impl Io>) -> Option<ServerId> {
         let timeout = if self.peers.is_empty() { ALONE_TIMEOUT } else { LEAVE_TIMEOUT };
         let is_blocked = cx.store.journal_blocked_since().is_some_and(|since| cx.now.since(since) >= timeout);
         let peer = self.space.blockage.notice.filter(|(_, expiry)| cx.now < *expiry).map(|(peer, _)| peer);
         is_blocked.then(|| cx.me()).or(peer).filter(|member| self.view.is_member(*member))
     }
 
-    fn notify_peers<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn notify_peers(&mut self, cx: &mut Context<'_, impl Io>) {
         if cx.now < self.space.blockage.next_notice {
             return;
         }
@@ -114,7 +113,7 @@ impl Replica {
 
     /// Returns whether no write that is uncommitted here can be committed elsewhere, because this server has not acked it.
     /// The committed objects are then the latest ones.
-    fn has_all_committed<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn has_all_committed(&self, cx: &Context<'_, impl Io>) -> bool {
         self.installed
             && self.committed >= self.base
             && self.committed >= self.ackable_seq(cx.config)
@@ -122,7 +121,7 @@ impl Replica {
     }
 
     /// Serves the reads and lists that wait from the committed objects where that is linearizable, and refuses the others.
-    fn answer_waiting_reads<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, member: ServerId) {
+    fn answer_waiting_reads(&mut self, cx: &mut Context<'_, impl Io>, member: ServerId) {
         let refusal = error(cx, member, ErrorCode::NoSpace, "the read depends on a write that cannot finish");
         let is_current = self.has_all_committed(cx);
         let asked = std::mem::take(&mut self.reads.asked).into_values().map(|(read, _)| read);
