@@ -161,51 +161,26 @@ pub(crate) trait PlantedBug: Copy {
     fn is_planted(self, config: &NodeConfig) -> bool;
 }
 
-impl PlantedBug for Bug {
-    #[inline]
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        config.planted_bug() == Some(self)
-    }
+/// Implements [`PlantedBug`] for each kind of bug, with the field of [`NodeConfig`] that plants it.
+macro_rules! planted_in {
+    ($($kind:ty => $field:ident,)*) => {$(
+        impl PlantedBug for $kind {
+            #[inline]
+            fn is_planted(self, config: &NodeConfig) -> bool {
+                planted::IS_ENABLED && config.$field == Some(self)
+            }
+        }
+    )*};
 }
 
-impl PlantedBug for MergeBug {
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        planted::IS_ENABLED && config.merge_bug == Some(self)
-    }
-}
-
-impl PlantedBug for DropBug {
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        planted::IS_ENABLED && config.drop_bug == Some(self)
-    }
-}
-
-impl PlantedBug for IndexBug {
-    #[inline]
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        planted::IS_ENABLED && config.index_bug == Some(self)
-    }
-}
-
-impl PlantedBug for RingBug {
-    #[inline]
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        planted::IS_ENABLED && config.ring_bug == Some(self)
-    }
-}
-
-impl PlantedBug for ObjectBug {
-    #[inline]
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        planted::IS_ENABLED && config.object_bug == Some(self)
-    }
-}
-
-impl PlantedBug for JournalBug {
-    #[inline]
-    fn is_planted(self, config: &NodeConfig) -> bool {
-        config.planted_journal_bug() == Some(self)
-    }
+planted_in! {
+    Bug => bug,
+    DropBug => drop_bug,
+    IndexBug => index_bug,
+    JournalBug => journal_bug,
+    MergeBug => merge_bug,
+    ObjectBug => object_bug,
+    RingBug => ring_bug,
 }
 
 /// When a link counts as slow, and for how long (see `sounding`).
