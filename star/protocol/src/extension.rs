@@ -79,9 +79,22 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use star_core::Incarnation;
+    use star_core::{Incarnation, protocol::Effect, store::MemoryStore};
 
     use super::*;
+    use crate::{Message, NodeConfig, StarNode};
+
+    #[test]
+    fn a_server_that_is_not_known_to_have_the_feature_gets_only_replies() {
+        let config = NodeConfig::new(ServerId(0), "a", Incarnation(1), 1);
+        let mut node = StarNode::new(config, MemoryStore::new(1, 1 << 20));
+        let mut effects: Vec<Effect<Message>> = Vec::new();
+        let (replica, mut cx) = node.parts(0, &mut effects);
+        replica.send_extension(&mut cx, ServerId(1), &Extension::AskCopy);
+        assert!(cx.effects.is_empty());
+        replica.on_extension(&mut cx, ServerId(1), replica.epoch(), &Extension::AskCopy.encode());
+        assert!(matches!(effects[..], [Effect::Send { to: ServerId(1), .. }]));
+    }
 
     #[test]
     fn released_extensions_keep_their_encoding() {
