@@ -100,7 +100,17 @@ impl MappedStore {
         Some((position, slot, found?))
     }
 
-    /// The same for a key that may have been looked for.
+    /// Finds a key whose object is in the mapped file, with its value or as a stub.
+    #[inline]
+    fn find_object(&self, key: &Key) -> Option<(Position, Slot, Block)> {
+        self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden())
+    }
+
+    fn is_resident(&self, key: &Key) -> bool {
+        self.find_object(key).is_some()
+    }
+
+    /// Like [`Self::find`], for a key that may have been looked for.
     fn find_at(&self, key: &Key, hint: Hint) -> Option<(Position, Slot, Block)> {
         let Some((position, slot)) = self.index.at(&*self.memory, key.hash(), hint) else { return self.find(key) };
         let block = Block::read(&self.memory, &self.geometry, slot.block_at()).expect("a slot leads to a block");

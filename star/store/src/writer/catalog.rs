@@ -52,7 +52,7 @@ impl MappedStore {
     }
 
     #[cold]
-    fn update_catalog(&mut self, key: &Key, block: Block, change: impl FnOnce(&mut Catalog, Header<'_>)) {
+    pub(super) fn update_catalog(&mut self, key: &Key, block: Block, change: impl FnOnce(&mut Catalog, Header<'_>)) {
         let mut catalogs = std::mem::take(&mut self.catalogs);
         change(&mut catalogs[usize::from(key.star(self.geometry.stars).0)], self.header_at(block));
         self.catalogs = catalogs;

@@ -20,7 +20,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -45,9 +45,9 @@ pub(crate) struct ColdKeys {
     /// The number of stars in the cluster.
     star_count: u16,
     /// Whether a star may get an index.
-    is_enabled: Arc<AtomicBool>,
+    pub(super) is_enabled: Arc<AtomicBool>,
     /// The stars that have an index, or whose first flush is in flight.
-    stars: BTreeMap<StarId, StarIndex>,
+    pub(super) stars: BTreeMap<StarId, StarIndex>,
     /// Counts the flushes. A read of an index is tagged with it.
     generation: u64,
     /// The star whose flush is in flight. If that star has no `flushing`, its index was dropped meanwhile.
@@ -57,12 +57,14 @@ pub(crate) struct ColdKeys {
     /// The last turn of the log, and when that was first seen.
     last_turn: (u64, Time),
     /// Whether a snapshot is copying an object, and so records the location that it gives the value.
-    is_copying: bool,
+    pub(super) is_copying: bool,
     /// `None` during a replay.
-    reader: Option<IndexReader>,
-    cache: Cache,
+    pub(super) reader: Option<IndexReader>,
+    pub(super) cache: Cache,
     pub(super) hand: Hand,
     reclaim: Reclaim,
+    /// The number of the operator's last request for a compaction. Any thread may change it.
+    pub(super) compaction_request: Arc<AtomicU64>,
     /// Since when the end of the flush in flight has been left unhandled for a repeated scan.
     end_held_since: Option<Time>,
     /// Whether keys have made an allocation fail since the last flush, while the index was on.
@@ -77,12 +79,12 @@ pub(crate) struct ColdKeys {
     loading: Option<Walk>,
     blocking_reads: Cell<u64>,
     /// The stars of which a replay has needed unreadable keys.
-    rejected: RefCell<BTreeSet<StarId>>,
+    pub(super) rejected: RefCell<BTreeSet<StarId>>,
 }
 
 /// The index of one star.
 #[derive(Default)]
-struct StarIndex {
+pub(crate) struct StarIndex {
     /// `None` until the first flush has ended.
     tree: Option<Arc<IndexTree>>,
     /// What was read from the tree with an earlier tag is outdated.
@@ -190,26 +192,8 @@ impl ColdKeys {
         self.stars.values().map(StarIndex::heap_bytes).sum::<u64>() + self.cache.heap_bytes()
     }
 
-    pub(super) fn start_reads(&mut self, reader: IndexReader) {
-        self.reader = Some(reader);
-    }
-
     fn trees(&self) -> impl Iterator<Item = &Arc<IndexTree>> {
         self.stars.values().filter_map(|index| index.tree.as_ref())
-    }
-
-    /// Returns the flag that lets stars get an index.
-    pub(super) fn switch(&self) -> &Arc<AtomicBool> {
-        &self.is_enabled
-    }
-
-    pub(super) fn rejected(&self) -> BTreeSet<StarId> {
-        self.rejected.borrow().clone()
-    }
-
-    /// Returns whether a star has an index, or its first flush is in flight.
-    pub(super) fn is_tracked(&self, star: StarId) -> bool {
-        self.stars.contains_key(&star)
     }
 
     pub(super) fn has_cold_keys(&self, star: StarId) -> bool {

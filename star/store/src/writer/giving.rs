@@ -95,24 +95,23 @@ impl MappedStore {
     }
 
     fn room_for(&mut self, bytes: usize) -> Option<usize> {
-        if let Some(offset) = self.allocator.allocate(bytes) {
-            return Some(offset);
-        }
-        if self.release_pinned()
-            && let Some(offset) = self.allocator.allocate(bytes)
-        {
-            return Some(offset);
-        }
-        self.room_among_values(bytes, |allocator| allocator.allocate(bytes))
+        self.allocator
+            .allocate(bytes)
+            .or_else(|| self.reclaim_and_allocate(bytes, |allocator| allocator.allocate(bytes)))
             .or_else(|| self.grow_for_replay(bytes).then(|| self.allocator.allocate(bytes))?)
     }
 
-    /// Room for a block where values have to leave memory for it, or to move.
-    pub(super) fn room_among_values(
+    /// Retries an allocation that has failed: after releasing unpinned blocks, then after evicting or moving values.
+    pub(super) fn reclaim_and_allocate(
         &mut self,
         bytes: usize,
         allocate: impl Fn(&mut Allocator) -> Option<usize>,
     ) -> Option<usize> {
+        if self.release_pinned()
+            && let Some(offset) = allocate(&mut self.allocator)
+        {
+            return Some(offset);
+        }
         let enough = 4 * bytes as u64 + self.allocator.limit_bytes() / 16;
         if let Some(offset) = self.evict_and_allocate((bytes, enough), &allocate) {
             return Some(offset);

@@ -219,7 +219,7 @@ impl MappedStore {
             u64::MAX
         } else {
             // Pages of small blocks are partly empty.
-            self.tiering.key_bytes() + self.tiering.key_bytes() / 4 + HEADROOM_BYTES
+            self.tiering.key_bytes + self.tiering.key_bytes / 4 + HEADROOM_BYTES
         };
         growth.resident_bytes.store(bytes, Relaxed);
     }

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
-    Key, StarId, Time, Version,
-    store::{JournalUsage, Modified, NoSpace, Store, StoredEncoding},
+    StarId,
+    store::{Modified, NoSpace, Store},
 };
 
 use super::{
@@ -46,10 +46,6 @@ pub(super) struct Journaling {
 }
 
 impl Journaling {
-    pub(super) fn degraded_since(&self) -> Option<Time> {
-        if self.is_idle { None } else { self.engine.degraded_since() }
-    }
-
     pub(super) fn has_space(&self) -> bool {
         self.is_idle || self.engine.has_space()
     }
@@ -108,42 +104,48 @@ impl MappedStore {
             progress.advance(chunk.len() as u64);
             // For a small object, the cache miss on its bucket costs more than all other work.
             chunk.iter().for_each(|entry| self.index.table.prefetch(&self.memory, entry.key.hash()));
-            for Entry { key, encoding, version, body, trailer } in chunk {
+            for entry in &chunk {
+                let key = &entry.key;
                 names.push(CompactString::new(key.as_str()));
-                let (modified, trailer) = Modified::split_trailer(encoding, trailer);
-                let written = (version, modified);
-                let restored = match body {
-                    Body::Here(value) => {
-                        self.insert_value(&key, encoding, written, value).map(|block| self.add_to_catalog(&key, block))
+                let block = self.insert_entry(entry).map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
+                self.add_to_catalog(key, block);
+                if let Body::Stored(stored) = entry.body {
+                    files.insert(stored.spot.file);
+                    self.tiering.copies.add_live(stored, key.len());
+                    if lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end) {
+                        self.tiering.mark_damaged(key, stored);
                     }
-                    Body::Stored(stored) => {
-                        files.insert(stored.spot.file);
-                        let is_missing = lengths.get(&stored.spot.file).is_none_or(|end| stored.end(key.len()) > *end);
-                        self.insert_evicted(&key, encoding, written, (stored, trailer), is_missing)
-                    }
-                };
-                restored.map_err(|_| journal.no_room(self.usage().capacity_bytes))?;
+                }
             }
         }
     }
 
-    /// Inserts an object with its value under a new key. The caller adds it to the sorted keys and to the catalog.
-    pub(super) fn insert_value(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        written: (Version, Modified),
-        value: &[u8],
-    ) -> Result<Block, NoSpace> {
-        if !self.has_entry_for(key) {
-            return Err(self.no_space(value.len()));
+    /// Inserts an entry under a new key. The caller adds it to the sorted keys, to the catalog, and to the live values.
+    pub(super) fn insert_entry(&mut self, entry: &Entry<'_>) -> Result<Block, NoSpace> {
+        let Entry { key, encoding, .. } = entry;
+        let (modified, trailer) = Modified::split_trailer(*encoding, entry.trailer);
+        let written = (entry.version, modified);
+        match entry.body {
+            Body::Here(value) => {
+                if !self.has_entry_for(key) {
+                    return Err(self.no_space(value.len()));
+                }
+                let block = self.new_block(key, *encoding, value.len())?;
+                self.memory.write(block.value_at(), value);
+                block.seal(&self.memory, written, key.hash(), checksum::of_value(value));
+                self.insert(key, Slot::new(key.hash(), block.at, true, false));
+                self.count_published(block);
+                Ok(block)
+            }
+            Body::Stored(stored) => {
+                let block = self.new_stub(key, *encoding, trailer.len())?;
+                let block = self.fill_stub(block, key, written, (stored, trailer), 0);
+                self.count_hidden();
+                self.tiering.count_stub(block);
+                self.insert(key, Slot::new(key.hash(), block.at, false, true));
+                Ok(block)
+            }
         }
-        let block = self.new_block(key, encoding, value.len())?;
-        self.memory.write(block.value_at(), value);
-        block.seal(&self.memory, written, key.hash(), checksum::of_value(value));
-        self.insert(key, Slot::new(key.hash(), block.at, true, false));
-        self.count_published(block);
-        Ok(block)
     }
 
     /// Starts the journal's threads, and sends all further records there. These threads call `notify` with each event.
@@ -163,7 +165,7 @@ impl MappedStore {
         self.suspended.iter().for_each(|star| engine.suspend_snapshots(*star));
         self.requested.iter().for_each(|star| engine.request_snapshot(*star));
         self.tiering.start(engine.io_pool(), &options, self.geometry.stars);
-        self.cold.start_reads(engine.index_reader());
+        self.cold.reader = Some(engine.index_reader());
         let request_turn = Box::new(move || notify(Event::Kept));
         let is_idle = engine.is_incomplete();
         if is_idle {
@@ -239,16 +241,6 @@ impl MappedStore {
         self.journaling.as_ref().is_some_and(|journaling| {
             journaling.engine.is_low(self.tiering.copies.least_free_bytes(), LOW_MARGIN_BYTES)
         })
-    }
-
-    /// Returns the journal's usage, with the state of the values.
-    pub(super) fn usage_of_journal(&self) -> Option<JournalUsage> {
-        let mut usage = self.journaling.as_ref()?.engine.usage();
-        usage.damaged_values = self.tiering.faults.damaged_count();
-        usage.damaged_files += self.cold.damaged_stars().count() as u64;
-        usage.repairs += self.tiering.faults.repairs();
-        self.tiering.scrubber.report(&mut usage);
-        Some(usage)
     }
 
     /// Selects what a restart recovers from: the journal if `relies`, and otherwise the store file.

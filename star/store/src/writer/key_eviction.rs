@@ -1,10 +1,6 @@
 //! Moves keys between the mapped file and their index, as [`ColdKeys`](super::ColdKeys) decides or as a write needs it.
 
-use star_core::{
-    Clock, Key, Time, Version,
-    object::Trailer,
-    store::{Header, Modified, NoSpace},
-};
+use star_core::{Clock, Key, Time, Version, object::Trailer, store::NoSpace};
 
 use super::{
     MappedStore,
@@ -12,10 +8,7 @@ use super::{
     is_dirty,
     tiering::{damaged_values::marks_max, walk::Step},
 };
-use crate::{
-    block::Block,
-    journal::{Body, Entry, Record},
-};
+use crate::{block::Block, journal::Record};
 
 /// The most cold keys that a turn loads in the background.
 const LOADS_PER_TURN: usize = 512;
@@ -24,7 +17,7 @@ impl MappedStore {
     #[inline]
     pub(super) fn occupancy(&self) -> Occupancy {
         Occupancy {
-            key_bytes: self.tiering.key_bytes(),
+            key_bytes: self.tiering.key_bytes,
             limit_bytes: self.allocator.limit_bytes(),
             reserve_bytes: self.memory_reserve(),
             objects: self.objects,
@@ -117,36 +110,32 @@ impl MappedStore {
         let star = key.star(self.geometry.stars);
         let stored = block.is_evicted().then(|| self.location_of(block));
         if let Some(stored) = stored {
-            if !self.tiering.release_stub(star, &key, block, stored, marks_max(self.index.entries_limit())) {
+            if !self.tiering.release_stub(star, &key, stored, marks_max(self.index.entries_limit())) {
                 return false;
             }
+            self.tiering.uncount_stub(block);
+            self.tiering.uncount_hidden();
         } else {
             self.tiering.uncount_block(block, false);
         }
         self.index.clear(&*self.memory, position);
         self.remove_key(&key);
 
-        let Header { version, encoding, value_bytes, modified, .. } = self.header_at(block);
-        let trailer = self.trailer_at(block).to_vec();
-        let header = Header::new(version, encoding, value_bytes, &trailer).with_time(modified);
-        self.cold.add(&key, &header, stored);
-        self.catalogs[usize::from(star.0)].evict(&key, header.trailer);
+        // The header borrows the whole store.
+        let mut indexes = std::mem::take(&mut self.cold.stars);
+        self.update_catalog(&key, block, |catalog, header| {
+            indexes.get_mut(&star).into_iter().for_each(|index| index.add_cold(&key, &header, stored));
+            catalog.evict(&key, header.trailer);
+        });
+        self.cold.stars = indexes;
         self.free_block(block);
         true
     }
 
     /// Moves a cold key into the mapped file. `record` must be what its index has now. Returns false if it is not cold, or lacks space.
     pub(super) fn load_key(&mut self, key: &Key, record: &Record) -> bool {
-        if !self.cold.is_current(key) || self.find(key).is_some() {
-            return false;
-        }
-        let Entry { encoding, version, body, trailer, .. } = record.entry(key.clone());
-        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
-        let inserted = match body {
-            Body::Here(value) => self.insert_value(key, encoding, (version, modified), value),
-            Body::Stored(stored) => self.insert_stub(key, encoding, (version, modified), (stored, trailer)),
-        };
-        if inserted.is_err() {
+        let is_cold = self.cold.is_current(key) && self.find(key).is_none();
+        if !is_cold || self.insert_entry(&record.entry(key.clone())).is_err() {
             return false;
         }
         self.add_key(key);
@@ -199,7 +188,7 @@ impl MappedStore {
     #[inline(never)]
     pub(super) fn pin_for_write(&mut self, key: &Key) -> Result<(), NoSpace> {
         let lookup = self.cold.copy_of(key);
-        self.cold.end_step();
+        self.cold.cache.end_step();
         match lookup {
             Ok(Some(record)) if !self.load_key(key, &record) => return Err(self.no_space(record.as_bytes().len())),
             Ok(None) => self.cold.record_absent(key),
@@ -215,7 +204,7 @@ impl MappedStore {
             return;
         }
         let Ok(key) = str::from_utf8(self.key_of(block)).map(Key::new) else { return };
-        if self.is_resident(&key) && self.find(&key).is_some_and(|(.., found)| found.at == block.at) {
+        if self.find_object(&key).is_some_and(|(.., found)| found.at == block.at) {
             self.cold.record_relocation(&key);
         }
     }

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus};
+use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus, store::Store};
 use tracing::info;
 
 use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order};
@@ -19,13 +19,13 @@ impl MappedStore {
     ///
     /// A store with a journal uses an existing index in any case, until that star's keys fit into memory.
     pub fn key_index_switch(&self) -> Arc<AtomicBool> {
-        Arc::clone(self.cold.switch())
+        Arc::clone(&self.cold.is_enabled)
     }
 
     /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
     /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
     pub fn rejected_indexes(&self) -> BTreeSet<StarId> {
-        self.cold.rejected()
+        self.cold.rejected.borrow().clone()
     }
 
     pub(super) fn key_index_status(&self) -> KeyIndexStatus {
@@ -35,7 +35,7 @@ impl MappedStore {
     /// Returns the number of the last request to compact the key indexes. Any thread may store another number to make a new request.
     #[doc(hidden)]
     pub fn key_index_compaction_request(&self) -> Arc<AtomicU64> {
-        Arc::clone(self.cold.compaction_request())
+        Arc::clone(&self.cold.compaction_request)
     }
 
     /// Does the index's background work of one turn. Returns the star whose flush would free memory, or whose index is not needed.
@@ -117,14 +117,12 @@ impl MappedStore {
 
     /// Implements [`star_core::store::Store::drop_cold_keys`]. The index's files stay until the star's next snapshot.
     pub(super) fn drop_index(&mut self, star: StarId) -> u64 {
-        if !self.cold.is_tracked(star) {
+        if !self.cold.stars.contains_key(&star) {
             return 0;
         }
         self.abandon_snapshot_of(star);
         let is_damaged = self.cold.is_damaged(star);
-        if is_damaged {
-            self.tiering.faults.count_repair(None);
-        }
+        self.tiering.faults.repairs += u64::from(is_damaged);
         let cold = self.detach_index(star);
         self.tiering.forget_cold_values(star, &cold);
         self.catalogs[usize::from(star.0)] = Catalog::default();
@@ -133,7 +131,7 @@ impl MappedStore {
             self.find(key).into_iter().for_each(|(.., block)| self.add_to_catalog(key, block));
         }
         if is_damaged && !self.suspended.contains(&star) {
-            self.request(star);
+            self.request_snapshot(star);
         }
         cold.objects
     }

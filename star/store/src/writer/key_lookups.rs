@@ -19,11 +19,6 @@ use crate::journal::{IndexResult, Record};
 const NO_MEMORY: &str = "its memory is full of changed keys, and no checkpoint of its key index has ended";
 
 impl MappedStore {
-    /// Returns whether a key's object is in the mapped file, with its value or as a stub.
-    pub(super) fn is_resident(&self, key: &Key) -> bool {
-        self.find(key).is_some_and(|(_, slot, block)| slot.has_object() || block.is_hidden())
-    }
-
     /// Returns the object of a cold key, whose value must be in memory.
     pub(super) fn cold_object(&self, key: &Key) -> Option<Object<'_>> {
         let record = self.cold.cold_record(key)?;
@@ -81,7 +76,7 @@ impl MappedStore {
         {
             self.load_key(&key, record);
         }
-        self.cold.remember(key.clone(), tag, lookup);
+        self.cold.cache.insert(key.clone(), tag, lookup);
         key
     }
 
@@ -95,7 +90,7 @@ impl MappedStore {
 
     /// Moves the cached keys that were asked for into the mapped file.
     fn load_requested(&mut self, now: Time, fetched: &mut Vec<Key>) {
-        for (key, is_awaited) in self.cold.take_loads() {
+        for (key, is_awaited) in self.cold.cache.to_load.take() {
             let record = self.cold.record_to_load(&key, is_awaited && !self.is_resident(&key));
             let is_done = record.is_none_or(|record| self.load_key(&key, &record) || self.is_resident(&key));
             if !is_awaited {
@@ -129,7 +124,7 @@ impl KeyIndex for MappedStore {
     }
 
     fn will_have_space(&self, value_bytes: usize) -> bool {
-        self.cold.switch().load(Relaxed)
+        self.cold.is_enabled.load(Relaxed)
             && value_bytes as u64 <= self.allocator.limit_bytes() / 16
             && self.has_disk_room()
             && self.journaling.as_ref().is_some_and(|journaling| !journaling.is_idle)

@@ -9,6 +9,7 @@ use star_core::{
 
 use super::MappedStore;
 use crate::{
+    alloc::Allocator,
     block::{Block, Shape},
     chunk::is_mapped_chunk,
     layout::SYSTEM_PAGE_BYTES,
@@ -78,16 +79,9 @@ impl MappedStore {
     }
 
     fn room_alone(&mut self, bytes: usize) -> Option<usize> {
-        if let Some(offset) = self.allocator.allocate_alone(bytes) {
-            return Some(offset);
-        }
-        if self.release_pinned()
-            && let Some(offset) = self.allocator.allocate_alone(bytes)
-        {
-            return Some(offset);
-        }
+        let allocate = |allocator: &mut Allocator| allocator.allocate_alone(bytes);
         // With what aligning it may cost.
-        self.room_among_values(bytes + 2 * SYSTEM_PAGE_BYTES, |allocator| allocator.allocate_alone(bytes))
+        allocate(&mut self.allocator).or_else(|| self.reclaim_and_allocate(bytes + 2 * SYSTEM_PAGE_BYTES, allocate))
     }
 
     /// What a producer wrote, now that it has ended. Once [`Store::place_value`] was called with the value the room is
@@ -104,8 +98,11 @@ impl MappedStore {
 
     /// Takes an open room back. Its bytes are used again once its producer has let go of it.
     pub fn abort_room(&mut self, room: u64) -> Result<(), RoomError> {
-        let place = Place(self.rooms.find(room)?.at as u64);
-        self.mend_head(place);
+        let room = self.rooms.find(room)?;
+        let place = Place(room.at as u64);
+        if let Some(created) = room.created.clone() {
+            self.mend(&created);
+        }
         self.discard(place);
         self.look_after_rooms();
         Ok(())
@@ -154,12 +151,6 @@ impl MappedStore {
     fn mend(&self, created: &Created) {
         let Created { key, encoding, block } = created;
         Block::create(&self.memory, block.at, key, (*encoding).into(), block.shape);
-    }
-
-    fn mend_head(&mut self, place: Place) {
-        if let Some(created) = self.rooms.at(place.0 as usize).and_then(|room| room.created.clone()) {
-            self.mend(&created);
-        }
     }
 
     /// How full the store is.

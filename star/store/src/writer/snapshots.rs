@@ -139,7 +139,7 @@ impl MappedStore {
 
     /// Estimates the file size of one star's snapshot.
     pub(super) fn snapshot_bytes_estimate(&self) -> u64 {
-        let block_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes());
+        let block_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes);
         (block_bytes + self.objects * ENTRY_EXTRA_BYTES) / u64::from(self.geometry.stars)
     }
 
@@ -163,40 +163,12 @@ impl MappedStore {
         self.snapshot_space(star).clamp(FREE_BYTES_MIN, FREE_BYTES_MAX)
     }
 
-    pub(super) fn suspend(&mut self, star: StarId) {
-        self.suspended.insert(star);
-        self.requested.remove(&star);
-        self.abandon_snapshot_of(star);
-        if let Some(journaling) = &self.journaling {
-            journaling.engine.suspend_snapshots(star);
-        }
-    }
-
     pub(super) fn abandon_snapshot_of(&mut self, star: StarId) {
         if let Some(journaling) = &mut self.journaling
             && journaling.snapshot.take_if(|snapshot| snapshot.star == star).is_some()
         {
             journaling.engine.add_to_snapshot(Piece::Abandoned);
         }
-    }
-
-    pub(super) fn request(&mut self, star: StarId) {
-        self.suspended.remove(&star);
-        self.requested.insert(star);
-        if let Some(journaling) = &self.journaling {
-            journaling.engine.request_snapshot(star);
-            (journaling.request_turn)();
-        }
-    }
-
-    pub(super) fn has_requested(&self, star: StarId) -> bool {
-        if self.suspended.contains(&star) {
-            return false;
-        }
-        // An idle journal takes no snapshots, and no restart relies on it.
-        let journaling =
-            self.journaling.as_ref().filter(|journaling| !journaling.is_idle && self.requested.contains(&star));
-        journaling.is_none_or(|journaling| journaling.engine.has_requested_snapshot(star))
     }
 
     /// Without a `state`, it only moves the keys of a suspended star to an index.
@@ -312,13 +284,13 @@ impl MappedStore {
         };
         let encoding = block.told_encoding();
         let (version, modified) = block.written(&self.memory);
-        self.cold.set_copying(true);
+        self.cold.is_copying = true;
         let (stored, value_bytes) = match (block.is_evicted(), self.is_evictable(block)) {
             (true, _) => (Some(self.location_of(block)), 0),
-            (_, true) => (self.store_value(block), block.shape.value_bytes()),
+            (_, true) => (self.store_value(block, false), block.shape.value_bytes()),
             _ => (None, 0),
         };
-        self.cold.set_copying(false);
+        self.cold.is_copying = false;
         if let Some(stored) = stored {
             snapshot.values.insert(stored.spot.file);
             // The snapshot waits until its last value is written, which a value of a missing file never is.

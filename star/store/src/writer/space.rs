@@ -23,7 +23,7 @@ impl MappedStore {
     /// Measures the store, given the role of each star's copy. This makes a system call for each disk.
     #[doc(hidden)]
     pub fn measure_space(&self, roles: &[CopyRole]) -> Space {
-        let resident_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes());
+        let resident_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes);
         let copies = self.copies(roles, resident_bytes);
         let is_disk = self.can_evict();
         let memory_bytes = self.bytes_beside_reserve();
@@ -41,7 +41,7 @@ impl MappedStore {
             let (free_bytes, reserved_bytes) = journaling.engine.free_and_reserved_bytes();
             // The reserve grows by a star's first snapshot.
             let snapshot_bytes = copies.iter().map(|copy| copy.size.resident_bytes).max().unwrap_or(0);
-            if self.key_index_switch().load(Relaxed) {
+            if self.cold.is_enabled.load(Relaxed) {
                 free = Amount::UNLIMITED;
             }
             free.bytes = free_bytes.saturating_sub(reserved_bytes).min(Amount::UNLIMITED.bytes);

@@ -290,7 +290,12 @@ impl Store for MappedStore {
     }
 
     fn journal_usage(&self) -> Option<JournalUsage> {
-        self.usage_of_journal()
+        let mut usage = self.journaling.as_ref()?.engine.usage();
+        usage.damaged_values = self.tiering.faults.damaged_count();
+        usage.damaged_files += self.cold.damaged_stars().count() as u64;
+        usage.repairs += self.tiering.faults.repairs;
+        self.tiering.scrubber.report(&mut usage);
+        Some(usage)
     }
 
     fn readers_usage(&self) -> Option<ReadersUsage> {
@@ -311,7 +316,7 @@ impl Store for MappedStore {
     }
 
     fn disk_trouble(&self) -> Option<Time> {
-        self.journaling.as_ref().and_then(Journaling::degraded_since)
+        self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?.engine.degraded_since()
     }
 
     fn rely_on_journal(&mut self, relies: bool) {
@@ -333,15 +338,31 @@ impl Store for MappedStore {
     }
 
     fn suspend_snapshots(&mut self, star: StarId) {
-        self.suspend(star);
+        self.suspended.insert(star);
+        self.requested.remove(&star);
+        self.abandon_snapshot_of(star);
+        if let Some(journaling) = &self.journaling {
+            journaling.engine.suspend_snapshots(star);
+        }
     }
 
     fn request_snapshot(&mut self, star: StarId) {
-        self.request(star);
+        self.suspended.remove(&star);
+        self.requested.insert(star);
+        if let Some(journaling) = &self.journaling {
+            journaling.engine.request_snapshot(star);
+            (journaling.request_turn)();
+        }
     }
 
     fn has_requested_snapshot(&self, star: StarId) -> bool {
-        self.has_requested(star)
+        if self.suspended.contains(&star) {
+            return false;
+        }
+        // An idle journal takes no snapshots, and no restart relies on it.
+        let journaling =
+            self.journaling.as_ref().filter(|journaling| !journaling.is_idle && self.requested.contains(&star));
+        journaling.is_none_or(|journaling| journaling.engine.has_requested_snapshot(star))
     }
 
     fn value_fault(&self, key: &Key) -> Option<ValueFault> {
@@ -401,11 +422,11 @@ impl Store for MappedStore {
     }
 
     fn reclaim_space(&mut self) {
-        self.tiering.compaction.make_thorough();
+        self.tiering.compaction.is_thorough = true;
     }
 
     fn header_of(&self, key: &Key) -> Option<store::Header<'_>> {
-        let resident = self.find(key).filter(|(_, slot, block)| self.version_at(*slot, *block).is_some());
+        let resident = self.find_object(key);
         resident.map(|(.., block)| self.header_at(block)).or_else(|| self.cold.cold_record(key).map(Record::header))
     }
 

@@ -29,7 +29,7 @@ use std::{
 };
 
 use star_core::{
-    Clock, Key, Time,
+    Clock, Time,
     memory::{Budget, Consumer},
 };
 
@@ -46,33 +46,22 @@ use self::{
     scrub::Scrubber,
     search::Search,
     verification::Verification,
-    walk::{Reach, Step, Walk},
+    walk::Walk,
 };
-use super::{cold::ColdKeys, keys::SortedKeys};
 use crate::{
-    alloc::Allocator,
     block::Block,
-    journal::{
-        IoPool, JournalOptions, ValueRead,
-        pause::{PausePoints, Point},
-    },
+    journal::{IoPool, JournalOptions, ValueRead, pause::PausePoints},
 };
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);
-
-/// The number of keys that one step of the warm-up after a start visits.
-pub(super) const WARM_UP_KEYS: usize = 64;
-
-/// The warm-up starts a read only while fewer bytes are in flight, because each read has a buffer on the heap.
-const WARM_UP_BYTES: u64 = 16 << 20;
 
 /// Returns the most bytes of long reads in flight, and again of the cache. Short reads get a quarter of that, and the digests of blocks half.
 fn disk_read_bytes_max() -> usize {
     (Budget::current().share(Consumer::DiskReads) as usize * 4 / 11).min(64 << 20)
 }
 
-/// The state of eviction and of the value log. Each visible field is a part that keeps its own state private.
+/// The state of eviction and of the value log.
 #[derive(Default)]
 pub(super) struct Tiering {
     pub(super) copies: Copies,
@@ -92,14 +81,14 @@ pub(super) struct Tiering {
     /// index counts as one more.
     hidden: Cell<u64>,
     evicted: u64,
-    /// Bytes of blocks whose values are large enough to be evicted.
-    large_bytes: u64,
+    /// Bytes of blocks whose values are large enough to be evicted. A snapshot references such values instead of containing them.
+    pub(super) large_bytes: u64,
     /// Bytes of all other objects' blocks, including stubs. Only a key index frees them.
-    key_bytes: u64,
+    pub(super) key_bytes: u64,
     next_review: Time,
     /// The progress of reloading evicted values after a start.
-    warming: Option<Walk>,
-    pause_points: PausePoints,
+    pub(super) warming: Option<Walk>,
+    pub(super) pause_points: PausePoints,
 }
 
 impl Tiering {
@@ -133,15 +122,6 @@ impl Tiering {
         self.large_bytes.saturating_sub(self.copies.stored_bytes())
     }
 
-    /// Returns the bytes of blocks whose values a snapshot references instead of containing them.
-    pub(super) fn large_bytes(&self) -> u64 {
-        self.large_bytes
-    }
-
-    pub(super) fn key_bytes(&self) -> u64 {
-        self.key_bytes
-    }
-
     /// Returns the bytes that reads from disk take on the heap.
     pub(super) fn heap_bytes(&self) -> u64 {
         (self.fetch_cache.heap_bytes() + self.ranges.heap_bytes() + self.in_flight.borrow().submitted_bytes()) as u64
@@ -167,11 +147,6 @@ impl Tiering {
         *bytes = bytes.saturating_sub(block.shape.total() as u64);
     }
 
-    pub(super) fn set_block_bytes(&mut self, large_bytes: u64, key_bytes: u64) {
-        self.large_bytes = large_bytes;
-        self.key_bytes = key_bytes;
-    }
-
     pub(super) fn count_stub(&mut self, stub: Block) {
         self.evicted += 1;
         self.count_block(stub, false);
@@ -190,34 +165,11 @@ impl Tiering {
         self.hidden.update(|hidden| hidden - 1);
     }
 
-    pub(super) fn is_compaction_paused(&self) -> bool {
-        self.pause_points.is_paused(Point::ValueCompaction)
-    }
-
     /// Starts to read a value or a range of it, unless the key is being read already.
     pub(super) fn start_read(&self, read: ValueRead, purpose: Purpose) {
         let Some(io_pool) = self.copies.io_pool() else { return };
         let mut in_flight = self.in_flight.borrow_mut();
         in_flight.add(read, purpose);
         in_flight.submit(io_pool);
-    }
-
-    /// Returns how many more bytes the warm-up after a start may read now. It keeps a quarter of the store free.
-    #[inline]
-    pub(super) fn warm_up_bytes(&mut self, allocator: &Allocator) -> u64 {
-        let reads = self.in_flight.get_mut();
-        if self.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2 || self.pause_points.is_paused(Point::WarmUp) {
-            return 0;
-        }
-        let spare_bytes = allocator.free_bytes().saturating_sub(allocator.limit_bytes() / 4);
-        spare_bytes.min(WARM_UP_BYTES).saturating_sub(reads.wanted_bytes())
-    }
-
-    /// Returns the next key of the warm-up, which ends after the last one.
-    pub(super) fn next_to_warm_up(&mut self, keys: &SortedKeys, cold: &ColdKeys) -> Option<Key> {
-        let mut walk = self.warming.take()?;
-        let Step::Resident(key) = walk.next(keys, cold, Reach::Resident) else { return None };
-        self.warming = Some(walk);
-        Some(key)
     }
 }

@@ -16,12 +16,8 @@ use crate::{
 
 impl MappedStore {
     /// Ensures that a value in memory has a copy on disk, in a file that stays. `None` if it cannot be written.
-    pub(super) fn store_value(&mut self, block: Block) -> Option<Stored> {
-        self.store_copy(block, false)
-    }
-
-    /// Implements [`Self::store_value`]. `is_logged`: the log's next batch waits for the copy.
-    fn store_copy(&mut self, block: Block, is_logged: bool) -> Option<Stored> {
+    /// `is_logged`: the log's next batch waits for the copy.
+    pub(super) fn store_value(&mut self, block: Block, is_logged: bool) -> Option<Stored> {
         let known = self.tiering.copies.of(block);
         if known.is_some_and(|stored| !self.tiering.compaction.empties(stored.spot.file)) {
             return known;
@@ -30,15 +26,10 @@ impl MappedStore {
             return known;
         }
         let digest = self.digest_of(block);
-        let stored = if self.tiering.copies.lends(block) {
-            let key = self.key_of(block).to_vec();
-            self.tiering.copies.lend(&self.memory, block, &key, digest, is_logged)
-        } else {
-            let key = self.key_of(block);
-            let record = [key, self.value_of(block)].concat();
-            let key_bytes = key.len();
-            self.tiering.copies.append(record, key_bytes, digest)
-        };
+        let stored = self.tiering.copies.lend(&self.memory, block, digest, is_logged).or_else(|| {
+            let record = [self.key_of(block), self.value_of(block)].concat();
+            self.tiering.copies.append(record, block.key_range().1, digest)
+        });
         let Some(stored) = stored else { return known };
         self.forget_copy(block);
         self.tiering.copies.add_copy(block, stored);
@@ -91,40 +82,6 @@ impl MappedStore {
         }
     }
 
-    /// Adds an evicted object of a snapshot; the caller records its key. `is_missing`: its file is absent or too short.
-    pub(super) fn insert_evicted(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        written: (Version, Modified),
-        (stored, trailer): (Stored, &[u8]),
-        is_missing: bool,
-    ) -> Result<(), NoSpace> {
-        let block = self.insert_stub(key, encoding, written, (stored, trailer))?;
-        self.add_to_catalog(key, block);
-        self.tiering.copies.add_live(stored, key.len());
-        if is_missing {
-            self.tiering.mark_damaged(key, stored);
-        }
-        Ok(())
-    }
-
-    /// Inserts a stub under a new key. The caller adds it to the sorted keys, to the catalog, and to the live values.
-    pub(super) fn insert_stub(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        written: (Version, Modified),
-        (stored, trailer): (Stored, &[u8]),
-    ) -> Result<Block, NoSpace> {
-        let block = self.new_stub(key, encoding, trailer.len())?;
-        let block = self.fill_stub(block, key, written, (stored, trailer), 0);
-        self.count_hidden();
-        self.tiering.count_stub(block);
-        self.insert(key, Slot::new(key.hash(), block.at, false, true));
-        Ok(block)
-    }
-
     pub(super) fn new_stub(
         &mut self,
         key: &Key,
@@ -165,7 +122,7 @@ impl MappedStore {
         let stored = if block.is_evicted() {
             self.location_of(block)
         } else {
-            self.is_evictable(block).then(|| self.store_copy(block, true))??
+            self.is_evictable(block).then(|| self.store_value(block, true))??
         };
         let journaling = self.journaling.as_mut()?;
         journaling.engine.retain_value(star, stored);

@@ -57,7 +57,8 @@ impl MappedStore {
             let sum = if slot.has_object() && self.is_evictable(block) { &mut large_bytes } else { &mut key_bytes };
             *sum += block.shape.total() as u64;
         }
-        self.tiering.set_block_bytes(large_bytes, key_bytes);
+        self.tiering.large_bytes = large_bytes;
+        self.tiering.key_bytes = key_bytes;
     }
 
     /// Updates the accounting for an object that is being replaced or removed.
@@ -85,7 +86,7 @@ impl MappedStore {
 
     /// Returns the bytes that eviction could free.
     pub(super) fn evictable_bytes(&self) -> u64 {
-        if self.can_evict() { self.tiering.large_bytes() } else { 0 }
+        if self.can_evict() { self.tiering.large_bytes } else { 0 }
     }
 
     /// Counts one more object that readers of the mapped file do not see.
@@ -144,7 +145,7 @@ impl MappedStore {
     ) -> Option<usize> {
         self.handle_lost_files();
         let bytes = bytes as u64;
-        if !self.can_evict() || self.tiering.large_bytes() + self.allocator.free_bytes() < bytes {
+        if !self.can_evict() || self.tiering.large_bytes + self.allocator.free_bytes() < bytes {
             return None;
         }
         while self.allocator.free_bytes() < free_bytes && self.evict_on_probation(self.allocator.free_bytes() + bytes) {
@@ -154,7 +155,7 @@ impl MappedStore {
             }
         }
         let mut sweep = self.tiering.clock.begin_allocation(bytes, self.pages(), self.disk_trouble().is_none());
-        while sweep.may_continue() && self.allocator.free_bytes() < free_bytes && self.tiering.large_bytes() > 0 {
+        while sweep.may_continue() && self.allocator.free_bytes() < free_bytes && self.tiering.large_bytes > 0 {
             if sweep.should_retry(self.allocator.free_bytes())
                 && let Some(offset) = allocate(&mut self.allocator)
             {
@@ -243,7 +244,7 @@ impl MappedStore {
         else {
             return false;
         };
-        if self.store_value(block).is_none() {
+        if self.store_value(block, false).is_none() {
             return false;
         }
         self.count_hidden();
@@ -263,7 +264,7 @@ impl MappedStore {
     fn evict(&mut self, block: Block) -> Result<usize, Spot> {
         let Some((position, _)) = self.slot_of(block) else { return Ok(0) };
         // The copy that the front hand wrote may have been found damaged since.
-        let Some(stored) = self.store_value(block) else { return Ok(0) };
+        let Some(stored) = self.store_value(block, false) else { return Ok(0) };
         if self.tiering.copies.files().is_some_and(|files| !files.is_written(stored.spot)) {
             return Err(stored.spot);
         }

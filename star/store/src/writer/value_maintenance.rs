@@ -11,7 +11,7 @@ use super::{
         walk::{Reach, Step, Walk},
     },
 };
-use crate::journal::ValueRead;
+use crate::journal::{ValueRead, pause::Point};
 
 /// The most keys that compaction or a verification visits in one turn.
 const KEYS_PER_TURN: usize = 512;
@@ -43,7 +43,7 @@ impl MappedStore {
     /// Moves some more values of the current round.
     fn compact(&mut self) {
         let Some(mut walk) = self.tiering.compaction.take_walk(&self.tiering.copies) else { return };
-        let is_paused = self.tiering.is_compaction_paused();
+        let is_paused = self.tiering.pause_points.is_paused(Point::ValueCompaction);
         let mut visited = 0;
         while !is_paused
             && self.tiering.in_flight.get_mut().accepts_background_reads()
@@ -72,7 +72,7 @@ impl MappedStore {
             };
             let copy = self.disk_copy(&key).filter(|(_, stored)| self.tiering.compaction.empties(stored.spot.file));
             match copy {
-                Some((block, _)) if !block.is_evicted() => drop(self.store_value(block)),
+                Some((block, _)) if !block.is_evicted() => drop(self.store_value(block, false)),
                 Some((block, stored)) if !self.tiering.faults.is_damaged(&key) => {
                     self.read_value(&key, block, stored, Purpose::Background);
                 }
@@ -88,9 +88,11 @@ impl MappedStore {
         let unreferenced = self.unreferenced_value_files(unused.into_iter());
         self.tiering.copies.remove_files(unreferenced);
         let Some(Journaling { engine, .. }) = &self.journaling else { return };
+        // The snapshots that end a round also write the values that have no disk copy yet.
+        let snapshot_bytes = self.snapshot_bytes_estimate() + self.tiering.unstored_bytes();
         let conditions = Conditions {
             is_disk_low: self.is_disk_low(),
-            snapshot_space: self.snapshot_bytes_estimate() + self.tiering.unstored_bytes(),
+            space_bytes: self.tiering.copies.spare_bytes().saturating_sub(snapshot_bytes),
             used_bytes: self.allocator.used_bytes(),
             key_bytes: &|| engine.usage().snapshot_bytes,
             is_held: &|file| engine.holds_value_file(file),

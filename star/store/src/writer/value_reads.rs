@@ -12,14 +12,23 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     MappedStore,
-    tiering::{WARM_UP_KEYS, in_flight::Purpose},
+    tiering::{
+        in_flight::Purpose,
+        walk::{Reach, Step},
+    },
 };
 use crate::{
     block::{Block, Shape},
     checksum,
     index::{Index, Position, Slot},
-    journal::{Stored, ValueRead, WHOLE_READ_BYTES_MAX},
+    journal::{Stored, ValueRead, WHOLE_READ_BYTES_MAX, pause::Point},
 };
+
+/// The number of keys that one step of the warm-up after a start visits.
+const WARM_UP_KEYS: usize = 64;
+
+/// The warm-up starts a read only while fewer bytes are in flight, because each read has a buffer on the heap.
+const WARM_UP_BYTES: u64 = 16 << 20;
 
 impl MappedStore {
     /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
@@ -29,8 +38,7 @@ impl MappedStore {
         if !self.tiering.has_hidden() {
             return 0;
         }
-        let found = self.find(key).filter(|(_, slot, block)| slot.has_object() || block.is_hidden());
-        let Some((position, _, block)) = found else { return self.missing_cold_bytes(key) };
+        let Some((position, _, block)) = self.find_object(key) else { return self.missing_cold_bytes(key) };
         if !block.is_hidden() {
             return 0;
         }
@@ -207,16 +215,22 @@ impl MappedStore {
         Some(block)
     }
 
-    /// Loads some more evicted values after a start.
-    #[inline]
+    /// Loads evicted values after a start, while a quarter of the store is free.
     pub(super) fn warm_up(&mut self) {
-        let mut bytes = self.tiering.warm_up_bytes(&self.allocator);
+        let reads = self.tiering.in_flight.get_mut();
+        let is_idle = self.tiering.warming.is_none() || reads.len() >= WARM_UP_KEYS / 2;
+        if is_idle || self.tiering.pause_points.is_paused(Point::WarmUp) {
+            return;
+        }
+        let mut bytes = reads.wanted_bytes();
+        let spare_bytes = self.allocator.free_bytes().saturating_sub(self.allocator.limit_bytes() / 4);
         for _ in 0..WARM_UP_KEYS {
-            if bytes == 0 {
+            let Some(mut walk) = self.tiering.warming.take_if(|_| bytes < spare_bytes.min(WARM_UP_BYTES)) else {
                 return;
-            }
-            let Some(key) = self.tiering.next_to_warm_up(&self.keys, &self.cold) else { return };
-            bytes = bytes.saturating_sub(self.fetch_if_evicted(&key, true) as u64);
+            };
+            let Step::Resident(key) = walk.next(&self.keys, &self.cold, Reach::Resident) else { return };
+            self.tiering.warming = Some(walk);
+            bytes += self.fetch_if_evicted(&key, true) as u64;
         }
     }
 

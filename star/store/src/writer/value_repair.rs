@@ -32,7 +32,7 @@ impl MappedStore {
         if !block.is_evicted() {
             // Without a disk copy the value is not evicted, so nothing is lost if the new one cannot be written yet.
             self.forget_copy(block);
-            self.store_value(block);
+            self.store_value(block, false);
             return self.count_repair(key);
         }
         self.tiering.mark_damaged(key, self.location_of(block));
@@ -62,14 +62,14 @@ impl MappedStore {
     #[inline]
     pub(super) fn continue_census(&mut self) {
         // Without an index, all lost values get marks at once.
-        if !self.tiering.faults.is_counting() || self.cold.is_unused() {
+        if !self.tiering.faults.census.is_counting() || self.cold.is_unused() {
             return;
         }
         for _ in 0..KEYS_PER_TURN {
-            match self.tiering.faults.next_to_count(&self.keys, &self.cold) {
+            match self.tiering.faults.census.next(&self.keys, &self.cold) {
                 Step::Resident(key) => self.mark_if_lost(&key),
                 Step::Cold(key, record) if self.tiering.is_lost(&key, &record) => {
-                    self.tiering.faults.adjust_census(key.star(self.geometry.stars), &key, 1);
+                    self.tiering.faults.census.adjust(key.star(self.geometry.stars), &key, 1);
                 }
                 Step::Cold(..) => {}
                 Step::Pending | Step::End => return,
@@ -149,17 +149,17 @@ impl MappedStore {
             let Some(loaded) = self.load(key, value) else { return false };
             self.forget_copy(loaded);
         }
-        self.tiering.faults.found_repaired(key);
+        self.tiering.faults.found_intact(key);
         self.count_repair(key);
         self.request_turn();
         if self.tiering.faults.damaged_count() == 0 {
-            info!(repairs = self.tiering.faults.repairs(), "all damaged values are repaired");
+            info!(repairs = self.tiering.faults.repairs, "all damaged values are repaired");
         }
         true
     }
 
     fn count_repair(&mut self, key: &Key) {
-        self.tiering.faults.count_repair(Some(key.star(self.geometry.stars)));
+        self.tiering.faults.count_repair(key.star(self.geometry.stars));
     }
 
     /// Publishes an object without its value, marked as damaged. This implements [`star_core::store::Store::publish_damaged`].

@@ -34,13 +34,10 @@ pub(crate) type Lookup<R> = Result<Option<R>, Unreadable>;
 type StarIntervals = (StarId, Vec<Arc<Interval>>);
 
 pub(super) struct FetchedScan {
-    pub(super) scan: KeyScan,
+    pub(super) asked: ScanInFlight,
     pub(super) tag: u64,
-    /// [`Cache::removals`] when it began. Later removals may make its request visit further keys.
-    pub(super) removals: u64,
     /// Whether it has arrived in this turn.
     pub(super) is_fresh: bool,
-    pub(super) is_repeated: bool,
     pub(super) stars: Result<Vec<StarIntervals>, Unreadable>,
     pub(super) bytes: usize,
     pub(super) arrived: Time,
@@ -48,7 +45,7 @@ pub(super) struct FetchedScan {
 
 pub(super) struct ScanInFlight {
     pub(super) scan: KeyScan,
-    /// [`Cache::removals`] when it began.
+    /// [`Cache::removals`] when it began. Later removals may make its request visit further keys.
     pub(super) removals: u64,
     /// Whether a flush has outdated its last result.
     pub(super) is_repeated: bool,
@@ -65,7 +62,7 @@ impl FetchedScan {
 }
 
 #[derive(Default)]
-pub(super) struct Cache {
+pub(crate) struct Cache {
     /// Each key with its tag. The newer ones replace the older ones at intervals.
     newer: Map<Key, (u64, Lookup<Record>)>,
     older: Map<Key, (u64, Lookup<Record>)>,
@@ -82,7 +79,7 @@ pub(super) struct Cache {
     pub(super) keys_in_flight: RefCell<Map<Key, bool>>,
     pub(super) scans_in_flight: RefCell<Vec<ScanInFlight>>,
     /// Cached keys that move into the mapped file at the end of the turn, each with whether a request waits for that.
-    pub(super) to_load: RefCell<Map<Key, bool>>,
+    pub(crate) to_load: RefCell<Map<Key, bool>>,
     /// What the server's thread has read itself in this turn.
     pub(super) read_now: Arena<Record>,
 }
@@ -100,7 +97,7 @@ impl Cache {
         self.scans.get(self.current_scan.get()).filter(|scan| scan.tag >= tag_min)?.interval_at(star, position)
     }
 
-    pub(super) fn insert(&mut self, key: Key, tag: u64, lookup: Lookup<Record>) {
+    pub(crate) fn insert(&mut self, key: Key, tag: u64, lookup: Lookup<Record>) {
         self.newer_bytes +=
             128 + key.len() + lookup.iter().flatten().map(|record| record.as_bytes().len()).sum::<usize>();
         self.newer.insert(key, (tag, lookup));
@@ -126,11 +123,11 @@ impl Cache {
     /// Returns whether a scan that has had to start again is in flight, or has arrived in this turn.
     pub(super) fn has_repeated_scan(&self) -> bool {
         self.scans_in_flight.borrow().iter().any(|scan| scan.is_repeated)
-            || self.scans.iter().rev().take_while(|scan| scan.is_fresh).any(|scan| scan.is_repeated)
+            || self.scans.iter().rev().take_while(|scan| scan.is_fresh).any(|scan| scan.asked.is_repeated)
     }
 
     /// Frees the results of blocking reads.
-    pub(super) fn end_step(&mut self) {
+    pub(crate) fn end_step(&mut self) {
         if self.read_now.len() > 0 {
             self.read_now = Arena::new();
         }

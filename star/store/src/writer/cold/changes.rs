@@ -2,8 +2,16 @@
 
 use star_core::{Key, planted::is_planted, store::Header};
 
-use super::ColdKeys;
+use super::{ColdKeys, StarIndex};
 use crate::journal::{Record, Stored};
+
+impl StarIndex {
+    /// Counts an object whose key leaves memory.
+    pub(crate) fn add_cold(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
+        self.cold.add(key.as_str(), header, stored);
+        self.due.on_eviction(header);
+    }
+}
 
 impl ColdKeys {
     /// Returns whether a key has an index, and has not changed since its last flush began.
@@ -16,7 +24,7 @@ impl ColdKeys {
         // A write may replace an unreadable object. That stays counted, so nothing that it references is freed.
         let is_known = is_resident || self.index_of(key)?.is_in_flush(key.as_str());
         let old = (!is_known).then(|| self.copy_of(key).ok()).flatten();
-        self.end_step();
+        self.cache.end_step();
         self.index_mut(key)?.record_change(key.as_str(), old == Some(None));
         old.flatten()
     }
@@ -47,11 +55,6 @@ impl ColdKeys {
         }
     }
 
-    /// Sets whether a snapshot is copying an object.
-    pub(crate) fn set_copying(&mut self, is_copying: bool) {
-        self.is_copying = is_copying;
-    }
-
     /// Returns whether a new location of a value is a change of its key.
     #[inline]
     pub(crate) fn tracks_relocations(&self) -> bool {
@@ -65,14 +68,6 @@ impl ColdKeys {
     /// Returns whether a key's index has its current object, or knows that it has none.
     pub(crate) fn is_current(&self, key: &Key) -> bool {
         self.index_of(key).is_some_and(|index| index.tree.is_some() && !index.is_changed(key.as_str()))
-    }
-
-    /// Counts an object whose key leaves memory.
-    pub(crate) fn add(&mut self, key: &Key, header: &Header<'_>, stored: Option<Stored>) {
-        if let Some(index) = self.index_mut(key) {
-            index.cold.add(key.as_str(), header, stored);
-            index.due.on_eviction(header);
-        }
     }
 
     /// Stops counting an object, because it is loaded or replaced.

@@ -12,7 +12,7 @@ use star_core::{
 };
 
 use super::{
-    ChangedKeys, ColdKeys, StarIndex,
+    ChangedKeys, ColdKeys, ExtraFlush, StarIndex,
     eviction::{EVICTED_FROM, Occupancy, THROTTLED_FROM},
 };
 use crate::{
@@ -144,12 +144,14 @@ impl ColdKeys {
     /// Chooses how a star's next snapshot is written, and sets its changed keys apart. Returns the index that it continues.
     pub(crate) fn begin_snapshot(&mut self, star: StarId, needs_index: bool) -> (SnapshotKind, Option<Arc<IndexTree>>) {
         self.offered = None;
-        if !needs_index && !self.is_tracked(star) {
+        if !needs_index && !self.stars.contains_key(&star) {
             return (SnapshotKind::File, None);
         }
         self.in_flight = Some(star);
         let index = self.stars.entry(star).or_default();
-        index.extra_flush.on_flush_begun();
+        if index.extra_flush == ExtraFlush::Due {
+            index.extra_flush = ExtraFlush::InFlight;
+        }
         index.flushing = Some((std::mem::take(&mut index.changed), std::mem::take(&mut index.changed_bytes)));
         (if index.tree.is_some() { SnapshotKind::Flush } else { SnapshotKind::FirstFlush }, index.tree.clone())
     }
@@ -166,7 +168,9 @@ impl ColdKeys {
         let star = self.in_flight.take()?;
         let index = self.stars.get_mut(&star)?;
         let (written, _) = index.flushing.take()?;
-        index.extra_flush.on_flush_ended(tree.is_some());
+        if index.extra_flush == ExtraFlush::InFlight {
+            index.extra_flush = if tree.is_some() { ExtraFlush::Unneeded } else { ExtraFlush::Due };
+        }
         match (tree, &index.tree) {
             (None, None) => drop(self.stars.remove(&star)),
             (None, Some(_)) => written.keys().for_each(|key| index.record_change(key, false)),

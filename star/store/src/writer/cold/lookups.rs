@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use star_core::{
     Key, StarId, Time,
-    collections::Map,
     planted::is_planted,
     store::{Availability, KeyScan, ValueFault},
 };
@@ -56,11 +55,6 @@ impl ColdKeys {
     /// Returns a copy of what [`Self::look_up_now`] finds.
     pub(crate) fn copy_of(&self, key: &Key) -> Result<Option<Record>, ValueFault> {
         self.look_up_now(key).map(Option::<&Record>::cloned)
-    }
-
-    /// Frees the results of blocking reads.
-    pub(crate) fn end_step(&mut self) {
-        self.cache.end_step();
     }
 
     /// Like [`Self::look_up_now`], for callers that cannot fail.
@@ -121,7 +115,9 @@ impl ColdKeys {
         let cache = &self.cache;
         let is_current = |fetched: &FetchedScan| indexes().all(|index| index.generation <= fetched.tag);
         let is_usable = |fetched: &FetchedScan| {
-            fetched.scan == *scan && (fetched.is_fresh || fetched.removals == cache.removals) && is_current(fetched)
+            fetched.asked.scan == *scan
+                && (fetched.is_fresh || fetched.asked.removals == cache.removals)
+                && is_current(fetched)
         };
         if let Some(place) = cache.scans.iter().rposition(is_usable) {
             cache.current_scan.set(place);
@@ -129,7 +125,7 @@ impl ColdKeys {
         }
         let mut in_flight = cache.scans_in_flight.borrow_mut();
         if in_flight.len() < SCANS_MAX && in_flight.iter().all(|asked| asked.scan != *scan) {
-            let last = cache.scans.iter().rfind(|fetched| fetched.scan == *scan);
+            let last = cache.scans.iter().rfind(|fetched| fetched.asked.scan == *scan);
             let is_repeated = last.is_some_and(|last| !is_current(last)) && !is_planted("index-scan-starts-again");
             in_flight.push(ScanInFlight { scan: scan.clone(), removals: cache.removals, is_repeated });
             let sources = indexes().filter_map(|index| Some((index.tree.clone()?, Arc::clone(&index.removed))));
@@ -156,37 +152,19 @@ impl ColdKeys {
             && (tag >= self.generation_of(self.star_of(key)) || is_planted("index-outdated-read-used"))
     }
 
-    pub(crate) fn remember(&mut self, key: Key, tag: u64, lookup: Lookup<Record>) {
-        self.cache.insert(key, tag, lookup);
-    }
-
     pub(crate) fn on_scan(&mut self, scan: KeyScan, tag: u64, stars: Option<Vec<(StarId, Vec<Interval>)>>, now: Time) {
         let cache = &mut self.cache;
         let in_flight = cache.scans_in_flight.get_mut().extract_if(.., |asked| asked.scan == scan).next();
-        let (removals, is_repeated) = in_flight.map_or((0, false), |asked| (asked.removals, asked.is_repeated));
+        let asked = in_flight.unwrap_or(ScanInFlight { scan, removals: 0, is_repeated: false });
         let bytes = 256 + stars.iter().flatten().flat_map(|(_, all)| all).map(Interval::heap_bytes).sum::<usize>();
         let share = |(star, intervals): (StarId, Vec<Interval>)| (star, intervals.into_iter().map(Arc::new).collect());
         let stars = stars.map(|stars| stars.into_iter().map(share).collect()).ok_or(Unreadable);
-        cache.scans.push_back(FetchedScan {
-            scan,
-            tag,
-            removals,
-            is_fresh: true,
-            is_repeated,
-            stars,
-            bytes,
-            arrived: now,
-        });
+        cache.scans.push_back(FetchedScan { asked, tag, is_fresh: true, stars, bytes, arrived: now });
     }
 
     /// Has a key that a request waits for loaded at the end of the turn. Returns false if that was known.
     pub(crate) fn load_later(&self, key: &Key) -> bool {
         self.cache.to_load.borrow_mut().insert(key.clone(), true) != Some(true)
-    }
-
-    /// Returns the keys to load, each with whether a request waits for that.
-    pub(crate) fn take_loads(&mut self) -> Map<Key, bool> {
-        self.cache.to_load.take()
     }
 
     /// Returns the object to load for a key. It is read again if it `is_needed`, and no longer cached.

@@ -1,12 +1,6 @@
 //! Brings deletes into the key indexes soon, so that compaction can free their space. Also carries out `star index compact`.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use star_core::{StarId, Time, storage::IndexCompactionStatus};
 
@@ -35,24 +29,8 @@ pub(super) enum ExtraFlush {
     InFlight,
 }
 
-impl ExtraFlush {
-    pub(super) fn on_flush_begun(&mut self) {
-        if *self == Self::Due {
-            *self = Self::InFlight;
-        }
-    }
-
-    pub(super) fn on_flush_ended(&mut self, has_succeeded: bool) {
-        if *self == Self::InFlight {
-            *self = if has_succeeded { Self::Unneeded } else { Self::Due };
-        }
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Reclaim {
-    /// The number of the operator's last request. Any thread may change it.
-    requested: Arc<AtomicU64>,
     accepted: u64,
     finished: u64,
     next_review: Time,
@@ -72,11 +50,6 @@ impl StarIndex {
 }
 
 impl ColdKeys {
-    /// Returns the number of the operator's last request for a compaction.
-    pub(crate) fn compaction_request(&self) -> &Arc<AtomicU64> {
-        &self.reclaim.requested
-    }
-
     pub(crate) fn is_review_due(&self, now: Time) -> bool {
         now >= self.reclaim.next_review
     }
@@ -90,7 +63,7 @@ impl ColdKeys {
     /// Takes each star through a flush, and then through a full compaction.
     fn review_request(&mut self) {
         let reclaim = &mut self.reclaim;
-        let requested = reclaim.requested.load(Relaxed);
+        let requested = self.compaction_request.load(Relaxed);
         let is_new = std::mem::replace(&mut reclaim.accepted, requested) != requested;
         let mut is_finished = true;
         for index in self.stars.values_mut() {

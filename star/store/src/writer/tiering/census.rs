@@ -46,7 +46,9 @@ impl CorruptRecords {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Census {
+pub(crate) struct Census {
+    /// Whether it counts. If it is set without [`Self::begin`], all keys count as visited, and none as lost.
+    pub(super) is_active: bool,
     /// `None` once all keys are visited.
     walk: Option<Walk>,
     /// The cold keys with lost values, among those that are visited.
@@ -54,13 +56,14 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// Returns a census that has visited no key. The default one is complete, and has found none.
+    /// Returns a census that has visited no key.
     pub(super) fn begin() -> Self {
-        Self { walk: Some(Walk::default()), counts: BTreeMap::new() }
+        Self { is_active: true, walk: Some(Walk::default()), counts: BTreeMap::new() }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.walk.is_none()
+    #[inline]
+    pub(crate) fn is_counting(&self) -> bool {
+        self.walk.is_some()
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -68,20 +71,21 @@ impl Census {
     }
 
     /// Returns the next key to visit.
-    pub(super) fn next(&mut self, keys: &SortedKeys, cold: &ColdKeys) -> Step {
+    pub(crate) fn next(&mut self, keys: &SortedKeys, cold: &ColdKeys) -> Step {
         let step = self.walk.as_mut().map_or(Step::End, |walk| walk.next(keys, cold, Reach::Values));
         self.walk.take_if(|_| matches!(step, Step::End));
         step
     }
 
     /// Changes a star's count, if the walk has visited this key.
-    pub(super) fn adjust(&mut self, star: StarId, key: &Key, change: i64) {
-        if self.walk.as_ref().is_none_or(|walk| walk.has_passed(star, key)) {
+    pub(crate) fn adjust(&mut self, star: StarId, key: &Key, change: i64) {
+        if self.is_active && self.walk.as_ref().is_none_or(|walk| walk.has_passed(star, key)) {
             let count = self.counts.entry(star).or_default();
             *count = count.saturating_add_signed(change);
         }
     }
 
+    /// Records that a star has no cold keys any more.
     pub(super) fn clear(&mut self, star: StarId) {
         self.counts.remove(&star);
     }

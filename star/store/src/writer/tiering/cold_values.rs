@@ -3,10 +3,7 @@
 use star_core::{Key, StarId};
 
 use super::{Tiering, fetch_cache::FetchCache, ranges::Ranges};
-use crate::{
-    block::Block,
-    journal::{Stored, Totals},
-};
+use crate::journal::{Stored, Totals};
 
 impl Tiering {
     /// Counts the values of an index that a start has opened. If a file lacks some, a walk finds their keys.
@@ -32,7 +29,7 @@ impl Tiering {
         // A star that begins again may give these keys the same versions.
         self.fetch_cache = FetchCache::default();
         self.ranges = Ranges::default();
-        self.faults.clear_census(star);
+        self.faults.census.clear(star);
     }
 
     /// Counts an evicted value as garbage, because its object is replaced or removed.
@@ -41,24 +38,5 @@ impl Tiering {
         self.faults.clear(key);
         self.fetch_cache.remove(key);
         self.ranges.remove(key);
-    }
-
-    /// Stops counting a stub, because its key leaves memory. Returns false if a read or a repair still needs it.
-    pub(crate) fn release_stub(
-        &mut self,
-        star: StarId,
-        key: &Key,
-        stub: Block,
-        stored: Stored,
-        marks_max: usize,
-    ) -> bool {
-        let was_marked = self.faults.is_damaged(key);
-        if self.in_flight.get_mut().contains(key) || !self.faults.release(key, marks_max) {
-            return false;
-        }
-        self.uncount_stub(stub);
-        self.uncount_hidden();
-        self.count_cold(star, key, stored, was_marked);
-        true
     }
 }

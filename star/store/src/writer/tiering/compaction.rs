@@ -11,7 +11,7 @@ use std::{
 
 use star_core::Time;
 
-use super::{copies::Copies, in_flight::InFlight, walk::Walk};
+use super::{copies::Copies, file_table::FileTable, in_flight::InFlight, walk::Walk};
 use crate::journal::{JournalOptions, ValueLog};
 
 /// The most files that one round empties, and the most unused files that one review tries to remove.
@@ -38,8 +38,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 pub(crate) struct Conditions<'a> {
     /// Whether the disk is nearly full, or close to that.
     pub(crate) is_disk_low: bool,
-    /// The disk space for the snapshots that end a round. They also write the values that have no disk copy yet.
-    pub(crate) snapshot_space: u64,
+    /// The most bytes that a round may move.
+    pub(crate) space_bytes: u64,
     /// The store's memory in use.
     pub(crate) used_bytes: u64,
     /// Returns the bytes of all snapshots and indexes.
@@ -52,11 +52,11 @@ pub(crate) struct Conditions<'a> {
 pub(crate) struct Compaction {
     /// The garbage that the value log may hold, beside a share of its live values.
     slack_bytes: u64,
-    idle_after: Duration,
+    pub(super) idle_after: Duration,
     /// When a value file or its live records last changed.
     changed_at: Time,
     /// Whether the lowest limit of garbage applies, until it is reached.
-    is_thorough: bool,
+    pub(crate) is_thorough: bool,
     next_selection: Time,
     /// The files that the current round empties.
     sources: BTreeSet<u32>,
@@ -85,15 +85,6 @@ impl Compaction {
         self.walk = Some(Walk::default());
     }
 
-    pub(super) fn idle_after(&self) -> Duration {
-        self.idle_after
-    }
-
-    /// Makes compaction leave little garbage, even if the server is busy.
-    pub(crate) fn make_thorough(&mut self) {
-        self.is_thorough = true;
-    }
-
     /// Returns the files that only snapshots keep from being removed.
     pub(crate) fn emptied_files(&self) -> &BTreeSet<u32> {
         &self.emptied
@@ -118,14 +109,14 @@ impl Compaction {
             self.changed_at = now;
         }
         let mut unused = copies.file_table.next_unused(REMOVALS_MAX);
-        unused.retain(|file| copies.current_files().all(|current| current != *file));
+        unused.retain(|file| copies.stripes.files().all(|current| current != *file));
         unused
     }
 
     /// Ends a round that is complete, and begins the next one if there is too much garbage.
     pub(crate) fn review(&mut self, now: Time, copies: &mut Copies, reads: &InFlight, conditions: &Conditions<'_>) {
-        let current: Vec<u32> = copies.current_files().collect();
-        self.shrink_round(&current, copies, conditions);
+        let current: Vec<u32> = copies.stripes.files().collect();
+        self.shrink_round(&current, &copies.file_table, conditions.space_bytes);
         self.emptied.retain(|file| !current.contains(file) && copies.file_table.length_of(*file).is_some());
         if self.walk.is_some() || reads.is_reading_from(&self.sources) {
             return;
@@ -144,7 +135,7 @@ impl Compaction {
             let bytes = copies.file_table.length_of(file).unwrap_or_default();
             if bytes.saturating_sub(copies.file_table.live_bytes_of(file)) > bytes / 2 {
                 // A later round can then select this file.
-                copies.close(file);
+                copies.stripes.skip_past(file);
             }
         }
         // On a low disk, the last round's space comes back first.
@@ -155,31 +146,24 @@ impl Compaction {
         let allowed = if is_low { 0 } else { self.allowed_garbage(now, copies, conditions) };
         let mut sources = self.select_sources(&current, allowed, copies, conditions);
         let is_done =
-            sources.is_empty() && !(conditions.is_held)(0) && copies.current_files().eq(current.iter().copied());
-        self.add_draining_files(&mut sources, &current, copies, conditions);
+            sources.is_empty() && !(conditions.is_held)(0) && copies.stripes.files().eq(current.iter().copied());
+        self.add_draining_files(&mut sources, &current, copies, conditions.space_bytes);
         self.is_thorough &= !is_done;
         self.next_selection = now + SELECTION_PAUSE * copies.file_table.candidates().len() as u32;
         self.walk = (!sources.is_empty()).then(Walk::default);
         self.sources = sources;
     }
 
-    /// Returns how many moved bytes make a round long enough. Many keys make it longer, because each round visits them all.
-    fn bytes_per_round(&self, copies: &Copies, conditions: &Conditions<'_>) -> u64 {
-        let bytes_min = self.slack_bytes.max((conditions.key_bytes)() / KEY_BYTES_PER_MOVED);
-        bytes_min.max(copies.live_total_bytes() / COMPACTION_ROUNDS)
-    }
-
     /// Drops the fullest files from the current round while its remainder does not fit. A round that runs out of space frees nothing.
-    fn shrink_round(&mut self, current: &[u32], copies: &Copies, conditions: &Conditions<'_>) {
-        let mut sources: Vec<_> =
-            self.sources.iter().map(|file| (copies.file_table.live_bytes_of(*file), *file)).collect();
+    fn shrink_round(&mut self, current: &[u32], files: &FileTable, space: u64) {
+        let mut sources: Vec<_> = self.sources.iter().map(|file| (files.live_bytes_of(*file), *file)).collect();
         // A missing file stays, because the round marks its values as damaged.
-        let exists = |file: u32| !current.contains(&file) && copies.file_table.length_of(file).is_some();
+        let exists = |file: u32| !current.contains(&file) && files.length_of(file).is_some();
         sources.retain(|(needed, file)| *needed > 0 && exists(*file));
         sources.sort_unstable();
         let mut remainder: u64 = sources.iter().map(|(needed, _)| needed).sum();
         for (needed, file) in sources.into_iter().skip(1).rev() {
-            if remainder <= space_for_round(copies, conditions) {
+            if remainder <= space {
                 break;
             }
             self.sources.remove(&file);
@@ -203,18 +187,11 @@ impl Compaction {
     }
 
     /// Adds files of draining disks to a round, as far as their live values fit on the other disks.
-    fn add_draining_files(
-        &self,
-        sources: &mut BTreeSet<u32>,
-        current: &[u32],
-        copies: &Copies,
-        conditions: &Conditions<'_>,
-    ) {
+    fn add_draining_files(&self, sources: &mut BTreeSet<u32>, current: &[u32], copies: &Copies, space: u64) {
         let Some(files) = copies.files().filter(|files| files.has_data_disks()) else { return };
         let Self { emptied, postponed, .. } = self;
         let is_wanted =
             |file: u32| !(emptied.contains(&file) || postponed.contains_key(&file) || current.contains(&file));
-        let space = space_for_round(copies, conditions);
         let mut moved: u64 = sources.iter().map(|file| copies.file_table.live_bytes_of(*file)).sum();
         for file in files.draining_files(SOURCES_MAX - sources.len(), is_wanted) {
             let bytes = copies.file_table.live_bytes_of(file);
@@ -250,8 +227,10 @@ impl Compaction {
         if garbage <= allowed {
             return sources;
         }
-        let space = space_for_round(copies, conditions);
-        let enough = self.bytes_per_round(copies, conditions);
+        let space = conditions.space_bytes;
+        // Many keys make a round longer, because each round visits them all.
+        let bytes_min = self.slack_bytes.max((conditions.key_bytes)() / KEY_BYTES_PER_MOVED);
+        let enough = bytes_min.max(files.live_bytes() / COMPACTION_ROUNDS);
         let mut moved = 0;
         for file in files.candidates().filter(is_free) {
             // Only a single file may take all of it, because writes continue meanwhile.
@@ -270,11 +249,6 @@ impl Compaction {
     }
 }
 
-/// Returns the most bytes that a round may move.
-fn space_for_round(copies: &Copies, conditions: &Conditions<'_>) -> u64 {
-    copies.spare_bytes().saturating_sub(conditions.snapshot_space)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -291,13 +265,8 @@ mod tests {
             let mut compaction = Compaction::default();
             assert_eq!(compaction.unused_files(Time::ZERO, &mut copies), [1, 2]);
             let is_held = |file| file <= held_up_to;
-            let conditions = Conditions {
-                is_disk_low: false,
-                snapshot_space: 0,
-                used_bytes: 0,
-                key_bytes: &|| 0,
-                is_held: &is_held,
-            };
+            let conditions =
+                Conditions { is_disk_low: false, space_bytes: 0, used_bytes: 0, key_bytes: &|| 0, is_held: &is_held };
             compaction.review(Time::ZERO, &mut copies, &InFlight::default(), &conditions);
             assert_eq!(compaction.sources, (selected..=2).collect());
             assert!(compaction.take_walk(&copies).is_none(), "no live value is left");

@@ -71,7 +71,7 @@ impl AsRef<[u8]> for LentValue {
 #[derive(Default)]
 pub(crate) struct Copies {
     disk: Disk,
-    stripes: Stripes,
+    pub(super) stripes: Stripes,
     /// The disk copies of values that are also in memory, by block offset.
     stored: Map<usize, Stored>,
     /// Bytes of the blocks in `stored`.
@@ -199,49 +199,31 @@ impl Copies {
     }
 
     /// Returns the free space for values, beside the log's reserve.
-    pub(super) fn spare_bytes(&self) -> u64 {
+    pub(crate) fn spare_bytes(&self) -> u64 {
         self.disk_free_bytes.saturating_sub(LOG_RESERVE_BYTES)
-    }
-
-    /// Returns the files that take new records.
-    pub(super) fn current_files(&self) -> impl Iterator<Item = u32> {
-        self.stripes.files()
-    }
-
-    /// Appends no further record to a file.
-    pub(super) fn close(&mut self, file: u32) {
-        self.stripes.skip_past(file);
     }
 
     /// Keeps the number of a file that the log references from being used again. Returns false, and does nothing, unless in a replay.
     pub(crate) fn reserve(&mut self, file: u32) -> bool {
         let Disk::Files(files) = &self.disk else { return false };
         files.reserve(file);
-        self.close(file);
+        self.stripes.skip_past(file);
         true
     }
 
     /// Closes files that are lost, and returns the offsets of the blocks whose copies are there.
     pub(crate) fn close_lost(&mut self, files: &BTreeSet<u32>) -> Vec<usize> {
-        files.iter().for_each(|file| self.close(*file));
+        files.iter().for_each(|file| self.stripes.skip_past(*file));
         self.stored.iter().filter(|(_, stored)| files.contains(&stored.spot.file)).map(|(at, _)| *at).collect()
     }
 
     pub(crate) fn remove_files(&mut self, files: Vec<u32>) {
+        let Disk::IoPool(io_pool) = &self.disk else { return };
         for file in files {
-            self.submit(Job::Remove(file));
+            io_pool.submit(Job::Remove(file));
             self.file_table.set_length(file, None);
         }
         self.file_table.update();
-    }
-
-    fn submit(&self, job: Job) -> bool {
-        match (&self.disk, job) {
-            (Disk::IoPool(io_pool), job) => io_pool.submit(job),
-            (Disk::Files(files), Job::Write(spot, record)) => return files.write(spot, &record).is_ok(),
-            _ => return false,
-        }
-        true
     }
 
     /// Appends a key with its value, and counts the record as live.
@@ -250,29 +232,23 @@ impl Copies {
         let spot = self.stripes.place(self.disk.files()?, &mut record, key_bytes, digest);
         let stored = Stored { spot, value_bytes: (bytes - key_bytes) as u32, digest };
         self.disk_free_bytes = self.disk_free_bytes.saturating_sub(bytes as u64);
-        self.submit(Job::Write(stored.spot, record)).then(|| {
-            self.add_live(stored, key_bytes);
-            stored
-        })
+        match self.io_pool() {
+            Some(io_pool) => io_pool.submit(Job::Write(spot, record)),
+            None => self.files()?.write(spot, &record).ok()?,
+        }
+        self.add_live(stored, key_bytes);
+        Some(stored)
     }
 
-    /// Returns whether a block's value is written from the block itself. Other values are copied.
-    pub(crate) fn lends(&self, block: Block) -> bool {
-        self.io_pool().is_some() && block.shape.value_bytes() >= REFERENCED_BYTES_MIN
-    }
-
-    /// Queues the write of a value that it [lends](Self::lends), and counts the record as live.
-    pub(crate) fn lend(
-        &mut self,
-        memory: &Arc<Memory>,
-        block: Block,
-        key: &[u8],
-        digest: u64,
-        is_logged: bool,
-    ) -> Option<Stored> {
+    /// Queues the write of a value from its block, and counts the record as live. `None` if the value must be copied instead.
+    pub(crate) fn lend(&mut self, memory: &Arc<Memory>, block: Block, digest: u64, is_logged: bool) -> Option<Stored> {
         let Disk::IoPool(io_pool) = &self.disk else { return None };
+        let mut key = Vec::new();
+        if block.shape.value_bytes() < REFERENCED_BYTES_MIN || !block.copy_key(memory, &mut key) {
+            return None;
+        }
         let value = Bytes::from_owner(LentValue { memory: Arc::clone(memory), block });
-        let record = self.stripes.lend(io_pool.files(), key, (&value, digest), is_logged);
+        let record = self.stripes.lend(io_pool.files(), &key, (&value, digest), is_logged);
         let stored = Stored { spot: record.spot(), value_bytes: block.shape.value_bytes() as u32, digest };
         io_pool.submit(Job::WriteLent(record));
         self.loans.push_back(Loan { block, spot: stored.spot, is_released: false });

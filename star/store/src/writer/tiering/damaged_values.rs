@@ -17,12 +17,9 @@ use tracing::{info, warn};
 use super::{
     Tiering,
     census::{Census, CorruptRecords},
-    walk::{Step, Walk},
+    walk::Walk,
 };
-use crate::{
-    journal::{Record, Stored, ValueLog},
-    writer::{cold::ColdKeys, keys::SortedKeys},
-};
+use crate::journal::{Record, Stored, ValueLog};
 
 /// How long reads of a value fail at once after its file could not be opened.
 const INACCESSIBLE_FOR: Duration = Duration::from_secs(1);
@@ -65,9 +62,9 @@ pub(crate) struct Faults {
     /// Set while marked keys may leave memory.
     is_releasing: bool,
     /// Counts the lost values without marks, until that walk has ended.
-    census: Option<Census>,
+    pub(crate) census: Census,
     corrupt: CorruptRecords,
-    repairs: u64,
+    pub(crate) repairs: u64,
     /// Keys that became readable since the server last asked for fetched keys.
     repaired: Vec<Key>,
 }
@@ -86,8 +83,7 @@ impl Faults {
 
     /// Returns the number of damaged values. While they are being counted it is a lower bound, and not 0.
     pub(crate) fn damaged_count(&self) -> u64 {
-        let unmarked = self.census.as_ref().map_or(0, Census::count);
-        (self.damaged.len() as u64 + unmarked).max(self.marking.is_some().into())
+        (self.damaged.len() as u64 + self.census.count()).max(self.marking.is_some().into())
     }
 
     /// Logs what a start knows of the values in missing or short files.
@@ -102,7 +98,9 @@ impl Faults {
 
     /// Adds to the failed disks whether their values are still being counted.
     pub(crate) fn describe(&self, disks: &mut [DiskStatus]) {
-        disks.iter_mut().for_each(|disk| disk.is_counting = self.is_counting() && disk.state == DiskState::Failed);
+        for disk in disks {
+            disk.is_counting = self.census.is_counting() && disk.state == DiskState::Failed;
+        }
     }
 
     /// Returns whether all damage of a star is marked, and a snapshot is requested for all its repairs.
@@ -135,18 +133,18 @@ impl Faults {
 
     /// Begins to count and to mark the values of lost files.
     pub(super) fn start_marking(&mut self) {
-        self.census = Some(Census::begin());
+        self.census = Census::begin();
         self.restart_marking();
     }
 
     pub(crate) fn restart_marking(&mut self) {
         self.marking = Some(Walk::default());
         self.needs_another_walk = false;
-        self.census.get_or_insert_default();
+        self.census.is_active = true;
     }
 
     /// Returns whether a key may leave memory. If its mark must make way, it loses that, and a later walk finds it again.
-    pub(crate) fn release(&mut self, key: &Key, marks_max: usize) -> bool {
+    fn release(&mut self, key: &Key, marks_max: usize) -> bool {
         if (self.is_releasing || self.damaged.len() > 2 * marks_max) && self.damaged.remove(key.as_str()) {
             if self.marking.is_some() {
                 self.needs_another_walk = true;
@@ -171,18 +169,11 @@ impl Faults {
         should_warn
     }
 
-    /// Clears the marks of a value that could be read, for example because its file is back.
+    /// Clears the marks of a value that was repaired or could be read, for example because its file is back.
     pub(crate) fn found_intact(&mut self, key: &Key) {
         if self.is_damaged(key) {
-            self.found_repaired(key);
-        } else {
-            self.clear(key);
+            self.repaired.push(key.clone());
         }
-    }
-
-    /// Clears the marks of a damaged value, and has the server told that it is readable.
-    pub(crate) fn found_repaired(&mut self, key: &Key) {
-        self.repaired.push(key.clone());
         self.clear(key);
     }
 
@@ -191,14 +182,10 @@ impl Faults {
         std::mem::take(&mut self.repaired)
     }
 
-    pub(crate) fn repairs(&self) -> u64 {
-        self.repairs
-    }
-
-    /// Counts a repair, which needs a new snapshot of this star if one is given.
-    pub(crate) fn count_repair(&mut self, outdated: Option<StarId>) {
+    /// Counts a repair, which needs a new snapshot of its star.
+    pub(crate) fn count_repair(&mut self, star: StarId) {
         self.repairs += 1;
-        self.outdated_snapshots.extend(outdated);
+        self.outdated_snapshots.insert(star);
     }
 
     #[inline]
@@ -224,31 +211,13 @@ impl Faults {
         if self.needs_another_walk {
             self.restart_marking();
         } else if self.marking.is_none() {
-            self.census = None;
+            self.census = Census::default();
             self.corrupt = CorruptRecords::default();
         }
     }
 
     pub(crate) fn end_release(&mut self) {
         self.is_releasing = false;
-    }
-
-    #[inline]
-    pub(crate) fn is_counting(&self) -> bool {
-        self.census.as_ref().is_some_and(|census| !census.is_complete())
-    }
-
-    pub(crate) fn next_to_count(&mut self, keys: &SortedKeys, cold: &ColdKeys) -> Step {
-        self.census.as_mut().map_or(Step::End, |census| census.next(keys, cold))
-    }
-
-    pub(crate) fn adjust_census(&mut self, star: StarId, key: &Key, change: i64) {
-        self.census.iter_mut().for_each(|census| census.adjust(star, key, change));
-    }
-
-    /// Records that a star has no cold keys any more.
-    pub(super) fn clear_census(&mut self, star: StarId) {
-        self.census.iter_mut().for_each(|census| census.clear(star));
     }
 }
 
@@ -269,17 +238,21 @@ impl Tiering {
         !self.copies.has_record(key, stored) || self.faults.corrupt.contains(stored)
     }
 
-    /// Counts a key that has left memory, if its value is lost.
-    pub(super) fn count_cold(&mut self, star: StarId, key: &Key, stored: Stored, was_marked: bool) {
-        if self.faults.census.is_none() {
-            return;
+    /// Lets the key of a stub leave memory, and counts it if its value is lost. Returns false if a read or a repair still needs it.
+    pub(crate) fn release_stub(&mut self, star: StarId, key: &Key, stored: Stored, marks_max: usize) -> bool {
+        let was_marked = self.faults.is_damaged(key);
+        if self.in_flight.get_mut().contains(key) || !self.faults.release(key, marks_max) {
+            return false;
         }
-        if was_marked && self.copies.has_record(key, stored) {
-            self.faults.corrupt.insert(stored);
+        if self.faults.census.is_active {
+            if was_marked && self.copies.has_record(key, stored) {
+                self.faults.corrupt.insert(stored);
+            }
+            if self.is_copy_lost(key, stored) {
+                self.faults.census.adjust(star, key, 1);
+            }
         }
-        if self.is_copy_lost(key, stored) {
-            self.faults.adjust_census(star, key, 1);
-        }
+        true
     }
 
     /// Stops counting a cold key, because it is loaded or replaced. Returns whether its value is lost.
@@ -287,7 +260,7 @@ impl Tiering {
         let is_lost = self.is_copy_lost(key, stored);
         if is_lost {
             self.faults.corrupt.remove(stored);
-            self.faults.adjust_census(star, key, -1);
+            self.faults.census.adjust(star, key, -1);
         }
         is_lost
     }
@@ -311,7 +284,7 @@ impl Tiering {
             return Vec::new();
         }
         let (since, repairs) = *faults.paused.get_or_insert((now, faults.repairs));
-        if now.since(since) < self.compaction.idle_after() || self.search.is_pending() {
+        if now.since(since) < self.compaction.idle_after || self.search.is_pending() {
             return Vec::new();
         }
         faults.paused = None;

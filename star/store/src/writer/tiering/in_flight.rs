@@ -80,12 +80,12 @@ impl InFlight {
         self.reads.contains_key(key)
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.reads.len()
     }
 
     /// Returns the bytes of the buffers of all reads, including those that wait.
-    pub(super) fn wanted_bytes(&self) -> u64 {
+    pub(crate) fn wanted_bytes(&self) -> u64 {
         self.reads.values().map(|read| read.buffer_bytes as u64).sum()
     }
 
