@@ -158,15 +158,10 @@ fn starts_as_store(path: &Path) -> Result<bool, OpenError> {
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// What names the machine's present run, as text.
-fn boot_name() -> io::Result<String> {
-    Ok(fs::read_to_string(BOOT_ID)?.trim().to_owned())
-}
-
 /// What names the machine's present run: the lease in a file is of a clock that begins anew with each.
 pub(crate) fn boot_id() -> Result<[u64; 2], OpenError> {
     let path = Path::new(BOOT_ID);
-    let text = boot_name().map_err(failed("read", path))?;
+    let text = fs::read_to_string(path).map_err(failed("read", path))?;
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
     u128::from_str_radix(&digits, 16)
         .map(|id| [(id >> 64) as u64, id as u64])

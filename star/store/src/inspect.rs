@@ -208,10 +208,14 @@ impl StoreFile {
         };
         let (state, mut name) = (self.state(still), Vec::new());
         for home in self.homes(&state) {
-            let mut keys = 0;
-            let slots = self.slots(home, &state).unwrap_or_default();
+            let slots = self.settled(home, &state, || {
+                let mut slots = Vec::new();
+                self.each(home, &state, |slot| slots.push(slot));
+                slots
+            });
+            let slots = slots.unwrap_or_default();
+            stat.bucket_keys_max = stat.bucket_keys_max.max(slots.len() as u64);
             for slot in slots {
-                keys += 1;
                 stat.dirty += u64::from(slot.is_dirty());
                 if let Some(block) = Block::read(&self.memory, &self.geometry, slot.block_at())
                     && (slot.has_object() || block.is_hidden())
@@ -223,7 +227,6 @@ impl StoreFile {
                     stat.value_bytes += block.shape.value_bytes() as u64;
                 }
             }
-            stat.bucket_keys_max = stat.bucket_keys_max.max(keys);
         }
         let pins = PinTable::of_file(&self.geometry).all(&self.memory);
         stat.pinned = pins.into_iter().map(|(_, block_at)| block_at).collect::<BTreeSet<_>>().len() as u64;
@@ -265,13 +268,13 @@ impl StoreFile {
                 verified.damage.push(Damage { bucket: home, what, key: None });
             }
         }
-        chunks.finish(&Lookup::new(self, state), &mut verified);
+        chunks.finish(&Lookup { file: self, state }, &mut verified);
         verified
     }
 
     /// Prepares lookups of single keys, such as those of chunks.
     pub fn lookup(&self) -> Lookup<'_> {
-        Lookup::new(self, self.state(!self.in_use()))
+        Lookup { file: self, state: self.state(!self.in_use()) }
     }
 
     /// Calls `visit` for each intact object, but no chunk or hold, in no order, until it returns false. Of a live file each object is as it was at
@@ -293,16 +296,6 @@ impl StoreFile {
                 }
             }
         }
-    }
-
-    /// The taken slots of a bucket and its continuation, of one moment; None if they keep changing. In a file that
-    /// stands `still`, what a writer left that was killed in the middle of a change is read all the same.
-    fn slots(&self, home: u64, state: &State) -> Option<Vec<Slot>> {
-        self.settled(home, state, || {
-            let mut slots = Vec::new();
-            self.each(home, state, |slot| slots.push(slot));
-            slots
-        })
     }
 
     fn contents(&self, home: u64, state: &State) -> Option<Vec<Content>> {
@@ -352,6 +345,8 @@ impl StoreFile {
         (0..self.geometry.buckets).take_while(is_used)
     }
 
+    /// Returns what `look` has seen of a bucket at one moment; `None` if the bucket keeps changing. In a file without a writer, what
+    /// one left that was killed in the middle of a change is read all the same.
     fn settled<R>(&self, home: u64, state: &State, mut look: impl FnMut() -> R) -> Option<R> {
         let still = state.still.is_some();
         for _ in 0..if still { 1 } else { LOOKS_MAX } {

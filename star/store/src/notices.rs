@@ -13,7 +13,7 @@ const NOTICES_MAX: usize = 16 << 10;
 const KEY_BYTES_MAX: usize = 4 << 20;
 
 /// The latest changes of a store, while somebody wants to know them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Journal {
     life: u64,
     /// Changes in this life. Counted whether they are remembered or not, so that a gap shows.
@@ -39,14 +39,7 @@ pub struct Changes {
 
 impl Journal {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
-        Self {
-            life: incarnation.0,
-            number: 0,
-            notices: VecDeque::new(),
-            key_bytes: 0,
-            is_watched: false,
-            is_muted: false,
-        }
+        Self { life: incarnation.0, ..Self::default() }
     }
 
     /// From now on changes are remembered, or not any more.

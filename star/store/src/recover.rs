@@ -72,10 +72,10 @@ pub(crate) fn recover(memory: &Memory, geometry: &Geometry, written: Buckets) ->
     let leftover = Leftover::of(memory, &table, extent);
     for home in 0..extent.used() {
         let mut refused = Vec::new();
-        let (taken, _) = chain.mend(home, |slot| {
+        objects += chain.mend(home, |slot| {
             // A mark belongs to a write that was under way: the new life learns of it again, or it never was.
             if !slot.has_object() && slot.is_dirty() && hash_of(slot).is_some() {
-                return Some(Slot::EMPTY);
+                return Slot::EMPTY;
             }
             // No server leaves a slot that is neither a mark of some key nor an object.
             let adopted =
@@ -84,16 +84,15 @@ pub(crate) fn recover(memory: &Memory, geometry: &Geometry, written: Buckets) ->
                 Some((star, version)) => {
                     let highest = &mut highest[usize::from(star.0)];
                     *highest = version.max(*highest);
-                    Some(slot.with_dirty(false))
+                    slot.with_dirty(false)
                 }
-                None if leftover.has(home, slot) => Some(Slot::EMPTY),
+                None if leftover.has(home, slot) => Slot::EMPTY,
                 None => {
                     refused.push(examine(memory, geometry, &table, home, slot));
-                    None
+                    Slot::EMPTY
                 }
             }
         });
-        objects += taken;
         // A slot whose block another one of the bucket keeps was moving to the front when the writer was killed.
         torn.extend(refused.into_iter().filter(|refused| !chain.kept.contains(&refused.block_at)));
     }

@@ -65,8 +65,7 @@ impl Allocator {
 
     /// The longest free run, in bytes, with what the area can grow by.
     pub(crate) fn largest_free_bytes(&self) -> u64 {
-        let longest = self.extents.longest().next().map_or(0, |(_, units)| units * UNIT_BYTES as u64);
-        longest.max(self.extents.free_at_end() * UNIT_BYTES as u64 + self.growth_bytes())
+        self.longest_run_bytes().max(self.extents.free_at_end() * UNIT_BYTES as u64 + self.growth_bytes())
     }
 }
 

@@ -13,7 +13,7 @@ pub(super) const UNIT_BYTES: usize = 1024;
 pub(super) const PAGE_UNITS: u64 = (PAGE_BYTES / UNIT_BYTES) as u64;
 
 /// The runs of free units. Pure: it knows numbers, not memory.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Extents {
     /// Start and length of each free run; no two touch.
     by_start: BTreeMap<u64, u64>,
@@ -35,15 +35,7 @@ impl Extents {
     /// All of `pages` pages free.
     pub(super) fn new(pages: usize) -> Self {
         let units = pages as u64 * PAGE_UNITS;
-        let mut this = Self {
-            by_start: BTreeMap::new(),
-            by_length: BTreeSet::new(),
-            free_pages: vec![0; pages.div_ceil(64)],
-            first_word: 0,
-            end: units,
-            grows: false,
-            gaps: RangeSet::default(),
-        };
+        let mut this = Self { free_pages: vec![0; pages.div_ceil(64)], end: units, ..Self::default() };
         this.give(0, units);
         this
     }

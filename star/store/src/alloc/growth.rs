@@ -103,7 +103,7 @@ impl Allocator {
         self.growth_bytes() > 0 && self.grow_to_fit(bytes, Need::Values) || has_released
     }
 
-    fn longest_run_bytes(&self) -> u64 {
+    pub(super) fn longest_run_bytes(&self) -> u64 {
         self.extents.longest().next().map_or(0, |(_, units)| units * UNIT_BYTES as u64)
     }
 

@@ -152,12 +152,8 @@ impl Allocator {
         let mut large: Vec<(u64, u64)> = self.large_in(range).collect();
         large.sort_unstable_by_key(|(_, units)| Reverse(*units));
         let mut blocks: Vec<usize> = large.into_iter().map(|(unit, _)| self.offset_of_large(unit)).collect();
-        for page in pages(range) {
-            if let Some(slab) = self.slabs.get(self.slab_of_page[page] as usize) {
-                let taken = (0..usize::from(slab.blocks)).filter(|block| slab.map[block / 64] >> (block % 64) & 1 == 1);
-                blocks.extend(taken.map(|block| page * PAGE_BYTES + block * CLASS_BYTES[usize::from(slab.class)]));
-            }
-        }
+        let slab_pages = pages(range).filter(|page| self.slab_of_page[*page] != NONE);
+        blocks.extend(slab_pages.flat_map(|page| self.blocks_from(page, 0)));
         blocks
     }
 

@@ -21,11 +21,10 @@ impl Chain<'_> {
     /// Calls `keep` for each taken slot; puts what it returns in the slot's place. A link that leads nowhere, or into
     /// another chain, is cut; a continuation that ends up empty is unlinked.
     ///
-    /// Returns how many slots stay taken, and how many could not stay. A slot whose block another one of the bucket keeps is
-    /// none of either: it was moving to the front when the writer was killed.
-    pub(crate) fn mend(&mut self, home: u64, mut keep: impl FnMut(Slot) -> Option<Slot>) -> (u64, u64) {
+    /// Returns how many slots stay taken.
+    pub(crate) fn mend(&mut self, home: u64, mut keep: impl FnMut(Slot) -> Slot) -> u64 {
         let memory = self.memory;
-        let (mut taken, mut torn, mut before, mut bucket) = (0, 0, home, home);
+        let (mut taken, mut before, mut bucket) = (0, home, home);
         self.kept.clear();
         loop {
             let mut taken_here = 0;
@@ -35,8 +34,6 @@ impl Chain<'_> {
                     continue;
                 }
                 let new = keep(old);
-                torn += u64::from(new.is_none() && !self.kept.contains(&old.block_at()));
-                let new = new.unwrap_or(Slot::EMPTY);
                 memory.store(at_word, new.0, Relaxed);
                 if new != Slot::EMPTY {
                     self.kept.push(new.block_at());
@@ -60,7 +57,7 @@ impl Chain<'_> {
         // The sequence becomes even, and differs from any that a reader may still hold.
         let sequence = memory.load(Table::at_word(home), Relaxed);
         memory.store(Table::at_word(home), (sequence | 1).wrapping_add(1), Release);
-        (taken, torn)
+        taken
     }
 
     fn link(&mut self, bucket: u64) -> bool {

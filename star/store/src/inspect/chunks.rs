@@ -24,8 +24,8 @@ pub enum ChunkState {
 
 /// Looks up single keys in a [`StoreFile`].
 pub struct Lookup<'f> {
-    file: &'f StoreFile,
-    state: State,
+    pub(super) file: &'f StoreFile,
+    pub(super) state: State,
 }
 
 impl std::fmt::Debug for Lookup<'_> {
@@ -34,11 +34,7 @@ impl std::fmt::Debug for Lookup<'_> {
     }
 }
 
-impl<'f> Lookup<'f> {
-    pub(super) fn new(file: &'f StoreFile, state: State) -> Self {
-        Self { file, state }
-    }
-
+impl Lookup<'_> {
     /// Returns the number of stars of the cluster.
     pub fn stars(&self) -> u16 {
         self.file.geometry.stars
