@@ -7,104 +7,85 @@ pub(crate) type Result<T, E = S3Error> = std::result::Result<T, E>;
 
 const REPAIR: &str = "Run `star restore BACKUP --damaged`";
 
-/// S3's error codes. A variant's name is the code's text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
-    AccessDenied,
-    AuthorizationHeaderMalformed,
-    AuthorizationQueryParametersError,
-    BadDigest,
-    BucketAlreadyOwnedByYou,
-    BucketNotEmpty,
-    EntityTooLarge,
-    EntityTooSmall,
-    ExpiredToken,
-    IncompleteBody,
-    InternalError,
-    InvalidAccessKeyId,
-    InvalidArgument,
-    InvalidBucketName,
-    InvalidBucketState,
-    InvalidDigest,
-    InvalidPart,
-    InvalidPartOrder,
-    InvalidPolicyDocument,
-    InvalidRange,
-    InvalidRequest,
-    InvalidRetentionPeriod,
-    InvalidTag,
-    InvalidToken,
-    InvalidURI,
-    KeyTooLongError,
-    MalformedPOSTRequest,
-    MalformedPolicy,
-    MalformedXML,
-    MaxMessageLengthExceeded,
-    MaxPostPreDataLengthExceededError,
-    MetadataTooLarge,
-    MethodNotAllowed,
-    MissingContentLength,
-    NoSuchBucket,
-    NoSuchBucketPolicy,
-    NoSuchCORSConfiguration,
-    NoSuchKey,
-    NoSuchLifecycleConfiguration,
-    NoSuchObjectLockConfiguration,
-    NoSuchPublicAccessBlockConfiguration,
-    NoSuchTagSet,
-    NoSuchUpload,
-    NoSuchVersion,
-    NotImplemented,
-    ObjectLockConfigurationNotFoundError,
-    OperationAborted,
-    OwnershipControlsNotFoundError,
-    PreconditionFailed,
-    QuotaExceeded,
-    RequestHeaderSectionTooLarge,
-    RequestTimeTooSkewed,
-    RequestTimeout,
-    ServerSideEncryptionConfigurationNotFoundError,
-    SignatureDoesNotMatch,
-    SlowDown,
-    XAmzContentSHA256Mismatch,
+macro_rules! codes {
+    ($($code:ident: $status:ident,)*) => {
+        /// S3's error codes. A variant's name is the code's text.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Code {
+            $($code,)*
+        }
+
+        impl Code {
+            pub(crate) fn status(self) -> StatusCode {
+                match self {
+                    $(Self::$code => StatusCode::$status,)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    AccessDenied: FORBIDDEN,
+    AuthorizationHeaderMalformed: BAD_REQUEST,
+    AuthorizationQueryParametersError: BAD_REQUEST,
+    BadDigest: BAD_REQUEST,
+    BucketAlreadyOwnedByYou: CONFLICT,
+    BucketNotEmpty: CONFLICT,
+    EntityTooLarge: BAD_REQUEST,
+    EntityTooSmall: BAD_REQUEST,
+    ExpiredToken: BAD_REQUEST,
+    IncompleteBody: BAD_REQUEST,
+    InternalError: INTERNAL_SERVER_ERROR,
+    InvalidAccessKeyId: FORBIDDEN,
+    InvalidArgument: BAD_REQUEST,
+    InvalidBucketName: BAD_REQUEST,
+    InvalidBucketState: CONFLICT,
+    InvalidDigest: BAD_REQUEST,
+    InvalidPart: BAD_REQUEST,
+    InvalidPartOrder: BAD_REQUEST,
+    InvalidPolicyDocument: BAD_REQUEST,
+    InvalidRange: RANGE_NOT_SATISFIABLE,
+    InvalidRequest: BAD_REQUEST,
+    InvalidRetentionPeriod: BAD_REQUEST,
+    InvalidTag: BAD_REQUEST,
+    InvalidToken: BAD_REQUEST,
+    InvalidURI: BAD_REQUEST,
+    KeyTooLongError: BAD_REQUEST,
+    MalformedPOSTRequest: BAD_REQUEST,
+    MalformedPolicy: BAD_REQUEST,
+    MalformedXML: BAD_REQUEST,
+    MaxMessageLengthExceeded: BAD_REQUEST,
+    MaxPostPreDataLengthExceededError: BAD_REQUEST,
+    MetadataTooLarge: BAD_REQUEST,
+    MethodNotAllowed: METHOD_NOT_ALLOWED,
+    MissingContentLength: LENGTH_REQUIRED,
+    NoSuchBucket: NOT_FOUND,
+    NoSuchBucketPolicy: NOT_FOUND,
+    NoSuchCORSConfiguration: NOT_FOUND,
+    NoSuchKey: NOT_FOUND,
+    NoSuchLifecycleConfiguration: NOT_FOUND,
+    NoSuchObjectLockConfiguration: NOT_FOUND,
+    NoSuchPublicAccessBlockConfiguration: NOT_FOUND,
+    NoSuchTagSet: NOT_FOUND,
+    NoSuchUpload: NOT_FOUND,
+    NoSuchVersion: NOT_FOUND,
+    NotImplemented: NOT_IMPLEMENTED,
+    ObjectLockConfigurationNotFoundError: NOT_FOUND,
+    OperationAborted: CONFLICT,
+    OwnershipControlsNotFoundError: NOT_FOUND,
+    PreconditionFailed: PRECONDITION_FAILED,
+    QuotaExceeded: FORBIDDEN,
+    RequestHeaderSectionTooLarge: BAD_REQUEST,
+    RequestTimeTooSkewed: FORBIDDEN,
+    RequestTimeout: BAD_REQUEST,
+    ServerSideEncryptionConfigurationNotFoundError: NOT_FOUND,
+    SignatureDoesNotMatch: FORBIDDEN,
+    SlowDown: SERVICE_UNAVAILABLE,
+    XAmzContentSHA256Mismatch: BAD_REQUEST,
 }
 
 impl Code {
-    pub(crate) fn status(self) -> StatusCode {
-        match self {
-            Self::AccessDenied
-            | Self::InvalidAccessKeyId
-            | Self::QuotaExceeded
-            | Self::RequestTimeTooSkewed
-            | Self::SignatureDoesNotMatch => StatusCode::FORBIDDEN,
-            Self::NoSuchBucket
-            | Self::NoSuchBucketPolicy
-            | Self::NoSuchCORSConfiguration
-            | Self::NoSuchKey
-            | Self::NoSuchLifecycleConfiguration
-            | Self::NoSuchObjectLockConfiguration
-            | Self::NoSuchPublicAccessBlockConfiguration
-            | Self::NoSuchTagSet
-            | Self::NoSuchUpload
-            | Self::NoSuchVersion
-            | Self::ObjectLockConfigurationNotFoundError
-            | Self::OwnershipControlsNotFoundError
-            | Self::ServerSideEncryptionConfigurationNotFoundError => StatusCode::NOT_FOUND,
-            Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-            Self::BucketAlreadyOwnedByYou
-            | Self::BucketNotEmpty
-            | Self::InvalidBucketState
-            | Self::OperationAborted => StatusCode::CONFLICT,
-            Self::MissingContentLength => StatusCode::LENGTH_REQUIRED,
-            Self::PreconditionFailed => StatusCode::PRECONDITION_FAILED,
-            Self::InvalidRange => StatusCode::RANGE_NOT_SATISFIABLE,
-            Self::InternalError => StatusCode::INTERNAL_SERVER_ERROR,
-            Self::NotImplemented => StatusCode::NOT_IMPLEMENTED,
-            Self::SlowDown => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::BAD_REQUEST,
-        }
-    }
-
     pub(crate) fn because(self, message: impl Into<String>) -> S3Error {
         S3Error { code: self, message: message.into(), headers: Vec::new(), is_no_space: false, is_damaged: false }
     }
