@@ -44,13 +44,7 @@ fn texts<'a>(rule: &'a Element, name: &'static str) -> impl Iterator<Item = &'a 
 }
 
 pub(crate) fn validate(configuration: &Element) -> Result<()> {
-    configuration.allow_only(&[], &["CORSRule"])?;
-    ensure!(
-        (1..=RULES_MAX).contains(&configuration.children.len()),
-        MalformedXML,
-        "there must be 1 to {RULES_MAX} rules"
-    );
-    for rule in &configuration.children {
+    for rule in configuration.rules("CORSRule", RULES_MAX)? {
         rule.allow_only(
             &["ID", "MaxAgeSeconds"],
             &["AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader"],

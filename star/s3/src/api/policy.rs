@@ -68,11 +68,8 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
     replace(call, Some((text, &policy))).await.map(|()| Response::no_content())
 }
 
-pub(super) async fn delete(call: &Call) -> Result<()> {
-    replace(call, None).await
-}
-
-async fn replace(call: &Call, new: Option<(&str, &Policy)>) -> Result<()> {
+/// Sets or removes the policy.
+pub(super) async fn replace(call: &Call, new: Option<(&str, &Policy)>) -> Result<()> {
     let had_deny = Cell::new(false);
     let change = |bucket: &mut Bucket| {
         let is_blocked =

@@ -140,7 +140,7 @@ async fn on_bucket(call: &Call, operation: Operation<'_>, source: &mut Source) -
         ("PUT", "acl") => acl::set_on_bucket(call, bucket, source).await,
         ("GET", "policy") => policy::get(bucket),
         ("PUT", "policy") => policy::set(call, bucket, source).await,
-        ("DELETE", "policy") => policy::delete(call).await.map(deleted),
+        ("DELETE", "policy") => policy::replace(call, None).await.map(deleted),
         ("GET", "policyStatus") => policy::status(bucket),
         ("GET", "publicAccessBlock") => public_access::block(bucket),
         ("PUT", "publicAccessBlock") => public_access::set_block(call, Some(source)).await,

@@ -193,6 +193,13 @@ impl Element {
             .transpose()
     }
 
+    /// Returns the children of a configuration, which must be 1 to `limit` rules with this name.
+    pub(crate) fn rules(&self, name: &str, limit: usize) -> Result<&[Self]> {
+        self.allow_only(&[], &[name])?;
+        ensure!((1..=limit).contains(&self.children.len()), MalformedXML, "there must be 1 to {limit} rules");
+        Ok(&self.children)
+    }
+
     /// Refuses children other than `once` and `repeated`. Ignoring a misspelled filter could delete the wrong objects.
     pub(crate) fn allow_only(&self, once: &[&'static str], repeated: &[&str]) -> Result<()> {
         ensure!(self.text.trim().is_empty(), MalformedXML, "{} must not contain text", self.name);

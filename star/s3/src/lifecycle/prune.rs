@@ -1,23 +1,14 @@
 //! Removes the expired versions of one key.
 
-use super::rules::Rule;
+use super::scan::Scan;
 use crate::{
     error::Result,
-    store::{Bucket, Change, Entry, History, Name, Position, REMOVALS_MAX, Store},
+    store::{Change, Entry, History, Name, Position, REMOVALS_MAX},
 };
 
 const PAGE_ENTRIES: usize = 1000;
 
-/// One rule at one time.
-pub(super) struct Pruner<'a> {
-    pub(super) store: &'a Store,
-    pub(super) bucket: &'a Bucket,
-    pub(super) rule: &'a Rule,
-    pub(super) now_ms: u64,
-    pub(super) day_ms: u64,
-}
-
-impl Pruner<'_> {
+impl Scan<'_> {
     /// Removes the noncurrent versions that have expired, and then a delete marker that is alone.
     pub(super) async fn prune(&self, name: &Name) -> Result<()> {
         let mut history = self.store.dated_history(self.bucket, name).await?;

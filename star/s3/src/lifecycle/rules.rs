@@ -37,15 +37,9 @@ pub(super) fn after_days(since_ms: u64, days: u64, day_ms: u64) -> u64 {
 
 /// Validates a configuration, and returns its enabled rules.
 pub(crate) fn parse(configuration: &Element) -> Result<Vec<Rule>> {
-    configuration.allow_only(&[], &["Rule"])?;
-    ensure!(
-        (1..=RULES_MAX).contains(&configuration.children.len()),
-        MalformedXML,
-        "there must be 1 to {RULES_MAX} rules"
-    );
     let mut ids = BTreeSet::new();
     let mut rules = Vec::new();
-    for element in &configuration.children {
+    for element in configuration.rules("Rule", RULES_MAX)? {
         let rule = Rule::parse(element)?;
         let status = element.required("Status")?;
         ensure!(["Enabled", "Disabled"].contains(&status), MalformedXML, "Status must be Enabled or Disabled");

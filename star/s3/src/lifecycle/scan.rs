@@ -7,10 +7,7 @@ use star_client::{CasOutcome, Condition, WriteOptions};
 use star_core::Clock;
 use tracing::warn;
 
-use super::{
-    prune::Pruner,
-    rules::{self, Rule, after_days},
-};
+use super::rules::{self, Rule, after_days};
 use crate::{
     error::{Result, ensure},
     store::{Bucket, Listed, Name, Object, Query, Records, Space, Store},
@@ -45,20 +42,23 @@ async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duratio
     let now_ms = cluster_ms.min(Clock.unix_ms());
     let day_ms = (day.as_millis() as u64).max(1);
     for rule in &rules::parse(configuration)? {
-        Scan { store, bucket: &bucket, prefix: &rule.prefix }.apply(rule, now_ms, day_ms).await?;
+        Scan { store, bucket: &bucket, rule, now_ms, day_ms }.apply().await?;
     }
     Ok(())
 }
 
-struct Scan<'a> {
-    store: &'a Store,
-    bucket: &'a Bucket,
-    prefix: &'a str,
+/// One rule at one time.
+pub(super) struct Scan<'a> {
+    pub(super) store: &'a Store,
+    pub(super) bucket: &'a Bucket,
+    pub(super) rule: &'a Rule,
+    pub(super) now_ms: u64,
+    pub(super) day_ms: u64,
 }
 
 impl Scan<'_> {
-    async fn apply(&self, rule: &Rule, now_ms: u64, day_ms: u64) -> Result<()> {
-        let Self { store, bucket, .. } = self;
+    async fn apply(&self) -> Result<()> {
+        let Self { store, bucket, rule, now_ms, day_ms } = *self;
         if rule.expires_objects() {
             let expire = async |name: &Name, object: Object| match rule.deadline_ms(name.key(), &object, day_ms) {
                 Some(deadline) if deadline <= now_ms => store.expire(bucket, name, &object).await,
@@ -67,8 +67,7 @@ impl Scan<'_> {
             self.for_each(async |query| store.list_objects(query).await, expire).await?;
         }
         if rule.expires_versions() && bucket.is_versioned() {
-            let pruner = Pruner { store, bucket, rule, now_ms, day_ms };
-            let prune = async |name: &Name, _| Box::pin(pruner.prune(name)).await;
+            let prune = async |name: &Name, _| Box::pin(self.prune(name)).await;
             self.for_each(async |query| store.list_histories(query).await, prune).await?;
         }
         if let Some(days) = rule.upload_days {
@@ -87,7 +86,7 @@ impl Scan<'_> {
     ) -> Result<()> {
         let mut after = String::new();
         loop {
-            let page = next_page(Query::all(self.bucket, self.prefix, &after)).await?;
+            let page = next_page(Query::all(self.bucket, &self.rule.prefix, &after)).await?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after.clone_from(last);
             let is_current = self.store.bucket(&self.bucket.name).await?.version == self.bucket.version;
