@@ -73,9 +73,13 @@ pub(crate) fn cluster_record_key() -> String {
 }
 
 impl Store {
+    async fn cluster_record(&self) -> Result<Option<(Version, ClusterRecord)>> {
+        self.read_record(&cluster_record_key()).await
+    }
+
     /// Returns the format that a new bucket gets.
     pub(crate) async fn cluster_format(&self) -> Result<Format> {
-        match self.read_record::<ClusterRecord>(&cluster_record_key()).await? {
+        match self.cluster_record().await? {
             Some((_, record)) => Ok(record.format),
             None => self.first_format().await,
         }
@@ -83,13 +87,12 @@ impl Store {
 
     /// Like [`Self::cluster_format`], but also makes sure that only [`Self::finalize`] changes the result.
     pub(super) async fn fix_cluster_format(&self) -> Result<Format> {
-        let key = cluster_record_key();
         loop {
-            if let Some((_, record)) = self.read_record::<ClusterRecord>(&key).await? {
+            if let Some((_, record)) = self.cluster_record().await? {
                 return Ok(record.format);
             }
             let record = ClusterRecord { format: self.first_format().await?, is_converting: false };
-            self.write_record(&key, &record, Version(0), Space::Ordinary).await?;
+            self.write_record(&cluster_record_key(), &record, Version(0), Space::Ordinary).await?;
         }
     }
 
@@ -110,21 +113,17 @@ impl Store {
 
     /// Returns whether [`Self::finalize`] has begun, and the conversion has not ended.
     pub(crate) async fn is_converting(&self) -> Result<bool> {
-        Ok(self
-            .read_record::<ClusterRecord>(&cluster_record_key())
-            .await?
-            .is_some_and(|(_, record)| record.is_converting))
+        Ok(self.cluster_record().await?.is_some_and(|(_, record)| record.is_converting))
     }
 
     /// Makes future buckets use [`Format::Index`], and records whether lists may remain.
     pub(crate) async fn set_converting(&self, is_converting: bool) -> Result<()> {
-        let key = cluster_record_key();
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let version = self.read_record::<ClusterRecord>(&key).await?.map_or(Version(0), |(version, _)| version);
+            let version = self.cluster_record().await?.map_or(Version(0), |(version, _)| version);
             let record = ClusterRecord { format: Format::Index, is_converting };
-            if self.write_record(&key, &record, version, Space::Reserve).await?.is_some() {
+            if self.write_record(&cluster_record_key(), &record, version, Space::Reserve).await?.is_some() {
                 return Ok(());
             }
         }

@@ -132,12 +132,7 @@ impl Store {
                 let entry = Entry::null(&object);
                 VersionRow { marker: entry.id.clone(), entry, is_latest: true }
             };
-            return Ok(self
-                .list_objects(query)
-                .await?
-                .into_iter()
-                .map(|(key, object)| (key, object.map(only)))
-                .collect());
+            return self.list_objects_as(query, only).await;
         }
         let rows_of = async |key: &str, after: Option<&str>, limit: usize| -> Result<Vec<_>> {
             let name = Name::listed(&query.bucket.name, key);

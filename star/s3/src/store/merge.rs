@@ -96,7 +96,7 @@ impl Store {
         let NoncurrentVersion { name, entry, .. } = version;
         let add = async |history: &History<'_>| {
             let ceiling = history.newest().map_or(Position::MAX, |newest| newest.position);
-            let mut merge = Merge::new(self, name, history, ceiling, MergeOptions::default());
+            let mut merge = Merge::new(history, ceiling, false);
             merge.keep_null_id();
             let (id, status) = merge.add(entry.clone(), false).await?;
             ensure!(status != VersionStatus::ContentMissing, SlowDown, "version {id} was deleted during its restore");
@@ -143,7 +143,7 @@ impl Store {
         let mut ceiling = Position::MAX;
         for batch in saved.chunks(ADDITIONS_MAX) {
             let add = async |history: &History<'_>| {
-                let mut merge = Merge::new(self, name, history, ceiling, options);
+                let mut merge = Merge::new(history, ceiling, options.dry_run);
                 if object != SavedObject::Ordinary {
                     merge.keep_null_id();
                 }
@@ -216,10 +216,8 @@ fn displaced_id(null: &Entry) -> String {
 
 /// One attempt to add a batch of entries.
 struct Merge<'a> {
-    store: &'a Store,
-    name: &'a Name,
     history: &'a History<'a>,
-    options: MergeOptions,
+    is_dry_run: bool,
     /// The position of the previous entry. The positions in a list may differ between the backup and the cluster.
     ceiling: Position,
     /// The position of the first entry, unless its content is missing.
@@ -229,23 +227,8 @@ struct Merge<'a> {
 }
 
 impl<'a> Merge<'a> {
-    fn new(
-        store: &'a Store,
-        name: &'a Name,
-        history: &'a History<'a>,
-        ceiling: Position,
-        options: MergeOptions,
-    ) -> Self {
-        Self {
-            store,
-            name,
-            history,
-            options,
-            ceiling,
-            first_position: None,
-            change: Change::default(),
-            outcomes: Vec::new(),
-        }
+    fn new(history: &'a History<'a>, ceiling: Position, is_dry_run: bool) -> Self {
+        Self { history, is_dry_run, ceiling, first_position: None, change: Change::default(), outcomes: Vec::new() }
     }
 
     /// Records an object that was written through S3 before versioning. It would lose the id `null` to the first recorded version.
@@ -266,7 +249,7 @@ impl<'a> Merge<'a> {
             if self.outcomes.is_empty() && status != VersionStatus::ContentMissing {
                 self.first_position = Some(self.ceiling);
             }
-            self.outcomes.push(VersionOutcome { object: self.name.as_str().to_owned(), version_id, status });
+            self.outcomes.push(VersionOutcome { object: self.history.name.as_str().to_owned(), version_id, status });
         }
         let Some((object, unrecorded)) = copy else { return self.replace_outdated_copy().await };
         let is_same =
@@ -304,8 +287,7 @@ impl<'a> Merge<'a> {
         let Some((id, content_id)) = object.meta.version_id.as_ref().zip(object.meta.content_id.as_deref()) else {
             return Ok(());
         };
-        let has_content = self.store.client.stat(&self.name.content(content_id)).await?.is_some();
-        if has_content
+        if self.history.has_content(content_id).await?
             && self.history.find_recorded(id).await?.is_some_and(|entry| entry.content_id() == Some(content_id))
         {
             self.change.removed.push(unrecorded.clone());
@@ -340,15 +322,14 @@ impl<'a> Merge<'a> {
             entry.id = displaced_id(&entry);
         }
         let id = entry.id.clone();
-        if let Some(content) = entry.content.as_mut().filter(|_| !self.options.dry_run) {
-            let key = self.name.content(content.id.as_deref().unwrap_or_default());
-            if self.store.client.stat(&key).await?.is_none() {
-                if !is_copied {
-                    return Ok((id, VersionStatus::ContentMissing));
-                }
-                // The change stores the object as the content.
-                content.id = None;
+        if let Some(content) = entry.content.as_mut().filter(|_| !self.is_dry_run)
+            && !self.history.has_content(content.id.as_deref().unwrap_or_default()).await?
+        {
+            if !is_copied {
+                return Ok((id, VersionStatus::ContentMissing));
             }
+            // The change stores the object as the content.
+            content.id = None;
         }
         entry.position = self.history.free_position(entry.position.min(self.ceiling.just_below())).await?;
         self.ceiling = entry.position;

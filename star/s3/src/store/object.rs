@@ -72,31 +72,11 @@ pub(crate) struct Meta {
     pub(super) content_id: Option<String>,
 }
 
-/// The size and modification time of an object. It is stored as an array.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "(u64, u64)", into = "(u64, u64)")]
-struct SizeAndTime {
-    size: u64,
-    /// 0 if the object has no time.
-    modified_ms: u64,
-}
+/// The size of an object, and its modification time or 0.
+type SizeAndTime = (u64, u64);
 
-impl SizeAndTime {
-    fn of(info: &ObjectInfo) -> Self {
-        Self { size: info.size, modified_ms: info.modified_ms.unwrap_or(0) }
-    }
-}
-
-impl From<(u64, u64)> for SizeAndTime {
-    fn from((size, modified_ms): (u64, u64)) -> Self {
-        Self { size, modified_ms }
-    }
-}
-
-impl From<SizeAndTime> for (u64, u64) {
-    fn from(SizeAndTime { size, modified_ms }: SizeAndTime) -> Self {
-        (size, modified_ms)
-    }
+fn size_and_time(info: &ObjectInfo) -> SizeAndTime {
+    (info.size, info.modified_ms.unwrap_or(0))
 }
 
 /// Consecutive parts of the same size. It is stored as an array.
@@ -131,10 +111,10 @@ impl Object {
     pub(crate) fn new(key: &str, mut info: ObjectInfo) -> Self {
         let stored =
             info.attributes.metadata.remove(ATTRIBUTE).and_then(|text| serde_json::from_str::<Meta>(&text).ok());
-        let of = SizeAndTime::of(&info);
+        let of @ (size, modified_ms) = size_and_time(&info);
         let meta = stored.filter(|meta| meta.of == of).unwrap_or_else(|| {
             // Clients do not compare the entity tag of a multipart object with its bytes.
-            let identity = format!("{key} {} {} {}", info.version.0, of.size, of.modified_ms);
+            let identity = format!("{key} {} {size} {modified_ms}", info.version.0);
             let etag = hex(&fast_md5::digest(identity.as_bytes())) + "-1";
             Meta { of, etag, is_native: true, ..Meta::default() }
         });
@@ -157,7 +137,7 @@ impl Object {
     pub(crate) fn options(&self) -> WriteOptions {
         let Self { info, mut meta } = self.clone();
         let mut options = WriteOptions::default();
-        meta.of = SizeAndTime::of(&info);
+        meta.of = size_and_time(&info);
         let space = Attributes::BYTES_MAX.saturating_sub(info.attributes.bytes() + ATTRIBUTE.len());
         let mut text = encode(&meta);
         while text.len() > space && !meta.parts.is_empty() {
@@ -168,7 +148,7 @@ impl Object {
         }
         options.encoding = info.encoding;
         options.attributes = info.attributes;
-        options.modified_ms = Some(meta.of.modified_ms);
+        options.modified_ms = Some(info.modified_ms.unwrap_or(0));
         options.expiry = info.expires_ms.map_or(Expiry::Never, Expiry::AtMs);
         options.metadata(ATTRIBUTE, text)
     }

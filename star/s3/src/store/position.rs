@@ -13,10 +13,6 @@ const IMPORT_GAP: u64 = 1 << 20;
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct Position(u128);
 
-#[derive(Debug, thiserror::Error)]
-#[error("a position has 32 hexadecimal digits")]
-pub(crate) struct InvalidPosition;
-
 impl Position {
     /// Below every version.
     pub(crate) const MIN: Self = Self(0);
@@ -91,10 +87,10 @@ pub(crate) fn hash(id: &str) -> u128 {
 }
 
 impl TryFrom<String> for Position {
-    type Error = InvalidPosition;
+    type Error = &'static str;
 
-    fn try_from(digits: String) -> Result<Self, InvalidPosition> {
-        Self::parse(&digits).ok_or(InvalidPosition)
+    fn try_from(digits: String) -> Result<Self, Self::Error> {
+        Self::parse(&digits).ok_or("a position has 32 hexadecimal digits")
     }
 }
 

@@ -48,7 +48,8 @@ pub(in crate::store) struct IndexRecord {
 }
 
 impl Head {
-    pub(super) async fn find(&self, store: &Store, name: &Name, id: &str) -> Result<Option<Entry>> {
+    pub(super) async fn find(&self, history: &History<'_>, id: &str) -> Result<Option<Entry>> {
+        let History { store, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(None) };
         if newest.id == id || self.count == 1 {
             return Ok((newest.id == id).then(|| newest.clone()));
@@ -66,13 +67,8 @@ impl Head {
     }
 
     /// Returns up to `limit` entries below a position, the newest first.
-    pub(super) async fn below(
-        &self,
-        store: &Store,
-        name: &Name,
-        position: Position,
-        limit: usize,
-    ) -> Result<Vec<Entry>> {
+    pub(super) async fn below(&self, history: &History<'_>, position: Position, limit: usize) -> Result<Vec<Entry>> {
+        let History { store, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(Vec::new()) };
         let mut entries = Vec::from_iter((newest.position < position && limit > 0).then(|| newest.clone()));
         let prefix = name.index("");

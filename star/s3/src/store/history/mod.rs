@@ -58,10 +58,6 @@ impl Record {
             Self::Head(head) => head.count,
         }
     }
-
-    fn is_empty_list(&self) -> bool {
-        matches!(self, Self::List(list) if list.versions.is_empty())
-    }
 }
 
 /// A key's state at one moment at which no change was in progress.
@@ -70,7 +66,7 @@ impl Record {
 #[derive(Debug)]
 pub(crate) struct History<'a> {
     store: &'a Store,
-    name: &'a Name,
+    pub(super) name: &'a Name,
     /// The version of the record; 0 if there is none.
     revision: Version,
     record: Record,
@@ -134,12 +130,17 @@ impl History<'_> {
 
     /// Returns whether no version has been recorded.
     pub(super) fn is_new(&self) -> bool {
-        self.record.is_empty_list()
+        matches!(&self.record, Record::List(list) if list.versions.is_empty())
     }
 
     /// Returns whether it is in format 1, which released gateways may share.
     pub(super) fn is_list(&self) -> bool {
         matches!(&self.record, Record::List(list) if !list.versions.is_empty())
+    }
+
+    /// Returns whether the content with this id is stored.
+    pub(super) async fn has_content(&self, id: &str) -> Result<bool> {
+        Ok(self.store.client.stat(&self.name.content(id)).await?.is_some())
     }
 
     /// Returns a marker above all entries. Without an `id`, it gets one that names its position.
@@ -159,7 +160,7 @@ impl History<'_> {
     pub(super) async fn find_recorded(&self, id: &str) -> Result<Option<Entry>> {
         match &self.record {
             Record::List(list) => Ok(list.versions.iter().rfind(|entry| entry.id == id).cloned()),
-            Record::Head(head) => head.find(self.store, self.name, id).await,
+            Record::Head(head) => head.find(self, id).await,
         }
     }
 
@@ -179,7 +180,7 @@ impl History<'_> {
         let limit = limit - entries.len();
         match &self.record {
             Record::List(list) => entries.extend(list.versions.iter().rev().filter(is_below).take(limit).cloned()),
-            Record::Head(head) => entries.extend(head.below(self.store, self.name, position, limit).await?),
+            Record::Head(head) => entries.extend(head.below(self, position, limit).await?),
         }
         Ok(entries)
     }
