@@ -116,7 +116,7 @@ async fn copy_all<W: Write + Send + 'static>(
         copier.summary.has_matches |= !page.is_empty();
         copier.copy_page(&page).await?;
     }
-    let prefixes = if listing.lacks_descriptions() { Vec::new() } else { record_prefixes(&options.prefix) };
+    let prefixes = if listing.lacks_descriptions { Vec::new() } else { record_prefixes(&options.prefix) };
     for prefix in prefixes {
         let mut records = Listing::new(client, &prefix, stars.clone());
         loop {
@@ -137,7 +137,7 @@ async fn copy_all<W: Write + Send + 'static>(
     }
     let after = cluster_state::current(client, options.timeout).await?;
     // Objects may have had attributes since then.
-    let upgrade = (listing.lacks_descriptions() && after.supports(Feature::Objects))
+    let upgrade = (listing.lacks_descriptions && after.supports(Feature::Objects))
         .then(|| "the last server was upgraded".to_owned());
     match cluster_state::loss_between(before, &after).or(upgrade) {
         Some(loss) => copier.add_gap(format!("{loss} during the run")).await,

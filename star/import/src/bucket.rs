@@ -102,11 +102,6 @@ impl<'a> BucketImport<'a> {
         Ok(())
     }
 
-    /// Like [`Self::report_failure`], for callers that pass the end of the run on as a [`Failure`].
-    pub(crate) fn tolerate(&self, key: &str, id: Option<&str>, failure: Failure) -> Result<()> {
-        Ok(self.report_failure(Some(key), id, failure)?)
-    }
-
     /// Reports the first problem of a setting, unless the setting is skipped.
     pub(crate) fn report_setting(&self, setting: Setting, kind: ProblemKind, message: impl Into<String>) {
         if !self.is_skipped(setting) && self.reported.borrow_mut().insert(setting.name()) {

@@ -119,15 +119,8 @@ impl BucketImport<'_> {
         Ok(digester.finish())
     }
 
-    /// Describes a version from the headers of its HEAD. Also returns whether the source has shown all its tags and its lock.
-    pub(crate) async fn describe(&self, object: &SourceObject<'_>, headers: &HeaderMap) -> Result<(Description, bool)> {
-        let mut description = Description::from_headers(headers)?;
-        let is_complete = self.add_labels(object, headers, &mut description).await?;
-        Ok((description, is_complete))
-    }
-
     /// Adds the tags and the ACL, and reports what Star lacks. Returns whether the source has shown everything.
-    async fn add_labels(
+    pub(crate) async fn add_labels(
         &self,
         object: &SourceObject<'_>,
         headers: &HeaderMap,

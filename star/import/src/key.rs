@@ -1,7 +1,7 @@
 //! Imports the versions of one key.
 
 use futures_util::future::join_all;
-use star_s3::import::{Cursor, Prepared, Refreshed, Slot, State, Version};
+use star_s3::import::{Cursor, Description, Prepared, Refreshed, Slot, State, Version};
 
 use crate::{
     Failure, Result, Setting,
@@ -56,7 +56,7 @@ impl BucketImport<'_> {
                     }
                     return Ok(());
                 }
-                Err(failure) => self.tolerate(&job.key, None, failure)?,
+                Err(failure) => self.report_failure(Some(&job.key), None, failure)?,
             }
         }
         self.import.count(|summary| summary.reported += job.pending);
@@ -147,7 +147,7 @@ impl BucketImport<'_> {
                 Ok(outcome) => self.settle(job, version, &outcome),
                 Err(Failure::Changed) if may_retry => is_changed = true,
                 Err(failure) => {
-                    self.tolerate(&job.key, Some(&version.id), failure)?;
+                    self.report_failure(Some(&job.key), Some(&version.id), failure)?;
                     self.settle(job, version, &Outcome::Reported);
                 }
             }
@@ -228,9 +228,10 @@ impl BucketImport<'_> {
             return Ok(Some(Outcome::Unchanged));
         }
         let object = self.object(key, &slot.version);
-        let (mut description, is_complete) = self.describe(&object, &object.head().await?).await?;
+        let headers = object.head().await?;
+        let mut description = Description::from_headers(&headers)?;
         // Tags or a lock that could not be read must not be removed.
-        if !is_complete {
+        if !self.add_labels(&object, &headers, &mut description).await? {
             return Ok(Some(Outcome::Reported));
         }
         if self.is_skipped(Setting::Acl) {

@@ -180,7 +180,7 @@ impl BucketImport<'_> {
             for version in versions.iter().filter(|version| !job.ids.contains(&version.id)) {
                 match self.handle_unlisted(key, version).await {
                     Ok(exists) => is_hidden |= exists,
-                    Err(failure) => self.tolerate(key, Some(&version.id), failure)?,
+                    Err(failure) => self.report_failure(Some(key), Some(&version.id), failure)?,
                 }
             }
             cursor = next;

@@ -106,7 +106,7 @@ impl BucketImport<'_> {
     async fn send_key(&self, jobs: &Sender<Job>, key: String, reason: Reason) -> Result<()> {
         let rows = match self.list_key(&key).await {
             Ok(rows) => rows,
-            Err(failure) => return self.tolerate(&key, None, failure),
+            Err(failure) => return Ok(self.report_failure(Some(&key), None, failure)?),
         };
         self.count_listed(rows.len());
         let mut job = Job::new(key, if rows.is_empty() { reason } else { Reason::Listed });

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     ModelError, Triton, npy,
-    tensor::{Datatype, Tensor},
+    tensor::{Datatype, Tensor, flatten_any},
     triton::{Answer, INFER_WITHIN},
 };
 
@@ -218,27 +218,17 @@ pub(crate) fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
         let shape = output["shape"].as_array().into_iter().flatten().filter_map(Value::as_u64);
         let shape: Vec<_> = shape.map(|size| size as usize).collect();
         crate::tensor::check_dimensions(&shape).map_err(|why| format!("output {name:?}: {why}"))?;
-        let tensor = match output["parameters"]["binary_data_size"].as_u64() {
-            Some(bytes) => {
-                let (own, rest) = data.split_at_checked(bytes as usize).ok_or("the response is truncated")?;
-                data = rest;
-                Tensor { name: name.to_owned(), datatype, shape, data: own.to_vec() }
-            }
-            None => Tensor::from_flat_json(name, datatype, shape, &output["data"])?,
-        };
+        let mut tensor = Tensor { name: name.to_owned(), datatype, shape, data: Vec::new() };
+        match output["parameters"]["binary_data_size"].as_u64() {
+            Some(bytes) => tensor.data = data.split_off(..bytes as usize).ok_or("the response is truncated")?.to_vec(),
+            None => flatten_any(&output["data"], datatype, &mut tensor.data)?,
+        }
         if !tensor.is_whole() {
             return Err(format!("the data of output {name:?} does not fit its shape {}", output["shape"]));
         }
         tensors.push(tensor);
     }
     Ok(tensors)
-}
-
-impl Tensor {
-    /// Its `.npy` file.
-    pub fn to_npy(&self) -> Vec<u8> {
-        npy::write(self)
-    }
 }
 
 #[cfg(test)]

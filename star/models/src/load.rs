@@ -102,7 +102,7 @@ impl Triton {
     }
 
     pub(crate) fn done(&self, answer: &crate::triton::Answer, what: impl Fn() -> String) -> Result<(), ModelError> {
-        if answer.is_ok() {
+        if (200..300).contains(&answer.status) {
             return Ok(());
         }
         Err(ModelError::Refused { addr: self.addr().to_owned(), what: what(), why: answer.error() })

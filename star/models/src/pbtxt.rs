@@ -43,11 +43,10 @@ const DEPTH_MAX: usize = 32;
 /// The text as JSON; else the line and what is wrong there.
 pub(crate) fn to_json(text: &str) -> Result<Map<String, Value>, String> {
     let mut parser = Parser { text, at: 0 };
-    let message = parser.message(None, 0).map_err(|why| {
+    parser.message(None, 0).map_err(|why| {
         let line = text[..parser.at].matches('\n').count() + 1;
         format!("line {line}: {why}")
-    })?;
-    Ok(message)
+    })
 }
 
 struct Parser<'a> {

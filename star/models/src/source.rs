@@ -44,10 +44,7 @@ impl Content {
 
     pub(crate) fn open(&self) -> Result<Box<dyn Read + Send>, ModelError> {
         match self {
-            Self::File(path) => match fs::File::open(path) {
-                Ok(file) => Ok(Box::new(file)),
-                Err(error) => Err(ModelError::unreadable(path, &error)),
-            },
+            Self::File(path) => Ok(Box::new(fs::File::open(path).map_err(|error| self.unreadable(&error))?)),
             Self::Text(text) => Ok(Box::new(text.as_bytes())),
         }
     }

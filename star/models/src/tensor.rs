@@ -115,18 +115,6 @@ impl Tensor {
         Ok(Self { name: name.to_owned(), datatype, shape, data })
     }
 
-    /// A tensor as the protocol's JSON has it: a list of all elements, which may be nested.
-    pub(crate) fn from_flat_json(
-        name: &str,
-        datatype: Datatype,
-        shape: Vec<usize>,
-        data: &Value,
-    ) -> Result<Self, String> {
-        let mut bytes = Vec::new();
-        flatten_any(data, datatype, &mut bytes)?;
-        Ok(Self { name: name.to_owned(), datatype, shape, data: bytes })
-    }
-
     /// The number of its elements; `None` if there are more than fit a number.
     pub fn elements(&self) -> Option<usize> {
         self.shape.iter().try_fold(1, |all: usize, size| all.checked_mul(*size))
@@ -223,7 +211,8 @@ fn flatten(value: &Value, shape: &[usize], datatype: Datatype, data: &mut Vec<u8
     }
 }
 
-fn flatten_any(value: &Value, datatype: Datatype, data: &mut Vec<u8>) -> Result<(), String> {
+/// Appends a list of all elements, which may be nested, as the protocol's JSON has them.
+pub(crate) fn flatten_any(value: &Value, datatype: Datatype, data: &mut Vec<u8>) -> Result<(), String> {
     match value {
         Value::Array(values) => values.iter().try_for_each(|value| match (value, datatype) {
             // JSON has no NaN and no infinity. MLServer and KServe write `null` for them.
@@ -346,7 +335,9 @@ mod tests {
             let tensor = Tensor::from_json("x", datatype, &value).expect("it fits");
             assert_eq!(tensor.to_json(), value);
             let flat = Value::Array(tensor.values().expect("it fits"));
-            assert_eq!(Tensor::from_flat_json("x", datatype, tensor.shape.clone(), &flat), Ok(tensor));
+            let mut data = Vec::new();
+            assert_eq!(flatten_any(&flat, datatype, &mut data), Ok(()));
+            assert_eq!(data, tensor.data);
         }
         for (datatype, value, why) in [
             (Fp32, json!([[1], [2, 3]]), "its lists have different lengths"),

@@ -34,11 +34,6 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Whether the server did it.
-    pub(crate) fn is_ok(&self) -> bool {
-        (200..300).contains(&self.status)
-    }
-
     /// The server's words about what is wrong.
     pub(crate) fn error(&self) -> String {
         let json: Value = serde_json::from_slice(&self.body).unwrap_or_default();

@@ -18,7 +18,8 @@ pub(super) struct Listing {
     prefix: String,
     /// The stars to list, if not all are served.
     stars: Option<Vec<StarId>>,
-    lacks_descriptions: bool,
+    /// Whether some page came without descriptions.
+    pub(super) lacks_descriptions: bool,
     next: Option<JoinHandle<Result<Page, ClientError>>>,
 }
 
@@ -35,11 +36,6 @@ impl Listing {
             Self { client: client.clone(), prefix: prefix.to_owned(), stars, lacks_descriptions, next: None };
         listing.request(None);
         listing
-    }
-
-    /// Returns whether some page came without descriptions.
-    pub(super) fn lacks_descriptions(&self) -> bool {
-        self.lacks_descriptions
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Vec<ListEntry>>, ClientError> {

@@ -109,7 +109,7 @@ impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
         restorer.set_last_record_ms(self.last_record_ms);
-        let part = &self.parts[restorer.pass() as usize];
+        let part = &self.parts[restorer.pass as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;
         for range in &part.ranges {

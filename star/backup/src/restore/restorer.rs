@@ -24,7 +24,7 @@ const VERSION_BYTES_MAX: u64 = 4 << 20;
 pub struct Restorer<'a> {
     options: &'a Options,
     target: Rc<Target>,
-    pass: Pass,
+    pub(super) pass: Pass,
     scheduler: Scheduler,
     /// The next batch of version records, and the size of their values.
     versions: Vec<Record>,
@@ -122,10 +122,6 @@ impl<'a> Restorer<'a> {
     /// Says when the last of the source's version records was written. Only then do newer versions stay above its native writes.
     pub(super) fn set_last_record_ms(&self, time_ms: u64) {
         self.target.merger.iter().for_each(|merger| merger.set_last_record_ms(time_ms));
-    }
-
-    pub(super) fn pass(&self) -> Pass {
-        self.pass
     }
 
     /// Restores an object, now or in a later batch.

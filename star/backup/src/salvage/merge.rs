@@ -175,13 +175,8 @@ impl<'j> Objects<'j> {
     /// Iterates over the objects, without chunks and holds. An object is `None` if its stored value is unreadable.
     pub fn iter(&self) -> impl Iterator<Item = (&Key, Option<StoredObject<'_>>)> {
         self.merged.objects.iter().filter(|(key, _)| !is_internal(key.as_str())).map(move |(key, found)| {
-            let value = self.value(key, *found);
-            (
-                key,
-                value.and_then(|value| {
-                    StoredObject::new(self, key, (found.version, found.modified), found.encoding, value)
-                }),
-            )
+            let describe = |value| StoredObject::new(self, key, (found.version, found.modified), found.encoding, value);
+            (key, self.value(key, *found).and_then(describe))
         })
     }
 

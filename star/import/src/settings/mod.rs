@@ -9,7 +9,7 @@ use star_s3::import::{Element, fingerprint};
 
 use self::document::Document;
 pub use self::kinds::Setting;
-use crate::{Failure, ProblemKind, Result, acl, bucket::BucketImport, download::NOT_ENCRYPTED};
+use crate::{Failure, ProblemKind, Result, acl, bucket::BucketImport, download::NOT_ENCRYPTED, source::parse_xml};
 
 /// The name of the record that says whether the bucket had objects before its first import.
 const HAD_OBJECTS: &str = "had-objects";
@@ -78,7 +78,7 @@ impl BucketImport<'_> {
             let measured = Box::pin(star_s3::buckets::measure(&self.import.client, self.name)).await;
             measured.map_err(|error| Failure::Target(error.into()))?;
         }
-        let uploads = self.import.source.bucket_document(self.name, "uploads").await;
+        let uploads = self.import.source.bucket_setting(self.name, "uploads").await.and_then(|body| parse_xml(&body));
         if let Some(key) = uploads.as_ref().ok().and_then(|list| list.child("Upload")?.text_of("Key")) {
             self.warn(
                 "uploads",

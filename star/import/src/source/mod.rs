@@ -240,10 +240,6 @@ impl Source {
         self.read(&Request::get(bucket).parameter(subresource, "")).await
     }
 
-    pub(crate) async fn bucket_document(&self, bucket: &str, subresource: &'static str) -> Result<Element> {
-        parse_xml(&self.bucket_setting(bucket, subresource).await?)
-    }
-
     /// Returns a bucket's limit in bytes from `MinIO`'s admin API.
     pub(crate) async fn minio_quota(&self, bucket: &str) -> Result<Option<u64>> {
         let request = Request { path: "/minio/admin/v3/get-bucket-quota".to_owned(), ..Request::get(bucket) };
