@@ -9,6 +9,7 @@ mod waits;
 
 use star_core::{
     collections::Set,
+    compat::Marker::IndexDamaged,
     error::ErrorCode,
     ids::StarId,
     key::Key,
@@ -75,8 +76,7 @@ pub(crate) fn worse(one: Availability, other: Availability) -> Availability {
 impl Replica {
     /// Returns the response to a request that needs an unreadable part of the index.
     pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
-        // `ClientError::is_index_damage` depends on the first words.
-        let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
+        let what = format!("{IndexDamaged}of star {} is damaged on the disk of {}", self.star, cx.config.name);
         if self.peers.is_empty() {
             let advice = "Its other keys are served. `star status` names the next command";
             ResponseBody::error(ErrorCode::Damaged, format!("{what}, and no other server serves that star. {advice}"))

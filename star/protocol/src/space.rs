@@ -13,7 +13,7 @@ use std::{
 };
 
 use star_core::{
-    compat::Feature,
+    compat::{Feature, Marker::DeleteObjects},
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
@@ -44,10 +44,12 @@ pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns what to do about [`ErrorCode::NoSpace`], if memory is full.
 pub(crate) fn free_memory_advice(store: &impl Store) -> String {
-    let advice =
-        "Delete objects, or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
+    let advice = "or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
     let could_use_index = store.storage().is_some_and(|storage| !storage.key_index.is_enabled);
-    format!("{advice}{}", if could_use_index { ". `star index on` lets keys move to disk" } else { "" })
+    format!(
+        "{DeleteObjects}, {advice}{}",
+        if could_use_index { ". `star index on` lets keys move to disk" } else { "" }
+    )
 }
 
 /// What one replica knows of the space in its star.
@@ -248,7 +250,7 @@ impl Replica {
             }
             let name = &cx.config.name;
             let text =
-                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
+                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. {DeleteObjects}");
             ResponseBody::error(ErrorCode::NoSpace, text)
         })
     }
@@ -260,12 +262,12 @@ impl Replica {
         let leader = self.view.leader;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
-                "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
+                "the journal disk of a replica of star {star} is nearly full. {DeleteObjects}, or free space or inodes on that disk"
             )
         } else if let Some(refusal) = retry_after_any_flush(cx.store, value_bytes as usize) {
             return refusal;
         } else if self.leader_acks && !cx.supports(leader, Feature::SpaceInquiry) {
-            "the leader's memory or journal disk is nearly full. Delete objects; `star status` shows which".to_owned()
+            format!("the leader's memory or journal disk is nearly full. {DeleteObjects}; `star status` shows which")
         } else {
             format!("the memory of a replica of star {star} is full. {}", free_memory_advice(cx.store))
         };

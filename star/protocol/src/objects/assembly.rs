@@ -5,7 +5,8 @@
 use std::iter::Peekable;
 
 use star_core::{
-    error::{ASSEMBLY_REFUSED, ErrorCode},
+    compat::Marker::AssemblyRefused,
+    error::ErrorCode,
     ids::StarId,
     key::Key,
     memory::LargeResponse,
@@ -73,7 +74,7 @@ impl Assembly {
             needs_permit.then(|| read.asker.permit(cx.effects, &mut cx.shared.gathers, wanted_bytes)).flatten();
         if !fits_buffers || needs_permit && permit.is_none() {
             let text = format!(
-                "server {} {ASSEMBLY_REFUSED} for its free memory. Retry later, or read the object in ranges",
+                "server {} {AssemblyRefused} for its free memory. Retry later, or read the object in ranges",
                 cx.config.name
             );
             cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
