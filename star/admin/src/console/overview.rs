@@ -41,7 +41,7 @@ pub(super) async fn get(state: &State) -> Value {
         "stars": cluster.stars,
         "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
-        "storage": storage.lines_with("Usable"),
+        "storage": storage.lines(),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
     })

@@ -78,7 +78,7 @@ impl Capacity {
         })
     }
 
-    pub(crate) fn sentence(&self, first_word: &str) -> String {
+    pub(crate) fn sentence(&self) -> String {
         let [usable, free, added, largest] =
             [self.usable_bytes, self.free_bytes, self.added_by_server_bytes, self.largest_bytes].map(format::bytes);
         let growth = match self.limit {
@@ -92,7 +92,7 @@ impl Capacity {
                 "One more server would add none, because the stars do not divide evenly; disks would".to_owned()
             }
         };
-        format!("{first_word} space: {usable}, of which {free} is free. {growth}")
+        format!("usable space: {usable}, of which {free} is free. {growth}")
     }
 
     /// Says so if more stars would use a tenth of the disks or more that these cannot.

@@ -183,14 +183,9 @@ impl Storage {
         })
     }
 
-    /// Returns the sentences for `star status`.
+    /// Returns the sentences for `star status` and the console.
     pub fn lines(&self) -> Vec<String> {
-        self.lines_with("usable")
-    }
-
-    /// Like [`Self::lines`], with this first word in the sentence on the usable space. The console capitalizes it.
-    pub(crate) fn lines_with(&self, usable: &str) -> Vec<String> {
-        let mut lines: Vec<String> = self.capacity.iter().map(|capacity| capacity.sentence(usable)).collect();
+        let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
         lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
         lines.extend(self.waits.iter().map(wait_line));

@@ -110,7 +110,8 @@ function show(overview) {
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
-  update(byId("storage"), ...overview.storage.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
+  const capitalized = overview.storage.map((line) => line.replace(/^usable/, "Usable"));
+  update(byId("storage"), ...capitalized.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
 
   const source = inputById("source");
