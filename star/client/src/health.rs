@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::{
     directory::{Directory, Server},
     exchange::exchange,
+    throttle::Throttle,
 };
 
 /// How long a read waits for a sign of life before it asks for one: at least, at most, and before anything is known.
@@ -39,7 +40,7 @@ pub(super) struct Health {
     /// Whether others are asked instead, as long as there are any.
     silent: AtomicBool,
     /// When it may be asked for a sign of life again.
-    probe_at: AtomicU64,
+    probe_at: Throttle,
 }
 
 impl Health {
@@ -67,10 +68,7 @@ impl Health {
 impl Server {
     /// Asks for a sign of life, in the background, unless that was done a moment ago.
     pub(super) fn probe(self: &Arc<Self>) {
-        let (now, due) = (Clock.now(), self.health.probe_at.load(Ordering::Relaxed));
-        let next = (now + PROBE_EVERY).0;
-        let probe_at = &self.health.probe_at;
-        if now < Time(due) || probe_at.compare_exchange(due, next, Ordering::Relaxed, Ordering::Relaxed).is_err() {
+        if !self.health.probe_at.claim(Clock.now(), PROBE_EVERY) {
             return;
         }
         let server = Arc::clone(self);

@@ -40,6 +40,7 @@ mod room;
 mod servers;
 mod store_set;
 mod subscribe;
+mod throttle;
 mod value;
 
 use std::{
@@ -74,6 +75,7 @@ pub use star_core::{
     store::Encoding,
 };
 pub use subscribe::{Event, Subscription};
+use throttle::Throttle;
 pub use value::Value;
 
 /// The pause after a failed attempt, which doubles each time, and its bound.
@@ -119,7 +121,7 @@ struct Inner {
     names: Names,
     /// Requests that are under way.
     under_way: AtomicUsize,
-    refresh: refresh::Schedule,
+    refresh: Throttle,
     no_space: objects::RetryQueue,
     /// A queue of its own, so that writes that free space do not wait behind those that need it.
     no_space_in_reserve: objects::RetryQueue,
@@ -183,7 +185,7 @@ impl StarClient {
         let addrs = options.resolve_key(addrs)?;
         let servers = Servers::discover(&addrs, &options).await?;
         let (names, under_way) = (Names::new(), AtomicUsize::new(0));
-        let (refresh, no_space) = (refresh::Schedule::new(), objects::RetryQueue::default());
+        let (refresh, no_space) = (Throttle::due_at(Clock.now() + refresh::INTERVAL), objects::RetryQueue::default());
         let no_space_in_reserve = objects::RetryQueue::default();
         let pacer = objects::Pacer::default();
         let inner = Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve, pacer };

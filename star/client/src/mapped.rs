@@ -13,10 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use star_core::{Clock, ClusterState, KeyRef, Time, Version, store::Encoding};
+use star_core::{Clock, ClusterState, KeyRef, Version, store::Encoding};
 use star_objstore::{AHEAD, Answer, AtPath, Described, Evicted, Place, Reader, Reason, Ref};
 
-use super::{Object, Value, store_set::StoreSet};
+use super::{Object, Value, store_set::StoreSet, throttle::Throttle};
 
 /// How long a mapped store that cannot answer any more is left alone before another is looked for.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
@@ -31,8 +31,8 @@ pub(super) struct Mapped {
     /// Names what `opened` is, among all such of the process; changes with it. See [`Held`].
     reader_id: AtomicU64,
     opened: Mutex<Opened>,
-    /// When another may be looked for, as [`Time`] in a number.
-    reopen_at: AtomicU64,
+    /// When another may be looked for.
+    reopen_at: Throttle,
 }
 
 /// The stores that are open. Empty before the first one is.
@@ -187,7 +187,7 @@ thread_local! {
 
 impl Mapped {
     pub(super) fn new(is_wanted: bool) -> Self {
-        let (id, reader_id, reopen_at) = (next_id(), AtomicU64::new(next_id()), AtomicU64::new(0));
+        let (id, reader_id, reopen_at) = (next_id(), AtomicU64::new(next_id()), Throttle::default());
         Self { id, is_wanted, reader_id, opened: Mutex::default(), reopen_at }
     }
 
@@ -361,13 +361,7 @@ impl Mapped {
 
     /// Whether another store may be looked for now: seldom, and by one thread.
     pub(super) fn is_due(&self) -> bool {
-        if !self.is_wanted {
-            return false;
-        }
-        let now = Clock.now();
-        let due = self.reopen_at.load(Ordering::Relaxed);
-        let next = (now + REOPEN_AFTER).0;
-        now >= Time(due) && self.reopen_at.compare_exchange(due, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        self.is_wanted && self.reopen_at.claim(Clock.now(), REOPEN_AFTER)
     }
 
     /// Opens the first of these stores that belongs to the cluster, and with it the others of its machine; each comes with the name of

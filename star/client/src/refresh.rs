@@ -1,42 +1,19 @@
 //! Refreshes the topology periodically, so that a client knows the new servers before the old ones are gone.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use star_core::{Clock, Time, network::TcpClient};
+use star_core::{Time, network::TcpClient};
 
 use super::{StarClient, directory::Server, servers::ask_status};
 
 /// Each refresh costs a server a connection and a `STATUS`, so this bounds the load from thousands of clients.
-const INTERVAL: Duration = Duration::from_secs(5);
-
-/// The time of the next refresh.
-#[derive(Debug)]
-pub(super) struct Schedule(AtomicU64);
-
-impl Schedule {
-    pub(super) fn new() -> Self {
-        Self(AtomicU64::new((Clock.now() + INTERVAL).0))
-    }
-
-    /// Returns true to one caller per interval.
-    fn claim(&self, now: Time) -> bool {
-        let due = self.0.load(Ordering::Relaxed);
-        now >= Time(due)
-            && self.0.compare_exchange(due, (now + INTERVAL).0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-    }
-}
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
 impl StarClient {
     /// Asks `server` for the topology in the background, at most once per interval.
     #[inline]
     pub(super) fn refresh_if_due(&self, server: &Server, now: Time) {
-        if self.inner.refresh.claim(now) {
+        if self.inner.refresh.claim(now, INTERVAL) {
             self.spawn_refresh(server.client.addr().to_owned());
         }
     }

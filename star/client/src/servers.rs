@@ -26,6 +26,7 @@ use super::{
     exchange::{exchange, understand},
     health::Pace,
     mapped::{LocalRead, ManyRead, Mapped, MappedRead, ObjectRef, copy_of},
+    throttle::Throttle,
 };
 
 /// At least this long passes between two questions of a client who serves what.
@@ -46,15 +47,15 @@ pub(super) struct Servers {
     given: RwLock<Vec<Given>>,
     /// How many of them the program gave.
     given_count: usize,
-    /// When the key file may be read again, as [`Time`] in a number.
-    reload_at: AtomicU64,
+    /// When the key file may be read again.
+    reload_at: Throttle,
     options: Options,
     pub(super) pace: Pace,
     /// The cluster's name; `None` before its first view.
     cluster: Option<String>,
     next: AtomicUsize,
-    /// When it may be asked again who serves what, as [`Time`] in a number.
-    ask_at: AtomicU64,
+    /// When it may be asked again who serves what.
+    ask_at: Throttle,
     /// The lowest limit that a server has reported; `u64::MAX` if none has.
     value_bytes_max: AtomicU64,
     mapped: Mapped,
@@ -153,11 +154,11 @@ impl Servers {
             directory: RwLock::new(Arc::new(Directory::new(&given, cluster, options, &[]))),
             given_count: given.len(),
             given: RwLock::new(given),
-            reload_at: AtomicU64::new(0),
+            reload_at: Throttle::default(),
             options: options.clone(),
             pace: Pace::default(),
             next: AtomicUsize::new(star_core::session::random_number() as usize),
-            ask_at: AtomicU64::new(0),
+            ask_at: Throttle::default(),
             value_bytes_max: AtomicU64::new(u64::MAX),
             mapped: Mapped::new(wanted && name.is_some()),
             cluster: name,
@@ -243,9 +244,8 @@ impl Servers {
 
     /// Asks a server that is up, and does not serve what was asked of it, who does. Seldom, and for one operation of many.
     pub(super) async fn ask_who_serves(&self, server: &Server, deadline: Time) {
-        let (now, due) = (Clock.now(), self.ask_at.load(Ordering::Relaxed));
-        let next = (now + ASK_AGAIN_AFTER).0;
-        if now < Time(due) || self.ask_at.compare_exchange(due, next, Ordering::Relaxed, Ordering::Relaxed).is_err() {
+        let now = Clock.now();
+        if !self.ask_at.claim(now, ASK_AGAIN_AFTER) {
             return;
         }
         let answer = self.call(server, &RequestBody::Status.into(), deadline.since(now).min(ASK_WITHIN)).await;
@@ -263,11 +263,9 @@ impl Servers {
 
     /// Adds the key file's current addresses, if no server responds. `star s3 --single` writes its port there.
     pub(super) fn reload_addresses(&self) {
-        let now = Clock.now();
-        let is_due = |at: u64| (now >= Time(at)).then_some((now + RELOAD_EVERY).0);
         if self.options.only_given
             || !self.directory().with_spare().all(|server| server.health.is_silent())
-            || self.reload_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_err()
+            || !self.reload_at.claim(Clock.now(), RELOAD_EVERY)
         {
             return;
         }
