@@ -167,8 +167,7 @@ impl BlockingClient {
 
     /// Returns up to `limit` keys that start with `prefix` and sort after `after`. See [`StarClient::list`].
     pub fn list(&self, prefix: &str, after: Option<&str>, limit: u32) -> Result<Page, ClientError> {
-        let this = self.here()?;
-        this.runtime.block_on(this.client.list(prefix, after, limit))
+        self.wait(self.client()?.list(prefix, after, limit))?
     }
 
     /// Returns copies of the objects of `keys`, in the same order. See [`StarClient::get_many`].
@@ -192,8 +191,7 @@ impl BlockingClient {
     ///
     /// Finish the room with [`Self::seal`], [`Self::seal_if`] or [`Self::abort`] of this client.
     pub fn create(&self, key: &str, value_bytes: usize) -> Result<Room, ClientError> {
-        let this = self.here()?;
-        this.runtime.block_on(this.client.create(key, value_bytes))
+        self.wait(self.client()?.create(key, value_bytes))?
     }
 
     /// Stores the contents of `room` under its key, and returns the new version. See [`Room::seal`].
@@ -213,8 +211,7 @@ impl BlockingClient {
 
     /// Returns the size and usage of one server's store. See [`StarClient::capacity`].
     pub fn capacity(&self) -> Result<Capacity, ClientError> {
-        let this = self.here()?;
-        this.runtime.block_on(this.client.capacity())
+        self.wait(self.client()?.capacity())?
     }
 
     /// Returns the name and status of each server. See [`StarClient::status`].
@@ -233,8 +230,7 @@ impl BlockingClient {
 
     /// Starts watching the keys that start with `prefix`. [`Self::next`] returns the events. See [`StarClient::subscribe`].
     pub fn subscribe(&self, prefix: &str) -> Result<Subscription, ClientError> {
-        let this = self.here()?;
-        this.runtime.block_on(this.client.subscribe(prefix))
+        self.wait(self.client()?.subscribe(prefix))?
     }
 
     /// Returns the next event of `subscription`, or `None` if none arrives `within` the timeout. See [`Subscription::next`].

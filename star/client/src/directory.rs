@@ -8,7 +8,7 @@ use star_core::{ClusterState, Key, ServerRecord, StarId, network::TcpClient};
 use super::{Options, bulk::Idle, health::Health};
 
 /// A server as clients see it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Server {
     pub(super) name: String,
     pub(super) client: TcpClient,
@@ -78,10 +78,7 @@ impl Directory {
             same.filter(|one| one.name == name).cloned().unwrap_or_else(|| {
                 let (name, store, machine) = (name.to_owned(), store.cloned(), machine_of(name));
                 Arc::new(match before.iter().find(|one| one.client.addr() == addr).map(Arc::as_ref) {
-                    Some(Server { client, health, idle, .. }) => {
-                        let (client, health, idle) = (client.clone(), Arc::clone(health), Arc::clone(idle));
-                        Server { name, client, health, idle, store, machine }
-                    }
+                    Some(known) => Server { name, store, machine, ..known.clone() },
                     None => {
                         let client = TcpClient::new(addr.to_owned(), options.network.clone());
                         Server { name, client, health: Arc::default(), idle: Arc::default(), store, machine }
@@ -93,12 +90,8 @@ impl Directory {
             let at = |given: &&Given| given.name.as_ref() == Some(&one.name);
             // The address that the servers use is as good if it was given too.
             let is_given = given.iter().any(|given| given.addr == one.addr);
-            given
-                .iter()
-                .find(at)
-                .filter(|_| !is_given)
-                .map_or(one.addr.as_str(), |given| given.addr.as_str())
-                .to_owned()
+            let answered_at = given.iter().find(at).filter(|_| !is_given);
+            answered_at.map_or(&one.addr, |given| &given.addr).clone()
         };
         let record = |one: &ServerRecord| server(&one.name, &way_to(one), one.store.as_ref());
         let is_known =

@@ -356,10 +356,8 @@ impl StarClient {
     pub async fn delete(&self, key: &str, condition: Condition) -> Result<Option<CasOutcome>, ClientError> {
         let body = RequestBody::Delete { key: Key::new(key), condition, request_id: RequestId::Unnamed };
         match self.call(body.into()).await?.body {
-            ResponseBody::Written { version } => Ok(Some(CasOutcome::Written(version))),
-            ResponseBody::Conflict { version } => Ok(Some(CasOutcome::Conflict(version))),
             ResponseBody::NotFound => Ok(None),
-            other => Err(ClientError::unexpected(&other)),
+            other => outcome(other).map(Some),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Lists of keys, put together from servers that serve the stars between them.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
@@ -34,13 +34,6 @@ pub struct Listing {
     pub entries: Vec<ListEntry>,
     /// Whether more entries may follow. Pass the key of the last one as `after` to get the next page.
     pub more: bool,
-}
-
-/// The answer of one server, for some stars.
-#[derive(Debug)]
-struct Part {
-    entries: Vec<ListEntry>,
-    more: bool,
 }
 
 impl StarClient {
@@ -142,11 +135,6 @@ impl StarClient {
         }
     }
 
-    fn silence_of(server: &Server, patience: Duration) -> ClientError {
-        let waited_ms = 2 * patience.as_millis() as u64;
-        NetworkError::TimedOut { addr: server.client.addr().to_owned(), waited_ms }.into()
-    }
-
     /// Asks servers, each for some stars, at the same time. The answers, with the address that was asked and the stars.
     async fn list_at(
         &self,
@@ -159,25 +147,26 @@ impl StarClient {
         for (server, stars) in groups {
             let (client, request) = (self.clone(), ask(&stars));
             asked.spawn(async move {
-                let answer = {
-                    let mut asked = std::pin::pin!(client.try_once(&server, &request, deadline));
-                    server.while_heard(asked.as_mut(), patience).await
-                };
-                let answer = answer.unwrap_or_else(|| Err(Self::silence_of(&server, patience)));
-                (server.client.addr().to_owned(), stars, answer)
+                let addr = server.client.addr().to_owned();
+                let answer = server.while_heard(pin!(client.try_once(&server, &request, deadline)), patience).await;
+                let timed_out =
+                    || NetworkError::TimedOut { addr: addr.clone(), waited_ms: 2 * patience.as_millis() as u64 };
+                let answer = answer.unwrap_or_else(|| Err(timed_out().into()));
+                (addr, stars, answer)
             });
         }
         asked.join_all().await
     }
 }
 
-fn part(answer: Response) -> Result<Part, ClientError> {
+/// Returns the answer of one server, for some stars.
+fn part(answer: Response) -> Result<Listing, ClientError> {
     match answer.body {
         ResponseBody::Keys { keys, more } => {
-            Ok(Part { entries: keys.into_iter().map(|key| ListEntry::new(key.into(), None)).collect(), more })
+            Ok(Listing { entries: keys.into_iter().map(|key| ListEntry::new(key.into(), None)).collect(), more })
         }
         ResponseBody::Object(response) => match *response {
-            ObjectResponse::Entries { entries, more } => Ok(Part { entries, more }),
+            ObjectResponse::Entries { entries, more } => Ok(Listing { entries, more }),
             other => Err(ClientError::unexpected(other)),
         },
         other => Err(ClientError::unexpected(&other)),
@@ -186,7 +175,7 @@ fn part(answer: Response) -> Result<Part, ClientError> {
 
 /// Puts the answers of different stars together. What comes after the last key of a part that has more is left to the
 /// next page: keys of that part may belong before it.
-fn merge(parts: Vec<Part>, limit: u32) -> Listing {
+fn merge(parts: Vec<Listing>, limit: u32) -> Listing {
     let ends = parts.iter().filter(|part| part.more).filter_map(|part| part.entries.last());
     let end = ends.map(|entry| &entry.key).min().cloned();
     let mut entries: Vec<_> = parts.into_iter().flat_map(|part| part.entries).collect();
@@ -204,11 +193,11 @@ fn merge(parts: Vec<Part>, limit: u32) -> Listing {
 mod tests {
     use super::*;
 
-    fn part(keys: &str, more: bool) -> Part {
-        Part { entries: keys.chars().map(|key| ListEntry::new(key.into(), None)).collect(), more }
+    fn part(keys: &str, more: bool) -> Listing {
+        Listing { entries: keys.chars().map(|key| ListEntry::new(key.into(), None)).collect(), more }
     }
 
-    fn page(parts: Vec<Part>, limit: u32) -> (String, bool) {
+    fn page(parts: Vec<Listing>, limit: u32) -> (String, bool) {
         let Listing { entries, more } = merge(parts, limit);
         (entries.into_iter().map(|entry| entry.key).collect(), more)
     }

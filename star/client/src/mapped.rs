@@ -117,9 +117,7 @@ impl ObjectRef {
             Self::Copied(object) => object.encoding,
         }
     }
-}
 
-impl ObjectRef {
     /// Returns the location of the bytes in the store's file. It is valid until `self` is dropped.
     ///
     /// Returns `None` for a copy, and for an object in chunks, which is not contiguous in the file.

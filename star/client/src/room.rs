@@ -62,12 +62,8 @@ impl StarClient {
 
     /// `None`: not here, or not now.
     async fn create_in_place(&self, key: &Key, value_bytes: u64) -> Result<Option<Value>, ClientError> {
-        let Some((server, path)) = self
-            .inner
-            .servers
-            .of_this_machine(Some(key.into()))
-            .filter(|_| value_bytes >= ROOM_BYTES_MIN && self.fits_one_value(value_bytes as usize))
-        else {
+        let fits = value_bytes >= ROOM_BYTES_MIN && self.fits_one_value(value_bytes as usize);
+        let Some((server, path)) = self.inner.servers.of_this_machine(Some(key.into())).filter(|_| fits) else {
             return Ok(None);
         };
         // A store that may only be read, or is being replaced, or has as many producers as it can have.
@@ -88,9 +84,7 @@ impl StarClient {
             Err(_) => Ok(None),
         }
     }
-}
 
-impl StarClient {
     /// Writes a chunk through the mapped store of a server on this machine. After `None`, send it over TCP: a chunk is stored only once.
     pub(crate) async fn put_chunk_in_place(&self, chunk: &ChunkId, value: &[u8]) -> Option<()> {
         let (servers, value_bytes) = (&self.inner.servers, value.len() as u64);
@@ -198,26 +192,20 @@ impl StarClient {
         // The server sends the value to the other members before it answers.
         let limit = self.inner.options.network.request_timeout + SEAL_FOR_MIB * (value_bytes >> 20) as u32;
         loop {
-            match self.inner.servers.ask_local_within(server, question, limit).await {
-                Ok(ResponseBody::Error(failure)) => {
-                    let is_busy = failure.code == ErrorCode::Overloaded && Clock.now() + pause < deadline;
-                    if is_busy {
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(PAUSE_MAX);
-                        continue;
-                    }
-                    if matches!(failure.code, ErrorCode::NoSpace | ErrorCode::Forgotten) {
-                        return (Ok(ResponseBody::Error(failure)), false);
-                    }
-                    let may_be_done = failure.code == ErrorCode::Unfinished;
-                    return (Err(ClientError::Refused(failure)), may_be_done);
-                }
+            let failure = match self.inner.servers.ask_local_within(server, question, limit).await {
+                Ok(ResponseBody::Error(failure)) => failure,
                 Ok(body) => return (Ok(body), false),
                 Err(error) => {
                     let may_be_done = error.may_have_been_done();
                     return (Err(error.into()), may_be_done);
                 }
+            };
+            match failure.code {
+                ErrorCode::Overloaded if Clock.now() + pause < deadline => tokio::time::sleep(pause).await,
+                ErrorCode::NoSpace | ErrorCode::Forgotten => return (Ok(ResponseBody::Error(failure)), false),
+                code => return (Err(ClientError::Refused(failure)), code == ErrorCode::Unfinished),
             }
+            pause = (pause * 2).min(PAUSE_MAX);
         }
     }
 

@@ -163,8 +163,7 @@ impl Servers {
             mapped: Mapped::new(wanted && name.is_some()),
             cluster: name,
         };
-        let why = servers.open_mapped();
-        match (options.transport, why) {
+        match (options.transport, servers.open_mapped()) {
             (Transport::Shm, Err(why)) => Err(ClientError::NoMappedStore(why)),
             _ => Ok(servers),
         }
@@ -192,16 +191,7 @@ impl Servers {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) async fn call(
-        &self,
-        server: &Server,
-        request: &Request,
-        time_left: Duration,
-    ) -> Result<Response, NetworkError> {
-        self.call_on(server, request, time_left, is_bulk(request)).await
-    }
-
-    /// The same; `alone`: on a connection of its own, where what counts is not the whole time but that bytes move.
+    /// Sends a request once. `alone`: on a connection of its own, where what counts is not the whole time but that bytes move.
     pub(super) async fn call_on(
         &self,
         server: &Server,
@@ -248,7 +238,8 @@ impl Servers {
         if !self.ask_at.claim(now, ASK_AGAIN_AFTER) {
             return;
         }
-        let answer = self.call(server, &RequestBody::Status.into(), deadline.since(now).min(ASK_WITHIN)).await;
+        let answer =
+            self.call_on(server, &RequestBody::Status.into(), deadline.since(now).min(ASK_WITHIN), false).await;
         // Without an answer the operation goes on as it would without this: at one server after another.
         let Ok(Response { body: ResponseBody::Status(status), .. }) = answer else { return };
         let Ok(status) = serde_json::from_str::<ServerStatus>(&status) else { return };

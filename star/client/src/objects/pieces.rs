@@ -112,7 +112,7 @@ async fn read_chunk(
 
 fn read_mapped_chunk(client: &StarClient, key: &Key, part: &ChunkRange, is_in_place: bool) -> Option<Bytes> {
     let servers = &client.inner.servers;
-    let stars = u16::try_from(servers.directory().stars().count()).ok().filter(|stars| *stars > 0)?;
+    let stars = client.star_count().ok()?;
     let chunk_key = part.run.chunk_key(part.index, key.star(stars), stars);
     if is_in_place && let MappedRead::Answer(Some(chunk)) = servers.describe_mapped(KeyRef::from(&chunk_key)) {
         let bytes = Bytes::from_owner(chunk.data);

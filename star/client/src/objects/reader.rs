@@ -93,26 +93,20 @@ impl ObjectReader {
     ) -> Result<Option<Self>, ClientError> {
         let servers = &client.inner.servers;
         let has_journals = || servers.directory().cluster.as_ref().is_some_and(ClusterState::relies_on_journals);
-        let mut reader = match servers.describe_mapped((&key).into()) {
+        match servers.describe_mapped((&key).into()) {
+            MappedRead::Answer(None) => return Ok(None),
             // Without journals, the servers keep the chunks of a replaced object only for the readers that they know of.
-            MappedRead::Answer(Some(found)) if !found.runs.is_empty() && !has_journals() => {
-                drop(found);
-                return Box::pin(Self::open_at_server(client, key, range)).await;
-            }
-            MappedRead::Answer(found) => found.map(|found| {
+            MappedRead::Answer(Some(found)) if found.runs.is_empty() || has_journals() => {
                 let data = Bytes::from_owner(found.data);
                 let part = range.within(data.len() as u64);
-                Self::new(
-                    client,
-                    key,
-                    range,
-                    (found.info, found.runs, data.slice(part.start as usize..part.end as usize)),
-                )
-            }),
-            MappedRead::AskServer => return Box::pin(Self::open_at_server(client, key, range)).await,
-        };
-        reader.iter_mut().for_each(|reader| reader.is_in_place = true);
-        Ok(reader)
+                let buffered = data.slice(part.start as usize..part.end as usize);
+                let mut reader = Self::new(client, key, range, (found.info, found.runs, buffered));
+                reader.is_in_place = true;
+                return Ok(Some(reader));
+            }
+            MappedRead::Answer(Some(_)) | MappedRead::AskServer => {}
+        }
+        Box::pin(Self::open_at_server(client, key, range)).await
     }
 
     /// Implements [`Self::open_in_place`] for an object whose description, and perhaps value, comes in a response.
