@@ -21,10 +21,7 @@ use super::{
     Options, State,
     http::{self, Response},
 };
-use crate::{
-    status::storage::split_name,
-    status::{self, ClusterStatus},
-};
+use crate::status::{self, ClusterStatus, storage::split_name};
 
 /// The unit of times in `/proc`, which Linux fixes.
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -72,8 +72,8 @@ fn parts(stars: &[StarLine], name: &str) -> (BTreeSet<u16>, BTreeSet<u16>) {
     let has = |names: &[String]| names.iter().any(|one| one == name);
     let enters = |star: &&StarLine| has(&star.joining) || has(&star.learners);
     let serves = |star: &&StarLine| has(&star.members) && !enters(star);
-    let ids = |stars: Vec<&StarLine>| stars.into_iter().map(|star| star.id).collect();
-    (ids(stars.iter().filter(serves).collect()), ids(stars.iter().filter(enters).collect()))
+    let id = |star: &StarLine| star.id;
+    (stars.iter().filter(serves).map(id).collect(), stars.iter().filter(enters).map(id).collect())
 }
 
 /// Returns the number of stars that a server has left, and whose objects are still in its store.
@@ -125,8 +125,7 @@ impl std::fmt::Display for Arrival {
         }
         match self.writes_behind {
             0 => Ok(()),
-            1 => f.write_str(", 1 write behind"),
-            writes => write!(f, ", {} writes behind", format::count(writes)),
+            writes => write!(f, ", {} behind", format::counted(writes, "write")),
         }
     }
 }
@@ -151,18 +150,7 @@ mod tests {
             store: Usage { objects, ..Usage::default() },
             ..ServerStatus::default()
         };
-        let (name, addr) = (name.to_owned(), String::new());
-        ServerLine {
-            name,
-            addr,
-            pid: None,
-            state: UP,
-            version: None,
-            is_exposed: false,
-            note: None,
-            error: None,
-            own: Some(own),
-        }
+        ServerLine { own: Some(own), ..ServerLine::new(name.to_owned(), String::new(), UP) }
     }
 
     fn star(id: u16, members: &str, joining: &str, learners: &str) -> StarLine {

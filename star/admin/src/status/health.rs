@@ -98,7 +98,7 @@ impl JournalHealth {
 
     fn last_scrub(&self) -> String {
         match self.scrub_age_s {
-            Some(age) => format!("{} {} ago", self.server, humantime::format_duration(Duration::from_secs(age))),
+            Some(age) => format!("{} {} ago", self.server, format::uptime(Duration::from_secs(age))),
             None => format!("{} none yet", self.server),
         }
     }

@@ -104,17 +104,9 @@ impl ClusterStatus {
             return Vec::new();
         }
         let Some(state) = newest(&self.servers) else { return Vec::new() };
-        let knows = |line: &ServerLine| state.present().any(|record| record.name == line.name);
-        let is_stranger: Vec<bool> = self.servers.iter().map(|line| line.own.is_none() && !knows(line)).collect();
-        let mut strangers = Vec::new();
-        for (line, is_stranger) in std::mem::take(&mut self.servers).into_iter().zip(is_stranger) {
-            if is_stranger {
-                strangers.push(line.name);
-            } else {
-                self.servers.push(line);
-            }
-        }
-        strangers
+        let present: Vec<String> = state.present().map(|record| record.name.clone()).collect();
+        let strangers = self.servers.extract_if(.., |line| line.own.is_none() && !present.contains(&line.name));
+        strangers.map(|line| line.name).collect()
     }
 
     /// The processes of all servers; none if one is not known, or they are not all of this machine.

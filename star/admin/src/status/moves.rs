@@ -20,7 +20,7 @@ use star_core::{
 
 use super::{
     ClusterStatus,
-    storage::{DRAIN_FREE_BYTES_MIN, star_list},
+    storage::{DRAIN_FREE_BYTES_MIN, active_free_bytes, star_list},
 };
 use crate::format;
 
@@ -146,7 +146,7 @@ fn rounded(seconds: u64) -> Duration {
 fn limiting_log_disk(text: &str) -> Option<(DiskStatus, u64)> {
     let space = field::<PlacementStatus>(text, PlacementStatus::FIELD)?.space?;
     let disks = field::<StorageStatus>(text, StorageStatus::FIELD)?.disks;
-    let for_values: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
+    let for_values = active_free_bytes(&disks);
     let log = disks.into_iter().find(|disk| disk.state == DiskState::LogOnly)?;
     (log.free_bytes < for_values && space.free.bytes < space.headroom.bytes).then_some((log, for_values))
 }

@@ -228,13 +228,17 @@ fn disk_advice(disks: &[DiskStatus], lacks_space: bool) -> Option<String> {
         ));
     }
     let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly)?;
-    let free_bytes: u64 = disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum();
-    (lacks_space && free_bytes < log.free_bytes).then(|| {
-        format!(
-            "its data disks have only {} free: delete objects, or run `star disk add` there",
-            format::bytes(free_bytes)
-        )
-    })
+    let free_bytes = active_free_bytes(disks);
+    (lacks_space && free_bytes < log.free_bytes).then(|| full_data_disks_advice(free_bytes))
+}
+
+/// Returns the free space of the disks that take new values.
+pub(super) fn active_free_bytes(disks: &[DiskStatus]) -> u64 {
+    disks.iter().filter(|disk| disk.state == DiskState::Active).map(|disk| disk.free_bytes).sum()
+}
+
+fn full_data_disks_advice(free_bytes: u64) -> String {
+    format!("its data disks have only {} free: delete objects, or run `star disk add` there", format::bytes(free_bytes))
 }
 
 /// Returns among how many journals a write thread's space is divided. Servers on one machine may have data disks of their own.
@@ -250,10 +254,7 @@ fn space_line(name: &str, disks: &[DiskStatus]) -> Option<String> {
     let data_disks = || disks.iter().filter(|disk| !disk.has_log && disk.state == DiskState::Active);
     let free_bytes: u64 = data_disks().map(|disk| disk.free_bytes).sum();
     if free_bytes < data_disks().map(|disk| disk.size_bytes).sum::<u64>() / 10 {
-        let free = format::bytes(free_bytes);
-        return Some(format!(
-            "{name}: its data disks have only {free} free: delete objects, or run `star disk add` there"
-        ));
+        return Some(format!("{name}: {}", full_data_disks_advice(free_bytes)));
     }
     let log = disks.iter().find(|disk| disk.state == DiskState::LogOnly && disk.value_bytes > 0)?;
     let bytes = format::bytes(log.value_bytes);
