@@ -2,7 +2,7 @@
 
 import { aclForm, blockForm, policyForm, publicForm } from "./bucket-access.js";
 import { removeBucket, setVersioning, usageOf } from "./buckets.js";
-import { byId, dialog, html, update } from "./dom.js";
+import { byId, clearPage, dialog, html, update } from "./dom.js";
 import { checkbox, columns, field, note, panel, select, tagsForm } from "./forms.js";
 import { folderLink } from "./places.js";
 import * as s3 from "./s3.js";
@@ -23,9 +23,6 @@ const LIFECYCLE_EXAMPLE = `<LifecycleConfiguration>
     <Expiration><Days>30</Days></Expiration>
   </Rule>
 </LifecycleConfiguration>`;
-
-/** Numbers the page's loads, so that a late response does not replace a newer one. */
-let load = 0;
 
 /** @type {(bucket: string) => Promise<Form>} */
 async function versioningForm(bucket) {
@@ -97,19 +94,15 @@ async function rulesForm(bucket, name, example, remark) {
   return { body: [field("Rules in S3's XML", text), note(`${remark} `, !rules && insert)], save: () => s3.write({ bucket }, name, text.value.trim()) };
 }
 
-export function clear() {
-  load++;
-  update(byId("bucket-page"));
-}
+export const clear = () => clearPage("bucket-page");
 
 /** @param {URLSearchParams} query */
 export async function show(query) {
-  clear();
-  const number = load;
+  const isLatestLoad = clear();
   const bucket = query.get("name") ?? "";
   // A policy may deny this request, and an admin must still reach the form that changes it.
   await s3.request("GET", { bucket }, { location: "" }).catch((error) => s3.hasCode(error, "AccessDenied") || Promise.reject(error));
-  if (number !== load) return;
+  if (!isLatestLoad()) return;
   /** @type {ReturnType<typeof panel>} */
   const reads = panel("Public access", () => publicForm(bucket), () => policy.reload());
   const policy = panel("Policy", () => policyForm(bucket), reads.reload);

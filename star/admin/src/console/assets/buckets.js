@@ -1,7 +1,7 @@
 // The list of buckets, and the dialogs that create and delete one.
 
 import { call } from "./api.js";
-import { byId, dialog, html, table, tag, update, userText } from "./dom.js";
+import { byId, clearPage, dialog, html, table, tag, update, userText } from "./dom.js";
 import { bytes, count, objects, time } from "./format.js";
 import { checkbox, field, note } from "./forms.js";
 import { folderLink, settingsLink } from "./places.js";
@@ -14,9 +14,6 @@ import * as s3 from "./s3.js";
  *   quota: {bytes: number | null, objects: number | null} | null, usage: Usage | null,
  * }} Summary
  */
-
-/** Numbers the page's loads, so that a late response does not replace a newer one. */
-let load = 0;
 
 /** @type {() => Promise<Summary[]>} */
 export const summaries = () => call("GET", "buckets");
@@ -103,16 +100,12 @@ function row(bucket) {
   );
 }
 
-export function clear() {
-  load++;
-  update(byId("buckets-page"));
-}
+export const clear = () => clearPage("buckets-page");
 
 export async function show() {
-  clear();
-  const number = load;
+  const isLatestLoad = clear();
   const buckets = await summaries();
-  if (number !== load) return;
+  if (!isLatestLoad()) return;
   const open = buckets.filter((bucket) => bucket.public?.length).length;
   const isKnown = buckets.length > 0 && buckets.every((bucket) => bucket.public);
   const verdict = open ? `${open} of ${buckets.length} ${open === 1 ? "is" : "are"} public.` : isKnown && "None is public.";

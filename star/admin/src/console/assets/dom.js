@@ -59,6 +59,17 @@ export const update = (element, ...children) => {
   if (!next.isEqualNode(element)) element.replaceChildren(...next.childNodes);
 };
 
+/** The number of times that each page was emptied. @type {Map<string, number>} */
+const loads = new Map();
+
+/** Empties a page. The result tells whether this is still its latest load, so that a late response does not replace a newer one. @param {string} id */
+export function clearPage(id) {
+  const number = (loads.get(id) ?? 0) + 1;
+  loads.set(id, number);
+  update(byId(id));
+  return () => loads.get(id) === number;
+}
+
 /** @param {unknown} error */
 export const messageOf = (error) => withCode(error instanceof Error ? error.message : String(error));
 

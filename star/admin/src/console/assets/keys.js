@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { byId, dialog, html, save, table, tag, update, userText, withCode } from "./dom.js";
 import { time } from "./format.js";
-import { field } from "./forms.js";
+import { field, note } from "./forms.js";
 
 /** @typedef {"read" | "write" | "add" | "put" | "delete"} Right */
 /** @typedef {{name: string, id: string, created_ms: number, rights: Partial<Record<Right, string[]>> & {admin: boolean}}} Key */
@@ -36,13 +36,13 @@ async function add() {
   };
   const choice = html("select", {}, ...Object.keys(choices).map((label) => html("option", {}, label)));
   choice.onchange = () => fields.forEach((element) => element.toggleAttribute("hidden", choice.selectedIndex > 0));
-  const note = html("p", { class: "muted" }, "Your browser saves the key file. It contains the secret, so keep it private.");
+  const warning = note("Your browser saves the key file. It contains the secret, so keep it private.");
   const submit = async () => {
     const key = { name: name.value.trim(), rights: choices[choice.value]() };
     const file = await call("POST", "keys", {}, { body: JSON.stringify(key) });
     save(URL.createObjectURL(new Blob([JSON.stringify(file, null, 2), "\n"], { type: "application/octet-stream" })), `${key.name}.key`);
   };
-  const body = [html("label", {}, "Name", name), html("label", {}, "Rights", choice), ...fields, note];
+  const body = [field("Name", name), field("Rights", choice), ...fields, warning];
   if (await dialog({ title: "Add a key", body, confirm: "Add and download", submit })) await show();
 }
 

@@ -1,6 +1,6 @@
 // The page of one object in a bucket: its preview, versions, tags and lock.
 
-import { attempt, byId, dialog, facts, html, save, table, tag, update, userText } from "./dom.js";
+import { attempt, byId, clearPage, dialog, facts, html, save, table, tag, update, userText } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { bytes, count, exactTime, time } from "./format.js";
 import { checkbox, columns, field, note, panel, select, tagsForm } from "./forms.js";
@@ -15,9 +15,6 @@ import { share } from "./share.js";
 const METADATA = "x-amz-meta-";
 const STORED_HEADERS = ["Cache-Control", "Content-Disposition", "Content-Encoding", "Content-Language", "Expires"];
 const VERSIONS_PER_PAGE = "100";
-
-/** Numbers the page's loads, so that a late response does not replace a newer one. */
-let load = 0;
 
 /** Decodes a value beyond ASCII, which S3 sends as in RFC 2047. @param {string} value */
 function decodeWord(value) {
@@ -128,15 +125,11 @@ async function versionsForm(bucket, path, shown) {
   return { body: list.tBodies[0].hasChildNodes() ? [list, more] : [note("No version is left.")] };
 }
 
-export function clear() {
-  load++;
-  update(byId("object-page"));
-}
+export const clear = () => clearPage("object-page");
 
 /** @param {URLSearchParams} query */
 export async function show(query) {
-  clear();
-  const number = load;
+  const isLatestLoad = clear();
   const path = query.get("key") ?? "";
   const version = query.get("version") ?? undefined;
   const bucket = await placeOf(path);
@@ -146,7 +139,7 @@ export async function show(query) {
     s3.head(target).catch((error) => (s3.hasCode(error, "NoSuchKey") ? null : Promise.reject(error))),
     s3.readXml({ bucket: bucket.name }, "object-lock").catch(() => null),
   ]);
-  if (number !== load) return;
+  if (!isLatestLoad()) return;
 
   const title = html("h2", {}, ...breadcrumbs(path), " / ", userText(path.slice(path.lastIndexOf("/") + 1)));
   const seen = bucket.target(path, headers?.["x-amz-version-id"]);

@@ -2,6 +2,7 @@
 
 import { html } from "./dom.js";
 import { bytes } from "./format.js";
+import { note } from "./forms.js";
 
 const IMAGE_BYTES_MAX = 16 << 20;
 const TEXT_BYTES_MAX = 64 << 10;
@@ -48,14 +49,13 @@ async function decode(start, isPartial) {
 
 /** @type {(key: string, type: string, size: number, ticket: () => Promise<string>) => Promise<HTMLElement>} */
 export async function preview(key, type, size, ticket) {
-  const none = (/** @type {string} */ why) => html("p", { class: "muted" }, why);
-  if (size === 0) return none("The object is empty.");
+  if (size === 0) return note("The object is empty.");
   const hasImage = isImage(key, type);
-  if (hasImage && size > IMAGE_BYTES_MAX) return none(`Images above ${bytes(IMAGE_BYTES_MAX)} have no preview.`);
+  if (hasImage && size > IMAGE_BYTES_MAX) return note(`Images above ${bytes(IMAGE_BYTES_MAX)} have no preview.`);
   const content = await readStart(await ticket(), hasImage ? IMAGE_BYTES_MAX : TEXT_BYTES_MAX);
   const image = hasImage && (await createImageBitmap(content).catch(() => null));
   if (image) return draw(image);
   const isPartial = size > TEXT_BYTES_MAX;
   const text = await decode(content.slice(0, TEXT_BYTES_MAX), isPartial);
-  return text === null ? none("Only images and text have a preview.") : html("pre", { tabindex: 0 }, text, isPartial && "…");
+  return text === null ? note("Only images and text have a preview.") : html("pre", { tabindex: 0 }, text, isPartial && "…");
 }
