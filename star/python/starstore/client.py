@@ -67,13 +67,10 @@ class Client(_native.Client):
 
     def keys(self, prefix: str = "") -> Iterator[str]:
         """Yields the keys that start with `prefix`, in order. They are fetched 1000 at a time."""
-        after = None
-        more = True
-        while more:
-            page, more = self.page(prefix, after)
+        page, more = self.page(prefix, None)
+        while page:
             yield from page
-            after = page[-1] if page else None
-            more = more and bool(page)
+            page, more = self.page(prefix, page[-1]) if more else ([], False)
 
     def scan(self, prefix: str = "", delimiter: str = "") -> Iterator[_native.ObjectInfo]:
         """Yields the descriptions of the objects whose keys start with `prefix`, in order, without their values.

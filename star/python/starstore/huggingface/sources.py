@@ -8,7 +8,6 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
 
 from ..errors import ModelError
 from .caller import warn
@@ -52,14 +51,6 @@ def read_file(path: Path, start: int, length: int) -> bytes:
     with path.open("rb") as file:
         file.seek(start)
         return file.read(length)
-
-
-def digest(file: IO[bytes]) -> bytes:
-    """Returns the SHA-256 of a file."""
-    state = hashlib.sha256()
-    while block := file.read(1 << 20):
-        state.update(block)
-    return state.digest()
 
 
 def list_files(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
@@ -112,7 +103,7 @@ class Folder(Source):
         state = hashlib.sha256()
         for path in self.selection.paths:
             with (self.folder / path).open("rb") as file:
-                state.update(os.fsencode(path) + b"\0" + digest(file))
+                state.update(os.fsencode(path) + b"\0" + hashlib.file_digest(file, "sha256").digest())
         return state.hexdigest()[:40]
 
     def read(self, path: str, start: int, length: int) -> bytes:
