@@ -45,58 +45,40 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// The fields of all requests, as they were written. A field that is `null` counts as absent, but for `value`.
 #[derive(Deserialize)]
+#[serde(bound = "'de: 'a")]
 struct Fields<'a> {
-    #[serde(borrow, rename = "type")]
+    #[serde(rename = "type")]
     kind: Option<&'a RawValue>,
-    #[serde(borrow)]
     key: Option<&'a RawValue>,
-    #[serde(borrow)]
     keys: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "even_null")]
+    #[serde(default, deserialize_with = "even_null")]
     value: Option<&'a RawValue>,
-    #[serde(borrow)]
     value_b64: Option<&'a RawValue>,
-    #[serde(borrow)]
     entries: Option<&'a RawValue>,
-    #[serde(borrow)]
     request_id: Option<&'a RawValue>,
-    #[serde(borrow)]
     if_version: Option<&'a RawValue>,
-    #[serde(borrow)]
     if_absent: Option<&'a RawValue>,
-    #[serde(borrow)]
     prefix: Option<&'a RawValue>,
-    #[serde(borrow)]
     after: Option<&'a RawValue>,
-    #[serde(borrow)]
     limit: Option<&'a RawValue>,
-    #[serde(borrow)]
     stars: Option<&'a RawValue>,
-    #[serde(borrow)]
     server: Option<&'a RawValue>,
-    #[serde(borrow)]
     size: Option<&'a RawValue>,
-    #[serde(borrow)]
     lock: Option<&'a RawValue>,
-    #[serde(borrow)]
     room: Option<&'a RawValue>,
-    #[serde(borrow)]
     wait_ms: Option<&'a RawValue>,
 }
 
 /// One of the `entries` of a `SET`.
 #[derive(Deserialize)]
+#[serde(bound = "'de: 'a")]
 struct Entry<'a> {
-    #[serde(borrow)]
     key: Option<&'a RawValue>,
-    #[serde(borrow, default, deserialize_with = "even_null")]
+    #[serde(default, deserialize_with = "even_null")]
     value: Option<&'a RawValue>,
-    #[serde(borrow)]
     value_b64: Option<&'a RawValue>,
     /// Read only to refuse it, like `if_absent`: a write that ignored its condition would overwrite a newer object.
-    #[serde(borrow)]
     if_version: Option<&'a RawValue>,
-    #[serde(borrow)]
     if_absent: Option<&'a RawValue>,
 }
 
@@ -217,16 +199,9 @@ impl Fields<'_> {
     }
 
     fn list(&self) -> Result<Request, Failure> {
-        let prefix = self.prefix.map(|raw| text_field("prefix", Some(raw))).transpose()?;
-        let after = self.after.map(|raw| text_field("after", Some(raw))).transpose()?;
-        let (limit, stars) = (self.limit()?, self.stars()?);
-        Ok(RequestBody::List {
-            stars,
-            prefix: prefix.map_or_else(CompactString::default, CompactString::from),
-            after: after.map(CompactString::from),
-            limit,
-        }
-        .into())
+        let prefix = optional_text("prefix", self.prefix)?.unwrap_or_default();
+        let after = optional_text("after", self.after)?;
+        Ok(RequestBody::List { prefix, after, limit: self.limit()?, stars: self.stars()? }.into())
     }
 
     fn stars(&self) -> Result<Vec<StarId>, Failure> {
@@ -238,14 +213,14 @@ impl Fields<'_> {
     }
 
     fn watch(&self) -> Result<Local, Failure> {
-        let prefix = self.prefix.map(|raw| text_field("prefix", Some(raw))).transpose()?;
+        let prefix = optional_text("prefix", self.prefix)?.unwrap_or_default();
         let position = |raw: &RawValue| {
             let position = text_field("after", Some(raw)).ok().and_then(|text| text.parse().ok());
             position.ok_or_else(|| wrong("after", "the \"next\" of an earlier answer", raw))
         };
-        let wait_ms = self.wait_ms.map(|raw| number_field("wait_ms", raw)).transpose()?;
+        let wait_ms = optional_number("wait_ms", self.wait_ms)?;
         Ok(Local::Watch {
-            prefix: prefix.map_or_else(CompactString::default, CompactString::from),
+            prefix,
             after: self.after.map(position).transpose()?,
             limit: self.limit()?,
             wait_ms: wait_ms.map_or(WAIT_MS_DEFAULT, |wait| u32::try_from(wait).unwrap_or(u32::MAX)),
@@ -253,7 +228,7 @@ impl Fields<'_> {
     }
 
     fn limit(&self) -> Result<u32, Failure> {
-        match self.limit.map(|raw| number_field("limit", raw)).transpose()? {
+        match optional_number("limit", self.limit)? {
             Some(0) => Err(bad(r#"field "limit" must be 1 or more"#)),
             limit => Ok(limit.map_or(LIST_LIMIT_DEFAULT, |limit| u32::try_from(limit).unwrap_or(u32::MAX))),
         }
@@ -264,11 +239,7 @@ impl Fields<'_> {
     }
 
     fn condition(&self) -> Result<Condition, Failure> {
-        let if_absent = match self.if_absent {
-            None => false,
-            Some(raw) => serde_json::from_str(raw.get()).map_err(|_| wrong("if_absent", "true or false", raw))?,
-        };
-        match (if_absent, self.if_version) {
+        match (flag("if_absent", self.if_absent)?, self.if_version) {
             (true, Some(_)) => Err(bad(r#"a write takes "if_version" or "if_absent", not both"#)),
             (true, None) => Ok(Condition::IfAbsent),
             (false, Some(raw)) => Ok(Condition::IfVersion(Version(number_field("if_version", raw)?))),
@@ -335,6 +306,19 @@ fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
 
 fn number_field(name: &str, raw: &RawValue) -> Result<u64, Failure> {
     serde_json::from_str(raw.get()).map_err(|_| wrong(name, "a whole number from 0 to 2^64 - 1", raw))
+}
+
+fn optional_text(name: &str, raw: Option<&RawValue>) -> Result<Option<CompactString>, Failure> {
+    raw.map(|raw| text_field(name, Some(raw)).map(CompactString::from)).transpose()
+}
+
+fn optional_number(name: &str, raw: Option<&RawValue>) -> Result<Option<u64>, Failure> {
+    raw.map(|raw| number_field(name, raw)).transpose()
+}
+
+/// An absent flag is false.
+fn flag(name: &str, raw: Option<&RawValue>) -> Result<bool, Failure> {
+    raw.map_or(Ok(false), |raw| serde_json::from_str(raw.get()).map_err(|_| wrong(name, "true or false", raw)))
 }
 
 fn required_number(name: &str, raw: Option<&RawValue>) -> Result<u64, Failure> {

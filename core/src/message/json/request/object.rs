@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use compact_str::CompactString;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{Fields, bad, key_field, not_an_object, number_field, required_number, text_field, value_field, wrong};
+use super::{
+    Fields, bad, flag, key_field, not_an_object, optional_number, optional_text, required_number, text_field,
+    value_field, wrong,
+};
 use crate::{
     error::Failure,
     ids::Version,
@@ -21,28 +23,18 @@ pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREF
 
 /// The fields that only these requests have. Other requests ignore them, as released servers do.
 #[derive(Deserialize)]
+#[serde(bound = "'de: 'a")]
 struct ObjectFields<'a> {
-    #[serde(borrow)]
     content_type: Option<&'a RawValue>,
-    #[serde(borrow)]
     metadata: Option<&'a RawValue>,
-    #[serde(borrow)]
     ttl_ms: Option<&'a RawValue>,
-    #[serde(borrow)]
     offset: Option<&'a RawValue>,
-    #[serde(borrow)]
     length: Option<&'a RawValue>,
-    #[serde(borrow)]
     last: Option<&'a RawValue>,
-    #[serde(borrow)]
     delimiter: Option<&'a RawValue>,
-    #[serde(borrow)]
     upload: Option<&'a RawValue>,
-    #[serde(borrow)]
     index: Option<&'a RawValue>,
-    #[serde(borrow)]
     chunk_size: Option<&'a RawValue>,
-    #[serde(borrow)]
     release: Option<&'a RawValue>,
 }
 
@@ -63,11 +55,8 @@ pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Re
             );
         }
         "HOLD" => {
-            let parse =
-                |raw: &RawValue| serde_json::from_str(raw.get()).map_err(|_| wrong("release", "true or false", raw));
             let hold = fields.upload()?;
-            let release = fields.release.map(parse).transpose()?;
-            let runs = if release == Some(true) { Vec::new() } else { vec![hold] };
+            let runs = if flag("release", fields.release)? { Vec::new() } else { vec![hold] };
             ObjectRequest::Hold { key: key()?, hold, runs, request_id: common.request_id()? }
         }
         "STAT" | "READ" => {
@@ -140,14 +129,6 @@ impl ObjectFields<'_> {
         let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid);
         id.map(RunId::from).ok_or_else(|| bad(r#"field "upload" must be a new random UUID, or 32 random hex digits"#))
     }
-}
-
-fn optional_text(name: &str, raw: Option<&RawValue>) -> Result<Option<CompactString>, Failure> {
-    raw.map(|raw| text_field(name, Some(raw)).map(CompactString::from)).transpose()
-}
-
-fn optional_number(name: &str, raw: Option<&RawValue>) -> Result<Option<u64>, Failure> {
-    raw.map(|raw| number_field(name, raw)).transpose()
 }
 
 fn small_number(name: &str, raw: Option<&RawValue>) -> Result<u32, Failure> {
