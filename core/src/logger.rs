@@ -58,14 +58,14 @@ pub fn init(config: &LogConfig, server: &str) -> Result<(), LogError> {
     let set_up = match config.format {
         LogFormat::Text => builder
             .with_ansi(ansi)
-            .event_format(Text { server, line: Format::default() })
+            .event_format(Named { server, format: config.format, line: Format::default() })
             .finish()
             .with(RepeatFilter)
             .try_init(),
         LogFormat::Json => {
             let line = Format::default().json().flatten_event(true);
             let builder = builder.with_ansi(false).fmt_fields(JsonFields::new());
-            builder.event_format(Json { server, line }).finish().with(RepeatFilter).try_init()
+            builder.event_format(Named { server, format: config.format, line }).finish().with(RepeatFilter).try_init()
         }
     };
     // An error says that the process has a log already.
@@ -102,37 +102,24 @@ pub fn log_panics() {
     }));
 }
 
-/// Lines that begin with the server's name.
-struct Text<F> {
+/// Puts the server's name at the beginning of each line, or into the first field of each JSON object.
+struct Named<F> {
     server: String,
+    format: LogFormat,
     line: F,
 }
 
-/// Objects whose first field is the server's name.
-struct Json<F> {
-    server: String,
-    line: F,
-}
-
-impl<F, S, N> FormatEvent<S, N> for Text<F>
+impl<F, S, N> FormatEvent<S, N> for Named<F>
 where
     F: FormatEvent<S, N>,
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, context: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        write!(out, "[{}] ", self.server)?;
-        self.line.format_event(context, out, event)
-    }
-}
-
-impl<F, S, N> FormatEvent<S, N> for Json<F>
-where
-    F: FormatEvent<S, N>,
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(&self, context: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        if self.format == LogFormat::Text {
+            write!(out, "[{}] ", self.server)?;
+            return self.line.format_event(context, out, event);
+        }
         let mut line = String::new();
         self.line.format_event(context, Writer::new(&mut line), event)?;
         let name = serde_json::to_string(&self.server).map_err(|_| fmt::Error)?;

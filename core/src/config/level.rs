@@ -25,13 +25,9 @@ impl LogConfig {
     ///
     /// The library takes any other word for a module, and then logs nothing of all others. So a misspelled level is refused here.
     pub(crate) fn filter(&self, always: &str) -> Result<EnvFilter, String> {
-        let directives: Result<Vec<String>, String> = self.level.split(',').map(directive).collect();
-        let levels = LEVELS.join(", ");
-        directives
-            .and_then(|directives| {
-                EnvFilter::try_new(format!("{always}{}", directives.join(","))).map_err(|error| error.to_string())
-            })
-            .map_err(|why| format!("{why}; use one of {levels}, optionally as MODULE=LEVEL"))
+        let invalid = |why: String| format!("{why}; use one of {}, optionally as MODULE=LEVEL", LEVELS.join(", "));
+        let directives = self.level.split(',').map(directive).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
+        EnvFilter::try_new(format!("{always}{}", directives.join(","))).map_err(|error| invalid(error.to_string()))
     }
 }
 

@@ -56,18 +56,17 @@ impl Surroundings<'_> {
             config.journal.sync = SyncMode::Always;
         }
         let mut notes: Vec<String> = of_this_user(&mut config.store.directory).into_iter().collect();
-        let cluster = config.cluster.name.clone();
-        let of_cluster = |directory: &Path| holds_any(directory, &[&cluster]);
-        let of_services = |directory: &Path| holds_any(directory, &["control", "redis", "redis.json", "objstore.json"]);
+        let cluster = [config.cluster.name.as_str()];
+        let services = ["control", "redis", "redis.json", "objstore.json"];
         let of_user = self.of_user().filter(|_| self.file.is_none() && config.service == ServiceConfig::default());
-        let is_used: [&dyn Fn(&Path) -> bool; 4] = [&of_cluster, &of_cluster, &of_cluster, &of_services];
         let paths = [
-            ("store.directory", &mut config.store.directory, None),
-            ("journal.directory", &mut config.journal.directory, None),
-            ("control.directory", &mut config.control.directory, None),
-            ("service.directory", &mut config.service.directory, of_user),
+            ("store.directory", &mut config.store.directory, &cluster[..], None),
+            ("journal.directory", &mut config.journal.directory, &cluster[..], None),
+            ("control.directory", &mut config.control.directory, &cluster[..], None),
+            ("service.directory", &mut config.service.directory, &services[..], of_user),
         ];
-        for ((key, path, default), is_used) in paths.into_iter().zip(is_used) {
+        for (key, path, entries, default) in paths {
+            let is_used = |directory: &Path| entries.iter().any(|entry| directory.join(entry).exists());
             // An empty path is no path: it stands for another setting.
             if path.is_absolute() || path.as_os_str().is_empty() {
                 continue;
@@ -119,11 +118,6 @@ fn of_this_user(directory: &mut PathBuf) -> Option<String> {
         format!("using {} for this user's stores, because {} belongs to another user", own.display(), shared.display());
     *directory = own;
     Some(note)
-}
-
-/// Whether one of these is in a directory.
-fn holds_any(directory: &Path, names: &[&str]) -> bool {
-    names.iter().any(|name| directory.join(name).exists())
 }
 
 pub(super) fn is_same(one: &Path, other: &Path) -> bool {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -379,20 +379,17 @@ impl Default for ClientConfig {
 impl super::Config {
     /// Where the parts of the embedded control plane are, those of each cluster in a directory of its own.
     pub fn control_directory(&self) -> PathBuf {
-        if self.control.directory.as_os_str().is_empty() {
-            self.service.directory.join("control")
-        } else {
-            self.control.directory.clone()
-        }
+        self.or_in_service_directory(&self.control.directory, "control")
     }
 
     /// Where the journals are, those of each cluster in a directory of its own.
     pub fn journal_directory(&self) -> PathBuf {
-        if self.journal.directory.as_os_str().is_empty() {
-            self.service.directory.join("journal")
-        } else {
-            self.journal.directory.clone()
-        }
+        self.or_in_service_directory(&self.journal.directory, "journal")
+    }
+
+    /// Returns the path of a setting, or `name` in the directory of `[service]` if it is empty.
+    pub(super) fn or_in_service_directory(&self, setting: &Path, name: &str) -> PathBuf {
+        if setting.as_os_str().is_empty() { self.service.directory.join(name) } else { setting.to_owned() }
     }
 
     /// How clients of this cluster connect.

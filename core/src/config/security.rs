@@ -12,12 +12,7 @@ impl Config {
     ///
     /// [`Self::locate`] sets an empty `keys_directory` to `keys` beside the configuration's file. [`Self::load`] does if that exists.
     pub fn key_folder(&self) -> KeyFolder {
-        let named = &self.cluster.keys_directory;
-        KeyFolder::new(if named.as_os_str().is_empty() {
-            self.service.directory.join(FOLDER_NAME)
-        } else {
-            named.clone()
-        })
+        KeyFolder::new(self.or_in_service_directory(&self.cluster.keys_directory, FOLDER_NAME))
     }
 
     /// Returns what clients present: `[client] key_file`, or else [`Self::admin_credentials`].

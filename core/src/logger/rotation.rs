@@ -1,7 +1,6 @@
 //! Log files that do not grow for ever.
 
 use std::{
-    ffi::OsString,
     fs::{self, File},
     io,
     os::unix::fs::MetadataExt,
@@ -24,11 +23,7 @@ pub fn open_file(path: &Path) -> io::Result<File> {
 
 /// Renames a log file to `.1`, the one that has this name to `.2`, and so on. The oldest is removed.
 fn set_aside(path: &Path) -> io::Result<()> {
-    let earlier = |number: usize| {
-        let mut name = OsString::from(path);
-        name.push(format!(".{number}"));
-        PathBuf::from(name)
-    };
+    let earlier = |number: usize| path.with_added_extension(number.to_string());
     for number in (1..FILES_KEPT).rev() {
         match fs::rename(earlier(number), earlier(number + 1)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
