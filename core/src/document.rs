@@ -6,33 +6,21 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{Epoch, StarId},
+    ids::{Epoch, StarId, number},
     view::{ClusterState, View},
 };
 
 /// The key of the cluster's document.
 pub const CLUSTER_KEY: &str = "cluster";
 
-/// Counts the changes of one document: 1, 2, 3 … It never goes backwards. 0 stands for "no such document".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Revision(pub u64);
+number! {
+    /// Counts the changes of one document: 1, 2, 3 … It never goes backwards. 0 stands for "no such document".
+    Revision(u64)
+}
 
 impl Revision {
     /// There is no document yet.
     pub const ABSENT: Self = Self(0);
-
-    /// The one after this.
-    #[must_use]
-    pub fn next(self) -> Self {
-        Self(self.0 + 1)
-    }
-}
-
-impl fmt::Display for Revision {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
 }
 
 impl ClusterState {

@@ -27,6 +27,7 @@ macro_rules! number {
         }
     };
 }
+pub(crate) use number;
 
 number! {
     /// A server of the cluster, for the whole life of the cluster; its name is in the cluster's state.

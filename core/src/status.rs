@@ -216,13 +216,8 @@ impl ServerStatus {
     /// The version is not a field, because programs may construct or destructure this type with all its fields. Read it with
     /// [`server_version`].
     pub fn to_json(&self) -> String {
-        #[derive(Serialize)]
-        struct Versioned<'a> {
-            #[serde(flatten)]
-            status: &'a ServerStatus,
-            version: &'a str,
-        }
-        serde_json::to_string(&Versioned { status: self, version: crate::VERSION }).expect("a status has a JSON form")
+        let fields = serde_json::to_string(self).ok();
+        fields.and_then(|fields| with_field(&fields, "version", &crate::VERSION)).expect("a status has a JSON form")
     }
 
     /// This server in the cluster's list.

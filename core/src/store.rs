@@ -143,12 +143,7 @@ pub trait Store {
 
     /// The keys of `star` that have an object, in order.
     fn keys(&self, star: StarId) -> Vec<Key> {
-        let mut keys = Vec::new();
-        self.list(star, "", None, &mut |key| {
-            keys.push(Key::new(key));
-            true
-        });
-        keys
+        first_keys(self, star, usize::MAX)
     }
 
     /// Until when readers of this store may answer by themselves; [`Time::ZERO`] for not at all.

@@ -18,8 +18,7 @@ use super::{
     key_file::without_bom,
     tls,
 };
-pub(super) use crate::hex::hex;
-use crate::time::Clock;
+use crate::{hex::hex, time::Clock};
 
 /// The last second of the year 9999, which no certificate outlasts.
 const END_OF_TIME_S: u64 = 253_402_300_799;

@@ -15,8 +15,7 @@ use super::{
     key_file::{read_bounded, without_bom},
     tls,
 };
-use crate::durable_file;
-pub(super) use crate::durable_file::sync_parent;
+use crate::durable_file::{self, sync_parent};
 
 /// Either of these two makes a directory a key folder. Another directory named `keys` is ignored.
 const SECRET: &str = "cluster.secret";

@@ -8,11 +8,8 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    DenyRule, KeyError, Rights, Secret,
-    certificates::{fingerprint, hex},
-};
-use crate::{admission::KEY_BYTES_LIMIT, time::Clock};
+use super::{DenyRule, KeyError, Rights, Secret, certificates::fingerprint};
+use crate::{admission::KEY_BYTES_LIMIT, hex::hex, time::Clock};
 
 /// The name of the document in the control plane. It is not part of the cluster's document, from which older servers would drop it.
 pub const KEYS_DOCUMENT: &str = "keys";

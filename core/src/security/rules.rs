@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use compact_str::CompactString;
 
-use super::{Action, DenyRule, KeyRecord, Verb, certificates::hex};
+use super::{Action, DenyRule, KeyRecord, Verb};
 use crate::{
     admission::refuse_request_id,
+    hex::hex,
     ids::{RequestId, Version},
     message::{Condition, Local, ObjectRequest, RequestBody},
     object::{Attributes, Expiry, is_system},

@@ -16,12 +16,13 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{
-    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus,
-    anonymous::AnonymousClients,
-    credentials::TlsSetup,
-    folder::{sync_parent, write_private},
+    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, anonymous::AnonymousClients,
+    credentials::TlsSetup, folder::write_private,
 };
-use crate::time::{Clock, Time};
+use crate::{
+    durable_file::sync_parent,
+    time::{Clock, Time},
+};
 
 /// Each kind of refusal is logged at most this often.
 const LOG_EVERY: Duration = Duration::from_secs(10);

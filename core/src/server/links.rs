@@ -62,17 +62,9 @@ impl Links {
     /// Keeps links to exactly these servers.
     pub(super) fn set<P: Protocol + 'static>(&mut self, shared: &Rc<Shared<P>>, peers: Vec<Peer>) {
         let wanted: BTreeMap<ServerId, String> = peers.into_iter().map(|peer| (peer.id, peer.addr)).collect();
-        let gone: Vec<ServerId> = self
-            .links
-            .iter()
-            .filter(|(server, (addr, _))| wanted.get(server) != Some(addr))
-            .map(|(server, _)| *server)
-            .collect();
-        for server in gone {
-            if let Some((_, task)) = self.links.remove(&server) {
-                task.abort();
-                shared.with_io(|io| io.drop_link(server));
-            }
+        for (server, (_, task)) in self.links.extract_if(.., |server, (addr, _)| wanted.get(server) != Some(addr)) {
+            task.abort();
+            shared.with_io(|io| io.drop_link(server));
         }
         for (server, addr) in wanted {
             self.links.entry(server).or_insert_with(|| {

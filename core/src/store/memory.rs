@@ -134,16 +134,13 @@ impl MemoryStore {
 
     /// Makes the bytes of a key's object unreadable.
     pub fn damage_value(&mut self, key: &Key) {
-        if let (Some(summary), Some((place, _))) =
-            (self.summary(key), self.entries.get(key).and_then(|slot| slot.object))
-        {
-            // A trailer is never only on disk.
-            let trailer = self.places[&place].trailer();
-            if trailer.is_none_or(|trailer| !trailer.has_runs()) {
-                let data_bytes = summary.value_bytes - trailer.map_or(0, |trailer| trailer.as_bytes().len());
-                self.damage.values.insert(key.clone(), summary);
-                self.fill(Place(place), 0, &vec![0; data_bytes]);
-            }
+        let (Some(summary), Some(place)) = (self.summary(key), self.place_of(key)) else { return };
+        // A trailer is never only on disk.
+        let trailer = self.places[&place].trailer();
+        if trailer.is_none_or(|trailer| !trailer.has_runs()) {
+            let data_bytes = summary.value_bytes - trailer.map_or(0, |trailer| trailer.as_bytes().len());
+            self.damage.values.insert(key.clone(), summary);
+            self.fill(Place(place), 0, &vec![0; data_bytes]);
         }
     }
 
@@ -188,6 +185,11 @@ impl MemoryStore {
     /// Returns the number of values that are placed but not published.
     pub fn unpublished(&self) -> usize {
         self.places.len() - self.entries.values().filter(|slot| slot.object.is_some()).count()
+    }
+
+    /// Returns the place of a key's object, also if the key is hidden.
+    fn place_of(&self, key: &Key) -> Option<u64> {
+        Some(self.entries.get(key)?.object?.0)
     }
 
     fn visible(&self, key: &Key) -> Option<&Slot> {

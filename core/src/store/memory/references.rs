@@ -8,7 +8,7 @@ use crate::{
     ids::Version,
     key::Key,
     object::Trailer,
-    store::{NoSpace, Object, Place, Store, StoredEncoding, Summary, ValueFault, ValueFiles, ValueRef},
+    store::{Object, Place, StoredEncoding, Summary, ValueFault, ValueFiles, ValueRef},
 };
 
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl MemoryStore {
 
     /// Reads the value of an object that was published by reference. `None` for other objects, and if the value is unreadable.
     pub fn read_referenced(&self, key: &Key) -> Option<Vec<u8>> {
-        let (place, _) = self.entries.get(key)?.object?;
+        let place = self.place_of(key)?;
         self.references.read(key, self.places[&place].encoding, self.references.places.get(&place)?).ok()
     }
 
@@ -43,17 +43,6 @@ impl MemoryStore {
         let location = self.references.files.as_ref()?.append_value(value)?;
         let digest = Object { value, encoding: *encoding, version: Version(0) }.digest();
         Some(ValueRef::new(location, value.len() as u32, digest, placed.trailer().map_or(&[], Trailer::as_bytes)))
-    }
-
-    pub(super) fn place_trailer(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        reference: &ValueRef,
-    ) -> Result<Place, NoSpace> {
-        let place = self.place_value(key, encoding, &reference.trailer)?;
-        self.references.places.insert(place.0, reference.clone());
-        Ok(place)
     }
 
     /// Marks a newly published object as damaged if its place holds a reference.

@@ -90,10 +90,7 @@ impl Store for MemoryStore {
         if let Some(summary) = self.damage.values.get(key) {
             return summary.value_bytes.max(1);
         }
-        let (Some(on_disk), Some((place, _))) = (&self.on_disk, self.entries.get(key).and_then(|slot| slot.object))
-        else {
-            return 0;
-        };
+        let (Some(on_disk), Some(place)) = (&self.on_disk, self.place_of(key)) else { return 0 };
         let mut on_disk = on_disk.borrow_mut();
         let value_bytes = self.places[&place].value.len();
         // Request a resident value again, so that it stays resident while the caller waits for other values.
@@ -186,11 +183,13 @@ impl Store for MemoryStore {
     }
 
     fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
-        self.append_to_files(self.entries.get(key)?.object?.0)
+        self.append_to_files(self.place_of(key)?)
     }
 
     fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
-        self.place_trailer(key, encoding, value)
+        let place = self.place_value(key, encoding, &value.trailer)?;
+        self.references.places.insert(place.0, value.clone());
+        Ok(place)
     }
 
     fn placed_reference(&self, place: Place) -> Option<ValueRef> {
@@ -249,9 +248,7 @@ impl Store for MemoryStore {
     }
 
     fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
-        let (Some(encoding), Some((place, _))) =
-            (self.header_of(key).map(|header| header.encoding), self.entries.get(key).and_then(|slot| slot.object))
-        else {
+        let (Some(Header { encoding, .. }), Some(place)) = (self.header_of(key), self.place_of(key)) else {
             return false;
         };
         let summary =
