@@ -25,7 +25,7 @@ struct Start {
 
 impl Start {
     /// Star 0 was in epoch 5 with all three, and each had acked more than was committed. All three stores are there, and
-    /// together they prove that c's holds everything that anybody was told of (`DESIGN/planner.md`).
+    /// together they prove that c's holds everything that anybody was told of (`DESIGN/recovery.md`).
     fn new(lease_of_c_ms: u64) -> Self {
         let mut state = ClusterState::new("test-1", 1);
         for (id, name) in (0..).zip(NAMES) {
