@@ -123,10 +123,7 @@ impl Machine {
     pub fn apply(&mut self, now: Time, command: Command) -> Answer {
         self.now = self.now.max(now);
         self.leases.retain(|_, held| held.until > self.now);
-        match self.answer(command) {
-            Ok(answer) => answer,
-            Err(why) => Answer::Refused(why),
-        }
+        self.answer(command).unwrap_or_else(Answer::Refused)
     }
 
     /// Returns a machine that starts at time zero with this one's documents, of which one is replaced, and without leases.
@@ -181,10 +178,11 @@ impl Machine {
             }
             Command::Renew { name, holder, ttl } => {
                 check_ttl(ttl, self.ttl_max)?;
-                Answer::Renewed(self.renew(&name, holder, ttl))
+                self.extend(&name, holder, self.now + ttl);
+                Answer::Renewed(if self.lease_end(&name, holder).is_some() { Renewed::Held } else { Renewed::Lost })
             }
             Command::Release { name, holder } => {
-                if self.leases.get(&name).is_some_and(|held| held.holder == holder) {
+                if self.lease_end(&name, holder).is_some() {
                     self.leases.remove(&name);
                 }
                 Answer::Released
@@ -238,16 +236,6 @@ impl Machine {
         let until = self.leases.get(&name).map_or(Time::ZERO, |held| held.until).max(self.now + ttl);
         self.leases.insert(name, Held { holder, until });
         Ok(Acquired::Held)
-    }
-
-    fn renew(&mut self, name: &str, holder: Incarnation, ttl: Duration) -> Renewed {
-        match self.leases.get_mut(name) {
-            Some(held) if held.holder == holder => {
-                held.until = held.until.max(self.now + ttl);
-                Renewed::Held
-            }
-            _ => Renewed::Lost,
-        }
     }
 
     fn leases(&self) -> Vec<Lease> {

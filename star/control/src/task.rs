@@ -98,27 +98,19 @@ impl<P: ControlPlane> AgentTask<P> {
         events: UnboundedSender<ControlEvent>,
         report: ReportChannels,
     ) -> Self {
-        let name = me.name.as_str().into();
-        let ttl = config.lease.ttl;
-        let agent = Agent::new(me, config);
-        let stalled_joins = watch::channel(Vec::new()).1;
-        let damaged_copies = watch::channel(Vec::new()).1;
-        let policy = watch::channel(PlacementPolicy::default()).1;
-        let placement = watch::Sender::default();
-        let states = watch::Sender::default();
         Self {
             plane,
-            name,
-            ttl,
-            agent,
+            name: me.name.as_str().into(),
+            ttl: config.lease.ttl,
+            agent: Agent::new(me, config),
             events,
             report,
-            stalled_joins,
-            damaged_copies,
-            policy,
-            placement,
+            stalled_joins: watch::channel(Vec::new()).1,
+            damaged_copies: watch::channel(Vec::new()).1,
+            policy: watch::channel(PlacementPolicy::default()).1,
+            placement: watch::Sender::default(),
             spaces: watch::channel(None).1,
-            states,
+            states: watch::Sender::default(),
             settings: None,
         }
     }

@@ -34,7 +34,7 @@ pub struct PlacementPolicy {
 
 #[derive(Debug, Default)]
 pub(super) struct Absences {
-    policy: PlacementPolicy,
+    pub(super) policy: PlacementPolicy,
     /// Whether each server is absent, and since when that is so.
     presence: BTreeMap<ServerId, (bool, Time)>,
     waits: Vec<Wait>,
@@ -48,10 +48,6 @@ fn is_absent(state: &ClusterState, server: &ServerRecord, alive: &BTreeSet<Serve
 }
 
 impl Absences {
-    pub(super) fn set_replace_after(&mut self, replace_after: Duration) {
-        self.policy.replace_after = replace_after;
-    }
-
     /// Records who is absent now, and returns the planner's input.
     pub(super) fn update(
         &mut self,

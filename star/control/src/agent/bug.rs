@@ -68,13 +68,9 @@ pub enum Bug {
 
 /// The bug that is planted in an agent, if any. Every check for a bug goes through this type.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Planted(Option<Bug>);
+pub(super) struct Planted(pub(super) Option<Bug>);
 
 impl Planted {
-    pub(super) fn new(bug: Option<Bug>) -> Self {
-        Self(bug)
-    }
-
     /// Returns the planted bug. Without the feature `planted-bugs` this is a constant `None`, so the compiler removes the bugs.
     pub(super) fn bug(self) -> Option<Bug> {
         if star_core::planted::IS_ENABLED { self.0 } else { None }
@@ -83,6 +79,76 @@ impl Planted {
     /// Returns whether `bug` is planted: a constant `false` without the feature `planted-bugs`.
     pub(super) fn has_bug(self, bug: Bug) -> bool {
         self.bug() == Some(bug)
+    }
+
+    /// Returns the state to install: `after`, unless a planted bug corrupts it.
+    pub(super) fn state_to_install(self, before: &ClusterState, mut after: ClusterState) -> Arc<ClusterState> {
+        match self.bug() {
+            Some(Bug::LeaverTakenOut) => {
+                for view in &mut after.stars {
+                    for id in std::mem::take(&mut view.leaving) {
+                        view.members.retain(|member| *member != id);
+                        view.joining.retain(|member| *member != id);
+                    }
+                }
+            }
+            Some(Bug::ClaimKept) => {
+                for (new, old) in after.servers.iter_mut().zip(&before.servers) {
+                    if new.incarnation == old.incarnation {
+                        new.claims.clone_from(&old.claims);
+                    }
+                }
+            }
+            Some(Bug::LossUnguarded) => after.servers.iter_mut().for_each(|server| server.held.clear()),
+            Some(Bug::SurvivorsNotAwaited) => after.recovery.iter_mut().for_each(|recovery| recovery.awaited.clear()),
+            Some(Bug::ShortestCopyResumed) => {
+                for view in after.stars.iter_mut().filter(|view| before.recovering(view.star).is_some()) {
+                    let claims = before.present().flat_map(|one| one.doubtful.iter().map(|claim| (one.id, claim)));
+                    let copies = claims.filter(|(_, claim)| claim.whole && claim.may_be_of(view));
+                    let shortest = copies.min_by_key(|(_, claim)| claim.committed).filter(|_| !view.is_lost());
+                    if let (Some((id, claim)), Some(resumed)) = (shortest, &mut view.resumed) {
+                        view.members = vec![id];
+                        view.leader = id;
+                        resumed.seq = claim.committed;
+                        view.learners.clear();
+                    }
+                }
+            }
+            Some(Bug::MissingStarReset) => after.recovery.iter_mut().for_each(|recovery| recovery.accepts_loss = true),
+            Some(Bug::VersionsNotSkipped) => after.recovery.iter_mut().for_each(|recovery| recovery.generation = 0),
+            _ => {}
+        }
+        Arc::new(after)
+    }
+
+    /// Returns the logs that a restarted server reports: `logs`, unless a planted bug corrupts them.
+    pub(super) fn corrupt_logs(self, mut logs: BTreeMap<StarId, Replayed>) -> BTreeMap<StarId, Replayed> {
+        match self.bug() {
+            Some(Bug::LogsNotCompared) => logs.retain(|_, log| log.is_damaged()),
+            Some(Bug::DamagedKeepsPlace) => logs.retain(|_, log| !log.is_damaged()),
+            _ => {}
+        }
+        logs
+    }
+
+    /// Returns `after`, in which server `id` has restarted from its journal, unless a planted bug corrupts it.
+    pub(super) fn corrupt_restart(self, before: &ClusterState, mut after: ClusterState, id: ServerId) -> ClusterState {
+        match self.bug() {
+            Some(Bug::SameEpochAgain) => after.stars.clone_from(&before.stars),
+            Some(Bug::StoppingAgain) => {
+                after.servers[usize::from(id.0)].standing = before.servers[usize::from(id.0)].standing;
+            }
+            Some(Bug::StrangerRevives) => {
+                for view in after.stars.iter_mut().filter(|view| view.founded.0 > 0 && !view.is_member(id)) {
+                    let star = view.star;
+                    let epoch = view.epoch.next();
+                    let founded = view.founded;
+                    *view = View { star, epoch, founded, members: vec![id], leader: id, ..View::default() };
+                }
+            }
+            _ => {}
+        }
+        after
     }
 }
 
@@ -113,91 +179,9 @@ impl Bug {
         Self::StrangerRevives,
     ];
 
-    pub(super) fn ignores_leases(self) -> bool {
-        matches!(self, Self::EvictionBeforeLeaseEnd | Self::LeaverTakenOut)
-    }
-
     pub(super) fn alive(self, state: &ClusterState, leases: &[Lease], ttl: Duration) -> BTreeSet<ServerId> {
         let early = if self == Self::EvictionBeforeLeaseEnd { ttl * 3 / 5 } else { Duration::ZERO };
         let leases: Vec<Lease> = leases.iter().filter(|lease| lease.remaining > early).cloned().collect();
         crate::plan::alive(state, &leases)
     }
-
-    /// Returns the faulty state that this bug installs instead of `after`.
-    pub(super) fn corrupt_state(self, before: &ClusterState, mut after: ClusterState) -> ClusterState {
-        match self {
-            Self::LeaverTakenOut => {
-                for view in &mut after.stars {
-                    for id in std::mem::take(&mut view.leaving) {
-                        view.members.retain(|member| *member != id);
-                        view.joining.retain(|member| *member != id);
-                    }
-                }
-            }
-            Self::ClaimKept => {
-                for (new, old) in after.servers.iter_mut().zip(&before.servers) {
-                    if new.incarnation == old.incarnation {
-                        new.claims.clone_from(&old.claims);
-                    }
-                }
-            }
-            Self::LossUnguarded => after.servers.iter_mut().for_each(|server| server.held.clear()),
-            Self::SurvivorsNotAwaited => after.recovery.iter_mut().for_each(|recovery| recovery.awaited.clear()),
-            Self::ShortestCopyResumed => {
-                for view in after.stars.iter_mut().filter(|view| before.recovering(view.star).is_some()) {
-                    let claims = before.present().flat_map(|one| one.doubtful.iter().map(|claim| (one.id, claim)));
-                    let copies = claims.filter(|(_, claim)| claim.whole && claim.may_be_of(view));
-                    let shortest = copies.min_by_key(|(_, claim)| claim.committed).filter(|_| !view.is_lost());
-                    if let (Some((id, claim)), Some(resumed)) = (shortest, &mut view.resumed) {
-                        view.members = vec![id];
-                        view.leader = id;
-                        resumed.seq = claim.committed;
-                        view.learners.clear();
-                    }
-                }
-            }
-            Self::MissingStarReset => after.recovery.iter_mut().for_each(|recovery| recovery.accepts_loss = true),
-            Self::VersionsNotSkipped => after.recovery.iter_mut().for_each(|recovery| recovery.generation = 0),
-            _ => {}
-        }
-        after
-    }
-
-    /// Returns the logs that a restarted server with this bug reports instead of `logs`.
-    pub(super) fn corrupt_logs(self, mut logs: BTreeMap<StarId, Replayed>) -> BTreeMap<StarId, Replayed> {
-        match self {
-            Self::LogsNotCompared => logs.retain(|_, log| log.is_damaged()),
-            Self::DamagedKeepsPlace => logs.retain(|_, log| !log.is_damaged()),
-            _ => {}
-        }
-        logs
-    }
-
-    /// Returns the faulty state that this bug installs instead of `after`, in which server `id` has restarted from its journal.
-    pub(super) fn corrupt_restart(self, before: &ClusterState, mut after: ClusterState, id: ServerId) -> ClusterState {
-        match self {
-            Self::SameEpochAgain => after.stars.clone_from(&before.stars),
-            Self::StoppingAgain => {
-                after.servers[usize::from(id.0)].standing = before.servers[usize::from(id.0)].standing;
-            }
-            Self::StrangerRevives => {
-                for view in after.stars.iter_mut().filter(|view| view.founded.0 > 0 && !view.is_member(id)) {
-                    let star = view.star;
-                    let epoch = view.epoch.next();
-                    let founded = view.founded;
-                    *view = View { star, epoch, founded, members: vec![id], leader: id, ..View::default() };
-                }
-            }
-            _ => {}
-        }
-        after
-    }
-}
-
-/// Returns the state to install: `after`, unless a planted bug corrupts it.
-pub(super) fn state_to_install(bug: Option<Bug>, before: &ClusterState, after: ClusterState) -> Arc<ClusterState> {
-    Arc::new(match bug {
-        Some(bug) => bug.corrupt_state(before, after),
-        None => after,
-    })
 }

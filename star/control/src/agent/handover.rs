@@ -9,7 +9,7 @@ use star_core::{
     time::Time,
 };
 
-use super::{Agent, AgentError, Answer, Call, ControlEvent, NEVER, Purpose, ServerReport, bug, leases, outcome};
+use super::{Agent, AgentError, Answer, Call, ControlEvent, NEVER, Purpose, ServerReport, leases, outcome};
 use crate::{
     plan::{advanced, stopped},
     plane::{CasOutcome, Lease},
@@ -155,7 +155,7 @@ impl Agent {
             }
         };
         let lease = self.config.lease;
-        let Handover::Transferring { until, answered, .. } = &mut self.handover else { return };
+        let Handover::Transferring { until, answered, next } = &mut self.handover else { return };
         match is_finished {
             Ok(None) => return, // Another call is in flight.
             Ok(Some(false)) => *answered = now,
@@ -167,14 +167,11 @@ impl Agent {
                 }
             }
         }
-        let until = *until;
-        let answered = *answered;
-        let next = now + lease.look_every() / 10;
-        self.handover = if until <= now {
-            Handover::Settling { until: now + lease.ttl * SETTLE_LEASES, next: now }
+        if *until <= now {
+            self.handover = Handover::Settling { until: now + lease.ttl * SETTLE_LEASES, next: now };
         } else {
-            Handover::Transferring { until, answered, next }
-        };
+            *next = now + lease.look_every() / 10;
+        }
     }
 
     /// Takes the next step out of the views. Returns whether the handover is finished; `None` if a call is now in flight.
@@ -184,7 +181,7 @@ impl Agent {
         let state = Arc::clone(state);
         let (next, is_last) = next_handover_step(&state, self.me.id, self.ready_stars(now, report), &alive);
         let Some(next) = next else { return Some(is_last) };
-        let next = bug::state_to_install(self.planted.bug(), &state, next);
+        let next = self.planted.state_to_install(&state, next);
         self.install(Purpose::HandOver(Pending::Set { after: Arc::clone(&next), is_last }), revision, &state, &next);
         None
     }

@@ -40,7 +40,7 @@ pub use self::{
 };
 use self::{
     absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
-    settings::Settings, tend::Tending,
+    tend::Tending,
 };
 pub use self::{
     absences::PlacementPolicy,
@@ -269,9 +269,10 @@ pub struct Agent {
     tending: Tending,
     absences: Absences,
     measurements: spaces::Measurements,
-    settings: Settings,
+    settings: settings::Source,
     handover: Handover,
     is_spare: bool,
+    settings_bug: Option<SettingsBug>,
     witness_bug: Option<WitnessBug>,
 }
 
@@ -298,9 +299,10 @@ impl Agent {
             tending: Tending::new(lease),
             absences: Absences::default(),
             measurements: spaces::Measurements::default(),
-            settings: Settings::default(),
+            settings: settings::Source::Own,
             handover: Handover::NotStarted,
             is_spare: false,
+            settings_bug: None,
             witness_bug: None,
         }
     }
@@ -317,7 +319,7 @@ impl Agent {
 
     /// Plants a bug, so that a test can show that it is detected. It has an effect only with the cargo feature `planted-bugs`.
     pub fn plant(&mut self, bug: Option<Bug>) {
-        self.planted = Planted::new(bug);
+        self.planted = Planted(bug);
     }
 
     /// The latest state of the cluster that it has seen, and its revision; none before the server is registered.
@@ -410,7 +412,7 @@ impl Agent {
     fn install(&mut self, purpose: Purpose, expected: Revision, before: &ClusterState, after: &Arc<ClusterState>) {
         let by = (self.stage != Stage::Registers).then_some(self.me.id);
         let mut unleased = ended_lives(before, after, by);
-        if self.planted.bug().is_some_and(Bug::ignores_leases) {
+        if matches!(self.planted.bug(), Some(Bug::EvictionBeforeLeaseEnd | Bug::LeaverTakenOut)) {
             unleased.clear();
         }
         if self.planted.has_bug(Bug::OwnLeaseIgnored) {
@@ -437,9 +439,8 @@ impl Agent {
     /// The server has ended: its lease is given back, if it ever had one.
     fn stop(&mut self) {
         self.knowledge.lease(LeaseState::Lost);
-        let is_registered = matches!(self.stage, Stage::Works);
         self.calls.clear();
-        if is_registered {
+        if self.stage == Stage::Works {
             self.stage = Stage::GivesLeaseBack;
             self.ask(Purpose::Release, Call::Release(self.me.incarnation), Some(self.config.lease.renew_every()));
         } else {

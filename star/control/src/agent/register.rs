@@ -17,12 +17,13 @@ use star_core::{
 
 use super::{
     Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, RollbackError, ServerReport, Stage,
-    StoreFacts, bug, knowledge::Part, leases, outcome,
+    StoreFacts, knowledge::Part, leases, outcome,
 };
 use crate::{
     plan::{
         SeenRenewed, diverged_stars, has_unconfirmed_holder, may_end_soon, needs_comparison, publish_logs,
         record_log_ends, register_restarted_with_logs, register_witness, registered, servers_yet_to_publish,
+        with_survivor,
     },
     plane::{CasOutcome, Lease, Revision},
     view::{Claim, ClusterState, ServerRecord, Standing},
@@ -101,9 +102,10 @@ impl Agent {
             Pending::Document => self.on_document(answer),
             Pending::Leases(before) => leases(answer).and_then(|leases| self.try_register(now, before, &leases)),
             Pending::PublishLogs(before) => outcome(answer).and_then(|outcome| self.retry_after(now, outcome, &before)),
-            Pending::Set { before, after, id } => {
-                outcome(answer).and_then(|outcome| self.on_write_outcome(now, outcome, &before.state, after, id))
-            }
+            Pending::Set { before, after, id } => outcome(answer).and_then(|outcome| match outcome {
+                CasOutcome::Done(revision) => self.finish_registration(now, id, revision, after),
+                outcome => self.retry_after(now, outcome, &before.state),
+            }),
         };
         match outcome {
             // A control plane that is behind the journal may still be restored.
@@ -149,8 +151,8 @@ impl Agent {
         {
             return Ok(());
         }
-        let recorded = self.journal.as_ref().and_then(|journal| journal.cluster.as_ref());
-        let Some(recorded) = recorded.filter(|_| !self.planted.has_bug(Bug::DocumentForgotten)) else { return Ok(()) };
+        let recorded = self.recorded_state().filter(|_| !self.planted.has_bug(Bug::DocumentForgotten));
+        let Some(recorded) = recorded else { return Ok(()) };
         match found.map(|found| found.state.as_ref()) {
             None => check_rollback(None, recorded),
             Some(Ok(state)) => check_rollback(Some(state), recorded),
@@ -182,11 +184,9 @@ impl Agent {
         let running: BTreeSet<ServerId> = alive.iter().copied().filter(has_renewed).collect();
         let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
         self.check_not_diverged(&before.state, &logs)?;
-        let logs = match self.planted.bug() {
-            Some(bug) => bug.corrupt_logs(logs),
-            None => logs,
-        };
-        let base = self.add_own_knowledge(&before.state).map_or_else(|| Arc::clone(&before.state), Arc::new);
+        let logs = self.planted.corrupt_logs(logs);
+        let base = with_survivor(&before.state, &self.me, self.recorded_state());
+        let base = base.map_or_else(|| Arc::clone(&before.state), Arc::new);
         let mut state = Arc::clone(&base);
         if let Some(id) = state.server_named(&self.me.name).map(|record| record.id)
             && journal_is_current
@@ -206,22 +206,15 @@ impl Agent {
             Some((after, id)) => {
                 self.tending.grace_until =
                     self.registration.published_at.unwrap_or(now) + self.config.lease.ttl * GRACE_LEASES;
-                let after = match self.planted.bug() {
-                    Some(bug) => bug.corrupt_restart(&before.state, after, id),
-                    None => after,
-                };
-                (after, id)
+                (self.planted.corrupt_restart(&before.state, after, id), id)
             }
             None => registered(&base, &self.me, &alive),
         };
         if self.me.is_witness() {
             register_witness(&before.state, &mut after, id);
         }
-        let after = bug::state_to_install(
-            self.planted.bug(),
-            &before.state,
-            record_log_ends(&before.state, after, id, self.journal.as_ref()),
-        );
+        let after = record_log_ends(&before.state, after, id, self.journal.as_ref());
+        let after = self.planted.state_to_install(&before.state, after);
         if before.revision != Revision::ABSENT && after == before.state {
             return self.finish_registration(now, id, before.revision, after);
         }
@@ -298,20 +291,6 @@ impl Agent {
         let Some(journal) = self.journal.as_ref().filter(|journal| !journal.lacks_end) else { return false };
         let last = state.server_named(&self.me.name).map(|record| record.incarnation);
         last.is_some_and(|last| journal.runs.contains(&last) || self.planted.has_bug(Bug::AnyJournalTrusted))
-    }
-
-    fn on_write_outcome(
-        &mut self,
-        now: Time,
-        outcome: CasOutcome,
-        before: &ClusterState,
-        after: Arc<ClusterState>,
-        id: ServerId,
-    ) -> Result<(), AgentError> {
-        match outcome {
-            CasOutcome::Done(revision) => self.finish_registration(now, id, revision, after),
-            outcome => self.retry_after(now, outcome, before),
-        }
     }
 
     /// Schedules the next attempt after a write that has not registered the server.

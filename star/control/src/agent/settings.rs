@@ -29,26 +29,13 @@ impl SettingsBug {
 }
 
 /// The origin of an agent's settings.
-#[derive(Debug, Default, PartialEq, Eq)]
-enum Source {
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Source {
     /// Its own configuration, which the caller keeps equal on all servers.
-    #[default]
     Own,
     /// The control plane, from which they have not been read yet.
     Unread,
     Cluster(ClusterSettings),
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Settings {
-    source: Source,
-    bug: Option<SettingsBug>,
-}
-
-impl Settings {
-    fn has_bug(&self, bug: SettingsBug) -> bool {
-        star_core::planted::IS_ENABLED && self.bug == Some(bug)
-    }
 }
 
 impl Agent {
@@ -56,8 +43,8 @@ impl Agent {
     #[doc(hidden)]
     pub fn set_settings(&mut self, settings: Option<ClusterSettings>) {
         let source = settings.map_or(Source::Unread, Source::Cluster);
-        if source != self.settings.source {
-            self.settings.source = source;
+        if source != self.settings {
+            self.settings = source;
             self.tending.plan_again();
         }
     }
@@ -65,7 +52,7 @@ impl Agent {
     /// Plants a bug, so that a test can show that it is detected.
     #[doc(hidden)]
     pub fn plant_settings_bug(&mut self, bug: Option<SettingsBug>) {
-        self.settings.bug = bug;
+        self.settings_bug = bug;
     }
 
     /// Returns the planner's inputs for the state at `revision`.
@@ -76,16 +63,17 @@ impl Agent {
         alive: &BTreeSet<ServerId>,
     ) -> (PlanConfig, Placement) {
         let mut wanted = self.config.plan.clone();
-        let (keeps_surplus, adds_no_members) = match &self.settings.source {
+        let bug = self.settings_bug.filter(|_| star_core::planted::IS_ENABLED);
+        let (keeps_surplus, adds_no_members) = match &self.settings {
             Source::Own => (false, false),
             Source::Unread => (true, true),
             Source::Cluster(ClusterSettings { values, awaited, read_after }) => {
-                if !self.settings.has_bug(SettingsBug::OwnReplicasUsed) {
+                if bug != Some(SettingsBug::OwnReplicasUsed) {
                     wanted.replicas = values.replicas;
                 }
-                self.absences.set_replace_after(values.replace_after);
+                self.absences.policy.replace_after = values.replace_after;
                 // Another agent may have planned these views with a later value.
-                let is_outdated = *read_after < revision && !self.settings.has_bug(SettingsBug::OutdatedReplicasUsed);
+                let is_outdated = *read_after < revision && bug != Some(SettingsBug::OutdatedReplicasUsed);
                 // A running server that has not reported either will in a moment, or plans with its own file.
                 let mut running = alive.iter().filter_map(|id| state.server(*id));
                 let awaits_running = running.any(|server| awaited.contains(server.machine_name()));

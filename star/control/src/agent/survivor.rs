@@ -4,7 +4,7 @@ use star_core::note::cluster_mark;
 
 use super::{Agent, AgentError, Bug};
 use crate::{
-    plan::{predates_recovery, with_survivor},
+    plan::predates_recovery,
     view::{ClusterState, View},
 };
 
@@ -32,12 +32,8 @@ impl Agent {
         Ok(false)
     }
 
-    /// Returns `state` with what this server knows from before the recovery; `None` if there was none.
-    pub(super) fn add_own_knowledge(&self, state: &ClusterState) -> Option<ClusterState> {
-        with_survivor(state, &self.me, self.recorded_state())
-    }
-
-    fn recorded_state(&self) -> Option<&ClusterState> {
+    /// Returns the cluster state in the journal.
+    pub(super) fn recorded_state(&self) -> Option<&ClusterState> {
         self.journal.as_ref()?.cluster.as_ref()
     }
 }

@@ -13,7 +13,7 @@ use star_core::{
 };
 
 use super::{
-    Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars, bug,
+    Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars,
     expired_peers::ExpiredPeers, knowledge::Part, leases, outcome, renewals::Renewals,
 };
 use crate::{
@@ -247,7 +247,7 @@ impl Agent {
         self.update_spare(&state, wanted.replicas, &alive, is_final);
         match next {
             Some(next) => {
-                let next = bug::state_to_install(self.planted.bug(), &state, next);
+                let next = self.planted.state_to_install(&state, next);
                 self.install(Purpose::Tend(Asked::Set(Arc::clone(&next))), revision, &state, &next);
             }
             None => {
@@ -277,10 +277,9 @@ impl Calm {
     /// Until when a look at the leases that was asked for at `asked` says all there is to see: not at all where somebody is
     /// away, who may come back without a change of the state, or is about to end.
     fn until(state: &ClusterState, alive: &BTreeSet<ServerId>, leases: &[Lease], asked: Time) -> Option<Time> {
-        let are_there = are_all_there(state, alive);
         // Counted from before the plane looked: rather too early than too late.
         let first = leases.iter().map(|lease| lease.remaining).min()?;
-        are_there.then_some(asked + first)
+        are_all_there(state, alive).then_some(asked + first)
     }
 }
 

@@ -30,13 +30,13 @@ impl EmbeddedClient {
     async fn call(&self, call: &Call) -> Result<Answer, PlaneError> {
         match self.0.call(call).await? {
             Answer::Refused(why) => Err(PlaneError::Refused(why)),
-            Answer::Busy => Err(PlaneError::Unreachable { plane: self.0.name(), why: "it is overloaded".into() }),
+            Answer::Busy => Err(self.0.unreachable("it is overloaded".into())),
             answer => Ok(answer),
         }
     }
 
     fn wrong(&self, answer: &Answer) -> PlaneError {
-        PlaneError::Corrupt { plane: self.0.name(), why: format!("unexpected response: {answer:?}") }
+        PlaneError::Corrupt { plane: self.0.name.clone(), why: format!("unexpected response: {answer:?}") }
     }
 }
 
@@ -63,7 +63,7 @@ impl ControlPlane for EmbeddedClient {
     }
 
     async fn changed(&self, key: &str, after: Revision) -> Result<Versioned, PlaneError> {
-        let call = Call::Watch { key: key.to_owned(), after, wait: self.0.watch() };
+        let call = Call::Watch { key: key.to_owned(), after, wait: self.0.times.watch };
         loop {
             match self.call(&call).await? {
                 Answer::Document(document) => {

@@ -215,12 +215,12 @@ pub(super) struct Cluster {
     /// Their addresses. Leaders that others name are appended, so an index stays valid.
     members: RwLock<Vec<String>>,
     /// The given addresses, for messages.
-    name: String,
+    pub(super) name: String,
     /// An index into `members`.
     preferred: AtomicUsize,
     /// How often a member has failed.
     failures: AtomicUsize,
-    times: ClusterTimes,
+    pub(super) times: ClusterTimes,
 }
 
 /// Members that were asked and have not answered.
@@ -243,15 +243,6 @@ impl Cluster {
         let name = members[..members.len().min(NAMED_MAX)].join(", ") + more;
         let (preferred, failures) = (AtomicUsize::new(0), AtomicUsize::new(0));
         Self { carrier, members: RwLock::new(members), name, preferred, failures, times }
-    }
-
-    /// How long a watch waits until it asks again.
-    pub(super) fn watch(&self) -> Duration {
-        self.times.watch
-    }
-
-    pub(super) fn name(&self) -> String {
-        self.name.clone()
     }
 
     fn count(&self) -> usize {
@@ -319,20 +310,17 @@ impl Cluster {
                     self.preferred.store(next, Ordering::Relaxed);
                     "the members do not agree on a leader yet".clone_into(&mut why);
                 }
-                Attempt::Next(reason) => {
+                Attempt::Unsure(reason) if !repeatable => {
                     self.give_up_on(member);
-                    why = reason;
+                    return Err(self.unreachable(reason));
                 }
-                Attempt::Unsure(reason) => {
+                Attempt::Next(reason) | Attempt::Unsure(reason) => {
                     self.give_up_on(member);
-                    if !repeatable {
-                        return Err(self.unreachable(reason));
-                    }
                     why = reason;
                 }
             }
             hops = 0;
-            self.pause(ends).await;
+            tokio::time::sleep(self.times.pause.min(ends.since(PlaneClock::now()))).await;
         }
     }
 
@@ -375,12 +363,8 @@ impl Cluster {
         let _ = self.preferred.compare_exchange(member, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    async fn pause(&self, ends: Time) {
-        tokio::time::sleep(self.times.pause.min(ends.since(PlaneClock::now()))).await;
-    }
-
-    fn unreachable(&self, why: String) -> PlaneError {
-        PlaneError::Unreachable { plane: self.name(), why }
+    pub(super) fn unreachable(&self, why: String) -> PlaneError {
+        PlaneError::Unreachable { plane: self.name.clone(), why }
     }
 }
 

@@ -26,7 +26,6 @@ pub use self::files::{RedisFiles, RedisFilesError};
 use self::{
     connection::{Connections, Live},
     failure::failure,
-    scripts::Scripts,
 };
 use crate::{
     ControlPlane,
@@ -77,7 +76,6 @@ struct Shared {
     options: RedisOptions,
     prefix: String,
     connections: Connections,
-    scripts: Scripts,
 }
 
 impl fmt::Debug for RedisPlane {
@@ -97,36 +95,20 @@ impl RedisPlane {
             prefix: format!("{{star:{}}}", options.cluster),
             connections: Connections::new(&options.url, options.files.clone(), options.answer)?,
             options,
-            scripts: Scripts::new(),
         })))
+    }
+
+    /// Returns the name of one of the cluster's keys or channels.
+    fn key(&self, name: &str) -> String {
+        format!("{}:{name}", self.0.prefix)
     }
 
     fn document(&self, key: &str) -> String {
         format!("{}:document:{key}", self.0.prefix)
     }
 
-    fn lease_prefix(&self) -> String {
-        format!("{}:lease:", self.0.prefix)
-    }
-
     fn lease(&self, name: &str) -> String {
         format!("{}:lease:{name}", self.0.prefix)
-    }
-
-    fn leases_key(&self) -> String {
-        format!("{}:leases", self.0.prefix)
-    }
-
-    fn lease_times_key(&self) -> String {
-        format!("{}:lease_times", self.0.prefix)
-    }
-
-    fn channel(&self) -> String {
-        format!("{}:changes", self.0.prefix)
-    }
-
-    fn life(&self) -> String {
-        format!("{}:life", self.0.prefix)
     }
 
     async fn run<T: ::redis::FromRedisValue>(&self, script: &ScriptInvocation<'_>) -> Result<T, PlaneError> {
@@ -159,7 +141,7 @@ impl RedisPlane {
         let live = self.0.connections.live().await?;
         let subscribe = || async {
             let mut connection = live.manager.clone();
-            self.in_time(&live, connection.subscribe(self.channel())).await
+            self.in_time(&live, connection.subscribe(self.key("changes"))).await
         };
         live.subscribed.get_or_try_init(subscribe).await.copied()
     }
@@ -181,7 +163,7 @@ impl RedisPlane {
 
 impl ControlPlane for RedisPlane {
     async fn get(&self, key: &str) -> Result<Option<Versioned>, PlaneError> {
-        let mut script = self.0.scripts.get.prepare_invoke();
+        let mut script = scripts::GET.prepare_invoke();
         script.key(self.document(key));
         let found: (Option<u64>, Option<Vec<u8>>) = self.run(&script).await?;
         match found {
@@ -199,13 +181,13 @@ impl ControlPlane for RedisPlane {
         unleased: &[String],
     ) -> Result<CasOutcome, PlaneError> {
         check_name(key).and_then(|()| check_value(&value)).map_err(PlaneError::Refused)?;
-        let mut script = self.0.scripts.compare_and_set.prepare_invoke();
-        script.key(self.document(key)).key(self.life()).key(self.lease_times_key());
+        let mut script = scripts::COMPARE_AND_SET.prepare_invoke();
+        script.key(self.document(key)).key(self.key("life")).key(self.key("lease_times"));
         for name in unleased {
             script.key(self.lease(name));
         }
         let ttl_max_ms = self.0.options.ttl_max.as_millis() as u64;
-        script.arg(expected.0).arg(value.as_ref()).arg(ttl_max_ms).arg(self.channel()).arg(key);
+        script.arg(expected.0).arg(value.as_ref()).arg(ttl_max_ms).arg(self.key("changes")).arg(key);
         let live = self.0.connections.live_for_change().await?;
         let (outcome, number): (String, u64) = self.run_on(&live, &script).await?;
         match outcome.as_str() {
@@ -236,8 +218,8 @@ impl ControlPlane for RedisPlane {
     async fn acquire(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Acquired, PlaneError> {
         check_name(name).map_err(PlaneError::Refused)?;
         let ttl_ms = self.check_ttl(ttl)?;
-        let mut script = self.0.scripts.acquire.prepare_invoke();
-        script.key(self.lease(name)).key(self.leases_key()).key(self.lease_times_key());
+        let mut script = scripts::ACQUIRE.prepare_invoke();
+        script.key(self.lease(name)).key(self.key("leases")).key(self.key("lease_times"));
         script.arg(holder.0).arg(ttl_ms).arg(name);
         let (found, remaining_ms): (String, i64) = self.run(&script).await?;
         let found = self.holder(&found)?;
@@ -249,29 +231,26 @@ impl ControlPlane for RedisPlane {
 
     async fn renew(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Renewed, PlaneError> {
         let ttl_ms = self.check_ttl(ttl)?;
-        let mut script = self.0.scripts.renew.prepare_invoke();
+        let mut script = scripts::RENEW.prepare_invoke();
         script.key(self.lease(name)).arg(holder.0).arg(ttl_ms);
         let held: bool = self.run(&script).await?;
         Ok(if held { Renewed::Held } else { Renewed::Lost })
     }
 
     async fn release(&self, name: &str, holder: Incarnation) -> Result<(), PlaneError> {
-        let mut script = self.0.scripts.release.prepare_invoke();
-        script.key(self.lease(name)).key(self.leases_key()).key(self.lease_times_key()).arg(holder.0).arg(name);
+        let mut script = scripts::RELEASE.prepare_invoke();
+        script.key(self.lease(name)).key(self.key("leases")).key(self.key("lease_times")).arg(holder.0).arg(name);
         self.run::<i64>(&script).await.map(|_| ())
     }
 
     async fn leases(&self) -> Result<Vec<Lease>, PlaneError> {
-        let mut script = self.0.scripts.leases.prepare_invoke();
-        script.key(self.leases_key()).arg(self.lease_prefix());
+        let mut script = scripts::LEASES.prepare_invoke();
+        script.key(self.key("leases")).arg(self.lease(""));
         let found: Vec<(String, String, i64)> = self.run(&script).await?;
-        let mut leases = found
-            .into_iter()
-            .map(|(name, holder, remaining_ms)| {
-                let holder = self.holder(&holder)?;
-                Ok(Lease { name, holder, remaining: milliseconds(remaining_ms) })
-            })
-            .collect::<Result<Vec<_>, PlaneError>>()?;
+        let mut leases = Vec::new();
+        for (name, holder, remaining_ms) in found {
+            leases.push(Lease { name, holder: self.holder(&holder)?, remaining: milliseconds(remaining_ms) });
+        }
         leases.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(leases)
     }

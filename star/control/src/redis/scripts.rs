@@ -1,25 +1,13 @@
 //! The scripts, one file each: Redis runs a script as one step, with one time.
 
+use std::sync::LazyLock;
+
 use redis::Script;
 
-pub(super) struct Scripts {
-    pub(super) get: Script,
-    pub(super) compare_and_set: Script,
-    pub(super) acquire: Script,
-    pub(super) renew: Script,
-    pub(super) release: Script,
-    pub(super) leases: Script,
-}
-
-impl Scripts {
-    pub(super) fn new() -> Self {
-        Self {
-            get: Script::new(include_str!("get.lua")),
-            compare_and_set: Script::new(include_str!("compare_and_set.lua")),
-            acquire: Script::new(include_str!("acquire.lua")),
-            renew: Script::new(include_str!("renew.lua")),
-            release: Script::new(include_str!("release.lua")),
-            leases: Script::new(include_str!("leases.lua")),
-        }
-    }
-}
+pub(super) static GET: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("get.lua")));
+pub(super) static COMPARE_AND_SET: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("compare_and_set.lua")));
+pub(super) static ACQUIRE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("acquire.lua")));
+pub(super) static RENEW: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("renew.lua")));
+pub(super) static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("release.lua")));
+pub(super) static LEASES: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("leases.lua")));

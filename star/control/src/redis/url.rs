@@ -60,11 +60,8 @@ impl fmt::Display for RedisUrl {
         match self {
             Self::Server(info) => info.addr().fmt(f),
             Self::Sentinels { addrs, primary, .. } => {
-                write!(f, "{primary} (via sentinels ")?;
-                for (place, addr) in addrs.iter().enumerate() {
-                    write!(f, "{}{addr}", if place > 0 { ", " } else { "" })?;
-                }
-                f.write_str(")")
+                let addrs: Vec<_> = addrs.iter().map(ToString::to_string).collect();
+                write!(f, "{primary} (via sentinels {})", addrs.join(", "))
             }
         }
     }
