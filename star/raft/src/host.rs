@@ -3,9 +3,7 @@
 use std::{
     fmt,
     future::Future,
-    pin::Pin,
     sync::{Arc, Mutex, PoisonError},
-    task::{Context, Poll},
     thread::JoinHandle,
     time::Duration,
 };
@@ -14,10 +12,10 @@ use bytes::Bytes;
 use star_control::{
     EmbeddedClient,
     clock::PlaneClock,
-    embedded::{Carried, Carrier, ClusterTimes, Envelope, TcpCarrier},
+    embedded::{Carried, Carrier, CarryError, ClusterTimes, Envelope, TcpCarrier},
 };
 use star_core::compat::Marker::NoResponse;
-use tokio::{runtime, sync::watch};
+use tokio::{runtime, sync::watch, task::JoinSet};
 use tracing::{Instrument, error, info_span};
 
 use crate::{
@@ -147,8 +145,10 @@ impl RaftHost {
     pub fn handle(&self, call: Bytes) -> impl Future<Output = Vec<u8>> + Send + 'static + use<> {
         let current = Arc::clone(&self.0.current);
         let unfinished = unfinished(&call);
-        let answer = Task(self.0.runtime.spawn(async move { current.handle(&call).await }));
-        async move { answer.await.unwrap_or(unfinished) }
+        // Dropping the set aborts its task.
+        let mut task = JoinSet::new();
+        task.spawn_on(async move { current.handle(&call).await }, &self.0.runtime);
+        async move { task.join_next().await.and_then(Result::ok).unwrap_or(unfinished) }
     }
 
     /// Serves a connection that calls come on: frames of kind `Control` in, `ControlAnswer` out. The stream must not block;
@@ -239,23 +239,6 @@ impl Drop for Owner {
     }
 }
 
-/// A task that ends with whoever waits for it.
-struct Task(tokio::task::JoinHandle<Vec<u8>>);
-
-impl Future for Task {
-    type Output = Option<Vec<u8>>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(Result::ok)
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// Asks a member of this process without the network.
 #[derive(Debug)]
 struct LocalFirst {
@@ -273,11 +256,8 @@ impl Carrier for LocalFirst {
         }
         let answer = self.host.handle(call);
         Box::pin(async move {
-            let late = |_| {
-                star_control::embedded::CarryError::NoAnswer(format!(
-                    "this server's control-plane member did not {NoResponse} in time"
-                ))
-            };
+            let late =
+                |_| CarryError::NoAnswer(format!("this server's control-plane member did not {NoResponse} in time"));
             tokio::time::timeout(limit, answer).await.map(Bytes::from).map_err(late)
         })
     }

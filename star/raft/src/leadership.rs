@@ -2,7 +2,7 @@
 //!
 //! `openraft` has this check too, but it fails whenever a round trip takes longer than the heartbeat interval.
 
-use std::{collections::BTreeSet, sync::PoisonError};
+use std::collections::BTreeSet;
 
 use openraft::{
     ServerState,
@@ -25,7 +25,7 @@ pub(crate) async fn confirm(seat: &Seat<Types>, network: &Network) -> Option<Rei
     let vote = metrics.vote;
     let membership = metrics.membership_config.membership();
     // The metrics may be older than a vote for another member.
-    let own_vote = seat.log.lock().unwrap_or_else(PoisonError::into_inner).vote;
+    let own_vote = seat.lock_log().vote;
     if metrics.state != ServerState::Leader || own_vote.map(|own| own.leader_id) != Some(vote.leader_id) {
         return None;
     }

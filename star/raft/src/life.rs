@@ -12,7 +12,6 @@ use std::{
 
 use openraft::{Config, SnapshotPolicy};
 use star_control::{clock::PlaneClock, embedded::Reply};
-use star_core::message::to_postcard;
 use tokio::sync::watch;
 use tracing::{error, info};
 
@@ -30,7 +29,7 @@ use crate::{
     rpc::Told,
     seat::Seat,
     serve::Service,
-    store::{self, Held, Identity, Opened, SharedReplica, StateStore},
+    store::{self, Held, Identity, Opened, SharedReplica, StateStore, encoded},
     types::{Group as _, Raft, StoreId, Types},
 };
 
@@ -94,13 +93,7 @@ pub(crate) fn unfinished(call: &[u8]) -> Vec<u8> {
 fn answer(call: &[u8], why: &str, reply: impl FnOnce(String) -> Reply) -> Vec<u8> {
     /// The first byte of an encoded `Envelope::Member`.
     const MEMBER: u8 = 1;
-    let mut answer = Vec::new();
-    if call.first() == Some(&MEMBER) {
-        to_postcard(&Told::Refused(why.into()), &mut answer);
-    } else {
-        to_postcard(&reply(why.into()), &mut answer);
-    }
-    answer
+    if call.first() == Some(&MEMBER) { encoded(&Told::Refused(why.into())) } else { encoded(&reply(why.into())) }
 }
 
 /// What a member needs from its start to its end.
@@ -152,7 +145,7 @@ impl Life {
                 Err(error) if self.is_over(&error, &mut started) => return None,
                 Err(error) => error.to_string(),
             };
-            self.tell_failure(why);
+            self.tell_failure(&why);
             pause = if PlaneClock::now().since(began) > PAUSES.1 * 2 { PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
             tokio::select! {
                 _ = self.stops.wait_for(|stop| *stop) => return None,
@@ -172,10 +165,9 @@ impl Life {
         is_over
     }
 
-    fn tell_failure(&self, why: String) {
-        let news = MemberState::Failed { why };
+    fn tell_failure(&self, why: &str) {
+        let news = MemberState::Failed { why: why.to_owned() };
         if *self.report.borrow() != news {
-            let MemberState::Failed { why } = &news else { return };
             error!(%why, "this server's control-plane member stopped and will retry; objects are served while a majority of the members \
              is running");
             self.report.send_replace(news);
@@ -287,7 +279,6 @@ struct Parts {
 }
 
 async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>) -> Result<Service, StartError> {
-    let system = |why: String| StartError::System(why);
     let Parts { store, log, disk, snapshot, identity } = parts;
     let durable = disk.durable().clone();
     let network = Network {
@@ -298,7 +289,7 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let replica = SharedReplica::new(store, identity.ttl_max);
     let state = StateStore::new(replica.clone(), disk, snapshot)
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;
-    let config = config(options, store).validate().map_err(|error| system(error.to_string()))?;
+    let config = config(options, store).validate().map_err(|error| StartError::System(error.to_string()))?;
     let shared = log.shared();
     let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await
@@ -307,7 +298,7 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let (plane, patience) = (identity.group, options.times.patience());
     let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
     // The library publishes the stored membership when its task has started.
-    seat.raft.is_initialized().await.map_err(|error| system(error.to_string()))?;
+    seat.raft.is_initialized().await.map_err(|error| StartError::System(error.to_string()))?;
     Ok(Service::new(seat, network, replica, options.clone(), identity, findings))
 }
 

@@ -25,7 +25,7 @@ use star_control::{
 use star_core::{
     Time,
     compat::Marker::{OtherGroup, OtherStore},
-    message::{frame::HEADER_BYTES_MAX, from_postcard, to_postcard},
+    message::{frame::HEADER_BYTES_MAX, from_postcard},
     planted::is_planted,
 };
 use tokio::sync::watch;
@@ -36,7 +36,7 @@ use crate::{
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
     rpc::{Ask, MemberCall, Told},
-    store::{Durable, Log},
+    store::{Durable, Log, encoded},
     types::{Group, LogId, Site, StoreId, Vote},
 };
 
@@ -124,10 +124,8 @@ impl Network {
     }
 
     fn call<G: Group>(&self, to: Option<StoreId>, ask: Ask<G>) -> Bytes {
-        let (mut call, mut envelope) = (Vec::new(), Vec::new());
-        to_postcard(&MemberCall { plane: self.plane, to, ask }, &mut call);
-        to_postcard(&Envelope::Member(&call), &mut envelope);
-        envelope.into()
+        let call = encoded(&MemberCall { plane: self.plane, to, ask });
+        encoded(&Envelope::Member(&call)).into()
     }
 
     async fn carry(&self, addr: &str, to: Option<StoreId>, call: &Bytes, limit: Duration) -> Result<Told, CarryError> {

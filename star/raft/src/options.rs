@@ -4,12 +4,12 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_control::embedded::{Carrier, TcpCarrier};
 use star_control::voters::MEMBER_COUNTS;
-use star_core::{config::ControlConfig, message::to_postcard, security::Credentials};
+use star_core::{config::ControlConfig, security::Credentials};
 
 use crate::{
     network::LIMIT_MAX,
-    store::SlowDisk,
-    types::{StoreId, place_of},
+    store::{SlowDisk, encoded},
+    types::{Membership, StoreId, place_of},
 };
 
 const FOUNDERS_MAX: usize = 5;
@@ -33,6 +33,14 @@ impl Member {
     pub fn choose(servers: &[Self]) -> &[Self] {
         let count = MEMBER_COUNTS.into_iter().rev().find(|count| *count <= servers.len()).unwrap_or(0);
         &servers[..count]
+    }
+
+    /// Returns the voters of a membership, sorted.
+    pub(crate) fn voters_of(membership: &Membership) -> Vec<Self> {
+        let sites = membership.voter_ids().filter_map(|voter| membership.membership().get_node(&voter));
+        let mut voters: Vec<_> = sites.map(|site| Self::new(&site.name, &site.addr)).collect();
+        voters.sort();
+        voters
     }
 }
 
@@ -202,9 +210,7 @@ fn connect_timeout(times: RaftTimes, ttl_max: Duration) -> Duration {
 /// Hashes what the servers that bootstrap a plane must agree on. The plane keeps this number when its members change.
 pub(crate) fn group_number(cluster: &str, members: &[Member], ttl_max: Duration) -> u64 {
     let members: Vec<_> = members.iter().map(|member| (&member.name, &member.addr)).collect();
-    let mut bytes = Vec::new();
-    to_postcard(&(cluster, members, ttl_max), &mut bytes);
-    xxhash_rust::xxh3::xxh3_64(&bytes)
+    xxhash_rust::xxh3::xxh3_64(&encoded(&(cluster, members, ttl_max)))
 }
 
 impl StartError {

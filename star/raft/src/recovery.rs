@@ -36,10 +36,7 @@ pub fn exists(options: &RaftOptions) -> bool {
 /// Reads the store of a stopped server.
 pub fn read(options: &RaftOptions) -> Result<StoredPlane, StartError> {
     let (_, replica) = replay(options)?;
-    let membership = replica.membership().membership();
-    let sites = membership.voter_ids().filter_map(|voter| membership.get_node(&voter));
-    let mut voters: Vec<_> = sites.map(|site| Member::new(&site.name, &site.addr)).collect();
-    voters.sort();
+    let voters = Member::voters_of(replica.membership());
     let client_keys = replica.document(KEYS_DOCUMENT).cloned();
     Ok(StoredPlane { document: replica.document(CLUSTER_KEY).cloned(), client_keys, voters })
 }

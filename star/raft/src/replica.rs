@@ -79,17 +79,10 @@ impl Content {
 impl Replica {
     /// A replica of a plane that knows nothing. Its time is 0 at the first entry.
     pub(crate) fn new(me: StoreId, ttl_max: Duration, own_now: Time) -> Self {
-        Self {
-            me,
-            machine: Machine::new(Time::ZERO, ttl_max),
-            time: Time::ZERO,
-            since: (Time::ZERO, own_now),
-            applied: None,
-            membership: Membership::default(),
-            extension: None,
-            unlogged: Unlogged::default(),
-            grants: Grants::default(),
-        }
+        let machine = Machine::new(Time::ZERO, ttl_max);
+        let empty =
+            Content { machine, time: Time::ZERO, applied: None, membership: Membership::default(), extension: None };
+        Self::restored(me, own_now, empty)
     }
 
     /// The last entry applied.

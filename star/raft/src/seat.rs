@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -41,9 +41,13 @@ pub struct Seat<G: Group> {
 }
 
 impl<G: Group> Seat<G> {
+    pub(crate) fn lock_log(&self) -> MutexGuard<'_, Log<G>> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Whether this member has ever voted or taken an entry.
     pub fn is_founded(&self) -> bool {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner).is_founded()
+        self.lock_log().is_founded()
     }
 
     /// Who this member is, and what it knows of the plane.
@@ -115,7 +119,7 @@ impl<G: Group> Seat<G> {
         };
         let _ = timeout(self.patience, more).await;
         // Another leader may have put other entries there meanwhile, of which this one knows nothing.
-        let follows = self.log.lock().unwrap_or_else(PoisonError::into_inner).vote.map(|vote| vote.leader_id);
+        let follows = self.lock_log().vote.map(|vote| vote.leader_id);
         if follows != Some(leader) {
             return Told::Refused("this member now follows another leader".into());
         }

@@ -1,9 +1,6 @@
 //! Answers calls: of clients, if this member leads, and of other members.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use openraft::{
     EntryPayload, ServerState,
@@ -15,10 +12,7 @@ use star_control::{
     embedded::{Call, CarryError, Envelope, Reply},
     machine::{Answer, Command},
 };
-use star_core::{
-    compat::Marker::OtherPlane,
-    message::{from_postcard, to_postcard},
-};
+use star_core::{compat::Marker::OtherPlane, message::from_postcard};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -117,7 +111,7 @@ impl Service {
         findings: Arc<Findings>,
     ) -> Self {
         let (calls, watches) = (Semaphore::new(CALLS_MAX), Semaphore::new(WATCHES_MAX));
-        let was_extended = seat.log.lock().unwrap_or_else(PoisonError::into_inner).entries.values().any(
+        let was_extended = seat.lock_log().entries.values().any(
             |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
         );
         let election = Election::new(&options, &seat);
@@ -127,11 +121,9 @@ impl Service {
     /// Returns the id of the plane whose log this member has.
     pub(crate) fn plane_id(&self) -> Option<StoreId> {
         let applied = self.replica.lock().plane_id();
-        applied.or_else(|| {
-            match &self.seat.log.lock().unwrap_or_else(PoisonError::into_inner).entries.get(&0)?.payload {
-                EntryPayload::Membership(first) => first.voter_ids().min(),
-                _ => None,
-            }
+        applied.or_else(|| match &self.seat.lock_log().entries.get(&0)?.payload {
+            EntryPayload::Membership(first) => first.voter_ids().min(),
+            _ => None,
         })
     }
 
@@ -147,11 +139,7 @@ impl Service {
     }
 
     pub(crate) fn voters(&self) -> Vec<Member> {
-        let membership = self.membership();
-        let sites = membership.voter_ids().filter_map(|voter| membership.membership().get_node(&voter));
-        let mut voters: Vec<_> = sites.map(|site| Member::new(&site.name, &site.addr)).collect();
-        voters.sort();
-        voters
+        Member::voters_of(&self.membership())
     }
 
     /// Returns the address of the leader, if that is another member.
@@ -252,8 +240,7 @@ impl Service {
 
     pub(crate) async fn propose(&self, command: Command) -> Reply {
         let (renewals, proposal) = self.replica.lock().proposals(PlaneClock::now(), command);
-        let mut bytes = Vec::new();
-        to_postcard(&proposal, &mut bytes);
+        let bytes = encoded(&proposal);
         if bytes.len() > CALL_BYTES_MAX - PROPOSAL_MARGIN {
             let why = format!("a command of {} bytes is too large for the Raft log", bytes.len());
             return Reply::Answer(Answer::Refused(why));

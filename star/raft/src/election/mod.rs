@@ -74,7 +74,7 @@ impl Election {
 
 /// Returns this member's vote and its last entry.
 fn position(seat: &Seat<Types>) -> (Vote, Option<LogId>) {
-    let log = seat.log.lock().unwrap_or_else(PoisonError::into_inner);
+    let log = seat.lock_log();
     (log.vote.unwrap_or_default(), log.last())
 }
 

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use star_control::embedded::{Carrier, CarryError, Envelope};
-use star_core::message::to_postcard;
 
-use crate::{replica::Predecessor, store::Identity, types::StoreId};
+use crate::{
+    replica::Predecessor,
+    store::{Identity, encoded},
+    types::StoreId,
+};
 
 /// How long a description may take, including the connection to a distant server and its handshake.
 const DESCRIBE_WITHIN: Duration = Duration::from_secs(3);
@@ -73,8 +76,7 @@ pub(crate) async fn exchange<T: for<'a> Deserialize<'a>>(
     request: &Request,
     limit: Duration,
 ) -> Result<Option<T>, CarryError> {
-    let mut call = Vec::new();
-    to_postcard(&Envelope::Discovery(&to_json(request)), &mut call);
+    let call = encoded(&Envelope::Discovery(&to_json(request)));
     let response = carrier.exchange(addr, call.into(), limit).await?;
     Ok(serde_json::from_slice(&response).ok())
 }

@@ -15,9 +15,10 @@ use redb::{Builder, Database, DatabaseError, StorageError};
 use star_core::durable_file::sync_directory;
 
 use super::{
-    FACTS, LOG,
     backend::{Backend, SlowDisk},
-    encoded, fact, text,
+    encoded, fact,
+    identity::write_facts,
+    text,
 };
 use crate::{
     options::StartError,
@@ -108,17 +109,12 @@ impl Place {
     /// Makes the file for the member of this index.
     pub fn found(&self, plane: u64, mine: usize) -> Result<Database, StartError> {
         let store = types::store_id(mine, random().map_err(|error| self.unusable(error))?);
-        self.make(|database| {
-            let write = database.begin_write().map_err(text)?;
-            {
-                write.open_table(LOG).map_err(text)?;
-                let mut facts = write.open_table(FACTS).map_err(text)?;
-                facts.insert("store", &*encoded(&store)).map_err(text)?;
-                facts.insert("plane", &*encoded(&plane)).map_err(text)?;
-            }
-            write.commit().map_err(text)
-        })
-        .map_err(|why| self.unusable(why))
+        self.make_with_facts(&[("store", encoded(&store)), ("plane", encoded(&plane))])
+    }
+
+    /// Makes a file that has only these facts.
+    pub(super) fn make_with_facts(&self, facts: &[(&str, Vec<u8>)]) -> Result<Database, StartError> {
+        self.make(|database| write_facts(database, facts).map_err(text)).map_err(|why| self.unusable(why))
     }
 
     /// Makes the file, and gives it its name when it is filled and on disk.

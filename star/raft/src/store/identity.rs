@@ -7,7 +7,7 @@ use openraft::EntryPayload;
 use redb::Database;
 use serde::{Deserialize, Serialize};
 
-use super::{FACTS, Kept, LOG, Log, Opened, encoded, fact, file::Place, read, read_log, text};
+use super::{FACTS, Kept, LOG, Log, Opened, encoded, fact, file::Place, read, read_log};
 use crate::{
     compat::identity_of_older_release,
     options::{RaftOptions, StartError},
@@ -74,7 +74,7 @@ fn identity_facts(identity: &Identity) -> Vec<(&'static str, Vec<u8>)> {
     vec![("plane", encoded(&identity.group)), ("identity", encoded(identity))]
 }
 
-fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), redb::Error> {
+pub(super) fn write_facts(database: &Database, facts: &[(&str, Vec<u8>)]) -> Result<(), redb::Error> {
     let write = database.begin_write()?;
     {
         write.open_table(LOG)?;
@@ -97,9 +97,8 @@ pub(crate) fn keep_copy(options: &RaftOptions, store: StoreId) -> Result<PathBuf
 
 /// Replaces a closed store by an empty one, and returns the path of the old one.
 pub(crate) fn replace_by_empty(options: &RaftOptions, old: StoreId) -> Result<PathBuf, StartError> {
-    let files = place(options);
     let copy = keep_copy(options, old)?;
-    files.found(options.plane(), options.place())?;
+    place(options).found(options.plane(), options.place())?;
     Ok(copy)
 }
 
@@ -110,7 +109,6 @@ pub(crate) fn replace_by_snapshot(
     identity: &Identity,
     snapshot: &Kept,
 ) -> Result<(), StartError> {
-    let files = place(options);
     let last = snapshot.0.last_log_id.unwrap_or_default();
     let mut facts = identity_facts(identity);
     facts.extend([
@@ -119,6 +117,5 @@ pub(crate) fn replace_by_snapshot(
         ("purged", encoded(&last)),
         ("snapshot", encoded(snapshot)),
     ]);
-    files.make(|database| write_facts(database, &facts).map_err(text)).map_err(|why| files.unusable(why))?;
-    Ok(())
+    place(options).make_with_facts(&facts).map(drop)
 }
