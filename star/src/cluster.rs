@@ -97,12 +97,11 @@ impl StarCluster {
         let leader = servers[0].name.clone();
         let manager = ClusterManager::new(Topology::full_mesh(&servers)?, &leader, &ClientOptions::default())?;
         let mut cluster = Self { manager, directory, replicas, lease };
-        let directory = cluster.directory.clone();
         cluster
             .manager
             .start(async |server, _| {
                 let listener = listeners.remove(&server.name).expect("bound above");
-                StarServer::start_on(listener, options(server, &servers, replicas, lease, &directory))
+                StarServer::start_on(listener, options(server, &servers, replicas, lease, &cluster.directory))
             })
             .await?;
         cluster.ready().await?;
@@ -148,11 +147,10 @@ impl StarCluster {
     /// Restarts a stopped server at its old address with an empty store, and waits until the cluster is ready.
     pub async fn start_again(&mut self, name: &str) -> Result<(), LocalError> {
         let servers = self.manager.topology().servers().cloned().collect::<Vec<_>>();
-        let (directory, replicas) = (self.directory.clone(), self.replicas);
-        let lease = self.lease;
         self.manager
             .start_one(name, async |server, _| {
-                StarServer::start_on(bind(&server.addr)?, options(server, &servers, replicas, lease, &directory))
+                let listener = bind(&server.addr)?;
+                StarServer::start_on(listener, options(server, &servers, self.replicas, self.lease, &self.directory))
             })
             .await?;
         self.ready().await

@@ -234,11 +234,13 @@ impl<P: Hosted<Store = MappedStore>> Host<P> {
 
     /// Stops the server: it hands its part in every star over, answers what it can, gives its lease back and removes its
     /// store. Blocks until that is done; bounded by some leases, also where nobody can take over.
-    pub fn stop(mut self) {
-        self.stop_now();
+    pub fn stop(self) {
+        drop(self);
     }
+}
 
-    fn stop_now(&mut self) {
+impl<P: Hosted<Store = MappedStore>> Drop for Host<P> {
+    fn drop(&mut self) {
         // The agent hands over what the server has, and then has it stop.
         self.ask_to_stop();
         if let Some(thread) = self.thread.take()
@@ -246,12 +248,6 @@ impl<P: Hosted<Store = MappedStore>> Host<P> {
         {
             error!(server = %self.name, "the server's thread panicked");
         }
-    }
-}
-
-impl<P: Hosted<Store = MappedStore>> Drop for Host<P> {
-    fn drop(&mut self) {
-        self.stop_now();
     }
 }
 

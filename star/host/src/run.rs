@@ -122,8 +122,7 @@ impl Run {
                 stops_server.stop();
             }
             tell_of_slow_links(&mut slow, protocol.slow_links());
-            let ready = protocol.may_advance();
-            advance.send_if_modified(|known| std::mem::replace(known, ready) != *known);
+            send_if_changed(&advance, protocol.may_advance());
             let joins = protocol.stalled_joins();
             if joins != stalled {
                 log_stalled_joins(&stalled, &joins);
@@ -134,12 +133,9 @@ impl Run {
                 measured_at = Clock.now();
                 report_disk_bytes.send_replace(protocol.disk_capacity_bytes());
             }
-            let trouble = protocol.disk_trouble();
-            report_disk.send_if_modified(|known| std::mem::replace(known, trouble) != *known);
-            let damaged = protocol.damaged_copies();
-            report_damaged.send_if_modified(|known| std::mem::replace(known, damaged) != *known);
-            let offers = protocol.offers();
-            offer.send_if_modified(|known| std::mem::replace(known, offers) != *known);
+            send_if_changed(&report_disk, protocol.disk_trouble());
+            send_if_changed(&report_damaged, protocol.damaged_copies());
+            send_if_changed(&offer, protocol.offers());
             if *stops.borrow() {
                 settle.send_replace(protocol.settled());
             }
@@ -323,6 +319,10 @@ impl Run {
             runtime.shutdown_background();
         })
     }
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|known| std::mem::replace(known, value) != *known);
 }
 
 fn join_agent(agent: std::io::Result<JoinHandle<()>>) {

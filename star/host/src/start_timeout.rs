@@ -21,7 +21,7 @@ const TAIL_BYTES: u64 = 8 << 10;
 const PAGE_FAULTS_MIN: u64 = 64;
 
 /// Tracks the progress of servers that start.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct StartTimeout {
     timeout: Duration,
@@ -37,13 +37,7 @@ pub struct StartTimeout {
 impl StartTimeout {
     /// Returns a timeout that begins `now`.
     pub fn new(now: Time, timeout: Duration) -> Self {
-        Self {
-            timeout,
-            last_progress: now,
-            highest: BTreeMap::new(),
-            page_faults: BTreeMap::new(),
-            lines: BTreeMap::new(),
-        }
+        Self { timeout, last_progress: now, ..Self::default() }
     }
 
     /// Records a server's status. Progress is a first answer, a later stage, a further star, or more data while the server joins.

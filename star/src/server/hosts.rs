@@ -7,12 +7,11 @@ use std::{
     net::TcpListener,
     sync::{Arc, mpsc},
     thread::JoinHandle,
-    time::Duration,
 };
 
 use parking_lot::Mutex;
 use star_core::security::Security;
-use star_host::{Company, ControlOptions, ControlPlane, Host, HostError, PlaneAccess};
+use star_host::{Company, ControlPlane, Host, HostError, PlaneAccess};
 use tokio::sync::watch;
 use tracing::{debug, error, info};
 
@@ -40,9 +39,6 @@ pub(super) struct Launcher {
     pub(super) writers: Vec<WriteThread>,
     /// That of the first write thread.
     pub(super) plane: ControlPlane,
-    pub(super) control: ControlOptions,
-    pub(super) cluster: String,
-    pub(super) lease_ttl: Duration,
     pub(super) access: PlaneAccess,
     pub(super) security: Arc<Security>,
     pub(super) failure: watch::Sender<Option<String>>,
@@ -58,7 +54,8 @@ pub(super) struct PreparedHosts {
 impl Launcher {
     /// Returns a further client of the control plane, for one runtime.
     pub(super) fn plane_client(&self) -> Result<ControlPlane, HostError> {
-        self.plane.beside_with(&self.control, &self.cluster, self.lease_ttl, &self.access)
+        let options = &self.writers[0].options;
+        self.plane.beside_with(&options.control, &options.cluster, options.lease.ttl, &self.access)
     }
 
     /// Opens the data of all threads before one of them starts, so that a store that cannot be used stops them all.

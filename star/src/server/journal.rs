@@ -59,29 +59,19 @@ pub(super) struct OpenedNode {
 /// The handle through which other threads wake the server. It is set when the server starts.
 pub(super) type Waker = Arc<OnceLock<Handle<Node>>>;
 
-/// Fails if journaling is off although an existing journal holds the server's objects.
-pub(super) fn check_unused(journal: Option<PathBuf>) -> Result<(), StartError> {
-    match journal.filter(|path| has_recoverable_data(path)) {
-        Some(path) => Err(StartError::UnusedJournal { path }),
-        None => Ok(()),
-    }
-}
-
-/// Opens or creates the mapped store of a server that has no journal.
+/// Opens or creates the mapped store of a server that has no journal. Fails if an `unused` journal holds its objects.
 pub(super) fn open_without_journal(
+    unused: Option<PathBuf>,
     config: NodeConfig,
     store: &Options,
     lose_objects: bool,
 ) -> Result<OpenedNode, StartError> {
+    if let Some(path) = unused.filter(|path| !lose_objects && has_recoverable_data(path)) {
+        return Err(StartError::UnusedJournal { path });
+    }
     let (store, found) = open_store(store, lose_objects)?;
-    Ok(OpenedNode {
-        node: StarNode::new(config, store),
-        found,
-        facts: None,
-        is_durable: false,
-        failing: None,
-        hold: None,
-    })
+    let node = StarNode::new(config, store);
+    Ok(OpenedNode { node, found, facts: None, is_durable: false, failing: None, hold: None })
 }
 
 /// Returns the options for the journal in `directory`.

@@ -88,19 +88,15 @@ impl StarServer {
                 bound.port()
             );
         }
-        let (control, cluster, ttl) = (options.control.clone(), options.cluster.clone(), options.lease.ttl);
         let shared_settings = plane::shared_settings(&options);
         let mut ports = Ports::read(&options);
         let mut writers = writers::plan(options)?;
-        let first = writers.remove(0);
-        let mut listeners = ports.bind(&mut writers, bound)?;
-        let mut plane = plane::join(&first.options, bound, &access, shared_settings)?;
-        plane.is_shared = !writers.is_empty();
-        writers.insert(0, first);
+        let mut listeners = ports.bind(&mut writers[1..], bound)?;
+        let mut plane = plane::join(&writers[0].options, bound, &access, shared_settings)?;
+        plane.is_shared = writers.len() > 1;
         listeners.insert(0, listener);
         let failure = watch::Sender::new(None);
-        let launcher =
-            Launcher { writers, plane, control, cluster, lease_ttl: ttl, access, security, failure: failure.clone() };
+        let launcher = Launcher { writers, plane, access, security, failure: failure.clone() };
         let keys_plane = launcher.plane_client()?.client;
         let prepared = launcher.prepare(listeners)?;
         // Only now is it certain that no other process runs as this server.

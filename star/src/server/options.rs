@@ -197,9 +197,7 @@ impl ServerOptions {
             adopts_stars: cluster.fixed_stars().is_none(),
         })
     }
-}
 
-impl ServerOptions {
     /// Binds the listening socket for these settings.
     pub fn bind(&self) -> Result<TcpListener, BindError> {
         bind_for(&self.addr, &self.listen)

@@ -88,10 +88,7 @@ impl PreparedServer {
             Some(journal) => {
                 journal::open_with_journal(journal, node, &store_options, options.lose_objects, Arc::clone(&waker))?
             }
-            None => {
-                journal::check_unused(options.unused_journal.filter(|_| !options.lose_objects))?;
-                journal::open_without_journal(node, &store_options, options.lose_objects)?
-            }
+            None => journal::open_without_journal(options.unused_journal, node, &store_options, options.lose_objects)?,
         };
         let journal::OpenedNode { node, found, facts, is_durable, failing, hold } = opened;
         let store = node.store();
@@ -170,37 +167,26 @@ impl PreparedServer {
 
     /// Starts the server. It is listening when this returns, and joins its cluster in the background.
     pub(super) fn start(self) -> Result<Host<Node>, HostError> {
-        let Self {
-            listener,
-            host,
-            node,
-            waker,
-            readers,
-            has_auto_readers,
-            records_metrics,
-            index_switch,
-            confirmation,
-            findings,
-        } = self;
-        let on_other_stars = findings
+        let on_other_stars = self
+            .findings
             .clone()
             .map(|findings| -> OnOtherStars { Box::new(move |stars| Finding::Other(stars).report(&findings)) });
-        let plane = host.plane.clone();
-        let retirement = Retirement::for_host(&host);
+        let plane = self.host.plane.clone();
+        let retirement = Retirement::for_host(&self.host);
         let companions = move |server: &mut Server<Node>| {
             // This is the only place that sets it, so it cannot fail.
-            let _ = waker.set(server.handle());
-            if let Some(readers) = readers {
+            let _ = self.waker.set(server.handle());
+            if let Some(readers) = self.readers {
                 server.hand_reads_to(Box::new(move |connection| readers.adopt(connection)));
             }
-            if has_auto_readers {
+            if self.has_auto_readers {
                 server.recall_reads_when_crowded();
             }
-            if records_metrics {
+            if self.records_metrics {
                 server.record_metrics();
             }
-            companions(server, plane, retirement, index_switch, confirmation, findings)
+            companions(server, plane, retirement, self.index_switch, self.confirmation, self.findings)
         };
-        Host::start_with_assumed_stars(listener, host, move || node, companions, on_other_stars)
+        Host::start_with_assumed_stars(self.listener, self.host, move || self.node, companions, on_other_stars)
     }
 }

@@ -37,29 +37,20 @@ pub(super) struct WriteThread {
 pub(super) fn plan(mut options: ServerOptions) -> Result<Vec<WriteThread>, StartError> {
     let count = options.writers.max(1);
     options.plan.initial_servers *= count;
+    let first = |options| WriteThread { options, number: 0, machine: String::new(), retires: false };
     if options.is_witness {
-        return Ok(vec![WriteThread {
-            options: witness::reduce(options),
-            number: 0,
-            machine: String::new(),
-            retires: false,
-        }]);
+        return Ok(vec![first(witness::reduce(options))]);
     }
     let leftover = threads_with_data(&options)?.into_iter().filter(|number| *number >= count);
     let others = (1..count).map(|number| (number, count)).chain(leftover.map(|number| (number, number + 1)));
-    let other = |(number, threads): (usize, usize)| {
+    let mut writers = Vec::new();
+    for (number, threads) in others {
         let machine = options.name.clone();
-        WriteThread {
-            options: divide_resources(&options, threads).for_sibling(number),
-            number,
-            machine,
-            retires: number >= count,
-        }
-    };
-    let others: Vec<WriteThread> = others.map(other).collect();
-    let first =
-        WriteThread { options: divide_resources(&options, count), number: 0, machine: String::new(), retires: false };
-    Ok(std::iter::once(first).chain(others).collect())
+        let options = divide_resources(&options, threads).for_sibling(number);
+        writers.push(WriteThread { options, number, machine, retires: number >= count });
+    }
+    writers.insert(0, first(divide_resources(&options, count)));
+    Ok(writers)
 }
 
 /// Returns the options of one of `threads` write threads, with its share of the memory, reader threads and limits.
