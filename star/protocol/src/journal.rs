@@ -5,7 +5,7 @@
 //! [`StarNode::recover`] replays the records, with the same functions that made the changes.
 //!
 //! A restarted server never acts in an epoch of an earlier incarnation. Its replicas recover with views that have no members, and wait for
-//! epochs that begin with the new incarnation. `DESIGN/durable.md` explains why that is safe.
+//! epochs that begin with the new incarnation. `DESIGN/recovery.md` explains why that is safe.
 
 use std::{
     borrow::Cow,
@@ -402,9 +402,7 @@ impl<S: Store> StarNode<S> {
         self.settle_journal(effects);
         is_synced
     }
-}
 
-impl<S: Store> StarNode<S> {
     /// Marks a journal that may have lost its tail as trustworthy again, once this incarnation is registered and nothing depends on data
     /// that may exist only here. If that happened earlier, the next start would reclaim the memberships of the incarnation that wrote more
     /// than the journal has.
