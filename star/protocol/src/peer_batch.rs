@@ -65,23 +65,23 @@ struct PeerBatch {
 const REUSED_MAX: usize = 16;
 
 impl PeerBatches {
-    fn for_peers(&mut self, servers: &[ServerId]) -> &mut PeerBatch {
+    /// Returns the batch for these peers, to which a section of this star and epoch is added next.
+    fn for_peers(&mut self, servers: &[ServerId], star: StarId, epoch: Epoch) -> &mut PeerBatch {
         let index = self.0.iter().position(|batch| batch.to == servers).unwrap_or_else(|| {
-            let star = StarId(0);
-            let epoch = Epoch(0);
             self.0.push(PeerBatch { to: servers.to_vec(), urgent: Vec::new(), star, epoch, sections: BytesMut::new() });
             self.0.len() - 1
         });
-        &mut self.0[index]
-    }
-
-    /// Returns the buffer for a star's section to its successor on the ring.
-    pub(crate) fn for_successor(&mut self, successor: ServerId, star: StarId, epoch: Epoch) -> &mut BytesMut {
-        let batch = self.for_peers(&[successor]);
+        let batch = &mut self.0[index];
         if batch.sections.is_empty() {
             batch.star = star;
             batch.epoch = epoch;
         }
+        batch
+    }
+
+    /// Returns the buffer for a star's section to its successor on the ring.
+    pub(crate) fn for_successor(&mut self, successor: ServerId, star: StarId, epoch: Epoch) -> &mut BytesMut {
+        let batch = self.for_peers(&[successor], star, epoch);
         batch.urgent.clone_from(&batch.to);
         &mut batch.sections
     }
@@ -223,19 +223,13 @@ impl Replica {
         }
         let ack = is_ack_due.then(|| Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
         let is_for_all = !self.outgoing.write_batch.is_empty() || !self.outgoing.stamps_due.is_empty();
-        let mut peer_batches = mem::take(&mut cx.shared.peer_batches);
-        let batch = peer_batches.for_peers(&self.peers);
-        if batch.sections.is_empty() {
-            batch.star = self.star;
-            batch.epoch = self.view.epoch;
-        }
+        let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);
         for peer in &self.peers {
             if !batch.urgent.contains(peer) && (is_for_all || self.is_ack_urgent(cx.config, *peer)) {
                 batch.urgent.push(*peer);
             }
         }
         self.put_section(&mut batch.sections, ack, cx.shared.linger.has_concurrent_writes());
-        cx.shared.peer_batches = peer_batches;
     }
 
     /// Appends this star's section, and clears the pending writes and stamps.
@@ -277,9 +271,9 @@ impl Replica {
         batch: &Bytes,
     ) {
         if section.epoch > self.view.epoch {
-            let section =
-                Message { epoch: section.epoch, tail: section_bytes(batch, section), ..self.message(Body::Letter) };
-            return self.early.push(from, section);
+            // One section alone is a valid peer batch.
+            let tail = batch.slice(section.writes.start - HEADER_BYTES..section.end());
+            return self.early.push(from, Message { epoch: section.epoch, tail, ..self.message(Body::Letter) });
         }
         if !self.listens_to(cx, from, section.epoch) {
             if let Some(Ack { ready, hurry }) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {
@@ -328,11 +322,6 @@ pub fn format_message(message: &Message) -> String {
         sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
     }
     format!("PeerBatch {{ {} }}", sections.join("; "))
-}
-
-/// Returns the bytes of one section, which form a valid peer batch.
-fn section_bytes(batch: &Bytes, section: &Section) -> Bytes {
-    batch.slice(section.writes.start - HEADER_BYTES..section.end())
 }
 
 #[cfg(test)]
