@@ -20,12 +20,9 @@ mod source;
 pub(crate) mod stall;
 mod write_limit;
 
-use std::time::Duration;
-
 use star_core::{
     compat::Feature,
     ids::{Seq, ServerId},
-    protocol::StalledJoin,
     replication::{catch_up::Since, log::Log},
     store::Store,
 };
@@ -41,7 +38,6 @@ pub(crate) use self::{
 use self::{
     learner::{Advance, Decision, Step},
     source::{Answer, Contents},
-    stall::Unmet,
 };
 use super::{
     config::{Bug, NodeConfig},
@@ -93,12 +89,8 @@ impl Replica {
         cx: &mut Context<'_, I>,
         decide: impl FnOnce(&mut Learner, &Facts<'_, I::Store>) -> Option<Decision>,
     ) {
-        if let Some(decision) = decide(&mut self.copy.learner, &cx.facts(self.star, &self.view, self.committed)) {
-            self.carry_out(cx, decision);
-        }
-    }
-
-    fn carry_out(&mut self, cx: &mut Context<'_, impl Io>, decision: Decision) {
+        let facts = cx.facts(self.star, &self.view, self.committed);
+        let Some(decision) = decide(&mut self.copy.learner, &facts) else { return };
         match decision {
             Decision::Send(to, request) => self.send(cx, to, request),
             Decision::Poll => self.tend_catch_up(cx),
@@ -140,7 +132,7 @@ impl Replica {
             cx.shared.large_parts.leave(self.star);
         }
         // A source that has yet to apply what clients may know from here is asked again.
-        if !self.has_recorded_beyond(reply.committed()) || cx.config.has_bug(Bug::OlderSourceTaken) {
+        if !self.has_recorded_beyond(reply.changes.committed) || cx.config.has_bug(Bug::OlderSourceTaken) {
             self.run_learner(cx, |learner, facts| learner.on_reply(facts, &request, reply));
         }
     }
@@ -187,19 +179,6 @@ impl Replica {
         let ready = (self.view.is_member(cx.me()) && self.installed).then(|| self.ready.min(self.base));
         let facts = cx.facts(self.star, &self.view, self.committed);
         self.copy.learner.watch_join(&facts, self.moved.delays_catch_up(cx.config), ready);
-    }
-
-    /// Returns this server's join and its time without progress, if that is long enough to report.
-    pub(crate) fn stalled_join<S>(&self, facts: &Facts<'_, S>) -> Option<(StalledJoin, Duration)> {
-        let learner = &self.copy.learner;
-        let is_member = self.view.is_member(facts.config.me);
-        learner.join().report(facts, || Unmet {
-            lacks_objects: learner.lacks_objects(facts) && !learner.is_exact(),
-            awaits_install: is_member && !self.installed,
-            lacks_writes: is_member && (self.ready < self.base || self.committed < learner.goal()),
-            awaits_own_sync: !self.may_advance(facts.config),
-            awaits_holders: self.awaits_holders(facts.config, facts.shared.cluster.as_deref()),
-        })
     }
 
     /// Handles another server's request for a part.

@@ -20,7 +20,7 @@ use star_core::{
 
 pub use self::bug::IndexBug;
 pub(crate) use self::waits::KeyWaits;
-use self::waits::{Keys, Remedy, fetch_next_keys};
+use self::waits::fetch_next_keys;
 use crate::{
     context::{Context, Io},
     message::{Outcome, WriteId},
@@ -95,10 +95,10 @@ impl Replica {
     fn fetch_keys_for(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) -> bool {
         let Some(write) = self.buffer.get(&id).filter(|write| write.seq.is_none()) else { return false };
         let keys = self.key_waits.fetch(&cx.facts(self.star, &self.view, self.committed), write, self.peers.is_empty());
-        if keys == Keys::Unreadable {
+        if keys == Availability::Damaged {
             self.refuse_unreadable_write(cx, id);
         }
-        keys == Keys::InMemory
+        keys == Availability::Ready
     }
 
     /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
@@ -106,8 +106,7 @@ impl Replica {
         let Some(write) = self.buffer.get_mut(&id) else { return };
         let stamp = self.sessions.judge(&write.head, None).refusal(id);
         if let Some(asker) = write.asker.take_if(|_| stamp.outcome == Outcome::NoSpace) {
-            let error = self.index_damage_error(cx);
-            cx.answer(asker, &error, &[]);
+            cx.answer(asker, &self.index_damage_error(cx), &[]);
         }
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);
@@ -134,16 +133,18 @@ impl Replica {
 
     /// With a damaged index, starts a learner's copy again, or ends the writes that have waited for another leader in vain.
     pub(crate) fn handle_index_damage(&mut self, cx: &mut Context<'_, impl Io>) {
-        match self.key_waits.remedy(&cx.facts(self.star, &self.view, self.committed)) {
-            Some(Remedy::CopyAgain) => {
-                // The source may fail, so the star's files stay until the new copy is complete.
-                if cx.config.is_durable {
-                    self.detach(cx);
-                }
-                self.begin_anew(cx);
+        if index_damaged_since(cx.store, self.star).is_none() {
+            return;
+        }
+        let has_source = self.view.learners.contains(&cx.me()) && self.view.serving().next().is_some();
+        if has_source && !cx.config.has_bug(IndexBug::DamagedCopyKept) {
+            // The source may fail, so the star's files stay until the new copy is complete.
+            if cx.config.is_durable {
+                self.detach(cx);
             }
-            Some(Remedy::RetryWrites) => self.continue_writes(cx, &Set::default()),
-            None => {}
+            self.begin_anew(cx);
+        } else if !self.key_waits.is_empty() {
+            self.continue_writes(cx, &Set::default());
         }
     }
 }

@@ -174,11 +174,6 @@ impl<I: Io> Context<'_, I> {
         asker.answer(self.effects, &mut self.shared.gathers, body, value);
     }
 
-    /// See [`Shared::refuse_overload`].
-    pub(crate) fn refuse_overload(&self, wanted_bytes: u64) -> Option<ResponseBody> {
-        self.shared.refuse_overload(self.config, wanted_bytes)
-    }
-
     /// Answers a read from the store if the key has a plain object or none, and that is `wanted`; else false, and nothing answered.
     pub(crate) fn answer_if(&mut self, asker: Asker, key: &Key, wanted: impl FnOnce(&Entry<'_>) -> bool) -> bool {
         let entry = self.store.get(key);

@@ -100,7 +100,8 @@ impl Replica {
             }
         }
         dirty_keys::check(star, &self.dirty, &changed, store)?;
-        for (id, write) in self.buffer.iter() {
+        for write in self.buffer.values() {
+            let id = write.head.id;
             if let Some(seq) = write.seq
                 && self.log.get(seq).map(|stamp| stamp.write) != Some(id)
             {

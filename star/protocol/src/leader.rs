@@ -70,7 +70,8 @@ impl Replica {
         }
         // Marked at once: what cannot be marked here must not be stamped.
         if !has_space {
-            self.report_no_space(cx, head.id);
+            cx.shared.counters.no_space += 1;
+            self.report_full_disk(cx, head.id);
             return Outcome::NoSpace;
         }
         let Ok(marked) = cx.store.mark_dirty_at(&head.key, found) else { return Outcome::NoSpace };

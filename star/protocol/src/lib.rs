@@ -5,7 +5,7 @@
 //! `commit` counts who has it and applies it, `read` answers from what was applied, `takeover` carries all of this over
 //! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
 //!
-//! `catch_up`, `repair`, `moved`, `cold_keys` and `read` each connect the replica to types in their submodules, which own their state
+//! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
 //! and return decisions. A new message goes into `extension`, and `compat` has the encodings that exist only for older servers.
 
 mod acks;

@@ -10,13 +10,13 @@ mod progress;
 
 use std::time::Duration;
 
-use star_core::{ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store};
+use star_core::{ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store, time::Time};
 
 pub use self::bug::DropBug;
-pub(crate) use self::progress::{CopyState, DropProgress, Drops};
-use self::progress::{Needs, has_moved, verify_copy};
+use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};
+pub(crate) use self::progress::{CopyState, DropProgress};
 use crate::{
-    context::{Context, Io},
+    context::{Context, Facts, Io},
     extension::Extension,
     journal::Attachment,
     message::Message,
@@ -41,6 +41,16 @@ impl DropPolicy {
     }
 }
 
+/// What a server has dropped of all stars.
+#[derive(Debug, Default)]
+pub(crate) struct Drops {
+    objects: u64,
+    /// When the members are asked again.
+    next_round: Time,
+    /// Unless their space is reclaimed: when the last of them was removed, or a star last moved since.
+    reclaim_after: Option<Time>,
+}
+
 impl Replica {
     /// Starts to collect confirmations again, because the view has changed.
     pub(crate) fn restart_drop(&mut self, cx: &mut Context<'_, impl Io>) {
@@ -60,11 +70,11 @@ impl Replica {
         if is_complete && is_on_disk { verify_copy(cx.store, cx.config, self.star) } else { CopyState::Unsynced }
     }
 
-    /// Returns what else may need this copy, or come before its drop.
-    fn needs(&self, joins_others: bool) -> Needs {
+    /// Returns why the members are not asked for their copies.
+    fn obstacle_to_asking<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
         let is_in_recovery =
             self.is_in_doubt() || self.disk.attachment != Attachment::Attached || self.disk.log_repair.is_some();
-        Needs { is_in_recovery, joins_others }
+        if is_in_recovery { Some(Obstacle::Recovery) } else { self.moved.obstacle(facts, policy) }
     }
 
     /// Gives up the copy's place in the order, in the journal and in the store's progress record.
@@ -81,7 +91,8 @@ impl Replica {
 
     fn remove_some(&mut self, cx: &mut Context<'_, impl Io>) {
         let count = cx.store.drop_objects(self.star, cx.config.part_entries);
-        cx.shared.drops.record_removal(cx.now, count);
+        cx.shared.drops.objects += count as u64;
+        cx.shared.drops.reclaim_after = Some(cx.now);
         if count >= cx.config.part_entries {
             return;
         }
@@ -107,17 +118,18 @@ impl<S: Store> StarNode<S> {
             let (replica, mut cx) = self.parts(star, effects);
             replica.remove_some(&mut cx);
         }
-        if !self.shared.drops.begin_round(now, policy) {
+        if now < self.shared.drops.next_round {
             return;
         }
-        let joins_others = self.joins_others();
+        self.shared.drops.next_round = now + policy.grace / ASKS_PER_GRACE;
+        let own_join = self.own_join();
         for star in 0..self.replicas.len() {
             let replica = &self.replicas[star];
             let facts = self.facts(replica);
             if replica.moved.is_removing() || !has_moved(&facts) {
                 continue;
             }
-            let may_ask = replica.moved.may_ask(&facts, policy, replica.needs(joins_others)) && self.has_lease(now);
+            let may_ask = replica.obstacle_to_asking(&facts, policy).or(own_join).is_none() && self.has_lease(now);
             let (replica, mut cx) = self.parts(star, effects);
             if !may_ask {
                 replica.moved.restart_grace();
@@ -129,21 +141,25 @@ impl<S: Store> StarNode<S> {
                 replica.verify(cx.shared);
             }
         }
-        let expects_drops = || self.replicas.iter().any(|one| !one.view.is_settled() || one.moved.is_in_grace());
-        if self.shared.drops.is_reclaim_due(now, policy, expects_drops) {
+        // Each star has values in nearly all files. So they are compacted once, when no further drop is to be expected.
+        let Some(after) = self.shared.drops.reclaim_after else { return };
+        if self.replicas.iter().any(|one| !one.view.is_settled() || one.moved.is_in_grace()) {
+            self.shared.drops.reclaim_after = Some(now);
+        } else if now.since(after) >= policy.grace * 3 / ASKS_PER_GRACE {
+            self.shared.drops.reclaim_after = None;
             self.store.reclaim_space();
         }
     }
 
     /// Returns how many objects of moved stars this server has removed since it started.
     pub fn moved_objects_dropped(&self) -> u64 {
-        self.shared.drops.objects()
+        self.shared.drops.objects
     }
 
-    /// Returns whether joins come before drops. A join that lacks space needs the drop first.
-    fn joins_others(&self) -> bool {
+    /// Returns the obstacle if joins come before drops. A join that lacks space needs the drop first.
+    fn own_join(&self) -> Option<Obstacle> {
         let is_joining = |one: &Replica| self.facts(one).is_joining() && !one.copy.learner.join().has_stalled();
-        self.store.has_disk_room() && self.replicas.iter().any(is_joining)
+        (self.store.has_disk_room() && self.replicas.iter().any(is_joining)).then_some(Obstacle::OwnJoin)
     }
 
     /// Returns the stars that are to be dropped, each with the reason why it is still here.
@@ -151,9 +167,16 @@ impl<S: Store> StarNode<S> {
         let (Some(policy), Some(cluster)) = (self.config.drop_policy, self.shared.cluster.as_deref()) else {
             return Vec::new();
         };
-        let joins_others = self.joins_others();
+        let own_join = self.own_join();
         let describe = |one: &Replica| {
-            MovedStar::new(one.star, one.moved.describe(&self.facts(one), cluster, policy, one.needs(joins_others)))
+            let facts = self.facts(one);
+            let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
+            let reason = match obstacle.or_else(|| one.moved.unconfirmed(&facts, policy)) {
+                _ if one.moved.is_removing() => "they are being removed".to_owned(),
+                Some(obstacle) => obstacle.describe(cluster),
+                None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
+            };
+            MovedStar::new(one.star, reason)
         };
         self.replicas.iter().filter(|replica| has_moved(&self.facts(replica))).map(describe).collect()
     }

@@ -23,11 +23,7 @@ use star_core::{
 
 pub use self::bug::ObjectBug;
 pub(crate) use self::{
-    assembly::{Assembly, CopyEnd},
-    chunks::Collector,
-    clock_wait::Arrived,
-    expiry::Expiration,
-    wall_clock::WallClock,
+    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, wall_clock::WallClock,
     write_time::WriteClock,
 };
 use crate::{

@@ -32,13 +32,13 @@ impl Replica {
         allowance: Allowance,
         modified: Option<Modified>,
     ) {
-        let refusal =
-            self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id)).or_else(|| {
-                if write.is_admitted { None } else { cx.refuse_overload(charged_bytes(write.value.len() as u32)) }
-            });
+        let charged = charged_bytes(write.value.len() as u32);
+        let refusal = self
+            .refuse_service(cx)
+            .or_else(|| self.refuse_while_blocked(cx, &write.request_id))
+            .or_else(|| if write.is_admitted { None } else { cx.shared.refuse_overload(cx.config, charged) });
         if let Some(refusal) = refusal {
-            cx.answer(asker, &refusal, &[]);
-            return;
+            return cx.answer(asker, &refusal, &[]);
         }
         let place = match write.operation {
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
@@ -241,7 +241,7 @@ impl Replica {
         let id = head.id;
         if let Some((next, pass_on)) = self.passes_on(cx.me(), id, head.pass_on) {
             let head = WriteHead { pass_on, ..head.clone() };
-            cx.effects.send(next, &Message { tail: tail.clone(), ..self.message(Body::Write(head)) });
+            self.send_with_tail(cx, next, Body::Write(head), tail.clone());
         }
         self.take_write(cx, head, tail);
         self.advance(cx);
@@ -310,8 +310,7 @@ impl Replica {
         tail: &Bytes,
     ) {
         if let Some((next, pass_on)) = self.passes_on(cx.me(), id, pass_on) {
-            let body = Body::Piece { write: id, offset, pass_on };
-            cx.effects.send(next, &Message { tail: tail.clone(), ..self.message(body) });
+            self.send_with_tail(cx, next, Body::Piece { write: id, offset, pass_on }, tail.clone());
         }
         self.receive(cx, id, offset, tail);
         self.advance(cx);
@@ -345,12 +344,6 @@ impl Replica {
         {
             // The leader reads the key from its own disk meanwhile.
             index.fetch_key(&write.head.key, false);
-        }
-    }
-
-    pub(crate) fn on_fetch(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, writes: &[WriteId]) {
-        for write in writes {
-            self.send_again(cx, &[from], *write);
         }
     }
 

@@ -4,12 +4,12 @@
 //! read that starts after that answer therefore meets the write here, as dirty (and waits for it) or as applied. The
 //! lease makes sure that this server is still one of those members.
 
-mod disk_waits;
+use std::{collections::BTreeMap, mem};
 
 use star_core::{
     collections::Set,
     error::ErrorCode,
-    ids::{Seq, ServerId, Version},
+    ids::{Epoch, Seq, ServerId, Version},
     key::Key,
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ObjectInfo, Trailer},
@@ -17,14 +17,13 @@ use star_core::{
     store::{Availability, Store, ValueFault},
 };
 
-pub(crate) use self::disk_waits::DiskWaits;
 use super::{
     catch_up::Learner,
     cold_keys::{IndexBug, fetch_key},
     config::{Bug, DirtyReads},
     context::{Context, Io},
     message::Body,
-    objects::{Assembly, CopyEnd, Expiration, ObjectBug},
+    objects::{Assembly, Expiration, ObjectBug},
     replica::{Replica, Waiter},
 };
 
@@ -53,6 +52,29 @@ impl ReadKind {
             Self::Get => ResponseBody::Value { version: info.version, encoding: info.encoding },
             Self::Object { .. } => ObjectResponse::Bytes(info, offset).into(),
         }
+    }
+}
+
+/// The reads of one star that wait for the disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskWaits {
+    /// The reads that wait for a key in the key index, or for an evicted value.
+    reads: Vec<Read>,
+    /// At the leader: other servers' reads that wait for a key, each with the epoch in which it came.
+    remote: BTreeMap<(ServerId, u64), (Epoch, Key)>,
+    /// The reads that wait for a chunk.
+    assemblies: Vec<Assembly>,
+}
+
+impl DiskWaits {
+    /// Returns whether no client waits.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.reads.is_empty() && self.assemblies.is_empty()
+    }
+
+    /// Returns the final size of the responses that are being assembled.
+    pub(crate) fn assembling_bytes(&self) -> usize {
+        self.assemblies.iter().map(Assembly::wanted_bytes).sum()
     }
 }
 
@@ -93,18 +115,19 @@ impl Replica {
             cx.shared.counters.reads_dirty += 1;
             return self.read_dirty(cx, read);
         }
-        let waiting = self.reads.disk.read_count();
+        let waiting = self.reads.disk.reads.len();
         self.respond(cx, read);
-        cx.shared.counters.reads_clean += u64::from(self.reads.disk.read_count() == waiting);
+        cx.shared.counters.reads_clean += u64::from(self.reads.disk.reads.len() == waiting);
     }
 
     /// Returns a read whose key is in memory. Otherwise the read waits for the key index, or is refused.
     pub(crate) fn with_key(&mut self, cx: &mut Context<'_, impl Io>, read: Read) -> Option<Read> {
-        self.reads.disk.with_key(cx.store, read).unwrap_or_else(|asker| {
-            let error = self.index_damage_error(cx);
-            cx.answer(asker, &error, &[]);
-            None
-        })
+        match fetch_key(cx.store, &read.key, true) {
+            Availability::Ready => return Some(read),
+            Availability::Pending => self.reads.disk.reads.push(read),
+            _ => cx.answer(read.asker, &self.index_damage_error(cx), &[]),
+        }
+        None
     }
 
     fn read_dirty(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
@@ -198,18 +221,15 @@ impl Replica {
     /// Continues an assembly, and responds after its last chunk.
     fn assemble(&mut self, cx: &mut Context<'_, impl Io>, mut assembly: Assembly) {
         match assembly.copy_chunks(cx.store, self.star, cx.config.stars) {
-            CopyEnd::Done => {}
-            CopyEnd::KeyPending => return self.reads.disk.await_chunk(assembly),
-            CopyEnd::KeyUnreadable => {
-                let error = self.index_damage_error(cx);
-                return assembly.fail(cx, &error);
-            }
-            CopyEnd::ValueMissing(key) => match self.refuse_unreadable(cx, &key) {
-                None => return self.reads.disk.await_chunk(assembly),
+            None => {}
+            Some((key, Availability::Ready)) => match self.refuse_unreadable(cx, &key) {
+                None => return self.reads.disk.assemblies.push(assembly),
                 Some(refusal) if assembly.is_current(cx.store) => return assembly.fail(cx, &refusal),
                 // Other servers may have deleted their copies, so the failed repair says nothing of the key's object.
                 Some(_) => {}
             },
+            Some((_, Availability::Pending)) => return self.reads.disk.assemblies.push(assembly),
+            Some(_) => return assembly.fail(cx, &self.index_damage_error(cx)),
         }
         if let Some(read) = assembly.finish(cx, self.serves(cx.me())) {
             self.read(cx, read);
@@ -218,7 +238,7 @@ impl Replica {
 
     /// Continues the reads that wait for a chunk from the disk.
     pub(crate) fn continue_assemblies(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.reads.disk.take_assemblies().into_iter().for_each(|assembly| self.assemble(cx, assembly));
+        mem::take(&mut self.reads.disk.assemblies).into_iter().for_each(|assembly| self.assemble(cx, assembly));
     }
 
     /// Refuses all reads and lists that wait, because this server is no longer a member.
@@ -226,13 +246,15 @@ impl Replica {
         cx.shared.lists.give_up(self.star);
         let text = "this server is no longer a member of the key's star; try another server";
         let refusal = ResponseBody::error(ErrorCode::NotServing, text);
-        let waiters = std::mem::take(&mut self.reads.waiting).into_values().flatten();
+        let waiters = mem::take(&mut self.reads.waiting).into_values().flatten();
         let waiting = waiters.filter_map(|waiter| if let Waiter::Read(read) = waiter { Some(read) } else { None });
-        let asked = std::mem::take(&mut self.reads.asked).into_values().map(|(read, _)| read);
-        let reads =
-            waiting.chain(asked).chain(self.reads.disk.take_reads()).chain(std::mem::take(&mut self.reads.postponed));
+        let asked = mem::take(&mut self.reads.asked).into_values().map(|(read, _)| read);
+        let reads = waiting
+            .chain(asked)
+            .chain(mem::take(&mut self.reads.disk.reads))
+            .chain(mem::take(&mut self.reads.postponed));
         reads.for_each(|read| cx.answer(read.asker, &refusal, &[]));
-        self.reads.disk.take_assemblies().into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
+        mem::take(&mut self.reads.disk.assemblies).into_iter().for_each(|assembly| assembly.fail(cx, &refusal));
     }
 
     /// Has a read whose bytes are not in memory wait for the disk or for a repair, or refuses it.
@@ -243,7 +265,7 @@ impl Replica {
         } else if let Some(refusal) = self.refuse_unreadable(cx, &read.key) {
             cx.answer(read.asker, &refusal, &[]);
         } else {
-            self.reads.disk.await_value(read);
+            self.reads.disk.reads.push(read);
         }
     }
 
@@ -260,8 +282,13 @@ impl Replica {
 
     /// Keys or values have come from the disk: those who wait for them read again, as if they had only asked now.
     pub(crate) fn on_fetched(&mut self, cx: &mut Context<'_, impl Io>, keys: &Set<Key>) {
-        self.reads.disk.take_fetched(keys).into_iter().for_each(|read| self.read(cx, read));
-        self.reads.disk.take_remote(self.view.epoch).for_each(|((from, read), key)| self.on_read(cx, from, read, &key));
+        let fetched: Vec<_> = self.reads.disk.reads.extract_if(.., |read| keys.contains(&read.key)).collect();
+        fetched.into_iter().for_each(|read| self.read(cx, read));
+        for ((from, read), (epoch, key)) in mem::take(&mut self.reads.disk.remote) {
+            if epoch == self.view.epoch {
+                self.on_read(cx, from, read, &key);
+            }
+        }
         self.continue_assemblies(cx);
         self.answer_catch_ups(cx);
         self.answer_value_requests(cx, keys);
@@ -275,10 +302,14 @@ impl Replica {
         if !self.installed || !self.leads(cx.me()) {
             return; // The asker asks again.
         }
-        if cx.store.catalog(self.star).has_deadlines()
-            && !self.reads.disk.has_remote_key(cx.store, (from, read), self.view.epoch, key)
-        {
-            return;
+        match cx.store.catalog(self.star).has_deadlines().then(|| fetch_key(cx.store, key, true)) {
+            None | Some(Availability::Ready) => {}
+            Some(Availability::Pending) => {
+                self.reads.disk.remote.insert((from, read), (self.view.epoch, key.clone()));
+                return;
+            }
+            // This server leaves the star, and the asker asks the next leader.
+            Some(_) => return,
         }
         match self.expire_if_due(cx, key) {
             Expiration::NotDue => {}

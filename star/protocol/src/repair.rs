@@ -76,7 +76,7 @@ impl Replica {
         let Some(repair) = &mut self.disk.log_repair else { return };
         let facts = cx.facts(self.star, &self.view, self.committed);
         let requests = repair.requests(&facts, &cluster);
-        let pieces = repair.exchange().pieces(&facts, &cluster);
+        let pieces = repair.snapshots.pieces(&facts, &cluster);
         requests.into_iter().for_each(|(to, request)| self.send(cx, to, request));
         pieces.into_iter().for_each(|(to, piece)| self.send_extension(cx, to, &Extension::Snapshot(piece)));
         if let Some(goal) = goal {
@@ -117,7 +117,7 @@ impl Replica {
         message: SnapshotMessage,
     ) -> Option<SnapshotMessage> {
         let repair = self.disk.log_repair.as_mut().filter(|_| self.view.is_lost())?;
-        repair.exchange().on_message(cx.now, cx.config, from, message)
+        repair.snapshots.on_message(cx.now, cx.config, from, message)
     }
 
     /// Applies the salvaged entries that lead to `goal`, if none is missing.
@@ -143,8 +143,8 @@ impl Replica {
         if self.log_end().covers(goal) {
             return;
         }
-        let Some(mut repair) = self.disk.log_repair.take_if(|repair| repair.exchange().try_merge(goal)) else { return };
-        let snapshots = repair.snapshots(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
+        let Some(mut repair) = self.disk.log_repair.take_if(|repair| repair.snapshots.try_merge(goal)) else { return };
+        let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
         if let Some(plan) = Plan::new(cx.config, &snapshots, repair.salvaged(), &self.view, goal) {
             self.detach(cx);
             self.forget_tail(cx, |_| true);
@@ -157,7 +157,7 @@ impl Replica {
                 self.forget_objects(cx);
                 self.record_journal_progress(cx, cx.shared.cluster_mark);
             }
-            repair.record_merge();
+            repair.has_advanced = true;
         }
         self.disk.log_repair = Some(repair);
     }
@@ -198,15 +198,14 @@ impl Replica {
             self.detach(cx);
         }
         writes.into_iter().for_each(|(seq, _, entry)| lossy.apply_write(cx.store, seq, entry));
-        let snapshots = repair.snapshots(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
+        let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
         let later: Vec<_> = snapshots.iter().filter(|one| one.may_be_after(self.committed, &self.view)).collect();
         if !later.is_empty() {
             self.detach(cx);
             lossy.apply_snapshots(cx.store, self.star, &self.view, self.committed, &later);
         }
-        let (version_floor, refused) = lossy.finish();
-        self.version_floor = self.version_floor.max(version_floor);
-        cx.shared.counters.no_space += refused;
+        self.version_floor = self.version_floor.max(lossy.version_floor);
+        cx.shared.counters.no_space += lossy.refused;
     }
 
     /// Starts the repair of a damaged value, if none is running. Returns the error for its readers once no copy can be found.
@@ -256,12 +255,7 @@ impl Replica {
             if let Some(latency) = repairs.finish(cx.now, key) {
                 cx.shared.repair_pass.on_repaired(latency);
             }
-        } else if repairs.on_useless_reply(
-            &cx.facts(self.star, &self.view, self.committed),
-            from,
-            (key, version),
-            value,
-        ) {
+        } else if repairs.on_useless_reply(cx.store, &self.view, from, (key, version), value) {
             self.ask_next_source(cx, key);
         }
     }

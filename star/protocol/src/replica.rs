@@ -38,7 +38,7 @@ use super::{
 };
 
 /// One star at one server.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Replica {
     pub(crate) star: StarId,
     /// The view that this server acts on. Its epoch only grows.
@@ -144,41 +144,7 @@ impl Replica {
     }
 
     pub(crate) fn new(star: StarId) -> Self {
-        Self {
-            star,
-            view: View { star, ..View::default() },
-            leader_acks: false,
-            peers: Vec::new(),
-            installed: false,
-            log: Log::default(),
-            ready: Seq(0),
-            committed: Seq(0),
-            watermarks: Watermarks::default(),
-            acked: Vec::new(),
-            reports: BTreeMap::new(),
-            buffer: UncommittedWrites::default(),
-            missing: Map::default(),
-            own: VecDeque::new(),
-            finished_below: BTreeMap::new(),
-            dirty: DirtyKeys::default(),
-            version_floor: Version(0),
-            sessions: Sessions::default(),
-            collector: Collector::default(),
-            write_clock: WriteClock::default(),
-            promised_bytes: 0,
-            space: Space::default(),
-            key_waits: KeyWaits::default(),
-            early: EarlyMessages::default(),
-            progress: RetransmitTimer::default(),
-            base: Seq(0),
-            moved: DropProgress::default(),
-            reads: WaitingReads::default(),
-            outgoing: Outgoing::default(),
-            copy: Copying::default(),
-            disk: Durability::default(),
-            leaving: GracefulLeave::default(),
-            is_touched: false,
-        }
+        Self { star, view: View { star, ..View::default() }, ..Self::default() }
     }
 
     /// Has the end of this turn look at this star.
@@ -243,7 +209,7 @@ impl Replica {
             Body::Piece { write, offset, pass_on } => self.on_piece(cx, (write, offset), pass_on, &message.tail),
             Body::Stamps { first, stamps } => self.on_stamps(cx, from, first, &stamps),
             Body::Ack { ready, hurry } => self.on_ack(cx, from, ready, hurry),
-            Body::Fetch { writes } => self.on_fetch(cx, from, &writes),
+            Body::Fetch { writes } => writes.into_iter().for_each(|write| self.send_again(cx, &[from], write)),
             Body::Read { read, key } => self.on_read(cx, from, read, &key),
             Body::ReadAnswer { read, seq } => self.on_read_answer(cx, read, seq),
             Body::Report { ready, committed } => self.on_report(cx, from, ready, committed),

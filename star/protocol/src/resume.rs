@@ -47,12 +47,7 @@ impl Replica {
     /// Loads the progress record of an earlier incarnation.
     pub(crate) fn load_progress_record(&mut self, record: Option<Note>) {
         // The planner decides whether the store has enough to resume from.
-        self.disk.recorded = RecordedProgress {
-            record,
-            may_resume: record.is_some(),
-            is_complete: false,
-            ..RecordedProgress::default()
-        };
+        self.disk.recorded = RecordedProgress { record, may_resume: record.is_some(), ..RecordedProgress::default() };
     }
 
     /// Records what the journal has of the star. All ready writes count, because no other copy may be left. They stay ready until this
@@ -87,26 +82,16 @@ impl Replica {
         let version_floor = self.version_floor.max(highest_possible);
         let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
         cx.store.note(self.star, &record);
-        self.load_progress_record(Some(record));
-        let turn = cx.shared.journal.turn;
-        self.disk.recorded = RecordedProgress {
-            may_resume: whole,
-            is_from_journal: true,
-            turn,
-            ..std::mem::take(&mut self.disk.recorded)
-        };
+        let (record, turn) = (Some(record), cx.shared.journal.turn);
+        self.disk.recorded =
+            RecordedProgress { record, may_resume: whole, is_from_journal: true, turn, ..RecordedProgress::default() };
     }
 
     /// Lowers a record of the journal's contents to the committed seq, after the writes beyond it were discarded.
     pub(crate) fn record_truncation(&mut self) {
         let committed = self.committed;
-        if let Some(record) = self
-            .disk
-            .recorded
-            .record
-            .as_mut()
-            .filter(|record| self.disk.recorded.is_from_journal && record.committed > committed)
-        {
+        let RecordedProgress { record, is_from_journal, .. } = &mut self.disk.recorded;
+        if let Some(record) = record.as_mut().filter(|record| *is_from_journal && record.committed > committed) {
             record.base = committed;
             record.ready = committed;
             record.committed = committed;
@@ -178,7 +163,7 @@ impl Replica {
             let is_unknown = !record.is_exact() && record.founded == Epoch(0);
             // The journal may still have writes that the offering incarnation had truncated.
             let least = if self.disk.recorded.is_from_journal { self.committed } else { record.committed };
-            let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced());
+            let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
             let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
             let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.disk.recorded.is_from_journal);
             (is_same_history || is_unknown)

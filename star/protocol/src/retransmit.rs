@@ -25,6 +25,11 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
+    /// Returns the state of a request that has just been sent for the first time.
+    pub(crate) fn sent(now: Time) -> Self {
+        Self { sent_at: Some(now), repeats: 0 }
+    }
+
     pub(crate) fn has_sent(self) -> bool {
         self.sent_at.is_some()
     }
@@ -122,15 +127,8 @@ impl Replica {
     /// Tells a server where this one stands, so that it says what is missing.
     fn greet(&self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
         self.send(cx, peer, Body::Hello { installed: self.installed, ready: self.seq_for_hello(cx.config) });
-        if self.leads(cx.me()) {
-            self.bring_up(cx, peer);
-        }
-    }
-
-    /// At the leader: sends a server the stamps that it may lack. INSTALL also does for one that has installed.
-    fn bring_up(&self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
-        let behind = self.acked.iter().any(|(member, acked)| *member == peer && *acked < self.ready);
-        if behind {
+        // The leader adds the stamps that the server may lack. INSTALL also does for one that has installed.
+        if self.leads(cx.me()) && self.acked.iter().any(|(member, acked)| *member == peer && *acked < self.ready) {
             self.send_install(cx, peer);
         }
     }

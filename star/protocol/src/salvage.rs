@@ -363,7 +363,7 @@ impl<'a> Merged<'a> {
     ) -> Seq {
         let stars = self.stars;
         let repairs = self.sources.iter().filter_map(|source| source.replica(history.star).disk.log_repair.as_deref());
-        let snapshots = repairs.flat_map(|repair| repair.snapshots(cluster, history, stars));
+        let snapshots = repairs.flat_map(|repair| repair.snapshots.decode(cluster, history, stars));
         let snapshots: Vec<_> = snapshots.filter(|snapshot| snapshot.may_be_after(prefix, history)).collect();
         if snapshots.is_empty() {
             return Seq(0);

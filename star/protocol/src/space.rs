@@ -18,7 +18,6 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    replication::retransmit::retransmit_timeout,
     store::Store,
     time::Time,
 };
@@ -30,6 +29,7 @@ use crate::{
     context::{Context, Io},
     message::{Body, Operation, WriteHead, WriteId},
     replica::Replica,
+    retransmit::Backoff,
 };
 
 /// How often a member repeats [`Body::MemoryLow`], and how long the leader acts on it.
@@ -75,8 +75,7 @@ pub(crate) struct Inquiry {
     /// The members that have not responded; empty after a refusal.
     awaited: Vec<ServerId>,
     is_refused: bool,
-    asked_at: Time,
-    repeats: u32,
+    request: Backoff,
 }
 
 impl Replica {
@@ -134,7 +133,8 @@ impl Replica {
         self.broadcast(cx, Body::AskSpace(write.head.clone()));
         let key_hash = write.head.key.hash();
         let awaited = self.peers.clone();
-        self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, asked_at: cx.now, repeats: 0 });
+        let request = Backoff::sent(cx.now);
+        self.space.inquiries.insert(id, Inquiry { key_hash, awaited, is_refused: false, request });
     }
 
     pub(crate) fn on_ask_space(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, head: WriteHead) {
@@ -198,10 +198,8 @@ impl Replica {
         let mut inquiries = std::mem::take(&mut self.space.inquiries);
         inquiries.retain(|id, inquiry| {
             let Some(write) = self.buffer.get(id) else { return false };
-            let timeout = retransmit_timeout(cx.config.repair_after, inquiry.repeats, write.head.value_bytes);
-            if write.seq.is_none() && !inquiry.awaited.is_empty() && cx.now.since(inquiry.asked_at) >= timeout {
-                inquiry.asked_at = cx.now;
-                inquiry.repeats += 1;
+            let is_open = write.seq.is_none() && !inquiry.awaited.is_empty();
+            if is_open && inquiry.request.try_send(cx.now, cx.config, write.head.value_bytes) {
                 cx.effects.broadcast(&inquiry.awaited, &self.message(Body::AskSpace(write.head.clone())));
             }
             true
@@ -222,14 +220,8 @@ impl Replica {
         self.space.stalled.map(|(_, since)| since).filter(|since| now.since(*since) >= STALL_TIMEOUT)
     }
 
-    /// At the leader: counts a refusal.
-    pub(crate) fn report_no_space(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
-        cx.shared.counters.no_space += 1;
-        self.report_full_disk(cx, write);
-    }
-
     /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
-    fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
+    pub(crate) fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
         if !cx.store.has_disk_room()
             && self.peers.contains(&write.origin)
             && cx.supports(write.origin, Feature::SpaceInquiry)

@@ -113,11 +113,6 @@ impl UncommittedWrites {
         Some(slot as usize)
     }
 
-    /// Iterates over all writes, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (WriteId, &Buffered)> {
-        self.values().map(|write| (write.head.id, write))
-    }
-
     /// Returns the ids of the writes that match, in ascending order.
     pub(crate) fn ids_where(&self, matches: impl Fn(&Buffered) -> bool) -> Vec<WriteId> {
         let mut ids: Vec<WriteId> = self.values().filter(|write| matches(write)).map(|write| write.head.id).collect();
@@ -125,6 +120,7 @@ impl UncommittedWrites {
         ids
     }
 
+    /// Iterates over all writes, in no particular order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &Buffered> {
         self.buffered.iter().flatten()
     }

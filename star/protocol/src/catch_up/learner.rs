@@ -181,15 +181,10 @@ impl Learner {
 
     /// Updates the progress of the join. `ready`: how much of its view's base a member holds, once it has installed the view.
     pub(super) fn watch_join(&mut self, facts: &Facts<'_, impl Store>, awaits_drop: bool, ready: Option<Seq>) {
-        if !facts.is_joining() {
-            return self.join.expire(facts.now, facts.view.serves(facts.config.me), facts.config.join_timeout);
-        }
         // The rate limit, the queue and a drop wait on purpose, and a full disk has its own report.
         let is_queued = self.transfer.large_part.is_some_and(|part| !part.requests.has_sent());
-        if self.is_ahead_of_pace(facts) || is_queued || awaits_drop || learns_without_space(facts) {
-            self.join.pause();
-        }
-        self.join.watch(facts, self.is_exact(), ready);
+        let is_paused = self.is_ahead_of_pace(facts) || is_queued || awaits_drop || learns_without_space(facts);
+        self.join.watch(facts, is_paused, self.is_exact(), ready);
     }
 
     pub(super) fn lacks_objects<S>(&self, facts: &Facts<'_, S>) -> bool {

@@ -11,7 +11,7 @@ use star_core::{
     time::Time,
 };
 
-use crate::context::Facts;
+use crate::{context::Facts, replica::Replica};
 
 /// A join is reported after this fraction of its timeout.
 const REPORTS_PER_TIMEOUT: u32 = 3;
@@ -79,22 +79,15 @@ impl JoinProgress {
         self.progress_at.map(|at| now.since(at)).filter(|stalled| *stalled >= timeout / REPORTS_PER_TIMEOUT)
     }
 
-    /// Restarts the time without progress, because the join waits on purpose.
-    pub(super) fn pause(&mut self) {
-        self.progress_at = None;
-    }
-
-    /// Forgets a join that has succeeded, or that no view has named for the timeout.
-    pub(super) fn expire(&mut self, now: Time, has_succeeded: bool, timeout: Duration) {
-        if has_succeeded || now.since(self.in_view_at) >= timeout {
+    /// Records how far the join has come. Runs on every tick. `is_paused`: whether the join waits on purpose.
+    pub(super) fn watch<S>(&mut self, facts: &Facts<'_, S>, is_paused: bool, is_exact: bool, ready: Option<Seq>) {
+        let Facts { now, config, view, .. } = *facts;
+        if facts.is_joining() {
+            self.progress_at.take_if(|_| is_paused);
+            self.update(now, Stage { parts: self.parts, is_exact, ready }, view.epoch, config.join_timeout);
+        } else if view.serves(config.me) || now.since(self.in_view_at) >= config.join_timeout {
             *self = Self::default();
         }
-    }
-
-    /// Records how far the join has come. Runs on every tick.
-    pub(super) fn watch<S>(&mut self, facts: &Facts<'_, S>, is_exact: bool, ready: Option<Seq>) {
-        let stage = Stage { parts: self.parts, is_exact, ready };
-        self.update(facts.now, stage, facts.view.epoch, facts.config.join_timeout);
     }
 
     fn update(&mut self, now: Time, stage: Stage, epoch: Epoch, timeout: Duration) {
@@ -113,27 +106,27 @@ impl JoinProgress {
         let is_due = now.since(progress_at.max(self.restarted_at)) >= timeout;
         self.restart_in = is_due.then_some(epoch);
     }
+}
 
-    /// Returns the join and its time without progress, if that is long enough to report.
-    pub(super) fn report<S>(
-        &self,
-        facts: &Facts<'_, S>,
-        unmet: impl FnOnce() -> Unmet,
-    ) -> Option<(StalledJoin, Duration)> {
-        let stalled_for = self.stalled_for(facts.now, facts.config.join_timeout).filter(|_| facts.is_joining())?;
-        let restart = self.restart_in.filter(|epoch| *epoch == facts.view.epoch);
-        Some((StalledJoin::new(facts.star, self.cause(facts, &unmet()), restart), stalled_for))
+impl Replica {
+    /// Returns this server's join and its time without progress, if that is long enough to report.
+    pub(crate) fn stalled_join<S>(&self, facts: &Facts<'_, S>) -> Option<(StalledJoin, Duration)> {
+        let join = self.copy.learner.join();
+        let stalled_for = join.stalled_for(facts.now, facts.config.join_timeout).filter(|_| facts.is_joining())?;
+        let restart = join.restart_in.filter(|epoch| *epoch == facts.view.epoch);
+        Some((StalledJoin::new(facts.star, self.stall_cause(facts), restart), stalled_for))
     }
 
-    fn cause<S>(&self, facts: &Facts<'_, S>, unmet: &Unmet) -> String {
+    fn stall_cause<S>(&self, facts: &Facts<'_, S>) -> String {
+        let learner = &self.copy.learner;
         let cluster = facts.shared.cluster.as_deref();
         let name =
             |id: ServerId| cluster.and_then(|it| it.server(id)).map_or_else(|| id.to_string(), |it| it.name.clone());
         let leader = name(facts.view.leader);
-        if unmet.lacks_objects {
+        if learner.lacks_objects(facts) && !learner.is_exact() {
             let sources: Vec<String> = facts.view.serving().map(name).collect();
             let sources = sources.join(", ");
-            return match self.response {
+            return match learner.join().response {
                 Response::TooLarge => "its store is full: give the server more memory or a larger [store] \
                                        capacity_bytes, or delete objects"
                     .to_owned(),
@@ -145,27 +138,19 @@ impl JoinProgress {
                 }
             };
         }
-        if unmet.awaits_install {
+        let is_member = self.view.is_member(facts.config.me);
+        if is_member && !self.installed {
             format!("the leader {leader} has not completed the view change: check its log, and the network to it")
-        } else if unmet.lacks_writes {
+        } else if is_member && (self.ready < self.base || self.committed < learner.goal()) {
             format!("it waits for writes from the leader {leader}: check that server's log, and the network to it")
-        } else if unmet.awaits_own_sync {
+        } else if !self.may_advance(facts.config) {
             "its journal is not synced: check its disk".to_owned()
-        } else if unmet.awaits_holders {
+        } else if self.awaits_holders(facts.config, cluster) {
             "another member has not synced its journal: check the disks of the other servers".to_owned()
         } else {
             "the control plane has not recorded its next step: check the voters, or Redis".to_owned()
         }
     }
-}
-
-/// The conditions of a join's next step that do not hold.
-pub(super) struct Unmet {
-    pub(super) lacks_objects: bool,
-    pub(super) awaits_install: bool,
-    pub(super) lacks_writes: bool,
-    pub(super) awaits_own_sync: bool,
-    pub(super) awaits_holders: bool,
 }
 
 /// Describes stalled joins in one sentence, with the cause of the oldest.

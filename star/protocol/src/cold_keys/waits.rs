@@ -31,25 +31,12 @@ const CHUNKS_FETCHED_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct KeyWaits(BTreeMap<WriteId, bool>);
 
-/// The state of the keys that decide a write.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Keys {
-    InMemory,
-    Awaited,
-    /// The index is damaged, and no other leader will stamp the write.
-    Unreadable,
-}
-
-/// What to do about a damaged index.
-pub(super) enum Remedy {
-    CopyAgain,
-    RetryWrites,
-}
-
 impl KeyWaits {
     /// Starts to read the keys that decide a write, and queues it if it must wait. `is_alone`: whether the star has no other member.
+    ///
+    /// Returns `Damaged` only if no other leader will stamp the write.
     #[inline]
-    pub(super) fn fetch(&mut self, facts: &Facts<'_, impl Store>, write: &Buffered, is_alone: bool) -> Keys {
+    pub(super) fn fetch(&mut self, facts: &Facts<'_, impl Store>, write: &Buffered, is_alone: bool) -> Availability {
         let Facts { now, config, store, star, .. } = *facts;
         let mut availability = fetch_key(store, &write.head.key, false);
         let awaits_own_key = availability == Availability::Pending;
@@ -64,11 +51,11 @@ impl KeyWaits {
         let has_failed_to_leave =
             || index_damaged_since(store, star).is_some_and(|since| now.since(since) >= LEAVE_TIMEOUT);
         match availability {
-            Availability::Ready => Keys::InMemory,
-            Availability::Damaged if is_alone || has_failed_to_leave() => Keys::Unreadable,
+            Availability::Ready => availability,
+            Availability::Damaged if is_alone || has_failed_to_leave() => availability,
             _ => {
                 self.0.insert(write.head.id, awaits_own_key);
-                Keys::Awaited
+                Availability::Pending
             }
         }
     }
@@ -79,14 +66,8 @@ impl KeyWaits {
         self.0.extract_if(.., |id, awaits_own_key| !*awaits_own_key || has_own_key(id)).map(|(id, _)| id).collect()
     }
 
-    /// Returns what to do if the star's index is damaged.
-    pub(super) fn remedy(&self, facts: &Facts<'_, impl Store>) -> Option<Remedy> {
-        index_damaged_since(facts.store, facts.star)?;
-        let has_source = facts.is_learner() && facts.view.serving().next().is_some();
-        if has_source && !facts.config.has_bug(IndexBug::DamagedCopyKept) {
-            return Some(Remedy::CopyAgain);
-        }
-        (!self.0.is_empty()).then_some(Remedy::RetryWrites)
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 

@@ -119,10 +119,7 @@ impl<S: Store> StarNode<S> {
         state.add(&Record::Run(cx.config.incarnation), &[]);
         state.cluster(&cluster);
         state.add(&Record::Star(star, Change::State(Box::new(replica.state(cx.config)))), &[]);
-        for (seq, stamp) in replica.log.iter_after(replica.committed) {
-            if seq > replica.ready {
-                break;
-            }
+        for (_, stamp) in replica.log.iter_after(replica.committed).take_while(|(seq, _)| *seq <= replica.ready) {
             let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
             state.ready(cx.store, star, stamp, write);
         }

@@ -1,4 +1,4 @@
-//! Decides when the copy of a moved star (shard) may be dropped, and when the space of dropped copies is reclaimed.
+//! Decides when the copy of a moved star (shard) may be dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use super::{DropBug, DropPolicy};
 use crate::{cold_keys::has_cold_keys, config::NodeConfig, context::Facts};
 
 /// The members are asked this many times in a grace period. A confirmation counts for three of those intervals.
-const ASKS_PER_GRACE: u32 = 10;
+pub(super) const ASKS_PER_GRACE: u32 = 10;
 
 /// With this many damaged values, a member confirms no star at all.
 const DAMAGED_KEYS_MAX: usize = 1024;
@@ -56,17 +56,9 @@ fn has_objects(facts: &Facts<'_, impl Store>) -> bool {
     has_cold_keys(facts.store, facts.star) || !first_keys(facts.store, facts.star, 1).is_empty()
 }
 
-/// What comes before a drop at this server.
-#[derive(Clone, Copy)]
-pub(super) struct Needs {
-    /// The star may resume from this copy, or its journal is being repaired.
-    pub(super) is_in_recovery: bool,
-    pub(super) joins_others: bool,
-}
-
 /// Why a copy is kept for now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Obstacle {
+pub(super) enum Obstacle {
     /// A recovery may still need it.
     Recovery,
     FewReplicas,
@@ -81,7 +73,7 @@ enum Obstacle {
 }
 
 impl Obstacle {
-    fn describe(self, cluster: &ClusterState) -> String {
+    pub(super) fn describe(self, cluster: &ClusterState) -> String {
         let name = |id: ServerId| cluster.names(std::iter::once(id));
         match self {
             Self::Recovery => "a recovery may need this copy".to_owned(),
@@ -121,11 +113,6 @@ impl DropProgress {
 
     pub(crate) fn record_reply(&mut self, now: Time, from: ServerId, state: CopyState) {
         self.replies.insert(from, (state, now));
-    }
-
-    /// Returns whether the members are asked for their copies.
-    pub(super) fn may_ask<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy, needs: Needs) -> bool {
-        self.obstacle(facts, policy, needs).is_none()
     }
 
     /// Returns whether all members have confirmed their copies for the grace period.
@@ -176,29 +163,14 @@ impl DropProgress {
         }
     }
 
-    /// Returns the reason why the objects are still here.
-    pub(super) fn describe<S>(
-        &self,
-        facts: &Facts<'_, S>,
-        cluster: &ClusterState,
-        policy: DropPolicy,
-        needs: Needs,
-    ) -> String {
-        match self.obstacle(facts, policy, needs).or_else(|| self.unconfirmed(facts, policy)) {
-            _ if self.is_removing => "they are being removed".to_owned(),
-            Some(obstacle) => obstacle.describe(cluster),
-            None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
-        }
-    }
-
-    /// Returns why the members are not even asked.
-    fn obstacle<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy, needs: Needs) -> Option<Obstacle> {
+    /// Returns what in the cluster's state speaks against asking the members.
+    pub(super) fn obstacle<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
         let Facts { config, star, view, .. } = *facts;
         let Some(cluster) = facts.shared.cluster.as_deref() else { return Some(Obstacle::Recovery) };
         let Some(me) = cluster.server(config.me) else { return Some(Obstacle::Recovery) };
         let is_offered = me.claims.iter().chain(&me.doubtful).any(|claim| claim.star == star);
         let is_needed = is_offered || me.held.contains_key(&star) || !view.last_holders.is_empty();
-        if is_needed || view.members.is_empty() || needs.is_in_recovery {
+        if is_needed || view.members.is_empty() {
             return Some(Obstacle::Recovery);
         }
         // A partial copy never counted as a replica, so it waits only for the proofs of the members.
@@ -213,11 +185,11 @@ impl DropProgress {
             return Some(if policy.replicas.is_some() { Obstacle::FewReplicas } else { Obstacle::UnknownReplicas });
         }
         let unfit = members().find(|member| !member.supports(Feature::CopyProof) || (me.durable && !member.durable));
-        unfit.map(|member| Obstacle::Unfit(member.id)).or(needs.joins_others.then_some(Obstacle::OwnJoin))
+        unfit.map(|member| Obstacle::Unfit(member.id))
     }
 
     /// Returns a member without a recent confirmation.
-    fn unconfirmed<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
+    pub(super) fn unconfirmed<S>(&self, facts: &Facts<'_, S>, policy: DropPolicy) -> Option<Obstacle> {
         let reply_of = |id: &ServerId| {
             let recent =
                 self.replies.get(id).filter(|(_, at)| facts.now.since(*at) <= policy.grace * 3 / ASKS_PER_GRACE);
@@ -232,48 +204,5 @@ impl DropProgress {
         replies
             .find(|(_, state)| *state != Some(CopyState::Verified))
             .map(|(id, state)| Obstacle::Unconfirmed(id, state))
-    }
-}
-
-/// What a server has dropped of all stars.
-#[derive(Debug, Default)]
-pub(crate) struct Drops {
-    objects: u64,
-    next_round: Time,
-    /// Unless their space is reclaimed: when the last of them was removed, or a star last moved since.
-    reclaim_after: Option<Time>,
-}
-
-impl Drops {
-    pub(super) fn objects(&self) -> u64 {
-        self.objects
-    }
-
-    pub(super) fn record_removal(&mut self, now: Time, objects: usize) {
-        self.objects += objects as u64;
-        self.reclaim_after = Some(now);
-    }
-
-    /// Returns whether it is time to ask the members again, and then schedules the next time.
-    pub(super) fn begin_round(&mut self, now: Time, policy: DropPolicy) -> bool {
-        let is_due = now >= self.next_round;
-        if is_due {
-            self.next_round = now + policy.grace / ASKS_PER_GRACE;
-        }
-        is_due
-    }
-
-    /// Each star has values in nearly all files. So they are compacted once, when no further drop is to be expected.
-    pub(super) fn is_reclaim_due(
-        &mut self,
-        now: Time,
-        policy: DropPolicy,
-        expects_drops: impl FnOnce() -> bool,
-    ) -> bool {
-        if self.reclaim_after.is_some() && expects_drops() {
-            self.reclaim_after = Some(now);
-            return false;
-        }
-        self.reclaim_after.take_if(|after| now.since(*after) >= policy.grace * 3 / ASKS_PER_GRACE).is_some()
     }
 }

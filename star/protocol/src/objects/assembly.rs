@@ -39,16 +39,6 @@ pub(crate) struct Assembly {
     permit: Option<LargeResponse>,
 }
 
-/// Why an assembly has stopped copying chunks.
-pub(crate) enum CopyEnd {
-    /// No chunk is left, or the next one is gone.
-    Done,
-    KeyPending,
-    KeyUnreadable,
-    /// The value of this chunk is not in memory.
-    ValueMissing(Key),
-}
-
 impl Assembly {
     /// Reserves the memory for a range of an object, or refuses the read.
     pub(crate) fn begin(
@@ -91,23 +81,23 @@ impl Assembly {
         self.wanted_bytes
     }
 
-    /// Copies the chunks that are in memory.
-    pub(crate) fn copy_chunks(&mut self, store: &impl Store, star: StarId, stars: u16) -> CopyEnd {
+    /// Copies chunks until none is left, or the next one is gone. If it stops at a chunk that is not in memory, it returns that
+    /// chunk's key and the key's availability: with `Ready`, only the value is missing.
+    pub(crate) fn copy_chunks(&mut self, store: &impl Store, star: StarId, stars: u16) -> Option<(Key, Availability)> {
         while let Some(part) = self.left.peek() {
             let key = part.run.chunk_key(part.index, star, stars);
-            match fetch_key(store, &key, true) {
-                Availability::Ready => {}
-                Availability::Pending => return CopyEnd::KeyPending,
-                _ => return CopyEnd::KeyUnreadable,
+            let availability = fetch_key(store, &key, true);
+            if availability != Availability::Ready {
+                return Some((key, availability));
             }
-            let Some(bytes) = store.fetch_range(&key, part.range.clone()) else { return CopyEnd::ValueMissing(key) };
+            let Some(bytes) = store.fetch_range(&key, part.range.clone()) else { return Some((key, availability)) };
             if bytes.len() < part.range.len() {
                 break;
             }
             self.bytes.extend_from_slice(bytes);
             self.left.next();
         }
-        CopyEnd::Done
+        None
     }
 
     /// Returns whether the object is still the key's, and no write to the key is in flight.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use star_core::{
-    ClusterState, View,
+    ClusterState,
     compat::Feature,
     ids::{Epoch, Incarnation, Seq, ServerId},
     store::{Store, ValueFault},
@@ -19,7 +19,7 @@ use super::snapshot_exchange::DamagedSnapshots;
 use crate::{
     config::NodeConfig,
     context::Facts,
-    journal::{DamagedSnapshot, JournalBug, Path, SalvagedEntries, SalvagedEntry},
+    journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry},
     message::{Body, SalvagedBatch, SalvagedHead},
     retransmit::Backoff,
 };
@@ -31,11 +31,12 @@ const COMMITS_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
     salvaged: SalvagedEntries,
-    snapshots: DamagedSnapshots,
+    pub(crate) snapshots: DamagedSnapshots,
     sources: BTreeMap<ServerId, Source>,
     /// The goal that the salvaged entries were last found not to reach.
     unreached: Option<LogEnd>,
-    has_advanced: bool,
+    /// Whether the star has moved beyond what this server first reported.
+    pub(crate) has_advanced: bool,
 }
 
 /// How far the salvaged entries of another server are fetched.
@@ -63,11 +64,6 @@ impl LogRepair {
 
     pub(crate) fn salvaged(&self) -> &SalvagedEntries {
         &self.salvaged
-    }
-
-    /// Returns whether the star has moved beyond what this server first reported.
-    pub(crate) fn has_advanced(&self) -> bool {
-        self.has_advanced
     }
 
     /// Returns the requests that are due to the other servers.
@@ -174,23 +170,9 @@ impl LogRepair {
         later().filter(|(seq, epoch, _)| self.salvaged.is_committed(*seq, *epoch) || Some(*epoch) == latest).collect()
     }
 
-    /// Adds this server's encoded [`DamagedSnapshot`], and the uncommitted writes in its state.
+    /// Adds this server's encoded [`DamagedSnapshot`](crate::journal::DamagedSnapshot), and the uncommitted writes in its state.
     pub(crate) fn add_snapshot(&mut self, snapshot: Bytes, writes: SalvagedEntries) {
         self.salvaged.append(writes);
         self.snapshots.set_own(snapshot);
-    }
-
-    /// Decodes this server's damaged snapshot, and those that have arrived completely.
-    pub(crate) fn snapshots(&self, cluster: Option<u64>, view: &View, stars: u16) -> Vec<DamagedSnapshot<'_>> {
-        self.snapshots.decode(cluster, view, stars)
-    }
-
-    pub(super) fn exchange(&mut self) -> &mut DamagedSnapshots {
-        &mut self.snapshots
-    }
-
-    /// Records that a merge of the snapshots has replaced this server's copy.
-    pub(super) fn record_merge(&mut self) {
-        self.has_advanced = true;
     }
 }

@@ -30,7 +30,7 @@ pub(crate) enum SnapshotMessage {
 
 /// The damaged snapshots of one star, each encoded as a [`DamagedSnapshot`].
 #[derive(Debug, Default)]
-pub(super) struct DamagedSnapshots {
+pub(crate) struct DamagedSnapshots {
     own: Option<Bytes>,
     sending: BTreeMap<ServerId, Sending>,
     received: BTreeMap<ServerId, Received>,
@@ -84,7 +84,7 @@ impl DamagedSnapshots {
     }
 
     /// Decodes this server's snapshot, and those that have arrived completely.
-    pub(super) fn decode(&self, cluster: Option<u64>, view: &View, stars: u16) -> Vec<DamagedSnapshot<'_>> {
+    pub(crate) fn decode(&self, cluster: Option<u64>, view: &View, stars: u16) -> Vec<DamagedSnapshot<'_>> {
         let decode = |bytes| DamagedSnapshot::decode(bytes, cluster, view, stars);
         let own = self.own.as_deref().and_then(decode).map(DamagedSnapshot::into_own);
         let complete = self.received.values().filter(|received| received.is_complete);

@@ -100,9 +100,10 @@ fn store_latest(store: &mut impl Store, latest: &Latest<'_, '_>) -> bool {
 pub(super) struct LossyRepair<'w> {
     /// The last write of each key that was applied after the committed seq.
     written: BTreeMap<&'w Key, Known>,
-    version_floor: Version,
+    /// The highest version that was seen.
+    pub(super) version_floor: Version,
     /// The number of objects that did not fit.
-    refused: u64,
+    pub(super) refused: u64,
 }
 
 impl<'w> LossyRepair<'w> {
@@ -138,10 +139,5 @@ impl<'w> LossyRepair<'w> {
                 None => {}
             }
         }
-    }
-
-    /// Returns the highest version that was seen, and the number of objects that did not fit.
-    pub(super) fn finish(self) -> (Version, u64) {
-        (self.version_floor, self.refused)
     }
 }

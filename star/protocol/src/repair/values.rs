@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{
-    ClusterState,
+    ClusterState, View,
     collections::Set,
     compat::Feature,
     error::ErrorCode,
@@ -189,12 +189,12 @@ impl ValueRepairs {
     /// Records a reply without a copy that the store accepts. Returns whether it was awaited, so that the next server is due.
     pub(super) fn on_useless_reply(
         &mut self,
-        facts: &Facts<'_, impl Store>,
+        store: &impl Store,
+        view: &View,
         from: ServerId,
         (key, version): (&Key, Version),
         value: Option<&[u8]>,
     ) -> bool {
-        let store = facts.store;
         let is_awaited = |repair: &&mut Repair| repair.version == version && repair.sources.front() == Some(&from);
         let Some(repair) = self.running.get_mut(key).filter(is_awaited) else { return false };
         // The key may have left memory meanwhile. The copy is then not known to be wrong.
@@ -206,7 +206,7 @@ impl ValueRepairs {
             repair.lacks_space |= Object { value, encoding, version }.digest() == summary.digest;
         }
         // A learner searches its value files once it has copied the key.
-        if is_unchecked || facts.view.learners.contains(&from) {
+        if is_unchecked || view.learners.contains(&from) {
             repair.unanswered.push(from);
         }
         true

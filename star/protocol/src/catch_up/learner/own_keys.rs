@@ -72,7 +72,7 @@ impl Learner {
             (Availability::Ready, Since::Objects { after, .. })
                 if let Some(keys) = surplus(facts, after.as_deref(), &reply.changes) =>
             {
-                self.raise_goal(reply.committed());
+                self.raise_goal(reply.changes.committed);
                 self.join.count_part();
                 return Some(Decision::RemoveSurplus(keys));
             }

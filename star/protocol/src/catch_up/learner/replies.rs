@@ -27,8 +27,8 @@ const SCANS_PER_FOLLOW: u8 = 3;
 #[derive(Debug)]
 pub(crate) struct Reply {
     ask: Ask,
-    pub(super) changes: Changes,
-    pub(super) values: Bytes,
+    pub(crate) changes: Changes,
+    values: Bytes,
     /// The number of its keys that have been in memory.
     pub(super) fetched: usize,
 }
@@ -36,11 +36,6 @@ pub(crate) struct Reply {
 impl Reply {
     pub(crate) fn new(ask: Ask, changes: Changes, values: Bytes) -> Self {
         Self { ask, changes, values, fetched: 0 }
-    }
-
-    /// Returns the last write that the source has applied.
-    pub(crate) fn committed(&self) -> Seq {
-        self.changes.committed
     }
 }
 
