@@ -40,11 +40,12 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   star up                                run a local cluster of five servers until Ctrl-C
-  star set greeting 'good morning'       store an object
+  star put greeting 'good morning'       store an object
   star get greeting                      print it
-  star set photo @photo.jpg              store a file; `-` reads the value from stdin
-  star set greeting hi --if-version 1    compare-and-set: write only if the version is still 1
-  star ls photos/ --json                 list the keys that start with photos/
+  star put photo @photo.jpg              store a file; `-` reads the value from stdin
+  star put greeting hi --if-version 1    compare-and-set: write only if the version is still 1
+  star scan photos/ --json               list the keys that start with photos/
+  star delete greeting                   delete an object
   star cp -r photos star://photos        copy a directory; swap the arguments to copy it back
   star sync site star://site --delete    copy only what changed, and delete what is gone
   star s3 --single                       serve the S3 API from one process, without a cluster
