@@ -122,6 +122,11 @@ pub fn table(header: &[&str], numbers: &[usize]) -> Table {
     table
 }
 
+/// Returns the text of a table's cell, in its style if a person sees it.
+pub(crate) fn cell(style: Style, text: &str) -> String {
+    if stdout_is_terminal() { format!("{style}{text}{style:#}") } else { text.to_owned() }
+}
+
 /// Formats a number of errors: `1 error`, `3,004 errors`.
 pub fn errors(number: u64) -> String {
     star_admin::format::counted(number, "error")

@@ -6,7 +6,6 @@ mod stopped;
 use std::{collections::BTreeMap, io, time::Duration};
 
 use clap::Args;
-use clap::builder::styling::Style;
 use serde::Serialize;
 use star::Transport;
 use star_admin::status::{LOADING, next_step::name_next_steps};
@@ -303,8 +302,7 @@ fn journal(server: &ServerLine) -> Option<JournalUsage> {
 
 /// A state in its colour, if a person sees it.
 pub(super) fn state(state: &str) -> String {
-    let style: Style = if state == UP { output::GOOD } else { output::BAD };
-    if output::stdout_is_terminal() { format!("{style}{state}{style:#}") } else { state.to_owned() }
+    output::cell(if state == UP { output::GOOD } else { output::BAD }, state)
 }
 
 fn star_table(cluster: &ClusterStatus) -> comfy_table::Table {

@@ -11,7 +11,7 @@ use star_core::Version;
 use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
 use super::{
-    progress::{Progress, Stage, objects},
+    progress::Stage,
     shared::{Outcome, Shared},
     tree::Tree,
 };
@@ -33,69 +33,55 @@ const FIRST_READER: u32 = 100;
 const FIRST_MAPPED_READER: u32 = 200;
 
 /// The clients, and what they know of the objects.
-#[derive(Clone)]
-pub(super) struct Load(Rc<Inner>);
-
-struct Inner {
-    shared: Rc<Shared>,
-    tree: Rc<Tree>,
+pub(super) struct Load {
+    pub(super) shared: Shared,
+    pub(super) tree: Rc<Tree>,
     /// What each object of the tree must hold now, with its version; `None`: it was deleted.
     expected: RefCell<Vec<Option<(Bytes, Version)>>>,
     /// Times that a counter was raised.
-    increments: Cell<u64>,
+    pub(super) increments: Cell<u64>,
     over: Cell<bool>,
 }
 
 impl Load {
-    pub(super) fn new(shared: Rc<Shared>, tree: Rc<Tree>) -> Self {
+    pub(super) fn new(shared: Shared, tree: Rc<Tree>) -> Rc<Self> {
         let expected = RefCell::new(vec![None; tree.files.len()]);
-        Self(Rc::new(Inner { shared, tree, expected, increments: Cell::new(0), over: Cell::new(false) }))
+        Rc::new(Self { shared, tree, expected, increments: Cell::new(0), over: Cell::new(false) })
     }
 
     /// What an object must hold now.
     pub(super) fn expected(&self, file: usize) -> Option<Bytes> {
-        self.0.expected.borrow()[file].as_ref().map(|(value, _)| value.clone())
-    }
-
-    /// Times that a counter was raised.
-    pub(super) fn increments(&self) -> u64 {
-        self.0.increments.get()
+        self.expected.borrow()[file].as_ref().map(|(value, _)| value.clone())
     }
 
     /// Starts readers at every server; they go on until [`Self::stop`].
-    pub(super) fn start_readers(&self) -> Vec<JoinHandle<Result<(), CliError>>> {
-        let servers = self.0.shared.servers.len();
-        let mut readers = Vec::new();
-        for number in 0..servers * READERS {
-            readers.push(spawn_local(Rc::clone(&self.0).read_all_the_time(number)));
-        }
-        for server in 0..servers {
-            readers.push(spawn_local(Rc::clone(&self.0).read_mapped_all_the_time(server)));
-        }
-        readers
+    pub(super) fn start_readers(self: &Rc<Self>) -> Vec<JoinHandle<Result<(), CliError>>> {
+        let servers = self.shared.servers.len();
+        let over_tcp = (0..servers * READERS).map(|number| spawn_local(Rc::clone(self).read_all_the_time(number)));
+        let mapped = (0..servers).map(|server| spawn_local(Rc::clone(self).read_mapped_all_the_time(server)));
+        over_tcp.chain(mapped).collect()
     }
 
     /// Ends the readers.
     pub(super) fn stop(&self) {
-        self.0.over.set(true);
+        self.over.set(true);
     }
 
     /// Stores every file.
-    pub(super) async fn store_all(&self, progress: &Progress) -> Result<(), CliError> {
-        let count = self.0.tree.files.len();
-        let stage = Rc::new(progress.stage("storing", count as u64));
-        let watch = Rc::clone(&stage);
-        self.all_writers(move |inner, writer| Rc::clone(&inner).restore(writer, Rc::clone(&watch))).await?;
-        finish(stage, &format!("stored {}, {}", objects(count), output::bytes(self.0.tree.bytes)));
+    pub(super) async fn store_all(self: &Rc<Self>) -> Result<(), CliError> {
+        let count = self.tree.files.len() as u64;
+        let stage = Stage::new("storing", count);
+        self.all_writers(|load, writer| load.restore(writer, stage.clone())).await?;
+        stage.done(&format!("stored {}, {}", output::objects(count), output::bytes(self.tree.bytes)));
         Ok(())
     }
 
     /// Overwrites, deletes, compares-and-sets for so long.
-    pub(super) async fn change(&self, time: Duration, progress: &Progress) -> Result<(), CliError> {
-        let stage = progress.stage("updating under load", time.as_millis().max(1) as u64);
-        let shared = &self.0.shared;
+    pub(super) async fn change(self: &Rc<Self>, time: Duration) -> Result<(), CliError> {
+        let stage = Stage::new("updating under load", time.as_millis().max(1) as u64);
+        let shared = &self.shared;
         let (begin, before) = (shared.now(), self.counts());
-        let work = self.all_writers(move |inner, writer| inner.change_for(writer, time));
+        let work = self.all_writers(move |load, writer| load.change_for(writer, time));
         let watch = async {
             loop {
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -116,42 +102,39 @@ impl Load {
     }
 
     /// Makes every object what its file is, and removes the counters.
-    pub(super) async fn put_back(&self, progress: &Progress) -> Result<(), CliError> {
-        let stage = Rc::new(progress.stage("restoring originals", self.0.tree.files.len() as u64));
-        let watch = Rc::clone(&stage);
-        self.all_writers(move |inner, writer| Rc::clone(&inner).restore(writer, Rc::clone(&watch))).await?;
+    pub(super) async fn put_back(self: &Rc<Self>) -> Result<(), CliError> {
+        let stage = Stage::new("restoring originals", self.tree.files.len() as u64);
+        self.all_writers(|load, writer| load.restore(writer, stage.clone())).await?;
         for counter in 0..COUNTERS {
-            self.0.shared.write(0, &counter_key(counter), Change::Delete).await?;
+            self.shared.write(0, &counter_key(counter), Change::Delete).await?;
         }
-        finish(stage, "restored every object to its file's contents");
+        stage.done("restored every object to its file's contents");
         Ok(())
     }
 
     /// Reads and writes so far.
     fn counts(&self) -> (u64, u64) {
-        let record = self.0.shared.record.borrow();
+        let record = self.shared.record.borrow();
         (record.reads.len(), record.writes.len())
     }
 
-    async fn all_writers<F, W>(&self, work: F) -> Result<(), CliError>
+    async fn all_writers<F, W>(self: &Rc<Self>, work: F) -> Result<(), CliError>
     where
-        F: Fn(Rc<Inner>, usize) -> W,
+        F: Fn(Rc<Self>, usize) -> W,
         W: Future<Output = Result<(), CliError>> + 'static,
     {
         let mut writers = JoinSet::new();
         for writer in 0..WRITERS {
-            writers.spawn_local(work(Rc::clone(&self.0), writer));
+            writers.spawn_local(work(Rc::clone(self), writer));
         }
         while let Some(done) = writers.join_next().await {
             done??;
         }
         Ok(())
     }
-}
 
-impl Inner {
     /// Writes every file of a writer's share whose object does not hold it.
-    async fn restore(self: Rc<Self>, writer: usize, stage: Rc<Stage>) -> Result<(), CliError> {
+    async fn restore(self: Rc<Self>, writer: usize, stage: Stage) -> Result<(), CliError> {
         for file in (writer..self.tree.files.len()).step_by(WRITERS) {
             let original = &self.tree.files[file].value;
             let holds = self.expected.borrow()[file].as_ref().is_some_and(|(value, _)| value == original);
@@ -293,12 +276,6 @@ pub(super) fn counter_value(value: &[u8], key: &str) -> Result<u64, CliError> {
 
 fn surprise(what: &str, key: &str, outcome: Outcome) -> CliError {
     CliError::new(format!("{what} of {key:?} unexpectedly returned {outcome:?}"))
-}
-
-fn finish(stage: Rc<Stage>, text: &str) {
-    if let Ok(stage) = Rc::try_unwrap(stage) {
-        stage.done(text);
-    }
 }
 
 fn rates(before: (u64, u64), after: (u64, u64), time: Duration) -> String {

@@ -17,8 +17,8 @@ use std::{
 
 use clap::Args;
 use load::Load;
-use progress::Progress;
-use proof::{Check, Proof};
+use progress::Stage;
+use proof::Check;
 use report::DemoReport;
 use shared::Shared;
 use star_core::config::{Config, SyncMode, units};
@@ -75,14 +75,10 @@ pub(crate) struct DemoArgs {
 pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
     let config = settings::load(global)?;
     let root = args.directory.clone().map_or_else(checkout, Ok)?;
-    let progress = Progress::new();
+
     let tree = Rc::new(Tree::read(&root, &config.limits, args.limit)?);
-    progress::done(&format!(
-        "{} holds {}, {}",
-        root.display(),
-        progress::objects(tree.files.len()),
-        output::bytes(tree.bytes)
-    ));
+    let objects = output::objects(tree.files.len() as u64);
+    progress::done(&format!("{} holds {objects}, {}", root.display(), output::bytes(tree.bytes)));
     let capacity = (tree.bytes * 2 + STORE_EXTRA_BYTES).max(config.limits.value_bytes_max + STORE_EXTRA_BYTES);
     let own =
         [("store.capacity_bytes".to_owned(), capacity.to_string()), ("store.entries_max".to_owned(), "0".to_owned())];
@@ -95,7 +91,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
         let work = LocalSet::new();
         let outcome = tokio::select! {
             () = signals.next() => Ok(None),
-            report = work.run_until(demonstrate(args, &config, &tree, &mut processes, &progress)) => report.map(Some),
+            report = work.run_until(demonstrate(args, &config, &tree, &mut processes)) => report.map(Some),
         };
         // Its clients go before the servers do, so that these need not wait for anybody.
         drop(work);
@@ -107,7 +103,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
             Some(report) => {
                 progress::done("all servers stopped, temporary files removed");
                 report.print(global.json)?;
-                Ok(if report.passed() { Exit::Done } else { Exit::Error })
+                Ok(if report.passed { Exit::Done } else { Exit::Error })
             }
         }
     })
@@ -119,49 +115,46 @@ async fn demonstrate(
     config: &Config,
     tree: &Rc<Tree>,
     processes: &mut Processes,
-    progress: &Progress,
 ) -> Result<DemoReport, CliError> {
     let count = usize::from(args.servers);
-    let stage = progress.stage("starting servers", count as u64);
+    let stage = Stage::new("starting servers", count as u64);
     let cluster = processes.ready(|serving| stage.set(serving as u64)).await?;
     stage.done(&format!("{count} servers ready"));
 
-    let shared = Rc::new(Shared::new(&cluster, config).await?);
-    let load = Load::new(Rc::clone(&shared), Rc::clone(tree));
+    let load = Load::new(Shared::new(&cluster, config).await?, Rc::clone(tree));
     let readers = load.start_readers();
-    let proof = Proof::new(&shared, tree, &load);
     let mut checks = Vec::new();
 
-    load.store_all(progress).await?;
-    checks.push(proof.everywhere("stored, read back from every server", progress).await?);
-    load.change(Duration::from_secs_f64(args.seconds), progress).await?;
-    checks.push(proof.everywhere("overwritten, deleted, compared-and-set", progress).await?);
-    checks.push(proof.counters().await?);
-    load.put_back(progress).await?;
-    checks.push(proof.everywhere("put back as on disk", progress).await?);
-    checks.push(proof.listed().await?);
+    load.store_all().await?;
+    checks.push(load.prove_everywhere("stored, read back from every server").await?);
+    load.change(Duration::from_secs_f64(args.seconds)).await?;
+    checks.push(load.prove_everywhere("overwritten, deleted, compared-and-set").await?);
+    checks.push(load.prove_counters().await?);
+    load.put_back().await?;
+    checks.push(load.prove_everywhere("put back as on disk").await?);
+    checks.push(load.prove_listed().await?);
     load.stop();
     for reader in readers {
         reader.await??;
     }
     let cluster = processes.status().await;
     if config.journal.sync != SyncMode::Off {
-        let stage = progress.stage("restarting all servers", count as u64);
+        let stage = Stage::new("restarting all servers", count as u64);
         processes.crash_all()?;
         (0..count).try_for_each(|server| processes.start_again(server))?;
-        shared.reopen_stores(&processes.ready(|serving| stage.set(serving as u64)).await?);
+        load.shared.reopen_stores(&processes.ready(|serving| stage.set(serving as u64)).await?);
         stage.done(&format!("{count} servers killed, their mapped stores removed, and restarted from their journals"));
-        checks.push(proof.everywhere("all servers killed and restarted", progress).await?);
+        checks.push(load.prove_everywhere("all servers killed and restarted").await?);
     }
-    checks.push(linearizable(&shared, progress));
-    Ok(DemoReport::new(tree, &shared, &cluster, &checks))
+    checks.push(linearizable(&load.shared));
+    Ok(DemoReport::new(tree, &load.shared, &cluster, &checks))
 }
 
 /// Judges what all clients saw.
-fn linearizable(shared: &Shared, progress: &Progress) -> Check {
+fn linearizable(shared: &Shared) -> Check {
     let record = shared.record.borrow();
     let operations = record.history.operations().len();
-    let stage = progress.stage("checking the history", 1);
+    let stage = Stage::new("checking the history", 1);
     let judgement = Judgement::of(&record.history, wgl::STATES_MAX);
     let name = match judgement.yes() {
         2.. => "history linearizable, by both checkers",

@@ -7,33 +7,11 @@ use star_core::{Clock, Time};
 
 use crate::output::{self, GOOD};
 
-/// The stages of the work.
-#[derive(Debug)]
-pub(super) struct Progress {
-    is_live: bool,
-}
-
-/// A stage under way.
-#[derive(Debug)]
+/// A stage under way. Clones share its bar.
+#[derive(Clone, Debug)]
 pub(super) struct Stage {
     bar: ProgressBar,
     begin: Time,
-}
-
-impl Progress {
-    pub(super) fn new() -> Self {
-        Self { is_live: output::stderr_is_terminal() }
-    }
-
-    /// Begins a stage of so many steps.
-    pub(super) fn stage(&self, name: &str, steps: u64) -> Stage {
-        let bar = if self.is_live { ProgressBar::new(steps) } else { ProgressBar::hidden() };
-        let style = ProgressStyle::with_template("  {prefix:24} {bar:30} {msg}").expect("a template that is known");
-        bar.set_style(style);
-        bar.set_prefix(name.to_owned());
-        bar.enable_steady_tick(Duration::from_millis(100));
-        Stage { bar, begin: Clock.now() }
-    }
 }
 
 /// Something is done that was no stage.
@@ -42,6 +20,16 @@ pub(super) fn done(text: &str) {
 }
 
 impl Stage {
+    /// Begins a stage of so many steps.
+    pub(super) fn new(name: &str, steps: u64) -> Self {
+        let bar = if output::stderr_is_terminal() { ProgressBar::new(steps) } else { ProgressBar::hidden() };
+        let style = ProgressStyle::with_template("  {prefix:24} {bar:30} {msg}").expect("a template that is known");
+        bar.set_style(style);
+        bar.set_prefix(name.to_owned());
+        bar.enable_steady_tick(Duration::from_millis(100));
+        Self { bar, begin: Clock.now() }
+    }
+
     pub(super) fn set(&self, step: u64) {
         self.bar.set_position(step);
     }
@@ -60,10 +48,4 @@ impl Stage {
         let took = output::seconds(Clock.now().since(self.begin));
         done(&format!("{text} ({took})"));
     }
-}
-
-/// `1 object`, `12 objects`.
-pub(super) fn objects(count: usize) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{} object{plural}", output::count(count as u64))
 }

@@ -7,11 +7,10 @@ use tokio::task::JoinSet;
 
 use super::{
     load::{COUNTERS, Load, counter_key, counter_value},
-    progress::{Progress, Stage, objects},
-    shared::{Mapped, Shared},
-    tree::Tree,
+    progress::Stage,
+    shared::Mapped,
 };
-use crate::{error::CliError, output};
+use crate::{commands::ls, error::CliError, output};
 
 /// Requests under way at each server while it is asked.
 const AT_ONCE: usize = 4;
@@ -19,8 +18,6 @@ const AT_ONCE: usize = 4;
 const FIRST_PROVER: u32 = 300;
 /// Faults that are named; the others are counted.
 const FAULTS_NAMED: usize = 5;
-/// Keys of one page of a listing.
-const PAGE_KEYS: u32 = 1000;
 
 /// What was proved, or was not.
 #[derive(Debug)]
@@ -78,49 +75,30 @@ impl Check {
 }
 
 /// Proves what the servers hold.
-pub(super) struct Proof<'a> {
-    shared: &'a Rc<Shared>,
-    tree: &'a Rc<Tree>,
-    load: &'a Load,
-}
-
-impl<'a> Proof<'a> {
-    pub(super) fn new(shared: &'a Rc<Shared>, tree: &'a Rc<Tree>, load: &'a Load) -> Self {
-        Self { shared, tree, load }
-    }
-
+impl Load {
     /// Asks every server for every object of the tree, over TCP and through its mapped store.
-    pub(super) async fn everywhere(&self, name: &'static str, progress: &Progress) -> Result<Check, CliError> {
+    pub(super) async fn prove_everywhere(self: &Rc<Self>, name: &'static str) -> Result<Check, CliError> {
         let servers = self.shared.servers.len();
-        let stage = Rc::new(progress.stage("verifying", (self.tree.files.len() * servers) as u64));
+        let stage = Stage::new("verifying", (self.tree.files.len() * servers) as u64);
         let mut provers = JoinSet::new();
         for server in 0..servers {
             for part in 0..AT_ONCE {
-                provers.spawn_local(prove_part(
-                    Rc::clone(self.shared),
-                    Rc::clone(self.tree),
-                    self.load.clone(),
-                    (server, part),
-                    Rc::clone(&stage),
-                ));
+                provers.spawn_local(prove_part(Rc::clone(self), server, part, stage.clone()));
             }
         }
         let mut check = Check::new(name, 0);
         while let Some(part) = provers.join_next().await {
             check.add(part??);
         }
-        if let Ok(stage) = Rc::try_unwrap(stage) {
-            let verdict = if check.passed() { "match byte for byte" } else { "DO NOT match" };
-            let (count, mapped) = (objects(self.tree.files.len()), output::count(check.mapped));
-            stage.done(&format!(
-                "{name}: {count} on {servers} servers {verdict}, {mapped} also read from shared memory"
-            ));
-        }
+
+        let verdict = if check.passed() { "match byte for byte" } else { "DO NOT match" };
+        let (count, mapped) = (output::objects(self.tree.files.len() as u64), output::count(check.mapped));
+        stage.done(&format!("{name}: {count} on {servers} servers {verdict}, {mapped} also read from shared memory"));
         Ok(check)
     }
 
     /// All counters together must say how often one was raised: no change was lost, and none done twice.
-    pub(super) async fn counters(&self) -> Result<Check, CliError> {
+    pub(super) async fn prove_counters(&self) -> Result<Check, CliError> {
         let mut check = Check::new("counters add up, at every server", 0);
         for (server, door) in self.shared.servers.iter().enumerate() {
             let mut sum = 0;
@@ -131,7 +109,7 @@ impl<'a> Proof<'a> {
                 }
                 check.compared += 1;
             }
-            let raised = self.load.increments();
+            let raised = self.increments.get();
             if sum != raised {
                 check.faults.push(format!(
                     "server {}: the counters add up to {sum}, but were incremented {raised} times",
@@ -143,20 +121,12 @@ impl<'a> Proof<'a> {
     }
 
     /// Every server must list the keys of the tree and no others.
-    pub(super) async fn listed(&self) -> Result<Check, CliError> {
+    pub(super) async fn prove_listed(&self) -> Result<Check, CliError> {
         let mut check = Check::new("keys listed by every server", 0);
         let mut expected: Vec<&str> = self.tree.files.iter().map(|file| file.key.as_str()).collect();
         expected.sort_unstable();
         for door in &self.shared.servers {
-            let mut keys: Vec<String> = Vec::new();
-            loop {
-                let page = door.client.list("", keys.last().map(String::as_str), PAGE_KEYS).await?;
-                let is_last = !page.more || page.keys.is_empty();
-                keys.extend(page.keys);
-                if is_last {
-                    break;
-                }
-            }
+            let (keys, _) = ls::keys(&door.client, "", usize::MAX).await?;
             check.compared += keys.len() as u64;
             if keys != expected {
                 let (keys, files) = (keys.len(), expected.len());
@@ -170,13 +140,8 @@ impl<'a> Proof<'a> {
 }
 
 /// One of the parts that a server's objects are proved in.
-async fn prove_part(
-    shared: Rc<Shared>,
-    tree: Rc<Tree>,
-    load: Load,
-    (server, part): (usize, usize),
-    stage: Rc<Stage>,
-) -> Result<Check, CliError> {
+async fn prove_part(load: Rc<Load>, server: usize, part: usize, stage: Stage) -> Result<Check, CliError> {
+    let Load { shared, tree, .. } = &*load;
     let client = FIRST_PROVER + (server * AT_ONCE + part) as u32;
     let name = &shared.servers[server].name;
     let mut check = Check::new("", 0);

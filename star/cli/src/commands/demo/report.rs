@@ -28,7 +28,8 @@ pub(super) struct DemoReport {
     mapped_reads: u64,
     dirty_reads: u64,
     checks: Vec<CheckReport>,
-    passed: bool,
+    /// Whether all proofs hold.
+    pub(super) passed: bool,
     skipped: Vec<Skipped>,
     changed_on_disk: Vec<String>,
     #[serde(skip)]
@@ -113,11 +114,6 @@ impl DemoReport {
         }
     }
 
-    /// Whether all proofs hold.
-    pub(super) fn passed(&self) -> bool {
-        self.passed
-    }
-
     pub(super) fn print(&self, json: bool) -> std::io::Result<()> {
         if json {
             return output::json_line(self);
@@ -191,10 +187,7 @@ impl DemoReport {
     fn proofs(&self) -> comfy_table::Table {
         let mut table = output::table(&["proof", "compared", ""], &[1]);
         for check in &self.checks {
-            let verdict = if check.passed { "holds" } else { "FAILED" };
-            let style = if check.passed { GOOD } else { BAD };
-            let verdict =
-                if output::stdout_is_terminal() { format!("{style}{verdict}{style:#}") } else { verdict.to_owned() };
+            let verdict = if check.passed { output::cell(GOOD, "holds") } else { output::cell(BAD, "FAILED") };
             table.add_row([check.name.to_owned(), output::count(check.compared), verdict]);
         }
         table

@@ -23,7 +23,6 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
 pub(super) struct Shared {
     pub(super) servers: Vec<Door>,
     pub(super) record: RefCell<Record>,
-    clock: Clock,
     begin: Time,
     random: RefCell<Random>,
 }
@@ -61,8 +60,7 @@ pub(super) enum Mapped {
 
 impl Shared {
     pub(super) async fn new(cluster: &ClusterStatus, config: &Config) -> Result<Self, CliError> {
-        let clock = Clock;
-        let begin = clock.now();
+        let begin = Clock.now();
         let mut servers = Vec::new();
         for server in &cluster.servers {
             let options = connection::options(config, GIVE_UP_AFTER, Transport::Tcp);
@@ -74,13 +72,8 @@ impl Shared {
         if servers.is_empty() {
             return Err(CliError::new("the cluster has no servers"));
         }
-        Ok(Self {
-            record: RefCell::new(Record::new(servers.len())),
-            servers,
-            clock,
-            begin,
-            random: RefCell::new(Random::new(begin.0)),
-        })
+        let record = RefCell::new(Record::new(servers.len()));
+        Ok(Self { servers, record, begin, random: RefCell::new(Random::new(begin.0)) })
     }
 
     /// Opens the mapped stores that the servers made at their restart.
@@ -92,7 +85,7 @@ impl Shared {
 
     /// Time since the demonstration began.
     pub(super) fn now(&self) -> Time {
-        Time(self.clock.now().since(self.begin).as_nanos() as u64)
+        Time(Clock.now().since(self.begin).as_nanos() as u64)
     }
 
     /// A number below `bound`.
