@@ -78,6 +78,12 @@ impl AtomicFile {
         self.rename()
     }
 
+    /// Writes all of the content, and [finishes](Self::finish).
+    pub(crate) fn finish_with(mut self, content: &[u8]) -> io::Result<()> {
+        self.write_all(content)?;
+        self.finish()
+    }
+
     /// Like [`Self::finish`], but replaces no file. If the name is taken, uses the first free `<name>.<label>-<n>`, and returns that.
     pub(crate) fn finish_without_replacing(mut self, label: &str) -> io::Result<Option<PathBuf>> {
         if !self.is_regular() {

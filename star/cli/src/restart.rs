@@ -1,8 +1,7 @@
 //! The command that starts a server again, and the record of a failure, which `star status` shows while the server is down.
 
 use std::{
-    fs,
-    io::{self, Write},
+    fs, io,
     path::{self, Path, PathBuf},
 };
 
@@ -114,9 +113,7 @@ impl FailureFile {
     }
 
     fn write(&self, advice: String) -> io::Result<()> {
-        let mut file = AtomicFile::create(&self.0)?;
-        file.write_all(&serde_json::to_vec(&Failure { path: self.real_path()?, advice })?)?;
-        file.finish()
+        AtomicFile::create(&self.0)?.finish_with(&serde_json::to_vec(&Failure { path: self.real_path()?, advice })?)
     }
 
     fn real_path(&self) -> io::Result<PathBuf> {

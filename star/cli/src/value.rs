@@ -69,7 +69,13 @@ impl<'a> JsonObject<'a> {
 pub(crate) fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     let failed = |error: io::Error| CliError::from(error).context(format!("cannot write {}", path.display()));
     let mut file = crate::atomic_file::AtomicFile::create_with_mode(path, 0o666).map_err(failed)?;
-    write_all(&mut file, value).and_then(|()| file.finish()).map_err(failed)
+    let bar = progress(value.len() as u64, "writing");
+    for piece in value.chunks(PIECE_BYTES) {
+        file.write_all(piece).map_err(failed)?;
+        bar.inc(piece.len() as u64);
+    }
+    bar.finish_and_clear();
+    file.finish().map_err(failed)
 }
 
 /// Writes a value to stdout as it is; text on a terminal gets an end of line.
@@ -82,24 +88,6 @@ pub(crate) fn write_stdout(value: &[u8]) -> Result<(), CliError> {
     Ok(out.flush()?)
 }
 
-fn write_all(out: &mut impl Write, value: &[u8]) -> io::Result<()> {
-    let bar = (value.len() as u64 > PROGRESS_FROM_BYTES).then(|| bar(value.len() as u64, "writing"));
-    for piece in value.chunks(PIECE_BYTES) {
-        out.write_all(piece)?;
-        if let Some(bar) = &bar {
-            bar.inc(piece.len() as u64);
-        }
-    }
-    if let Some(bar) = bar {
-        bar.finish_and_clear();
-    }
-    out.flush()
-}
-
-fn bar(length: u64, what: &'static str) -> ProgressBar {
-    ProgressBar::new(length).with_style(bar_style()).with_message(what)
-}
-
 /// Returns the style of a progress bar that counts bytes.
 pub(crate) fn bar_style() -> ProgressStyle {
     ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec}")
@@ -108,7 +96,11 @@ pub(crate) fn bar_style() -> ProgressStyle {
 
 /// Shows how far something of `bytes` bytes has come, if they are many.
 pub(crate) fn progress(bytes: u64, what: &'static str) -> ProgressBar {
-    if bytes > PROGRESS_FROM_BYTES { bar(bytes, what) } else { ProgressBar::hidden() }
+    if bytes > PROGRESS_FROM_BYTES {
+        ProgressBar::new(bytes).with_style(bar_style()).with_message(what)
+    } else {
+        ProgressBar::hidden()
+    }
 }
 
 /// Shows the progress of a stream: a bar if its length is known, and otherwise the bytes so far.
@@ -125,9 +117,9 @@ pub(crate) fn stream_progress(bytes: Option<u64>, what: &'static str) -> Progres
     shown
 }
 
-/// Shows that something takes its time, if a person looks on and `bytes` are many (or not known).
-pub(crate) fn waiting(what: impl Into<std::borrow::Cow<'static, str>>, bytes: Option<u64>) -> ProgressBar {
-    if !output::stderr_is_terminal() || bytes.is_some_and(|bytes| bytes <= PROGRESS_FROM_BYTES) {
+/// Shows that something takes its time, if a person looks on.
+pub(crate) fn waiting(what: impl Into<std::borrow::Cow<'static, str>>) -> ProgressBar {
+    if !output::stderr_is_terminal() {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}").expect("a template that indicatif knows");

@@ -141,7 +141,7 @@ where
     let mut options = Options::default();
     options.prefix = args.selection.prefix();
     options.timeout = args.connect.timeout;
-    let progress = value::waiting("reading", None);
+    let progress = value::waiting("reading");
     let mut flaws = FlawList::default();
     let mut on_event = |event: Event<'_>| match event {
         Event::Progress(summary) => progress.set_message(describe(summary, name)),

@@ -83,7 +83,7 @@ async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, d
             }
         }
     } else {
-        let progress = value::waiting("deleting", None);
+        let progress = value::waiting("deleting");
         let failed = |error| CliError::from(error).context("some objects with the prefix may be left");
         while let Some(keys) = pages.next().await.map_err(failed)? {
             count += client.delete_many(&keys).await.map_err(failed)?;

@@ -141,13 +141,7 @@ struct Command<'a> {
 
 impl Command<'_> {
     fn cluster(&self) -> (ClusterStatus, Storage) {
-        self.runtime.block_on(async {
-            let credentials = self.config.client_credentials();
-            let known = connection::servers(&self.global.connect, self.config);
-            let cluster = status::gather_with(&known, REQUEST_TIMEOUT, &credentials).await;
-            let storage = Storage::of(&cluster, &status::status_texts(&cluster, REQUEST_TIMEOUT, &credentials).await);
-            (cluster, storage)
-        })
+        self.runtime.block_on(status::with_storage(self.global, self.config, REQUEST_TIMEOUT))
     }
 
     /// Returns a server's disks, if it responds.

@@ -95,7 +95,7 @@ async fn version(client: &StarClient, key: &str) -> Result<Option<Version>, Clie
 
 /// Writes the value to the file or to stdout, and returns its version.
 async fn write_value(global: &GlobalArgs, args: &GetArgs, client: &StarClient) -> Result<Option<Version>, CliError> {
-    let waiting = value::waiting("reading", None);
+    let waiting = value::waiting("reading");
     let opened = Download::open_bytes(client, &args.key, args.range.unwrap_or_else(|| (..).into())).await;
     waiting.finish_and_clear();
     let Some(mut download) = opened? else { return Ok(None) };

@@ -5,10 +5,10 @@ mod survey;
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
+use star_admin::status::key_index;
 use star_control::key_index::{is_enabled, read_choice, write_choice};
 use star_core::compat::Feature;
 
-use self::survey::Survey;
 use super::server::state;
 use crate::{
     args::GlobalArgs,
@@ -61,12 +61,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         }
         Ok::<_, crate::error::CliError>(is_enabled(read_choice(&plane).await?, &state))
     })?;
-    let survey =
-        if args.choice.is_none() { runtime.block_on(Survey::take(global, &config)) } else { Survey::default() };
+    let indexes = args.choice.is_none().then(|| runtime.block_on(survey::indexes(global, &config)));
     if global.json {
         let mut report = json!({ "status": "OK", "key_index": is_on });
-        if args.choice.is_none() {
-            report["servers"] = json!(survey.indexes);
+        if let Some(indexes) = &indexes {
+            report["servers"] = json!(indexes);
         }
         output::json_line(&report)?;
         return Ok(Exit::Done);
@@ -78,6 +77,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
             "the key index is off: no further one is created. A server without one refuses new keys when its memory is full",
         )?;
     }
-    survey.lines().try_for_each(output::line)?;
+    let existing = indexes.iter().flatten().filter(|(_, index)| !index.stars.is_empty());
+    existing.flat_map(|(name, index)| key_index::lines(name, index)).try_for_each(output::line)?;
     Ok(Exit::Done)
 }

@@ -209,7 +209,7 @@ async fn list(global: &GlobalArgs, connect: &ConnectArgs) -> CliResult {
 }
 
 async fn load(global: &GlobalArgs, name: &str, addrs: &[String], connect: &ConnectArgs) -> CliResult {
-    let waiting = value::waiting(format!("loading {name}"), None);
+    let waiting = value::waiting(format!("loading {name}"));
     let request = models(global, connect).await?.load_request(name).await.map_err(failed)?;
     let mut loads = JoinSet::new();
     for addr in addrs {
@@ -281,7 +281,7 @@ async fn infer(
         };
         values.push((input.clone(), value));
     }
-    let waiting = value::waiting(format!("running {name}"), None);
+    let waiting = value::waiting(format!("running {name}"));
     let outputs = triton.infer(name, &values).await;
     waiting.finish_and_clear();
     let outputs = outputs.map_err(failed)?;

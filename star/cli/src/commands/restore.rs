@@ -158,7 +158,7 @@ fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> 
     // The operator can still interrupt a restore of stale objects.
     report.print_findings();
     require_match(options, has_matches, "the journals")?;
-    let progress = value::waiting("restoring", None);
+    let progress = value::waiting("restoring");
     let mut source = JournalSource { report, progress: progress.clone() };
     let Some(finished) = restore(global, args, options, highest, &mut source, &progress)? else {
         return Ok(Exit::Interrupted);

@@ -7,7 +7,7 @@ use star_admin::status::key_index::compaction_line;
 use star_control::{key_index::request_compaction, placement::unix_time};
 use star_core::{Clock, Time, config::Config, storage::KeyIndexStatus};
 
-use super::survey::Survey;
+use super::survey;
 use crate::{
     args::GlobalArgs,
     commands::server::state,
@@ -103,20 +103,20 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config) -> CliResult {
             CliError::from(error).context("cannot store the request in the control plane").hint(hint)
         })
     };
-    let first = Survey::take(global, config).await;
-    let watch = |name: &String| (name.clone(), Watched::new(first.indexes.get(name)));
+    let first = survey::indexes(global, config).await;
+    let watch = |name: &String| (name.clone(), Watched::new(first.get(name)));
     let mut servers: BTreeMap<String, Watched> = cluster.present().map(|server| watch(&server.name)).collect();
     let request = ask().await?;
     let mut asked_at = Clock.now();
     let mut next_progress = Time::ZERO;
     while servers.values().any(|server| server.outcome == Outcome::Running) {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let survey = Survey::take(global, config).await;
+        let indexes = survey::indexes(global, config).await;
         let now = Clock.now();
         let shows_progress = !global.json && now >= next_progress;
         let mut is_unheard = false;
         for (name, server) in servers.iter_mut().filter(|(_, server)| server.outcome == Outcome::Running) {
-            let index = survey.indexes.get(name);
+            let index = indexes.get(name);
             server.update(index, request, now);
             let Some(index) = index.filter(|_| server.outcome == Outcome::Running) else { continue };
             is_unheard |= index.compaction.as_ref().is_some_and(|compaction| compaction.accepted_request < request);

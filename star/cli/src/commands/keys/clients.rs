@@ -56,8 +56,8 @@ impl PrivateOutput {
     ) -> Result<(), CliError> {
         let Self { path, file } = self;
         let content = [content, b"\n"].concat();
-        let Some(mut file) = file else { return Ok(std::io::stdout().write_all(&content)?) };
-        let written = file.write_all(&content).and_then(|()| file.finish());
+        let Some(file) = file else { return Ok(std::io::stdout().write_all(&content)?) };
+        let written = file.finish_with(&content);
         written.map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
         fields["file"] = path.to_string_lossy().into();
         report(admin.global, fields, &format!("{text} {}", path.display()))

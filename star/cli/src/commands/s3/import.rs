@@ -151,7 +151,7 @@ async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source, options:
     let service = Box::pin(service(global, args.timeout)).await?;
     let mut signals = Signals::new()?;
     let began = Clock.now();
-    let progress = Progress { bar: value::waiting("connecting", None), bucket: RefCell::default(), json: global.json };
+    let progress = Progress { bar: value::waiting("connecting"), bucket: RefCell::default(), json: global.json };
     let on_event = |event: Event<'_>| progress.show(event);
     let import = Import::new(source, client, service, options, &on_event);
     let result = tokio::select! {

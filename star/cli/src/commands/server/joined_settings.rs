@@ -1,8 +1,7 @@
 //! The settings that a new server takes from its cluster, as a file or as overrides.
 
 use std::{
-    fs,
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -117,7 +116,5 @@ impl JoinedSettings {
 
 /// Writes a file atomically. An existing one keeps its permissions and, if this user may set that, its owner.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let mut output = AtomicFile::create_with_mode(path, 0o644)?;
-    output.write_all(text.as_bytes())?;
-    output.finish()
+    AtomicFile::create_with_mode(path, 0o644)?.finish_with(text.as_bytes())
 }

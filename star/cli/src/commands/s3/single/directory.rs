@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, security::KeyFolder};
+use star_core::{Clock, durable_file, security::KeyFolder};
 use tracing::warn;
 
 use super::{AdminKey, Consent, TemporaryDirectory};
@@ -108,8 +108,7 @@ impl DataDirectory {
 
     /// Gives the prepared key folder its name.
     pub(super) fn install_key_folder(&self) -> io::Result<()> {
-        fs::rename(self.path.join(NEW_KEY_FOLDER), self.path.join(KEY_FOLDER))?;
-        File::open(&self.path)?.sync_all()
+        durable_file::rename(&self.path.join(NEW_KEY_FOLDER), &self.path.join(KEY_FOLDER))
     }
 
     /// Moves a file or folder to `<name>.damaged-N` in this directory, and returns that path. `None` if it does not exist.
@@ -117,7 +116,7 @@ impl DataDirectory {
         let mut names = (1..u32::MAX).map(|number| self.path.join(format!("{name}.damaged-{number}")));
         let kept = names.find(|kept| kept.symlink_metadata().is_err()).filter(|_| path.symlink_metadata().is_ok());
         let Some(kept) = kept else { return Ok(None) };
-        fs::rename(path, &kept).and_then(|()| File::open(&self.path)?.sync_all()).map_err(|error| {
+        durable_file::rename(path, &kept).map_err(|error| {
             CliError::new(format!("cannot move {} to {}: {error}", path.display(), kept.display()))
                 .hint("move it away yourself, and start again")
         })?;
@@ -154,8 +153,7 @@ impl DataDirectory {
     /// Replaces a file atomically. Only its owner can read it.
     pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), CliError> {
         let path = self.path.join(name);
-        let written =
-            AtomicFile::create(&path).and_then(|mut file| file.write_all(content).and_then(|()| file.finish()));
+        let written = AtomicFile::create(&path).and_then(|file| file.finish_with(content));
         written.map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))
     }
 }
@@ -171,7 +169,7 @@ pub(crate) fn is_single_directory(path: &Path) -> bool {
 fn create_private(path: &Path) -> io::Result<()> {
     let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    path.ancestors().skip(1).take(missing).try_for_each(durable_file::sync_directory)
 }
 
 /// Returns whether the file could be locked within [`LOCK_WAIT`].
