@@ -23,7 +23,8 @@ pub fn from_base_port(count: usize, base_port: u16) -> Result<Vec<ServerInfo>, C
         return Err(CliError::usage(format!("{count} servers starting at port {base_port} would need port {last}"))
             .hint("the highest port is 65535: choose a lower --base-port"));
     }
-    Ok((0..count).map(|number| info(number, base_port + number as u16)).collect())
+    let info = |number| ServerInfo::new(server_name(number), format!("127.0.0.1:{}", base_port + number as u16));
+    Ok((0..count).map(info).collect())
 }
 
 /// Ports of this machine that are free now. Each call continues behind the last, whose ports may be in use in other network namespaces.
@@ -42,10 +43,6 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, CliError> {
         }
     }
     Err(CliError::new(format!("cannot find {count} free ports on 127.0.0.1, starting at {FIRST_PORT}")))
-}
-
-fn info(number: usize, port: u16) -> ServerInfo {
-    ServerInfo { name: server_name(number), addr: format!("127.0.0.1:{port}") }
 }
 
 #[cfg(test)]

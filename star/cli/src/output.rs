@@ -127,6 +127,11 @@ pub(crate) fn cell(style: Style, text: &str) -> String {
     if stdout_is_terminal() { format!("{style}{text}{style:#}") } else { text.to_owned() }
 }
 
+/// Formats the counts that are not zero, each with its label: `3,004 unchanged`.
+pub(crate) fn nonzero(counts: &[(u64, &str)]) -> Vec<String> {
+    counts.iter().filter(|(number, _)| *number > 0).map(|(number, what)| format!("{} {what}", count(*number))).collect()
+}
+
 /// Formats a number of errors: `1 error`, `3,004 errors`.
 pub fn errors(number: u64) -> String {
     star_admin::format::counted(number, "error")

@@ -30,8 +30,7 @@ pub(crate) struct CheckArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &CheckArgs) -> CliResult {
-    let clock = Clock;
-    let begin = clock.now();
+    let begin = Clock.now();
     let file = File::open(&args.file)
         .map_err(|error| CliError::from(error).context(format!("cannot open {}", args.file.display())))?;
     let history = History::read(BufReader::with_capacity(1 << 20, file))
@@ -43,7 +42,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &CheckArgs) -> CliResult {
         ))
         .hint("`star bench --history FILE` writes a history"));
     }
-    let read = clock.now().since(begin);
+    let read = Clock.now().since(begin);
     let judgement = Judgement::of(&history, args.states);
     if global.json {
         output::json_line(&judgement.json())?;

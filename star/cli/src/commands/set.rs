@@ -104,25 +104,14 @@ pub(super) fn progress(input: &Input) -> ProgressBar {
 
 /// Says what came of a write with a condition.
 pub(super) fn report(global: &GlobalArgs, key: &str, outcome: CasOutcome) -> CliResult {
-    let (status, version, exit) = match outcome {
-        CasOutcome::Written(version) => ("OK", version, Exit::Done),
-        CasOutcome::Conflict(version) => ("CONFLICT", version, Exit::Conflict),
-    };
-    if global.json {
-        output::json_line(&json!({"status": status, "key": key, "version": version}))?;
-    } else if exit == Exit::Done {
-        output::line(format!("version {version}"))?;
-    } else {
-        output::note(conflict(key, version));
+    let line = |status: &str, version: Version| json!({"status": status, "key": key, "version": version});
+    match outcome {
+        CasOutcome::Written(version) => {
+            return output::result(global, &line("OK", version), format!("version {version}"));
+        }
+        CasOutcome::Conflict(version) if global.json => output::json_line(&line("CONFLICT", version))?,
+        CasOutcome::Conflict(Version(0)) => output::note(format!("condition not met: {key:?} does not exist")),
+        CasOutcome::Conflict(version) => output::note(format!("condition not met: {key:?} has version {version}")),
     }
-    Ok(exit)
-}
-
-/// Why a condition did not hold.
-pub(super) fn conflict(key: &str, version: Version) -> String {
-    if version == Version(0) {
-        format!("condition not met: {key:?} does not exist")
-    } else {
-        format!("condition not met: {key:?} has version {version}")
-    }
+    Ok(Exit::Conflict)
 }

@@ -118,7 +118,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     stopped::name_next_steps(&mut health, &cluster, &config);
     let memory = Memory::of(&texts);
     let print_all = || {
-        print_with(&cluster, &health)?;
+        print(&cluster, &health)?;
         storage.lines().into_iter().chain(memory.lines()).chain(bucket_lines).try_for_each(output::line)
     };
     let printed = if global.json {
@@ -168,11 +168,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
 }
 
 /// Prints the judgement, both tables, and the details of the control plane and of each server.
-pub(super) fn print(cluster: &ClusterStatus) -> io::Result<()> {
-    print_with(cluster, &cluster.assess())
-}
-
-fn print_with(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
+pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
     health.problems.iter().skip(1).try_for_each(|problem| output::line(format!("Also: {problem}.")))?;
@@ -246,13 +242,8 @@ fn readers(cluster: &ClusterStatus) -> Option<String> {
         );
         ways.entry(way).or_default().push(&server.name);
     }
-    let (first, rest) = (ways.pop_first()?, ways);
-    let told = |(way, names): (String, Vec<&str>)| format!("{way} ({})", names.join(" "));
-    let ways = if rest.is_empty() {
-        first.0
-    } else {
-        std::iter::once(first).chain(rest).map(told).collect::<Vec<_>>().join(", ")
-    };
+    let told = |(way, names): (&String, &Vec<&str>)| format!("{way} ({})", names.join(" "));
+    let ways = if ways.len() > 1 { ways.iter().map(told).collect::<Vec<_>>().join(", ") } else { ways.pop_first()?.0 };
     Some(format!("reader threads per server: {ways}"))
 }
 

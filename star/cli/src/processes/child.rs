@@ -14,8 +14,8 @@ const TAIL_LINES: usize = 12;
 
 #[derive(Debug)]
 pub(super) struct Child {
-    info: ServerInfo,
-    program: Program,
+    pub(super) info: ServerInfo,
+    pub(super) program: Program,
     started: Time,
     /// This program killed it, so its end is no fault.
     is_killed: bool,
@@ -40,10 +40,6 @@ impl Child {
         let mut program = Program::start(command, log).map_err(failed)?;
         let life = program.process().stdin.take();
         Ok(Self { info: info.clone(), program, started: Clock.now(), is_killed: false, _life: life })
-    }
-
-    pub(super) fn name(&self) -> &str {
-        &self.info.name
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -79,18 +75,9 @@ impl Child {
         if is_taken { Some((addr.port(), machine::holder(addr.port())?)) } else { None }
     }
 
-    pub(super) fn log(&self) -> &std::path::Path {
-        self.program.log()
-    }
-
     /// The last lines of the log, indented.
     pub(super) fn log_tail(&self) -> String {
         self.program.log_tail(TAIL_LINES)
-    }
-
-    /// Asks the process to stop.
-    pub(super) fn terminate(&mut self) {
-        self.signal(Signal::TERM);
     }
 
     /// Sends a signal, if the process has not ended.

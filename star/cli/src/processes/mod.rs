@@ -65,8 +65,7 @@ impl Processes {
     /// Waits until every server serves with all its threads; `watch` is told how many do. If one ends, or the start stalls, the error says
     /// why, with the last lines of its log.
     pub async fn ready(&mut self, mut watch: impl FnMut(usize)) -> Result<ClusterStatus, CliError> {
-        let clock = Clock;
-        let mut timeout = StartTimeout::new(clock.now(), self.stall_timeout());
+        let mut timeout = StartTimeout::new(Clock.now(), self.stall_timeout());
         loop {
             if let Some(dead) = self.children.iter_mut().find_map(|child| child.ended().map(|how| (child, how))) {
                 return Err(dead.0.failure(&dead.1));
@@ -89,13 +88,13 @@ impl Processes {
             for child in &self.children {
                 let own = cluster.servers.iter().filter(|server| server.pid == Some(child.pid()));
                 let statuses: Vec<_> = own.filter_map(|server| server.own.as_ref()).collect();
-                statuses.iter().for_each(|status| timeout.record_status(clock.now(), status));
+                statuses.iter().for_each(|status| timeout.record_status(Clock.now(), status));
                 if statuses.is_empty() {
-                    timeout.record_process(clock.now(), child.pid());
-                    timeout.record_log(clock.now(), child.log());
+                    timeout.record_process(Clock.now(), child.pid());
+                    timeout.record_log(Clock.now(), &child.program.log);
                 }
             }
-            if timeout.has_expired(clock.now()) {
+            if timeout.has_expired(Clock.now()) {
                 return Err(self.too_late(&cluster));
             }
             tokio::time::sleep(LOOK_EVERY).await;
@@ -132,11 +131,9 @@ impl Processes {
 
     /// Stops a server in good order; the error says what was wrong with its end.
     pub async fn stop_one(&mut self, server: usize) -> Result<(), CliError> {
-        self.children[server].terminate();
-        match self.children[server].finish(Clock.now() + self.plan.stop_within).await {
-            None => Ok(()),
-            Some(fault) => Err(CliError::new(fault)),
-        }
+        self.children[server].signal(Signal::TERM);
+        let fault = self.children[server].finish(Clock.now() + self.plan.stop_within).await;
+        fault.map_or(Ok(()), |fault| Err(CliError::new(fault)))
     }
 
     /// Starts a server that has ended once more.
@@ -180,7 +177,7 @@ impl Processes {
 
     /// Leaves the logs where they are when all servers have stopped.
     pub fn keep_logs(&mut self) {
-        self.plan.keep_logs();
+        self.plan.keeps_logs = true;
     }
 
     /// The addresses of all servers.
@@ -190,7 +187,7 @@ impl Processes {
 
     /// The last lines of a server's log.
     pub fn log_tail(&self, name: &str) -> String {
-        self.children.iter().find(|child| child.name() == name).map(Child::log_tail).unwrap_or_default()
+        self.children.iter().find(|child| child.info.name == name).map(Child::log_tail).unwrap_or_default()
     }
 
     /// Where the logs are, as long as the servers run.
@@ -202,7 +199,7 @@ impl Processes {
     /// names those, and those that did not end well.
     pub async fn stop(mut self) -> Result<(), CliError> {
         let mut faults = Vec::new();
-        self.children.iter_mut().for_each(Child::terminate);
+        self.children.iter_mut().for_each(|child| child.signal(Signal::TERM));
         let deadline = Clock.now() + self.plan.stop_within;
         for child in &mut self.children {
             faults.extend(child.finish(deadline).await);

@@ -47,7 +47,8 @@ pub struct Plan {
     records: OwnDirectory,
     /// The journals, if `records` is on a memory file system.
     journals: Option<OwnDirectory>,
-    keeps_logs: bool,
+    /// Whether the logs stay when all else goes.
+    pub(super) keeps_logs: bool,
     /// The user's `[admin]` section.
     pub(crate) admin: star_core::config::AdminConfig,
     /// Directories that others may use too, and that did not exist before.
@@ -249,14 +250,11 @@ impl Plan {
     pub fn preload(&mut self, library: PathBuf) {
         self.preloaded = Some(library);
     }
+}
 
-    /// Has the logs stay when all else goes.
-    pub(super) fn keep_logs(&mut self) {
-        self.keeps_logs = true;
-    }
-
+impl Drop for Plan {
     /// Removes the stores, the logs, and directories that are empty then.
-    fn clean_up(&self) {
+    fn drop(&mut self) {
         self.stores.remove();
         self.journals.iter().for_each(OwnDirectory::remove);
         if self.keeps_logs {
@@ -268,12 +266,6 @@ impl Plan {
             // Fails if others have files there, and then it should.
             let _ = fs::remove_dir(directory);
         }
-    }
-}
-
-impl Drop for Plan {
-    fn drop(&mut self) {
-        self.clean_up();
     }
 }
 

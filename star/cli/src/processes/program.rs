@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::ExitStatus,
 };
 
@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 pub struct Program {
     process: Child,
     pid: u32,
-    log: PathBuf,
+    pub(super) log: PathBuf,
     ended: Option<ExitStatus>,
 }
 
@@ -62,13 +62,12 @@ impl Program {
         self.ended();
     }
 
-    pub(super) fn log(&self) -> &Path {
-        &self.log
-    }
-
     /// Returns the last lines of the log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
-        tail(&self.log, lines)
+        let text = fs::read(&self.log).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let all: Vec<&str> = text.lines().collect();
+        all[all.len().saturating_sub(lines)..].iter().flat_map(|line| ["  ", line, "\n"]).collect()
     }
 }
 
@@ -78,11 +77,4 @@ impl Drop for Program {
             self.kill();
         }
     }
-}
-
-fn tail(log: &Path, count: usize) -> String {
-    let text = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(count)..].iter().flat_map(|line| ["  ", line, "\n"]).collect()
 }

@@ -114,10 +114,9 @@ impl Report {
 
     fn summary(&self) -> String {
         let Totals { copied, bytes, unchanged, deleted, skipped } = self.totals;
-        let others = [(unchanged, "unchanged"), (deleted, "deleted"), (skipped, "skipped")].into_iter();
-        let others = others.filter(|(number, _)| *number > 0).map(|(number, what)| format!("{} {what}", count(number)));
-        let first = format!("{} copied ({})", count(copied), output::bytes(bytes));
-        std::iter::once(first).chain(others).collect::<Vec<_>>().join(", ")
+        let mut parts = vec![format!("{} copied ({})", count(copied), output::bytes(bytes))];
+        parts.extend(output::nonzero(&[(unchanged, "unchanged"), (deleted, "deleted"), (skipped, "skipped")]));
+        parts.join(", ")
     }
 
     fn show_totals(&self) {

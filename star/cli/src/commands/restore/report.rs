@@ -103,9 +103,7 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
     let verb = if options.dry_run { "would be restored" } else { "restored" };
     let unchanged = output::count(totals.unchanged);
     let mut parts = vec![format!("{restored} {verb}, {unchanged} unchanged")];
-    for (count, what) in [(totals.expired, "expired"), (totals.not_current, "not current")] {
-        parts.extend((count > 0).then(|| format!("{} {what}", output::count(count))));
-    }
+    parts.extend(output::nonzero(&[(totals.expired, "expired"), (totals.not_current, "not current")]));
     parts.join(", ")
 }
 

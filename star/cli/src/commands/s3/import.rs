@@ -256,10 +256,6 @@ fn print_summary(
             &json!({"status": status, "dry_run": args.dry_run, "seconds": seconds, "summary": summary}),
         );
     }
-    let nonzero = |counts: &[(u64, &str)]| {
-        let shown = counts.iter().filter(|(number, _)| *number > 0);
-        shown.map(|(number, what)| format!("{} {what}", output::count(*number))).collect::<Vec<_>>().join(", ")
-    };
     output::line(format!(
         "{} {} ({}) and {} of {} in {}",
         if args.dry_run { "would copy" } else { "copied" },
@@ -269,21 +265,22 @@ fn print_summary(
         counted(summary.buckets, "bucket"),
         output::seconds(elapsed),
     ))?;
-    let others = nonzero(&[
+    let others = output::nonzero(&[
         (summary.unchanged, "unchanged"),
         (summary.updated, if args.dry_run { "to update" } else { "updated" }),
         (summary.deleted, if args.dry_run { "to delete" } else { "deleted" }),
         (summary.vanished, "gone from the source"),
         (summary.reported, "listed above"),
     ]);
-    let verified = nonzero(&[
+    let verified = output::nonzero(&[
         (summary.verified_by_etag, "by ETag"),
         (summary.verified_by_checksum, "by checksum"),
         (summary.verified_by_second_read, "by a second download"),
     ]);
-    let lines = [("verified", verified), ("other versions", others)];
-    lines
-        .iter()
-        .filter(|(_, text)| !text.is_empty())
-        .try_for_each(|(what, text)| output::line(format!("{what}: {text}")))
+    for (what, counts) in [("verified", verified), ("other versions", others)] {
+        if !counts.is_empty() {
+            output::line(format!("{what}: {}", counts.join(", ")))?;
+        }
+    }
+    Ok(())
 }

@@ -164,7 +164,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
     header.extend((!announced.is_empty()).then_some("maintenance"));
     let mut table = output::table(&header, &[4, 5, 6]);
     let mut servers = Vec::new();
-    for server in state.servers.iter().filter(|one| one.standing != Standing::Removed) {
+    for server in state.present() {
         let holds = leases.iter().any(|lease| lease.name == server.name && lease.holder == server.incarnation);
         let part = Part::of(&state, server.id);
         let name = |impairment| match impairment {

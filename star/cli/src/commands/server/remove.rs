@@ -112,18 +112,15 @@ impl Fates {
     }
 
     fn sentences(&self) -> Vec<String> {
-        let say = |stars: &[u16], what: &dyn Fn(String) -> String| (!stars.is_empty()).then(|| what(listed(stars)));
-        [
-            say(&self.lost, &|stars| format!("the objects of stars {stars} are lost: these stars start empty")),
-            say(&self.older, &|stars| {
-                format!("the objects of stars {stars} are lost: these stars fall back to an older copy, if another server has one")
-            }),
-            say(&self.waiting, &|stars| format!("stars {stars} have no server yet: start one")),
-            say(&self.resumed, &|stars| format!("stars {stars} resume from another server's store")),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        let lost = "the objects of stars";
+        let fates = [
+            (lost, &self.lost, "are lost: these stars start empty"),
+            (lost, &self.older, "are lost: these stars fall back to an older copy, if another server has one"),
+            ("stars", &self.waiting, "have no server yet: start one"),
+            ("stars", &self.resumed, "resume from another server's store"),
+        ];
+        let met = fates.into_iter().filter(|(_, stars, _)| !stars.is_empty());
+        met.map(|(subject, stars, fate)| format!("{subject} {} {fate}", listed(stars))).collect()
     }
 }
 

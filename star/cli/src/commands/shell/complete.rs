@@ -20,15 +20,11 @@ const KEYS_WITHIN: Duration = Duration::from_millis(250);
 
 /// Completes what is typed.
 pub(super) struct Completer {
-    runtime: Rc<Runtime>,
-    session: Rc<RefCell<Session>>,
+    pub(super) runtime: Rc<Runtime>,
+    pub(super) session: Rc<RefCell<Session>>,
 }
 
 impl Completer {
-    pub(super) fn new(runtime: Rc<Runtime>, session: Rc<RefCell<Session>>) -> Self {
-        Self { runtime, session }
-    }
-
     fn keys(&self, prefix: &str) -> Vec<String> {
         let Ok(session) = self.session.try_borrow() else { return Vec::new() };
         let listed = async { tokio::time::timeout(KEYS_WITHIN, session.client().list(prefix, None, KEYS)).await };

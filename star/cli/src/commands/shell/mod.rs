@@ -69,7 +69,7 @@ fn interactive(runtime: &Rc<tokio::runtime::Runtime>, session: Session) -> CliRe
         Config::builder().max_history_size(HISTORY_LINES).map_err(editor_failed)?.auto_add_history(true).build();
     let session = Rc::new(RefCell::new(session));
     let mut editor: Editor<Completer, FileHistory> = Editor::with_config(config).map_err(editor_failed)?;
-    editor.set_helper(Some(Completer::new(Rc::clone(runtime), Rc::clone(&session))));
+    editor.set_helper(Some(Completer { runtime: Rc::clone(runtime), session: Rc::clone(&session) }));
     let history = history_file();
     if let Some(path) = &history {
         // There is none before the first time.

@@ -13,7 +13,7 @@ use star_core::{
 use super::words;
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    commands::{del, fault, get, set, stat, status as status_command},
+    commands::{del, fault, get, ls, set, stat, status as status_command},
     connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
@@ -152,10 +152,7 @@ impl Session {
                 self.shows_time = *switch == "on";
                 Ok(Exit::Done)
             }
-            ["help"] => {
-                help()?;
-                Ok(Exit::Done)
-            }
+            ["help"] => help(),
             [command, ..] => Err(usage_of(command)),
         }
     }
@@ -195,9 +192,7 @@ impl Session {
             output::json_line(&json!({"keys": keys, "more": more}))?;
             return Ok(Exit::Done);
         }
-        if !keys.is_empty() {
-            super::super::ls::print_lines(&keys)?;
-        }
+        ls::print_lines(&keys)?;
         if more {
             output::note(format!("stopped after {LIST_KEYS} keys; `star ls --all` lists all of them"));
         }
@@ -216,7 +211,7 @@ impl Session {
         match (self.json(), with_stars) {
             (true, true) => output::json_line(&cluster)?,
             (true, false) => output::json_line(&cluster.servers)?,
-            (false, true) => status_command::print(&cluster)?,
+            (false, true) => status_command::print(&cluster, &cluster.assess())?,
             (false, false) => output::line(status_command::server_table(&cluster).to_string())?,
         }
         Ok(Exit::Done)
@@ -249,13 +244,12 @@ impl Session {
     }
 }
 
-fn help() -> std::io::Result<()> {
-    let lines: Vec<String> = COMMANDS
-        .iter()
-        .map(|(name, arguments, text)| format!("  {:26} {text}", format!("{name} {arguments}")))
-        .collect();
-    output::line(lines.join("\n"))?;
-    output::line("Quote arguments that contain spaces: set greeting \"good morning\". # starts a comment.")
+fn help() -> CliResult {
+    for (name, arguments, text) in COMMANDS {
+        output::line(format!("  {:26} {text}", format!("{name} {arguments}")))?;
+    }
+    output::line("Quote arguments that contain spaces: set greeting \"good morning\". # starts a comment.")?;
+    Ok(Exit::Done)
 }
 
 fn usage_of(command: &str) -> CliError {

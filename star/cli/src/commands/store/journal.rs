@@ -55,12 +55,8 @@ pub(crate) fn open_all(global: &GlobalArgs, directories: &[PathBuf]) -> Result<J
 }
 
 pub(super) fn print_in_use(global: &GlobalArgs, path: &Path) -> CliResult {
-    if global.json {
-        output::json_line(&json!({"journal": path.display().to_string(), "in_use": true}))?;
-    } else {
-        output::line(format!("{}\n  in use by a server: `star status` shows its size", path.display()))?;
-    }
-    Ok(Exit::Done)
+    let text = format!("{}\n  in use by a server: `star status` shows its size", path.display());
+    output::result(global, &json!({"journal": path.display().to_string(), "in_use": true}), text)
 }
 
 pub(super) fn stat(global: &GlobalArgs, opened: &OfflineJournal) -> CliResult {

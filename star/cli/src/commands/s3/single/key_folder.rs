@@ -1,6 +1,6 @@
 //! Finds damage in the key folder of `--single`, and replaces the damaged parts.
 
-use std::{fmt, fs, io::ErrorKind, path::Path};
+use std::{fs, io::ErrorKind, path::Path};
 
 use star_core::security::{Certificates, ClusterSecret, KeyError, KeyFolder, Keyring};
 use tracing::warn;
@@ -14,15 +14,9 @@ const AUTHORITY: [&str; 2] = ["ca.crt", "ca.key"];
 /// What is wrong with the key folder.
 #[derive(Debug)]
 pub(super) struct KeyDamage {
-    message: String,
+    pub(super) message: String,
     /// Whether its secret decrypts the client keys.
     pub(super) is_secret_intact: bool,
-}
-
-impl fmt::Display for KeyDamage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
 }
 
 impl KeyDamage {
@@ -66,7 +60,7 @@ impl KeyDamage {
         let kept = data.set_aside(&old, KEY_FOLDER)?;
         data.install_key_folder()?;
         let kept = kept.as_deref().unwrap_or(Path::new("nothing")).display();
-        warn!(%kept, "the key folder was replaced: {self}");
+        warn!(%kept, "the key folder was replaced: {}", self.message);
         if !is_authority_intact {
             warn!("the server has a new CA. S3 clients are not affected, but Star's own clients need new key files");
         }

@@ -64,7 +64,7 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
     let client_keys = stored.as_ref().ok().and_then(|stored| stored.client_keys.as_ref());
     let key_damage = KeyDamage::find(data, client_keys.map(|found| &found.value[..]))?;
     if let Some(damage) = key_damage.as_ref().filter(|_| consent == Consent::None) {
-        return Err(CliError::new(damage.to_string()).hint_with_flag(REPAIR_HINT, "--repair"));
+        return Err(CliError::new(&damage.message).hint_with_flag(REPAIR_HINT, "--repair"));
     }
     let has_cluster = stored.as_ref().is_ok_and(|stored| stored.cluster.is_some());
     if has_cluster && consent == Consent::None {
