@@ -39,6 +39,13 @@ pub(super) struct JsonInfo {
     version: Version,
     size: u64,
     encoding: &'static str,
+    #[serde(flatten)]
+    details: JsonDetails,
+}
+
+/// An object's times and attributes, as far as it has any.
+#[derive(Debug, Serialize)]
+pub(super) struct JsonDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     modified_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,17 +58,14 @@ pub(super) struct JsonInfo {
 
 impl JsonInfo {
     pub(super) fn new(key: String, info: ObjectInfo) -> Self {
-        Self {
-            status: None,
-            key,
-            version: info.version,
-            size: info.size,
-            encoding: if info.encoding == Encoding::Json { "json" } else { "raw" },
-            modified_ms: info.modified_ms,
-            expires_ms: info.expires_ms,
-            content_type: info.attributes.content_type,
-            metadata: info.attributes.metadata,
-        }
+        let encoding = if info.encoding == Encoding::Json { "json" } else { "raw" };
+        Self { status: None, key, version: info.version, size: info.size, encoding, details: info.into() }
+    }
+}
+
+impl From<ObjectInfo> for JsonDetails {
+    fn from(ObjectInfo { modified_ms, expires_ms, attributes, .. }: ObjectInfo) -> Self {
+        Self { modified_ms, expires_ms, content_type: attributes.content_type, metadata: attributes.metadata }
     }
 }
 
@@ -85,11 +89,11 @@ pub(super) async fn print(global: &GlobalArgs, client: &StarClient, key: &str) -
         ("version", Some(info.version.to_string())),
         ("size", Some(format!("{} ({})", info.size, output::bytes(info.size)))),
         ("encoding", Some(info.encoding.to_owned())),
-        ("modified", info.modified_ms.map(output::time)),
-        ("expires", info.expires_ms.map(output::time)),
-        ("content type", info.content_type),
+        ("modified", info.details.modified_ms.map(output::time)),
+        ("expires", info.details.expires_ms.map(output::time)),
+        ("content type", info.details.content_type),
     ];
-    let metadata = info.metadata.iter().map(|(name, value)| ("attribute", Some(format!("{name}={value}"))));
+    let metadata = info.details.metadata.iter().map(|(name, value)| ("attribute", Some(format!("{name}={value}"))));
     for (name, value) in fields.into_iter().chain(metadata) {
         if let Some(value) = value {
             output::line(format!("{name:13} {}", output::printable(&value)))?;

@@ -1,45 +1,28 @@
 //! Prints one object of `star store dump`.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, BufWriter, Write},
-};
+use std::io::{self, BufWriter, Write};
 
 use base64::{engine::general_purpose::STANDARD, write::EncoderWriter};
 use serde::Serialize;
 use serde_json::json;
 use star_backup::salvage::StoredObject;
 
-use crate::{args::GlobalArgs, error::CliError, output, value::JsonObject};
+use crate::{args::GlobalArgs, commands::stat::JsonDetails, error::CliError, output, value::JsonObject};
 
 /// A larger object is streamed as Base64, because only all its bytes show whether it is text.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// A JSON line: the fields of `star get --json`, and the object's description with the names of the JSON protocol.
 #[derive(Serialize)]
-struct Line<'a, T> {
+struct Line<T> {
     #[serde(flatten)]
     object: T,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    modified_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    metadata: Option<&'a BTreeMap<String, String>>,
+    #[serde(flatten)]
+    details: JsonDetails,
 }
 
-fn line<'a, T>(stored: &'a StoredObject<'_>, object: T) -> Line<'a, T> {
-    let info = &stored.info;
-    let attributes = &stored.info.attributes;
-    Line {
-        object,
-        modified_ms: info.modified_ms,
-        expires_ms: info.expires_ms,
-        content_type: attributes.content_type.as_deref(),
-        metadata: Some(&attributes.metadata).filter(|metadata| !metadata.is_empty()),
-    }
+fn line<T>(stored: &StoredObject<'_>, object: T) -> Line<T> {
+    Line { object, details: stored.info.clone().into() }
 }
 
 pub(super) fn print_object(
