@@ -65,6 +65,12 @@ pub(crate) struct Started {
 }
 
 impl Launch {
+    /// A process with one address, and with neither variables nor files of its own.
+    pub(crate) fn new(name: &str, addr: SocketAddr, program: PathBuf, args: Vec<OsString>) -> Self {
+        let (also, variables, leaves) = (Vec::new(), Vec::new(), Vec::new());
+        Self { name: name.to_owned(), addr, also, program, args, variables, configuration: None, leaves }
+    }
+
     /// Fails if the process could not listen.
     pub(crate) fn check_port(&self) -> Result<(), ServiceError> {
         [self.addr].iter().chain(&self.also).try_for_each(|listens_at| {

@@ -1,6 +1,6 @@
 //! Starting, stopping and watching services: the same steps for all of them.
 
-use std::time::Duration;
+use std::{fs::File, time::Duration};
 
 use star_core::{Clock, Time, machine, signals::Signals};
 use star_host::StartTimeout;
@@ -11,7 +11,7 @@ use crate::{
     launch::{Launch, Started, sweep},
     objstore,
     process::{self, Identity},
-    record::{Lock, Process, Record, Service, tail},
+    record::{Process, Record, Service, tail},
     redis,
     report::{Change, Health, Outcome, ProcessStatus, ServiceStatus, State, say},
     settings::{Control, ControlChoice, Settings},
@@ -74,7 +74,7 @@ impl Manager {
         Ok(statuses)
     }
 
-    async fn lock(&self) -> Result<Lock, ServiceError> {
+    async fn lock(&self) -> Result<File, ServiceError> {
         let directory = &self.settings.directory;
         directory.create()?;
         // Another manager usually takes no longer than a start with everything that it must stop again.
@@ -190,8 +190,7 @@ impl Manager {
 
     /// Takes processes that have ended out of the record, with what they left behind.
     fn forget_dead(&self, record: &mut Record) -> Result<(), ServiceError> {
-        let (alive, dead): (Vec<_>, Vec<_>) =
-            record.processes.iter().cloned().partition(|process| record.is_alive(process));
+        let (alive, dead) = record.alive_and_dead();
         for process in &dead {
             say(format!("{}: {} is dead (was pid {})", record.service, process.name, process.identity.pid));
             self.sweep(record.service, process)?;
@@ -311,8 +310,7 @@ impl Manager {
             return Err(ServiceError::TritonElsewhere { reason });
         }
         let result = if record.any_alive() { Change::Stopped } else { Change::NotRunning };
-        let (alive, dead): (Vec<_>, Vec<_>) =
-            record.processes.iter().cloned().partition(|process| record.is_alive(process));
+        let (alive, dead) = record.alive_and_dead();
         for process in &dead {
             say(format!("{service}: {} was already dead (was pid {})", process.name, process.identity.pid));
         }

@@ -40,17 +40,7 @@ pub(crate) fn launches(settings: &Settings, control: Control, lose_objects: bool
         let others = (1..settings.config.server.writers).map(|number| write_thread_name(&server.name, number));
         let others = others.map(|name| server.store.with_file_name(name));
         let leaves = std::iter::once(server.store.clone()).chain(others).collect();
-        let program = program.clone();
-        Launch {
-            name: server.name,
-            addr: server.addr,
-            also: Vec::new(),
-            program,
-            args,
-            variables: Vec::new(),
-            configuration: None,
-            leaves,
-        }
+        Launch { leaves, ..Launch::new(&server.name, server.addr, program.clone(), args) }
     };
     Ok(settings.local_servers()?.into_iter().map(launch).collect())
 }

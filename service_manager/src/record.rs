@@ -100,6 +100,11 @@ impl Record {
         self.processes.iter().any(|process| self.is_alive(process))
     }
 
+    /// Returns the processes that still run, and the others.
+    pub(crate) fn alive_and_dead(&self) -> (Vec<Process>, Vec<Process>) {
+        self.processes.iter().cloned().partition(|process| self.is_alive(process))
+    }
+
     /// Whether this process of it still runs.
     pub(crate) fn is_alive(&self, process: &Process) -> bool {
         self.boot_id == boot_id() && process.identity.is_alive()
@@ -172,14 +177,14 @@ impl Directory {
         durable_file::replace(&path, &path.with_extension("json.new"), &text).map_err(ServiceError::io("write", &path))
     }
 
-    /// Waits until no other manager works in this directory, and keeps others out until the lock is dropped.
-    pub(crate) async fn lock(&self, limit: Duration, waiting: impl FnOnce()) -> Result<Lock, ServiceError> {
+    /// Waits until no other manager works in this directory, and keeps others out until the file is dropped.
+    pub(crate) async fn lock(&self, limit: Duration, waiting: impl FnOnce()) -> Result<File, ServiceError> {
         let began = Clock.now();
         let directory = File::open(&self.0).map_err(ServiceError::io("open", &self.0))?;
         let mut waiting = Some(waiting);
         loop {
             match directory.try_lock() {
-                Ok(()) => return Ok(Lock { _directory: directory }),
+                Ok(()) => return Ok(directory),
                 Err(TryLockError::Error(error)) => return Err(ServiceError::io("lock", &self.0)(error)),
                 Err(TryLockError::WouldBlock) => {}
             }
@@ -197,12 +202,6 @@ impl Directory {
     fn record(&self, service: Service) -> PathBuf {
         self.0.join(format!("{service}.json"))
     }
-}
-
-/// Keeps other managers out as long as it lives.
-#[derive(Debug)]
-pub(crate) struct Lock {
-    _directory: File,
 }
 
 /// Removes a file; one that is not there is as good as removed.

@@ -40,16 +40,9 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if let Some(file) = &settings.file {
         args.extend(["--config".into(), file.into()]);
     }
-    Ok(Launch {
-        name: "redis".to_owned(),
-        addr,
-        also: Vec::new(),
-        program: env::current_exe().map_err(ServiceError::io("find", "this program"))?,
-        args,
-        variables: Vec::new(),
-        leaves: vec![path.clone()],
-        configuration: Some((path, configuration(addr, &info, &directory)?)),
-    })
+    let program = env::current_exe().map_err(ServiceError::io("find", "this program"))?;
+    let configuration = Some((path.clone(), configuration(addr, &info, &directory)?));
+    Ok(Launch { leaves: vec![path], configuration, ..Launch::new("redis", addr, program, args) })
 }
 
 /// Whether the service has run before and kept data.
@@ -64,11 +57,8 @@ pub(crate) async fn health(settings: &Settings) -> Result<String, String> {
     if url.starts_with(SENTINELS) {
         let options = RedisOptions { files, ..RedisOptions::new(url, &settings.config.cluster.name) };
         let plane = RedisPlane::new(options).map_err(|error| error.to_string())?;
-        return plane
-            .get(CLUSTER_KEY)
-            .await
-            .map(|_| "its primary answers".to_owned())
-            .map_err(|error| error.to_string());
+        plane.get(CLUSTER_KEY).await.map_err(|error| error.to_string())?;
+        return Ok("its primary answers".to_owned());
     }
     let client = files.client(&url.into_connection_info().map_err(|error| error.to_string())?)?;
     let ask = async {

@@ -82,16 +82,7 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if knows_option(&program, &variables, SIZE_OPTION) {
         args.push(format!("{SIZE_OPTION}={}", i32::MAX).into());
     }
-    Ok(Launch {
-        name: "triton".to_owned(),
-        addr: http,
-        also: vec![grpc],
-        program,
-        args,
-        variables,
-        configuration: None,
-        leaves: Vec::new(),
-    })
+    Ok(Launch { also: vec![grpc], variables, ..Launch::new("triton", http, program, args) })
 }
 
 /// Returns whether the program's help names the option.
