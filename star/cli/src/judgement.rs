@@ -49,6 +49,11 @@ impl Judgement {
         self.verdicts.iter().any(|(_, verdict, _)| verdict.is_violation())
     }
 
+    /// Whether one checker says yes and the other no: then one of them is wrong.
+    fn is_contradiction(&self) -> bool {
+        self.is_violated() && self.yes() > 0
+    }
+
     /// One word for scripts.
     pub fn word(&self) -> &'static str {
         match (self.is_linearizable(), self.is_violated()) {
@@ -108,7 +113,7 @@ impl Judgement {
                 }
             }
         }
-        if self.is_violated() && self.yes() > 0 {
+        if self.is_contradiction() {
             let text = "the checkers contradict each other: please report this bug, and attach the history";
             output::line(format!("{BAD}{text}{BAD:#}"))?;
         }

@@ -75,7 +75,6 @@ pub(crate) struct DemoArgs {
 pub(crate) fn run(global: &GlobalArgs, args: &DemoArgs) -> CliResult {
     let config = settings::load(global)?;
     let root = args.directory.clone().map_or_else(checkout, Ok)?;
-
     let tree = Rc::new(Tree::read(&root, &config.limits, args.limit)?);
     let objects = output::objects(tree.files.len() as u64);
     progress::done(&format!("{} holds {objects}, {}", root.display(), output::bytes(tree.bytes)));

@@ -90,7 +90,6 @@ impl Load {
         while let Some(part) = provers.join_next().await {
             check.add(part??);
         }
-
         let verdict = if check.passed() { "match byte for byte" } else { "DO NOT match" };
         let (count, mapped) = (output::objects(self.tree.files.len() as u64), output::count(check.mapped));
         stage.done(&format!("{name}: {count} on {servers} servers {verdict}, {mapped} also read from shared memory"));
