@@ -34,8 +34,6 @@ pub enum Feature {
     Objects,
     /// Answers whether it has space for a write.
     SpaceInquiry,
-    /// Decodes the extensions of the replication protocol.
-    Extensions,
     /// Merges a damaged snapshot with those of other servers.
     SnapshotRepair,
     /// Proves that it has a star, so that a former member may drop its copy.
@@ -71,8 +69,7 @@ impl Feature {
             Self::Repair => 1,
             Self::VoterChanges | Self::Zones | Self::WriteLimit => 2,
             Self::Objects | Self::SpaceInquiry => 3,
-            Self::Extensions
-            | Self::SnapshotRepair
+            Self::SnapshotRepair
             | Self::CopyProof
             | Self::Reserve
             | Self::Ring

@@ -24,7 +24,7 @@ pub struct Progress {
 
 impl Progress {
     /// The beginning of each line. Programs that wait for a server look for it in the log.
-    pub const PREFIX: &'static str = "loading the journal:";
+    pub const PREFIX: &'static str = star_core::compat::Marker::LoadProgress.text();
 
     /// Begins a stage that has `total` units of work.
     pub fn new(stage: &'static str, total: u64, unit: &'static str) -> Self {
