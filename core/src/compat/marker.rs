@@ -54,6 +54,12 @@ pub enum Marker {
     Serving,
     /// A server cannot bind its address. `starstore/__main__.py` repeats the text.
     AddressInUse,
+    /// Triton quotes an error of `starstore/triton.py` about an input.
+    ModelInput,
+    /// Triton quotes an error of `starstore/triton.py` about a missing object.
+    ModelObject,
+    /// Triton quotes the Python package's `FormatError`.
+    ModelFormat,
 }
 
 /// Where a message has its marker.
@@ -93,6 +99,9 @@ impl Marker {
             Self::LoadProgress => (Anywhere, "loading the journal:"),
             Self::Serving => (Anywhere, "serving"),
             Self::AddressInUse => (Anywhere, "is in use by another process"),
+            Self::ModelInput => (Anywhere, "StarError: input"),
+            Self::ModelObject => (Anywhere, "StarError: there is no object"),
+            Self::ModelFormat => (Anywhere, "FormatError: "),
         }
     }
 
@@ -163,6 +172,9 @@ mod tests {
             (LoadProgress, "loading the journal:"),
             (Serving, "serving"),
             (AddressInUse, "is in use by another process"),
+            (ModelInput, "StarError: input"),
+            (ModelObject, "StarError: there is no object"),
+            (ModelFormat, "FormatError: "),
         ] {
             assert_eq!(marker.to_string(), text);
             assert!(marker.is_in(text), "{marker:?}");

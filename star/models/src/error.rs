@@ -3,6 +3,7 @@
 use std::{io, path::Path};
 
 use star_client::ClientError;
+use star_core::compat::Marker;
 
 /// Why something was not done with a model.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +99,7 @@ fn cure_of(why: &str) -> Option<String> {
         });
     }
     // From `starstore`, which says itself what is wrong with an input.
-    if ["StarError: input", "StarError: there is no object", "FormatError: "].iter().any(|words| why.contains(words)) {
+    if [Marker::ModelInput, Marker::ModelObject, Marker::ModelFormat].iter().any(|marker| marker.is_in(why)) {
         return None;
     }
     let known = [
