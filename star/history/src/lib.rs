@@ -118,18 +118,14 @@ impl History {
         let mut text = String::new();
         for line in 1.. {
             text.clear();
-            match input.read_line(&mut text) {
-                Ok(0) => break,
-                Ok(_) => {
-                    let text = text.trim_start_matches('\u{feff}').trim();
-                    if text.is_empty() {
-                        continue;
-                    }
-                    let record = serde_json::from_str(text).map_err(|error| error.to_string());
-                    let pushed = record.and_then(|record| history.push(&record));
-                    pushed.map_err(|reason| HistoryError::Line { line, reason })?;
-                }
-                Err(error) => return Err(HistoryError::Read { line: line - 1, error }),
+            if input.read_line(&mut text).map_err(|error| HistoryError::Read { line: line - 1, error })? == 0 {
+                break;
+            }
+            let text = text.trim_start_matches('\u{feff}').trim();
+            if !text.is_empty() {
+                let record = serde_json::from_str(text).map_err(|error| error.to_string());
+                let pushed = record.and_then(|record| history.push(&record));
+                pushed.map_err(|reason| HistoryError::Line { line, reason })?;
             }
         }
         Ok(history)

@@ -33,7 +33,7 @@ pub fn check(history: &History) -> Verdict {
 /// Checks the operations of one key, given by their indices.
 pub fn check_key(history: &History, group: &[usize]) -> Verdict {
     let violation = |(why, operations)| Verdict::Violation(Box::new(Violation::new(history, why, operations)));
-    let mut order = match Order::of(items(history, group)) {
+    let order = match Order::of(items(history, group)) {
         Ok(order) => order,
         Err(fault) => return violation(fault),
     };
@@ -67,6 +67,7 @@ struct Change {
 }
 
 /// The operations of a key in the order of their versions.
+#[derive(Default)]
 struct Order {
     items: Vec<Item>,
     /// Writes and deletes that took effect, by position.
@@ -92,14 +93,7 @@ fn delete_at(version: u64) -> u64 {
 impl Order {
     /// Sorts by version, and finds the writes behind versions that were only seen.
     fn of(items: Vec<Item>) -> Result<Self, Fault> {
-        let mut order = Self {
-            changes: BTreeMap::new(),
-            absences: Vec::new(),
-            pending_deletes: Vec::new(),
-            pending_writes: false,
-            unknown_writers: false,
-            items,
-        };
+        let mut order = Self { items, ..Self::default() };
         let mut pending: Vec<Item> = Vec::new();
         for item in order.items.clone() {
             let (at, value, expected) = match item.event {
@@ -201,7 +195,7 @@ impl Order {
     }
 
     /// Checks everything. `strict`: as if writes and deletes of unknown outcome that nobody saw were never done.
-    fn check(&mut self, strict: bool) -> Result<(), Fault> {
+    fn check(&self, strict: bool) -> Result<(), Fault> {
         self.check_changes(strict)?;
         self.check_time(strict)
     }

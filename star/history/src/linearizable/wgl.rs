@@ -228,18 +228,19 @@ impl Search {
         End::Found
     }
 
+    /// Iterates over the calls of the finished operations that may come next: those before the first return.
+    fn next_calls(&self) -> impl Iterator<Item = u32> {
+        let call = |node: u32| (node != END && node % 2 == 1).then_some(node);
+        std::iter::successors(call(self.times.first()), move |node| call(self.times.after(*node)))
+    }
+
     /// The call of an operation that may come next, fits, and changes nothing.
     fn observer(&self, state: State) -> Option<u32> {
-        let mut node = self.times.first();
-        while node != END && node % 2 == 1 {
+        self.next_calls().find(|node| {
             let event = self.finished[(node / 2) as usize].event;
             let sees = matches!(event, Event::SawValue { .. } | Event::SawVersion { .. } | Event::SawNothing);
-            if sees && state.after(event) == Some(state) {
-                return Some(node);
-            }
-            node = self.times.after(node);
-        }
-        None
+            sees && state.after(event) == Some(state)
+        })
     }
 
     /// The operation at the cursor, moving it on to the pending ones at the first return; `None` at the end of both.
@@ -336,12 +337,7 @@ impl Search {
             Cursor::Pending(place, _) => self.pending[place].index,
         };
         let before = self.path.iter().rev().take(SHOWN_BEFORE).map(index).collect();
-        let mut stuck = Vec::new();
-        let mut node = self.times.first();
-        while node != END && node % 2 == 1 {
-            stuck.push(self.finished[(node / 2) as usize].index);
-            node = self.times.after(node);
-        }
+        let mut stuck: Vec<usize> = self.next_calls().map(|node| self.finished[(node / 2) as usize].index).collect();
         // Whoever needs the lowest version may be what keeps the others from going on.
         let lowest = self.versions.first();
         if lowest != END {

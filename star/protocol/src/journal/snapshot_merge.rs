@@ -94,14 +94,14 @@ impl<'s, 'a> MergedSnapshots<'s, 'a> {
         merged
     }
 
-    fn add(&mut self, new: Latest<'s, 'a>) {
+    fn add(&mut self, mut new: Latest<'s, 'a>) {
         let known = self.objects.entry(&new.object.key).or_insert(new);
-        let seq = if known.object.version == new.object.version { known.seq.max(new.seq) } else { new.seq };
+        if known.object.version == new.object.version {
+            known.seq = known.seq.max(new.seq);
+            new.seq = known.seq;
+        }
         if new.rank() > known.rank() {
             *known = new;
-        }
-        if known.object.version == new.object.version {
-            known.seq = seq;
         }
     }
 
