@@ -63,7 +63,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// Returns the lowest level that has this feature. A new feature gets [`ServerRecord::LEVEL`].
+    /// Returns the lowest level that has this feature. A new feature goes into the last arm, the level of the next release.
     pub const fn level(self) -> u32 {
         match self {
             Self::Repair => 1,
@@ -84,7 +84,7 @@ impl Feature {
 }
 
 impl ServerRecord {
-    /// The feature level of this version. Release 0.2.0 has level 4. The first new feature after a release raises the level.
+    /// The feature level of this version. The last release, 0.2.0, has level 4. Raise it after each release.
     pub const LEVEL: u32 = 5;
 
     /// Returns whether this server has a feature.

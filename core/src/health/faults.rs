@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
-pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
+pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
     let has_outage = !problems.is_empty();
     let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
     problems.extend(cluster.probes.iter().filter_map(failed_probe));
@@ -47,6 +47,7 @@ pub(super) fn add(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: 
     if has_outage {
         return;
     }
+    // A problem above explains a server's lost lease, broken link or stalled join. Detect other problems after this loop.
     for (name, own) in &cluster.answers {
         let is_explained = is_named(problems, name) || is_named(problems, cluster.machine(name));
         if !is_explained {

@@ -102,7 +102,7 @@ impl Assessment {
         self.problems.iter().any(|problem| problem.kind == kind)
     }
 
-    /// Appends a problem that [`assess`] cannot see. Its level must be [`Level::Degraded`].
+    /// Appends a problem that [`assess`] cannot see, as the least urgent. Its level must be [`Level::Degraded`].
     #[doc(hidden)]
     pub fn add(&mut self, problem: Problem) {
         debug_assert_eq!(problem.kind.level(), Level::Degraded);
@@ -151,7 +151,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let cluster = Cluster::new(probes);
     let quorum = Quorum::of(&cluster);
     let mut problems = outages::find(&cluster, quorum.as_ref());
-    faults::add(&cluster, quorum.as_ref(), &mut problems);
+    faults::detect(&cluster, quorum.as_ref(), &mut problems);
     problems.sort_by(|one, other| (one.kind.rank(), &one.servers).cmp(&(other.kind.rank(), &other.servers)));
     explain_outage_by_address(&mut problems);
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());

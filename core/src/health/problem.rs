@@ -12,7 +12,7 @@ use crate::ids::StarId;
 
 /// The class of a [`Problem`]. Its name in `snake_case` is its label in JSON.
 ///
-/// The variants are in the order of their urgency, but a new one goes at the end.
+/// A new variant goes at the end. Problems are reported by level, and then in this order, with the exceptions in `rank`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -55,7 +55,7 @@ pub enum ProblemKind {
     Keys,
     /// A server's name resolves to another server.
     Address,
-    /// A server's memory is full, and writes have been refused.
+    /// A server's memory is full, and writes have been refused. `star-admin` detects this.
     StoreFull,
     /// Stars have too few replicas, and no other server has space for them.
     FewReplicas,
@@ -69,7 +69,6 @@ enum Remedy {
 }
 
 impl ProblemKind {
-    /// The only table of the kinds.
     fn properties(self) -> (Level, Remedy) {
         match self {
             Self::Starting => (Level::Unavailable, Remedy::Waiting),

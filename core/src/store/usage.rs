@@ -9,7 +9,7 @@ pub struct Usage {
     pub objects: u64,
     /// Bytes in use, with the store's own overhead.
     pub used_bytes: u64,
-    /// Bytes in all.
+    /// The size of the store, which changes if it is automatic. With a journal, a nearly full store is normal: values are evicted.
     pub capacity_bytes: u64,
 }
 

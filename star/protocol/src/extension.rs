@@ -6,6 +6,8 @@
 //! 2. Add a variant at the end of [`Extension`]. The compiler then asks for its arms in [`Extension::feature`] and in
 //!    [`Replica::on_extension`].
 //! 3. Send it with [`Replica::send_extension`], which sends nothing to a server without the feature.
+//!
+//! State and logic that belong to no existing module go into a submodule of this one.
 
 use serde::{Deserialize, Serialize};
 use star_core::{
@@ -34,6 +36,10 @@ pub(crate) enum Extension {
 }
 
 impl Extension {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        from_postcard(bytes).ok()
+    }
+
     /// Returns the feature that the receiver needs.
     fn feature(&self) -> Feature {
         match self {
@@ -59,7 +65,7 @@ impl Replica {
 
     /// Handles an encoded extension from any server, which need not be in the view. Each arm returns its reply, if it has one.
     pub(crate) fn on_extension(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, epoch: Epoch, bytes: &[u8]) {
-        let Ok(extension) = from_postcard(bytes) else { return };
+        let Some(extension) = Extension::decode(bytes) else { return };
         let reply = match extension {
             Extension::Snapshot(message) => self.on_snapshot_message(cx, from, message).map(Extension::Snapshot),
             // The arms above count in any epoch, and those below only in this server's.

@@ -27,8 +27,10 @@ use star_core::{
 };
 
 use super::{
+    compat::extension_in,
     config::Bug,
     context::{Context, Io},
+    extension::Extension,
     message::{Body, Message, Outcome, Stamp},
     replica::Replica,
     ring_route::format_items,
@@ -299,8 +301,11 @@ impl Replica {
     }
 }
 
-/// Formats a message for humans. A peer batch is decoded into its sections.
+/// Formats a message for humans. An extension is decoded, and so are the sections of a peer batch.
 pub fn format_message(message: &Message) -> String {
+    if let Some(extension) = extension_in(message).and_then(Extension::decode) {
+        return format!("{:?} {:?} {extension:?}", message.star, message.epoch);
+    }
     if !matches!(message.body, Body::Letter) {
         return format!("{message:?}");
     }
