@@ -71,7 +71,7 @@ class Inputs:
             return sent.as_numpy()
         sent = pb.get_input_tensor_by_name(request, KEY_OF + name)
         if sent is None:
-            # `star model` recognizes this error and the two below by their first words: see Marker in core/src/compat/marker.rs.
+            # `star model` recognizes this error and the two below by their first words (`Marker` in star-core).
             raise StarError(f"input {name!r} is missing: send its data, or a key as input '{KEY_OF}{name}'")
         return self._read(name, sent.as_numpy().item().decode())
 
