@@ -60,6 +60,8 @@ pub enum Feature {
     Spares,
     /// Plans no star for a witness.
     Witnesses,
+    /// Collects the acks of its own writes, and sends the other members a summary.
+    AckSummary,
 }
 
 impl Feature {
@@ -78,7 +80,7 @@ impl Feature {
             | Self::S3Format2
             | Self::Capacity
             | Self::Maintenance => 4,
-            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses => 5,
+            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses | Self::AckSummary => 5,
         }
     }
 }
