@@ -118,7 +118,7 @@ status: built-tools ## Show what runs, and whether it is healthy
 	$(TARGET)/service_manager status all
 
 bench: programs ## After `make programs`, measure Star beside CRAQ, Raft, etcd, Redis, NATS and memcached (those whose Debian packages are installed)
-	$(DIST_DIR)/star compare --servers 3,5 --craq-layouts single,ring,mesh --seconds $(SECONDS) --out bench-report
+	$(DIST_DIR)/star compare --servers 3,5 --craq-layouts single,nearest,tail,mesh --seconds $(SECONDS) --out bench-report
 
 profile: ## Record the profile for `make dist` again
 	scripts/need.sh cc

@@ -63,27 +63,27 @@ impl Daemon {
         Ok(Self { name, program: Program::start(command, directory.join(format!("{name}-{number}.log")))? })
     }
 
-    /// Waits until `answers` says so.
-    pub(crate) async fn ready(&mut self, answers: impl AsyncFn() -> bool) -> Result<(), CliError> {
+    /// Waits until `answers` returns true. If one of the programs exits, the error has the end of its log. A timeout shows all logs.
+    pub(crate) async fn all_ready(daemons: &mut [Self], answers: impl AsyncFn() -> bool) -> Result<(), CliError> {
         let deadline = Clock.now() + READY_WITHIN;
         while !answers().await {
-            if let Some(status) = self.program.ended() {
-                return Err(CliError::new(format!(
-                    "{} exited with {status}:\n{}",
-                    self.name,
-                    self.program.log_tail(TAIL_LINES)
-                )));
+            for daemon in &mut *daemons {
+                if let Some(status) = daemon.program.ended() {
+                    return Err(CliError::new(format!("{} exited with {status}:\n{}", daemon.name, daemon.log_tail())));
+                }
             }
             if Clock.now() > deadline {
-                return Err(CliError::new(format!(
-                    "{} did not become ready in time; the end of its log:\n{}",
-                    self.name,
-                    self.program.log_tail(TAIL_LINES)
-                )));
+                let log = |daemon: &Self| format!("the end of the log of {}:\n{}", daemon.name, daemon.log_tail());
+                let logs: String = daemons.iter().map(log).collect();
+                return Err(CliError::new(format!("the servers did not become ready in time\n{logs}")));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(())
+    }
+
+    fn log_tail(&self) -> String {
+        self.program.log_tail(TAIL_LINES)
     }
 
     /// Its process.

@@ -10,11 +10,13 @@ use std::{
     io::Write,
     process::{Command, Stdio},
     str::FromStr,
+    time::Duration,
 };
 
 use star_cli::{error::CliError, output, processes::Host};
 
-use self::delay::DelayedLink;
+pub(crate) use self::delay::{DelayMeter, DelayUsage};
+use self::delay::{DelayedLinks, Endpoint, PACKET_BYTES_MAX};
 
 /// The address range that RFC 2544 reserves for benchmarks.
 const NETWORK: &str = "198.18";
@@ -22,6 +24,7 @@ const NETWORK: &str = "198.18";
 const BURST_BYTES: u64 = 72 << 10;
 /// The length of the queue before a rate limit, in bytes. It holds all that a load has in flight, so no packet is dropped.
 const QUEUE_BYTES: u64 = 16 << 20;
+const ETHERNET_MTU: usize = 1500;
 
 /// A data rate, written like `200mbit` or `1gbit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,25 +52,29 @@ impl fmt::Display for Rate {
     }
 }
 
-/// A one-way delay, written like `1ms`.
+/// A one-way delay, written like `1ms`, `0.25ms` or `250us`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delay {
-    milliseconds: u16,
+    microseconds: u16,
 }
 
 impl FromStr for Delay {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let number = text.to_ascii_lowercase().strip_suffix("ms").and_then(|number| number.trim().parse().ok());
-        let milliseconds = number.filter(|number| (1..=50).contains(number));
-        milliseconds.map(|milliseconds| Self { milliseconds }).ok_or("expected whole milliseconds from 1ms to 50ms")
+        let text = text.to_ascii_lowercase();
+        let in_unit = |unit: &str, micros: f64| Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * micros);
+        in_unit("ms", 1000.0)
+            .or_else(|| in_unit("us", 1.0))
+            .filter(|micros| (100.0..=50_000.0).contains(micros))
+            .map(|micros| Self { microseconds: micros.round() as u16 })
+            .ok_or("expected a delay from 0.1ms to 50ms, such as 0.25ms")
     }
 }
 
 impl fmt::Display for Delay {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}ms", self.milliseconds)
+        write!(formatter, "{}ms", f64::from(self.microseconds) / 1000.0)
     }
 }
 
@@ -85,12 +92,12 @@ pub(crate) enum Shaping {
 /// The namespaces and the bridge of one run. Dropping it removes them.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
-    bridges: Vec<String>,
+    bridge: Option<String>,
     namespaces: Vec<String>,
     /// The bridge's port for each namespace.
     ports: Vec<String>,
     hosts: Vec<Host>,
-    delayed: Vec<DelayedLink>,
+    delayed: Option<DelayedLinks>,
 }
 
 impl Network {
@@ -101,7 +108,7 @@ impl Network {
         let bridge = format!("star{pid}");
         ip(None, &format!("link add {bridge} type bridge"))?;
         let mut network = Self::default();
-        network.bridges.push(bridge.clone());
+        network.bridge = Some(bridge.clone());
         ip(None, &format!("addr add {subnet}.1/24 dev {bridge}\nlink set {bridge} up"))?;
         for number in 0..servers {
             let namespace = format!("star{pid}-{number}");
@@ -119,7 +126,10 @@ impl Network {
         match shaping {
             Some(Shaping::LinkRate(rate)) => network.limit_links(rate)?,
             Some(Shaping::InterfaceRate(rate)) => network.limit_interfaces(rate)?,
-            Some(Shaping::Delay(delay)) => network.delay_links(delay)?,
+            // As on the loopback device, a write is then one packet, which keeps the cost of delaying low.
+            Some(Shaping::Delay(delay)) => {
+                network.delay_links(PACKET_BYTES_MAX, |_, _| Duration::from_micros(delay.microseconds.into()))?
+            }
             None => {}
         }
         Ok(network)
@@ -128,29 +138,22 @@ impl Network {
     /// Creates a namespace for each server, and a link for each pair. `round_trips_ms` is in the order ab, ac, bc, ad, bd, cd and so on.
     pub(crate) fn with_round_trips(servers: usize, round_trips_ms: &[u16]) -> Result<Self, CliError> {
         let mut network = Self::create(servers, None)?;
-        let pid = std::process::id();
-        let pairs = (0..servers).flat_map(|second| (0..second).map(move |first| (first, second)));
-        for ((first, second), round_trip_ms) in pairs.zip(round_trips_ms) {
-            let device = |from: usize, to: usize| format!("r{pid}-{from}-{to}");
-            network.delayed.push(DelayedLink::both_ways(
-                &device(first, second),
-                &device(second, first),
-                *round_trip_ms,
-            )?);
-            for (from, to) in [(first, second), (second, first)] {
-                let device = device(from, to);
-                let namespace = &network.namespaces[from];
-                let route = format!("{}/32 dev {device} src {}", network.hosts[to].ip, network.hosts[from].ip);
-                ip(None, &format!("link set {device} netns {namespace}"))?;
-                ip(Some(namespace), &format!("link set {device} up\nroute add {route}"))?;
-            }
-        }
+        network.delay_links(ETHERNET_MTU, |from, to| {
+            let later = from.max(to);
+            let pair = (0..later).sum::<usize>() + from.min(to);
+            Duration::from_millis(round_trips_ms.get(pair).copied().unwrap_or_default().into()) / 2
+        })?;
         Ok(network)
     }
 
     /// Returns a host for each server.
     pub(crate) fn hosts(&self) -> &[Host] {
         &self.hosts
+    }
+
+    /// Returns the meter of the delayed links, if there are any.
+    pub(crate) fn delay_meter(&self) -> Option<DelayMeter> {
+        self.delayed.as_ref().map(|links| links.meter.clone())
     }
 
     /// Limits what each server sends at its interface, and what it receives at its port of the bridge.
@@ -162,23 +165,22 @@ impl Network {
         Ok(())
     }
 
-    /// Routes the traffic between servers over a second bridge, and delays what each server sends to it.
-    fn delay_links(&mut self, delay: Delay) -> Result<(), CliError> {
-        let pid = std::process::id();
-        let bridge = format!("delay{pid}");
-        ip(None, &format!("link add {bridge} up type bridge"))?;
-        self.bridges.push(bridge.clone());
-        // The devices of the last network may still exist.
-        let prefix = format!("{pid}-{}", self.hosts.len());
+    /// Routes the traffic between servers over devices that delay it. `delay` gets the numbers of the sender and the receiver.
+    fn delay_links(&mut self, mtu: usize, delay: impl Fn(usize, usize) -> Duration) -> Result<(), CliError> {
+        let device = |number: usize| format!("d{}-{number}", std::process::id());
+        let endpoint = |(from, host): (usize, &Host)| Endpoint {
+            device: device(from),
+            ip: host.ip.parse().expect("the hosts have IPv4 addresses"),
+            delays: (0..self.hosts.len()).map(|to| delay(from, to)).collect(),
+        };
+        self.delayed = Some(DelayedLinks::start(self.hosts.iter().enumerate().map(endpoint).collect())?);
         for (number, (namespace, host)) in self.namespaces.iter().zip(&self.hosts).enumerate() {
-            let device = format!("d{prefix}-{number}");
-            let port = format!("p{prefix}-{number}");
-            self.delayed.push(DelayedLink::one_way(&device, &port, delay.milliseconds)?);
-            ip(None, &format!("link set {port} master {bridge} up\nlink set {device} netns {namespace}"))?;
-            ip(Some(namespace), &format!("link set {device} up"))?;
-            for other in self.hosts.iter().filter(|other| other.ip != host.ip) {
-                ip(Some(namespace), &format!("route add {}/32 dev {device} src {}", other.ip, host.ip))?;
-            }
+            let device = device(number);
+            ip(None, &format!("link set {device} netns {namespace}"))?;
+            let mut commands = vec![format!("link set {device} mtu {mtu} up")];
+            let others = self.hosts.iter().filter(|other| other.ip != host.ip);
+            commands.extend(others.map(|other| format!("route add {}/32 dev {device} src {}", other.ip, host.ip)));
+            ip(Some(namespace), &commands.join("\n"))?;
         }
         Ok(())
     }
@@ -204,7 +206,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         // The kernel removes a deleted namespace's links only later, and the next round needs their names.
-        let links = self.ports.iter().chain(&self.bridges).map(|link| format!("link del {link}\n"));
+        let links = self.ports.iter().chain(&self.bridge).map(|link| format!("link del {link}\n"));
         let namespaces = self.namespaces.iter().map(|namespace| format!("netns del {namespace}\n"));
         if let Err(error) = ip(None, &links.chain(namespaces).collect::<String>()) {
             output::note(error.message());
@@ -263,9 +265,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_are_whole_milliseconds() {
-        assert_eq!("2 MS".parse::<Delay>().map(|delay| delay.to_string()).as_deref(), Ok("2ms"));
-        for text in ["1", "0ms", "0.5ms", "1s", "51ms"] {
+    fn delays_need_a_unit_and_a_plausible_size() {
+        for (text, shown) in [("2 MS", "2ms"), ("0.25ms", "0.25ms"), ("250us", "0.25ms"), ("50ms", "50ms")] {
+            assert_eq!(text.parse::<Delay>().map(|delay| delay.to_string()).as_deref(), Ok(shown));
+        }
+        for text in ["1", "0ms", "0.05ms", "-1ms", "nanms", "1s", "51ms"] {
             assert!(text.parse::<Delay>().is_err(), "{text}");
         }
     }

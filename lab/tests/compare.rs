@@ -1,8 +1,12 @@
 //! `star compare`: the same loads on several systems.
 
-use std::process::{Command, Stdio};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    process::{Command, Stdio},
+};
 
-use star_test_support::{Place, Run, Signal, signal, star, wait_until};
+use star_test_support::{Place, Process, Run, Signal, signal, star, wait_until};
 
 fn compare(place: &Place, more: &[&str]) -> Run {
     place
@@ -11,7 +15,7 @@ fn compare(place: &Place, more: &[&str]) -> Run {
 }
 
 fn report(place: &Place, name: &str) -> String {
-    std::fs::read_to_string(place.path().join("report").join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    fs::read_to_string(place.path().join("report").join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
 #[test]
@@ -31,7 +35,7 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
         assert!(report["bytes_per_op"].as_f64() > Some(300.0), "{cell}");
     }
     let table = report(&place, "table.md");
-    assert_eq!(table.matches("| SET, 16 clients |").count(), 5, "throughput, cost, and three ratios: {table}");
+    assert_eq!(table.matches("| SET, 16 clients |").count(), 6, "throughput, cost, counts, and three ratios: {table}");
     assert!(table.contains(&format!("Versions: star {}, redis ", star_core::VERSION)), "{table}");
     assert!(table.lines().next().is_some_and(|command| command.contains(" --rows 'SET, 1'")), "{table}");
     let plot = report(&place, "throughput.svg");
@@ -39,6 +43,75 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
     let left = place.left_behind();
     assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
     assert!(!place.path().join("report/by_servers.svg").exists(), "one number of servers makes no line");
+}
+
+#[test]
+fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() {
+    let place = Place::new(1).with_default_lease();
+    let rows = ["--rows", "SET, 1 client", "--rows", "GET, 64", "--rows", "50 % GET, 64 clients, Zipf"];
+    let run = compare(&place, &[&rows[..], &["--systems", "star,craq"]].concat());
+    let cells = run.json();
+    let cells = cells.as_array().expect("cells");
+    let layouts: Vec<&str> = cells.iter().map(|cell| cell["layout"].as_str().unwrap_or("star")).collect();
+    let expected: [&[&str]; 3] =
+        [&["star", "single", "tail"], &["star", "single"], &["star", "single", "nearest", "tail"]];
+    assert_eq!(layouts, expected.concat());
+    let counts_calls = !run.stderr.contains("system calls are not counted");
+    for cell in cells {
+        let counts = &cell["counts"][0];
+        assert_eq!(cell["reports"][0]["errors"], 0, "{cell}");
+        assert_eq!(counts["ring_share"].is_number(), cell["system"] == "star", "{cell}");
+        assert_eq!(counts["system_calls_per_op"].as_f64() > Some(0.0), counts_calls, "{cell}");
+        let messages = counts["server_messages_per_op"].as_f64().expect("a count");
+        if cell["row"] == "SET, 1 client" {
+            assert!(messages >= 2.0, "the value goes to two other servers: {cell}");
+        } else if cell["row"] == "GET, 64 clients" {
+            assert!(messages < 1.0, "a client's request and its response do not count: {cell}");
+        }
+    }
+    let table = report(&place, "table.md");
+    assert!(table.contains(" calls, ring ") && table.contains(" calls, single"), "{table}");
+}
+
+#[test]
+fn a_system_that_fails_to_start_ends_the_command_with_its_cause_after_the_results() {
+    let place = Place::new(1).with_default_lease();
+    let broken = place.path().join("redis-server");
+    fs::write(&broken, "#!/bin/sh\necho 'out of order'\nexit 7\n").expect("a file");
+    fs::set_permissions(&broken, fs::Permissions::from_mode(0o755)).expect("a program");
+    let args = ["--systems", "redis,star", "--servers", "1", "--rows", "SET, 64", "--rounds", "1", "--seconds", "0.1"];
+    let run =
+        star(place.path(), &[&["compare", "--out", "report"], &args[..]].concat()).env("PATH", place.path()).output();
+    let run = Run::of(&run.expect("the program runs")).expect(1);
+    assert!(run.stdout.contains("SET, 64 clients") && run.stdout.contains("/s, "), "{run:#?}");
+    for text in [&run.stderr, &report(&place, "table.md")] {
+        assert!(text.contains("redis failed on 1 server: redis-server exited with exit status: 7"), "{text}");
+        assert!(text.contains("out of order"), "{text}");
+    }
+}
+
+#[test]
+fn a_craq_node_without_space_is_reported_with_its_log_on_a_small_disk() {
+    let place = Place::new(1).with_default_lease();
+    let run = "mount -t tmpfs -o size=128m none stores && star compare --systems craq --rows SET,";
+    let output = place.shell(&format!("mkdir stores; unshare --map-root-user --mount sh -c '{run}'; echo exit $?"));
+    for expected in ["craq failed on 3 servers: craq exited with", "reserve space", "exit 1"] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+}
+
+#[test]
+fn only_star_journal_has_a_journal_in_memory() {
+    let place = Place::new(1).with_default_lease();
+    let args = ["--systems", "star,star-journal", "--servers", "1", "--rows", "SET, 64", "--seconds", "0.1"];
+    let mut compare = star(place.path(), &[&["compare", "--out", "report", "--rounds", "99"], &args[..]].concat());
+    let mut compare = Process::spawn(compare.stdout(Stdio::null()));
+    wait_until("figures of the first round", || place.path().join("report/table.md").exists());
+    let clusters = fs::read_dir(place.stores()).expect("the stores").flatten();
+    let mut has_journal: Vec<bool> = clusters.map(|cluster| cluster.path().join("journal").exists()).collect();
+    has_journal.sort_unstable();
+    assert_eq!(compare.stop(Signal::INT), Some(130));
+    assert_eq!(has_journal, [false, true]);
 }
 
 #[test]
@@ -144,18 +217,42 @@ fn each_cluster_size_removes_its_network_in_network_namespaces() {
     assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new());
 }
 
+/// Returns whether this machine has tun devices. If not, it checks that the command says so.
+fn can_delay_links(place: &Place) -> bool {
+    let create = "unshare --net ip tuntap add dev tun0 mode tun";
+    let has_devices = Command::new("bash").args(["-c", create]).output().expect("bash runs").status.success();
+    if !has_devices {
+        let run = place.run(&["compare", "--apart", "--link-delay", "2ms"]).expect(1);
+        assert!(run.stderr.contains("--link-delay needs"), "{run:#?}");
+    }
+    has_devices
+}
+
+#[test]
+fn a_delay_below_a_millisecond_is_applied_and_its_cost_reported_in_network_namespaces() {
+    let place = Place::new(1).with_default_lease();
+    if !can_delay_links(&place) {
+        return;
+    }
+    let load = ["--rows", "SET, 1 client", "--systems", "star", "--apart", "--link-delay", "0.75ms"];
+    let cell = compare(&place, &load).json()[0].take();
+    assert!(cell["reports"][0]["write"]["p50_us"].as_f64() > Some(1500.0), "{cell}");
+    for counted in ["delay_cpu_share", "delay_late_us", "server_messages_per_op"] {
+        assert!(cell["counts"][0][counted].as_f64() > Some(0.0), "{counted}: {cell}");
+    }
+    assert!(report(&place, "table.md").contains("cost of the delay"));
+}
+
 // A slow machine only adds to a latency.
 #[test]
 fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
     let place = Place::new(1).with_default_lease();
-    let has_taps = "unshare --net ip tuntap add dev tap0 mode tap";
-    if !Command::new("bash").args(["-c", has_taps]).output().expect("bash runs").status.success() {
-        let run = place.run(&["compare", "--apart", "--link-delay", "2ms"]).expect(1);
-        return assert!(run.stderr.contains("--link-delay needs"), "{run:#?}");
+    if !can_delay_links(&place) {
+        return;
     }
-    let load = ["--rows", "SET, 1 client", "--servers", "3", "--systems", "star,craq", "--craq-layouts", "single"];
+    let load = ["--rows", "SET, 1 client", "--servers", "3", "--systems", "star,craq", "--craq-layouts", "single,tail"];
     let cells = compare(&place, &[&load[..], &["--apart", "--link-delay", "2ms"]].concat()).json();
-    for (system, delays) in [(0, 2.0), (1, 4.0)] {
+    for (system, delays) in [(0, 2.0), (1, 4.0), (2, 3.0)] {
         let write = &cells[system]["reports"][0]["write"];
         assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
     }
@@ -164,7 +261,18 @@ fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
 #[test]
 fn quotas_bound_the_cpu_time_of_each_server_or_say_what_they_need() {
     let place = Place::new(1).with_default_lease();
-    let load = ["--rows", "SET, 256", "--systems", "star,craq", "--cpu-quota", "5%", "--seconds", "1"];
+    let load = [
+        "--rows",
+        "SET, 256",
+        "--rows",
+        "SET, 1 client",
+        "--systems",
+        "star,craq",
+        "--cpu-quota",
+        "5%",
+        "--seconds",
+        "1",
+    ];
     let mut run = star(place.path(), &[&["compare", "--rounds", "1", "--json"], &load[..]].concat());
     let run = Run::of(&run.output().expect("the program runs"));
     if run.stderr.contains("--cpu-quota needs root") {
@@ -228,7 +336,7 @@ fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
     signal(compare.id(), Signal::INT);
     let run = Run::of(&compare.wait_with_output().expect("it ends")).expect(130);
     assert!(run.stdout.contains("SET, 16 clients"), "{run:#?}");
-    let table = std::fs::read_to_string(&report).expect("a table");
+    let table = fs::read_to_string(&report).expect("a table");
     assert!(table.contains("medians of an incomplete run"), "{table}");
     let left = place.left_behind();
     assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
@@ -239,7 +347,7 @@ fn what_is_not_there_is_left_out_and_what_makes_no_sense_is_refused() {
     let place = Place::new(1).with_default_lease();
     let unknown = place.run(&["compare", "--rows", "FLY"]).expect(2);
     assert!(unknown.stderr.contains("SET, 1 client"), "{unknown:#?}");
-    std::fs::write(place.path().join("file"), "").expect("a file");
+    fs::write(place.path().join("file"), "").expect("a file");
     let no_directory = place.run(&["compare", "--out", "file/report"]).expect(1);
     assert!(no_directory.stderr.contains("cannot create file/report"), "{no_directory:#?}");
     let nowhere = star(place.path(), &["compare", "--systems", "nats", "--rows", "SET, 1 client"])

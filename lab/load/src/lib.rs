@@ -23,7 +23,7 @@ mod workload;
 pub use dialect::System;
 pub use record::{Operation, Recorded};
 pub use report::{OpenLoop, Part, Percentile, Report};
-pub use run::{Progress, run};
+pub use run::{Progress, run, run_sampled};
 pub use security::{RedisTls, Security};
 pub use workload::{Distribution, KEY_PREFIX, Options, Target};
 

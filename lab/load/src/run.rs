@@ -48,11 +48,25 @@ const NAMES_MAX: u64 = 1 << 20;
 
 /// Runs the load to its end and says what came of it. `watch` is called about five times a second.
 pub async fn run(options: Options, watch: impl FnMut(Progress) + 'static) -> Result<Report, BenchError> {
-    options.validate()?;
-    LocalSet::new().run_until(run_local(options, watch)).await
+    run_sampled(options, watch, |_| {}).await
 }
 
-async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> Result<Report, BenchError> {
+/// Runs a load like [`run`], and calls `sample` when counting starts and when it ends. The load waits for each call.
+#[doc(hidden)]
+pub async fn run_sampled(
+    options: Options,
+    watch: impl FnMut(Progress) + 'static,
+    sample: impl FnMut(Progress) + 'static,
+) -> Result<Report, BenchError> {
+    options.validate()?;
+    LocalSet::new().run_until(run_local(options, watch, sample)).await
+}
+
+async fn run_local(
+    options: Options,
+    watch: impl FnMut(Progress) + 'static,
+    sample: impl FnMut(Progress) + 'static,
+) -> Result<Report, BenchError> {
     let clock = Clock;
     if options.fill {
         fill(&options).await?;
@@ -83,7 +97,7 @@ async fn run_local(options: Options, watch: impl FnMut(Progress) + 'static) -> R
         tally: RefCell::new(Tally::new()),
         options,
     });
-    let counting = spawn_local(count_usage(Rc::clone(&shared)));
+    let counting = spawn_local(count_usage(Rc::clone(&shared), sample));
     let watcher = spawn_local(report_progress(Rc::clone(&shared), watch));
     let outcome = run_clients(&shared, connections).await;
     watcher.abort();
@@ -116,26 +130,30 @@ async fn run_clients(shared: &Rc<Shared>, connections: Vec<Connections>) -> Resu
 async fn report_progress(shared: Rc<Shared>, mut watch: impl FnMut(Progress)) {
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let seconds = shared.clock.now().since(shared.begin).as_secs_f64();
-        watch(Progress { ops: shared.tally.borrow().ops, seconds });
+        watch(shared.progress());
     }
 }
 
 /// Notes what servers and network have done at the beginning and at the end of what is counted. In an open loop the warm-up counts
 /// too: reading the figures stalls the load, the longer the more threads a system has, and that would be in the latencies.
-async fn count_usage(shared: Rc<Shared>) {
+async fn count_usage(shared: Rc<Shared>, mut sample: impl FnMut(Progress)) {
     shared.counted.wait_until_fixed().await;
     let from = if shared.options.rate.is_some() { shared.begin } else { shared.counted.start() };
     for end in [from, shared.counted.end()] {
         tokio::time::sleep(end.since(shared.clock.now())).await;
         let usage = Usage::now(&shared.options.pids);
         shared.tally.borrow_mut().usage.push(usage);
+        sample(shared.progress());
     }
 }
 
 impl Shared {
     pub(crate) fn name(&self, key: u64) -> Key {
         self.names.get(key as usize).cloned().unwrap_or_else(|| Key::new(key_text(key)))
+    }
+
+    fn progress(&self) -> Progress {
+        Progress { ops: self.tally.borrow().ops, seconds: self.clock.now().since(self.begin).as_secs_f64() }
     }
 
     fn report(&self) -> Report {

@@ -116,6 +116,8 @@ pub(crate) enum SystemArg {
     Star,
     /// Star with TLS on every connection, and a client key that is limited to a prefix
     StarTls,
+    /// Star with a journal on the memory file system of its stores, which shows the journal's cost without a disk
+    StarJournal,
     /// CRAQ, with the same network and storage code as Star
     Craq,
     /// A key-value store on Raft (openraft), with its log on disk
@@ -138,6 +140,7 @@ impl SystemArg {
         match self {
             Self::Star => "star",
             Self::StarTls => "star-tls",
+            Self::StarJournal => "star-journal",
             Self::Craq => "craq",
             Self::Raft => "raft",
             Self::Etcd => "etcd",
@@ -160,7 +163,7 @@ impl SystemArg {
     /// The system as one that is not Star.
     pub(crate) fn peer(self) -> Option<Peer> {
         match self {
-            Self::Star | Self::StarTls => None,
+            Self::Star | Self::StarTls | Self::StarJournal => None,
             Self::Craq => Some(Peer::Craq),
             Self::Raft => Some(Peer::Raft),
             Self::Etcd => Some(Peer::Etcd),
@@ -296,6 +299,10 @@ async fn run_peer(global: &GlobalArgs, args: &BenchArgs, peer: Peer) -> CliResul
 
 /// The cluster that runs already, if one does.
 async fn running(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result<Option<ClusterStatus>, CliError> {
+    if args.system == SystemArg::StarJournal {
+        global.refuse_connect("bench --system star-journal", "starts its own cluster")?;
+        return Ok(None);
+    }
     if args.temporary || has_tls {
         global.refuse_connect(if has_tls { "bench --tls" } else { "bench --temporary" }, "starts its own cluster")?;
         return Ok(None);
@@ -329,12 +336,14 @@ async fn running(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result
 
 /// A cluster of its own, with room for all keys.
 fn own_plan(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result<Plan, CliError> {
-    let own = [("store.capacity_bytes".to_owned(), capacity(global, args)?.to_string())];
+    let has_journal = args.system == SystemArg::StarJournal;
+    let mut own = vec![("store.capacity_bytes".to_owned(), capacity(global, args)?.to_string())];
+    own.extend(has_journal.then(|| ("journal.sync".to_owned(), "always".to_owned())));
     let plan = Plan::own_cluster(global, "bench", usize::from(args.servers), &own)?;
     if has_tls {
         keys::create_folder(&plan, global)?;
     }
-    Ok(plan)
+    Ok(if has_journal { plan.with_journals_beside_stores() } else { plan })
 }
 
 /// Returns how the load connects to a temporary cluster. With TLS, it gets a new key for its own prefix.

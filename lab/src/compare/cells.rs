@@ -3,7 +3,7 @@
 use serde::Serialize;
 use star_bench::{Part, Report};
 
-use super::{Row, statistics::Ratio};
+use super::{Row, counts::Counts, statistics::Ratio};
 use crate::{bench::SystemArg, peers::CraqLayout};
 
 /// All figures of one row on one system, a report a round.
@@ -16,6 +16,8 @@ pub(super) struct Cell {
     pub(super) layout: Option<&'static str>,
     pub(super) servers: u16,
     pub(super) reports: Vec<Report>,
+    /// The counts of each round, in the order of the reports.
+    pub(super) counts: Vec<Counts>,
     /// Whether its rounds ended early, because other layouts were better in every figure.
     #[serde(skip)]
     is_beaten: bool,
@@ -55,7 +57,7 @@ impl Metric {
 pub(super) struct Cells(Vec<Cell>);
 
 impl Cells {
-    /// Adds one round's report of a row and a system. Each layout of CRAQ has a cell of its own.
+    /// Adds one round's report of a row and a system. Each layout of CRAQ has a cell of its own, which this returns.
     pub(super) fn add(
         &mut self,
         servers: u16,
@@ -63,19 +65,23 @@ impl Cells {
         system: SystemArg,
         layout: Option<CraqLayout>,
         report: Report,
-    ) {
+    ) -> &mut Cell {
         let layout = layout.map(CraqLayout::name);
-        match self.0.iter_mut().find(|cell| cell.is_of(servers, row, system) && cell.layout == layout) {
-            Some(cell) => cell.reports.push(report),
-            None => self.0.push(Cell {
+        let known = self.0.iter().position(|cell| cell.is_of(servers, row, system) && cell.layout == layout);
+        let index = known.unwrap_or_else(|| {
+            self.0.push(Cell {
                 row: row.json_name(),
                 system: system.name(),
                 layout,
                 servers,
-                reports: vec![report],
+                reports: Vec::new(),
+                counts: Vec::new(),
                 is_beaten: false,
-            }),
-        }
+            });
+            self.0.len() - 1
+        });
+        self.0[index].reports.push(report);
+        &mut self.0[index]
     }
 
     /// Whether there is any figure of a system.
@@ -147,10 +153,12 @@ impl Cell {
 
     /// The median over the rounds.
     pub(super) fn median(&self, figure: impl Fn(&Report) -> f64) -> f64 {
-        let mut figures: Vec<f64> = self.reports.iter().map(figure).collect();
-        figures.sort_by(f64::total_cmp);
-        let Some(last) = figures.len().checked_sub(1) else { return 0.0 };
-        f64::midpoint(figures[last / 2], figures[last.div_ceil(2)])
+        median(self.reports.iter().map(figure).collect()).unwrap_or_default()
+    }
+
+    /// Returns the median over the rounds that have this count.
+    pub(super) fn count(&self, count: impl Fn(&Counts) -> Option<f64>) -> Option<f64> {
+        median(self.counts.iter().filter_map(count).collect())
     }
 
     /// Divides this system's figure by another's, round by round: a machine's speed changes between rounds.
@@ -196,6 +204,12 @@ impl Cell {
         codes.dedup();
         codes
     }
+}
+
+fn median(mut figures: Vec<f64>) -> Option<f64> {
+    figures.sort_by(f64::total_cmp);
+    let last = figures.len().checked_sub(1)?;
+    Some(f64::midpoint(figures[last / 2], figures[last.div_ceil(2)]))
 }
 
 /// Reads or writes, whichever there were more of.

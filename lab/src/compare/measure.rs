@@ -9,28 +9,34 @@ use star_cli::{
     processes::{Host, Plan, Processes},
     settings, status,
 };
+use star_core::config::SyncMode;
 
-use super::{Row, rows::SET_256};
+use super::{
+    Row,
+    counts::{self, Counts, RingClients},
+    rows::SET_256,
+};
 use crate::{
     bench::{self, SystemArg, targets},
     cores::Cores,
     keys,
+    network::DelayMeter,
     peers::{CraqLayout, Group, Peer, Wanted},
 };
-
-/// Room for the largest load of all rows, with the versions before.
-const CAPACITY_BYTES: u64 = 256 << 20;
 
 /// What servers get first, and nobody counts. New memory takes the system long, and servers that have run for a while use theirs again:
 /// Star's journal too, once it has been written from end to end.
 const WARM_UP: Row = SET_256;
 /// So many writes take Star's journal from end to end, with a margin.
 const WARM_UP_WRITES: u64 = 1_000_000;
-/// A system that would need more measuring times for them gets only the least number.
+/// The runs for a journal. A system that would need more of them gets only the least number. Without a journal, one run is enough.
 const WARM_UP_RUNS: RangeInclusive<u64> = 3..=30;
 
 /// Servers take so long to adapt to another load: Star judges its own in periods of 100 ms, needs up to three, and then moves connections.
 const ADAPTS_SECONDS: f64 = 0.5;
+
+/// For how long system calls are counted: two periods of a CPU quota.
+const SYSTEM_CALLS_SECONDS: f64 = 0.2;
 
 /// What is the same for all systems.
 #[derive(Debug)]
@@ -45,12 +51,18 @@ pub(super) struct Load<'a> {
     pub(super) is_synced: bool,
     /// Whether the network has a rate limit or a delay. Servers then get only the shortest warm-up.
     pub(super) is_shaped: bool,
+    /// The capacity of each store. Servers reserve it at their start.
+    pub(super) capacity_bytes: u64,
+    /// The meter of the delayed links, if there are any.
+    pub(super) delay: Option<DelayMeter>,
 }
 
 /// A system whose servers run. They stay up, idle, during the other systems' slices.
 pub(super) struct Running {
     pub(super) system: SystemArg,
-    pub(super) layout: Option<CraqLayout>,
+    /// The layouts that share these servers; one `None` for a system other than CRAQ.
+    layouts: Vec<Option<CraqLayout>>,
+    ring: Option<RingClients>,
     servers: Servers,
     place: Place,
     /// The row for which the keys were last written.
@@ -68,15 +80,17 @@ impl Running {
         global: &GlobalArgs,
         load: &Load<'_>,
         system: SystemArg,
-        layout: Option<CraqLayout>,
+        layouts: Vec<Option<CraqLayout>>,
     ) -> Result<Self, CliError> {
         load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
-        let (servers, place) = match system.peer() {
-            Some(peer) => start_peer(global, load, peer, layout).await?,
-            None => start_star(global, load, system == SystemArg::StarTls).await?,
+        let started = match system.peer() {
+            Some(peer) => start_peer(global, load, peer, layouts[0]).await,
+            None => start_star(global, load, system).await,
         };
         load.cores.iter().for_each(|cores| cores.pin_to_load_core());
-        let running = Self { system, layout, servers, place, filled: None };
+        let (servers, place) = started?;
+        let ring = (place.system == System::Star).then(|| RingClients::new(&place.tcp, &place.security));
+        let running = Self { system, layouts, ring, servers, place, filled: Some(WARM_UP) };
         match warm_up(load, &running.place).await {
             Ok(()) => Ok(running),
             Err(error) => {
@@ -100,18 +114,40 @@ impl Running {
         &self.place.pids
     }
 
-    pub(super) fn has_row(&self, row: &Row) -> bool {
-        row.applies_to(self.system) && !self.place.targets(row).is_empty()
+    /// Returns the layouts in which a row is measured: none if the system lacks the row, and only the first of those with the same load.
+    pub(super) fn layouts_for(&self, row: &Row) -> Vec<Option<CraqLayout>> {
+        let mut distinct: Vec<Option<CraqLayout>> = Vec::new();
+        if row.applies_to(self.system) && !self.place.targets(row).is_empty() {
+            for &layout in &self.layouts {
+                let targets = self.place.write_targets(row, layout);
+                if distinct.iter().all(|other| self.place.write_targets(row, *other) != targets) {
+                    distinct.push(layout);
+                }
+            }
+        }
+        distinct
     }
 
-    /// Runs one slice of a row.
-    pub(super) async fn measure(&mut self, load: &Load<'_>, row: &Row) -> Result<Report, CliError> {
+    /// Runs one slice of a row. In the first round, a further slice counts the system calls.
+    pub(super) async fn measure(
+        &mut self,
+        load: &Load<'_>,
+        row: &Row,
+        layout: Option<CraqLayout>,
+        is_first_round: bool,
+    ) -> Result<(Report, Counts), CliError> {
         let fill = !row.is_filled(self.filled);
         if fill {
             self.filled = Some(*row);
         }
-        let options = options(load, row, &self.place, self.place.targets(row));
-        Ok(star_bench::run(Options { fill, ..options }, |_| {}).await?)
+        let options = options(load, row, &self.place, layout);
+        let timed = Options { fill, ..options.clone() };
+        let (report, mut counts) = counts::run(timed, self.ring.clone(), load.delay.clone()).await?;
+        if is_first_round {
+            let seconds = load.seconds.min(SYSTEM_CALLS_SECONDS);
+            counts.system_calls_per_op = counts::system_calls_per_op(Options { seconds, ..options }).await?;
+        }
+        Ok((report, counts))
     }
 }
 
@@ -123,7 +159,7 @@ async fn start_peer(
 ) -> Result<(Servers, Place), CliError> {
     let wanted = Wanted {
         hosts: load.hosts.to_vec(),
-        capacity_bytes: CAPACITY_BYTES,
+        capacity_bytes: load.capacity_bytes,
         store_directory: settings::load(global)?.store.directory,
         is_synced: load.is_synced,
         craq_layout: craq_layout.unwrap_or_default(),
@@ -135,23 +171,27 @@ async fn start_peer(
         security: group.security.clone(),
         pids: group.pids(),
         mapped: group.mapped_targets(),
-        leaders: leaders(&group.system, &tcp).await,
-        writes_to_head: craq_layout.is_some_and(CraqLayout::writes_to_head),
+        leaders: leaders(&group.system, &tcp).await?,
+        has_journal: load.is_synced,
         tcp,
     };
     Ok((Servers::Peer(group), place))
 }
 
-async fn start_star(global: &GlobalArgs, load: &Load<'_>, has_tls: bool) -> Result<(Servers, Place), CliError> {
-    let mut own = vec![("store.capacity_bytes".to_owned(), CAPACITY_BYTES.to_string())];
-    if load.is_synced || !global.overrides.iter().any(|(key, _)| key == "journal.sync") {
+async fn start_star(global: &GlobalArgs, load: &Load<'_>, system: SystemArg) -> Result<(Servers, Place), CliError> {
+    let has_tls = system == SystemArg::StarTls;
+    let has_journal_in_memory = system == SystemArg::StarJournal;
+    let mut own = vec![("store.capacity_bytes".to_owned(), load.capacity_bytes.to_string())];
+    if load.is_synced || has_journal_in_memory {
         own.push(("journal.sync".to_owned(), "always".to_owned()));
     }
     let plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
     if has_tls {
         keys::create_folder(&plan, global)?;
     }
-    let mut processes = Processes::start(if load.is_synced { plan } else { plan.with_journals_beside_stores() })?;
+    let has_journal = plan.config(global)?.journal.sync != SyncMode::Off;
+    let is_on_disk = load.is_synced && !has_journal_in_memory;
+    let mut processes = Processes::start(if is_on_disk { plan } else { plan.with_journals_beside_stores() })?;
     let place = async {
         let cluster = processes.ready(|_| {}).await?;
         let tcp = targets(TransportArg::Tcp, &cluster)?;
@@ -161,7 +201,7 @@ async fn start_star(global: &GlobalArgs, load: &Load<'_>, has_tls: bool) -> Resu
             pids: processes.states().iter().map(|server| server.pid).collect(),
             mapped: targets(TransportArg::Auto, &cluster)?,
             leaders: bench::leaders(&cluster, &tcp),
-            writes_to_head: false,
+            has_journal,
             tcp,
         })
     };
@@ -181,8 +221,7 @@ struct Place {
     mapped: Vec<Target>,
     /// For each star which of the targets without a mapped store leads it; empty where that is no question.
     leaders: Vec<usize>,
-    /// Whether clients send every write to the head of its chain.
-    writes_to_head: bool,
+    has_journal: bool,
 }
 
 impl Place {
@@ -199,39 +238,53 @@ impl Place {
         let all = if row.mapped { &self.mapped } else { &self.tcp };
         if row.at_one_server { &all[..all.len().min(1)] } else { all }
     }
+
+    /// Returns the target for the writes of each star or chain. It is empty if each client writes to its own server.
+    fn write_targets(&self, row: &Row, layout: Option<CraqLayout>) -> Vec<usize> {
+        if row.read_share >= 1.0 || row.at_one_server {
+            Vec::new()
+        } else if layout == Some(CraqLayout::Tail) {
+            vec![0]
+        } else if row.writes_to_leader() || layout.is_some_and(CraqLayout::writes_to_head) {
+            self.leaders.clone()
+        } else {
+            Vec::new()
+        }
+    }
 }
 
 /// Who leads which chain, of a system that has several and tells.
-async fn leaders(system: &System, targets: &[Target]) -> Vec<usize> {
+async fn leaders(system: &System, targets: &[Target]) -> Result<Vec<usize>, CliError> {
     if *system != System::Craq {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let known: Vec<_> = targets.iter().map(|target| (target.addr.clone(), target.addr.clone())).collect();
-    bench::leaders(&status::gather(&known, Duration::from_secs(1)).await, targets)
+    let heads = bench::leaders(&status::gather(&known, Duration::from_secs(5)).await, targets);
+    if heads.is_empty() { Err(CliError::new("CRAQ's nodes do not name the heads of their chains")) } else { Ok(heads) }
 }
 
 /// Also before reads: a virtual machine may stall in the seconds after the last system's servers have ended.
 async fn warm_up(load: &Load<'_>, place: &Place) -> Result<(), CliError> {
     let mut writes = 0;
     for runs in 1..=*WARM_UP_RUNS.end() {
-        let options = options(load, &WARM_UP, place, &place.tcp);
+        let options = options(load, &WARM_UP, place, None);
         let options = Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: runs == 1, ..options };
         writes += star_bench::run(options, |_| {}).await?.write.ops;
         let is_too_slow = writes / runs * WARM_UP_RUNS.end() < WARM_UP_WRITES;
-        if runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow || load.is_shaped) {
+        let is_enough = runs >= *WARM_UP_RUNS.start() && (writes >= WARM_UP_WRITES || is_too_slow || load.is_shaped);
+        if is_enough || !place.has_journal {
             break;
         }
     }
     Ok(())
 }
 
-fn options(load: &Load<'_>, row: &Row, place: &Place, targets: &[Target]) -> Options {
-    let to_head = row.read_share < 1.0 && !row.at_one_server && place.writes_to_head;
+fn options(load: &Load<'_>, row: &Row, place: &Place, layout: Option<CraqLayout>) -> Options {
     Options {
         system: place.system.clone(),
         security: place.security.clone(),
-        targets: targets.to_vec(),
-        leaders: if row.writes_to_leader() || to_head { place.leaders.clone() } else { Vec::new() },
+        targets: place.targets(row).to_vec(),
+        leaders: place.write_targets(row, layout),
         servers: load.hosts.len(),
         pids: place.pids.clone(),
         clients: row.clients,
@@ -243,7 +296,7 @@ fn options(load: &Load<'_>, row: &Row, place: &Place, targets: &[Target]) -> Opt
         distribution: row.distribution,
         value_bytes: row.value_bytes,
         rate: row.rate,
-        fill: true,
+        fill: false,
         record: false,
         seed: 1,
     }
@@ -264,10 +317,29 @@ mod tests {
             tcp: tcp.to_vec(),
             mapped: Vec::new(),
             leaders: Vec::new(),
-            writes_to_head: false,
+            has_journal: false,
         };
         assert!(place.targets(&SET_256).is_empty());
         assert_eq!(place.targets(&ROWS[0]), tcp);
+    }
+
+    #[test]
+    fn a_layout_decides_where_writes_go() {
+        let tcp = ["tail:1", "middle:2", "head:3"].map(|addr| Target { addr: addr.to_owned(), store: None });
+        let place = Place {
+            system: System::Craq,
+            security: Security::None,
+            pids: Vec::new(),
+            tcp: tcp.to_vec(),
+            mapped: Vec::new(),
+            leaders: vec![2],
+            has_journal: false,
+        };
+        let layouts = [CraqLayout::Single, CraqLayout::Nearest, CraqLayout::Tail];
+        let targets = |row: &Row| layouts.map(|layout| place.write_targets(row, Some(layout)).first().copied());
+        assert_eq!(targets(&SET_256), [Some(2), None, Some(0)]);
+        assert_eq!(targets(&ROWS[0]), [Some(2), Some(2), Some(0)], "a lone client writes to the leader, as in Star");
+        assert_eq!(targets(&Row { read_share: 1.0, ..SET_256 }), [None; 3]);
     }
 
     #[test]
@@ -280,12 +352,19 @@ mod tests {
             tcp: tcp.to_vec(),
             mapped: Vec::new(),
             leaders: vec![2, 1, 0],
-            writes_to_head: false,
+            has_journal: false,
         };
-        let load =
-            Load { hosts: &vec![Host::default(); 3], cores: None, seconds: 1.0, is_synced: false, is_shaped: false };
+        let load = Load {
+            hosts: &vec![Host::default(); 3],
+            cores: None,
+            seconds: 1.0,
+            is_synced: false,
+            is_shaped: false,
+            capacity_bytes: 0,
+            delay: None,
+        };
         for row in ROWS {
-            let options = options(&load, &row, &place, place.targets(&row));
+            let options = options(&load, &row, &place, None);
             let wanted: &[Target] = match (row.mapped, row.at_one_server) {
                 (true, _) => &[],
                 (false, true) => &tcp[..1],

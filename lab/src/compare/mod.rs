@@ -1,6 +1,7 @@
 //! `star compare`: the same loads on Star and on other systems, side by side.
 
 mod cells;
+mod counts;
 mod measure;
 mod plot;
 mod report;
@@ -17,7 +18,7 @@ use star_cli::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
-    output,
+    output, settings,
     signals::Signals,
 };
 
@@ -40,15 +41,21 @@ Examples:
   star compare --systems star,redis,etcd --synced  sync writes to disk before they are acknowledged
   star compare --systems star-tls,star,redis-tls   the cost of TLS and keys
   star compare --servers 3,5 --out report          write tables, JSON results and plots to a directory
-  star compare --systems star,craq --set journal.sync=off --craq-layouts single,ring,mesh --apart --link-rate 200mbit
-                                                   Star and CRAQ with equal durability, on rate-limited links
-  star compare --systems star,craq --set journal.sync=off --craq-layouts single,mesh --cpu-quota 10%
+  star compare --systems star,star-journal,redis   the cost of Star's journal, without a disk
+  star compare --systems star,craq --apart --link-delay 1ms
+                                                   Star and CRAQ, with a delay between the servers
+  star compare --systems star,craq --craq-layouts single,mesh --apart --link-rate 200mbit
+                                                   the same on rate-limited links
+  star compare --systems star,craq --cpu-quota 10%
                                                    the same with equal CPU quotas, so that the busiest server is the limit
+Without --synced, Star runs without a journal, as Redis and CRAQ do.
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
 of each ratio is within 10 %. The tables say where it is not.
-With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning.
-Message and byte counts cover the whole machine, so avoid other network traffic; with --apart they cover only the load
-generator. Ctrl-C stops the run and prints the results so far.";
+With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning. If a
+system fails, the others continue, and the command ends with the cause and exit code 1.
+The table of costs counts the messages and bytes of the whole machine, or with --apart those of the load generator. The next
+table counts only messages between servers. System calls are counted in a separate slice, which needs root.
+Ctrl-C stops the run and prints the results so far.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -91,11 +98,12 @@ pub(crate) struct CompareArgs {
     /// With --apart: limit each server's interface to this rate in each direction, for servers and clients together
     #[arg(long, value_name = "RATE", requires = "apart")]
     interface_rate: Option<Rate>,
-    /// With --apart: delay each packet between two servers by this time, such as 1ms. Clients are not delayed. Needs /dev/net/tun
+    /// With --apart: delay each packet between two servers by this time, such as 0.25ms. Clients are not delayed. Needs /dev/net/tun
     #[arg(long, value_name = "TIME", requires = "apart", conflicts_with_all = ["link_rate", "interface_rate"])]
     link_delay: Option<Delay>,
-    /// The chain layouts in which CRAQ is measured. Each row shows the best of them
-    #[arg(long, value_name = "LAYOUT,…", value_delimiter = ',', default_value = "ring")]
+    /// The chain layouts in which CRAQ is measured. Each row shows and names the best. Of layouts that give a row the same load,
+    /// only the first is measured
+    #[arg(long, value_name = "LAYOUT,…", value_delimiter = ',', default_value = "single,nearest,tail")]
     craq_layouts: Vec<CraqLayout>,
     /// Measure only the rows whose name starts with PREFIX; may be repeated
     #[arg(long, value_name = "PREFIX")]
@@ -111,9 +119,19 @@ impl CompareArgs {
         rate.or(self.link_delay.map(Shaping::Delay))
     }
 
-    /// Returns the runs that a system has in each round: one per layout for CRAQ, one for any other.
-    fn layouts(&self, system: SystemArg) -> Vec<Option<CraqLayout>> {
-        if system == SystemArg::Craq { self.craq_layouts.iter().copied().map(Some).collect() } else { vec![None] }
+    /// Returns the clusters to start for a system, each with the layouts that it serves. Only CRAQ has layouts.
+    fn clusters(&self, system: SystemArg) -> Vec<Vec<Option<CraqLayout>>> {
+        if system != SystemArg::Craq {
+            return vec![vec![None]];
+        }
+        let mut clusters: Vec<Vec<Option<CraqLayout>>> = Vec::new();
+        for &layout in &self.craq_layouts {
+            match clusters.iter_mut().find(|cluster| cluster[0].is_some_and(|first| first.has_chains_of(layout))) {
+                Some(cluster) => cluster.push(Some(layout)),
+                None => clusters.push(vec![Some(layout)]),
+            }
+        }
+        clusters
     }
 }
 
@@ -131,6 +149,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
         // Now, not after a quarter of an hour.
         report::make(directory)?;
     }
+    // An invalid configuration is a usage error, not a failure of each system.
+    settings::load(global)?;
     let mut comparison = planned(global, args, rows);
     let outcome = connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
@@ -141,10 +161,14 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
     });
     comparison.is_finished = matches!(outcome, Ok(Exit::Done));
     // What took so long is not thrown away because there is no more of it.
-    if comparison.is_finished || !comparison.cells.is_empty() {
+    if (comparison.is_finished && comparison.failures.is_empty()) || !comparison.cells.is_empty() {
         show(global, args, &comparison)?;
     }
-    outcome
+    if comparison.failures.is_empty() {
+        return outcome;
+    }
+    comparison.failures.extend(outcome.err().map(|error| error.message()));
+    Err(CliError::new(comparison.failures.join("\n")))
 }
 
 fn show(global: &GlobalArgs, args: &CompareArgs, comparison: &Comparison) -> Result<(), CliError> {
@@ -191,5 +215,15 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
         )
         .collect();
     let versions = versions::describe(&systems);
-    Comparison { rows, systems, servers, flags, versions, cells: Cells::default(), is_finished: false }
+    Comparison {
+        rows,
+        systems,
+        servers,
+        flags,
+        versions,
+        cells: Cells::default(),
+        is_finished: false,
+        has_delay: args.link_delay.is_some(),
+        failures: Vec::new(),
+    }
 }

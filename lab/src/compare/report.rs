@@ -26,6 +26,9 @@ pub(super) struct Comparison {
     pub(super) cells: Cells,
     /// Whether all rounds were measured to their end.
     pub(super) is_finished: bool,
+    pub(super) has_delay: bool,
+    /// The systems that failed, each with its cause.
+    pub(super) failures: Vec<String>,
 }
 
 const INTERVAL: &str = "with its 95 % interval";
@@ -36,6 +39,12 @@ fn title(figure: Figure) -> String {
         Figure::Speed => "operations per second and median latency; at a fixed rate p50, p99, p99.9".to_owned(),
         Figure::Cost => {
             "cost per operation: CPU time of all servers and of the busiest, messages, bytes sent".to_owned()
+        }
+        Figure::Counts => {
+            "messages between servers and system calls per operation, and share of time on the ring".to_owned()
+        }
+        Figure::Delay => {
+            "cost of the delay: its share of the load generator's core, and the mean packet's lateness".to_owned()
         }
         Figure::Speedup(first) => format!("throughput of {} divided by the other's, {INTERVAL}", first.name()),
         Figure::Beside(first) => {
@@ -56,7 +65,12 @@ impl Comparison {
     }
 
     fn tables(&self, show: impl Fn(&str, u16, &[SystemArg], Figure) -> String) -> String {
-        let mut tables = vec![(Figure::Speed, &self.systems[..]), (Figure::Cost, &self.systems[..])];
+        let mut tables = vec![
+            (Figure::Speed, &self.systems[..]),
+            (Figure::Cost, &self.systems[..]),
+            (Figure::Counts, &self.systems[..]),
+        ];
+        tables.extend(self.has_delay.then_some((Figure::Delay, &self.systems[..])));
         if let [first, _, ..] = self.systems[..] {
             tables.push((Figure::Speedup(first), &self.systems[1..]));
             tables.push((Figure::Beside(first), &self.systems[1..]));
@@ -99,6 +113,9 @@ impl Comparison {
             if self.is_finished { "" } else { " of an incomplete run" },
             self.versions,
         );
+        for failure in &self.failures {
+            let _ = writeln!(text, "```text\n{failure}\n```\n");
+        }
         text.push_str(&self.tables(|title, servers, systems, figure| {
             format!("## {title}\n\n{}", table::markdown(servers, &self.rows, systems, &self.cells, figure).trim_end())
         }));

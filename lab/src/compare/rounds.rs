@@ -6,19 +6,25 @@ use star_cli::{args::GlobalArgs, error::CliError, output, processes::Host};
 use super::{
     CompareArgs,
     cells::Cells,
+    counts,
     measure::{Load, Running},
-    report::Comparison,
+    report::{self, Comparison},
     rows::Row,
+    versions,
 };
-use crate::{bench::SystemArg, cores::Cores, network::Network, quota::Quotas};
+use crate::{bench::SystemArg, cores::Cores, network::Network, peers::CraqLayout, quota::Quotas};
 
 /// Fewer rounds give no useful interval.
 const ROUNDS_MIN: u16 = 5;
 
-/// Measures all rows at all cluster sizes. Another project's system that cannot be started or measured is left out from then on.
+/// Measures all rows at all cluster sizes. A system that cannot be started or measured is left out from then on.
 pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Comparison) -> Result<(), CliError> {
     let cores = Cores::partition();
     let mut quotas = args.cpu_quota.map(Quotas::new).transpose()?;
+    if let Err(error) = counts::check_system_calls() {
+        output::note(format!("system calls are not counted: {error}. That needs root, and a kernel with tracepoints"));
+    }
+    let capacity_bytes = comparison.rows.iter().map(Row::capacity_bytes).max().unwrap_or_default();
     let bar = progress(comparison.servers.len() * comparison.rows.len());
     let systems = comparison.systems.clone();
     let mut schedule = Schedule { global, args, comparison, systems, bar };
@@ -30,19 +36,36 @@ pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mu
                 100 * server_cores
             ));
         }
-        // The processes that delay packets share the load generator's core.
+        // The thread that delays packets shares the load generator's core.
         cores.iter().for_each(Cores::pin_to_load_core);
         let network = args.apart.then(|| Network::create(usize::from(servers), args.shaping())).transpose()?;
         let here = vec![Host::default(); usize::from(servers)];
         let hosts = network.as_ref().map_or(&here[..], Network::hosts);
         for is_synced in [false, true] {
             let is_shaped = args.shaping().is_some();
-            let load = Load { hosts, cores: cores.as_ref(), seconds: args.seconds, is_synced, is_shaped };
+            let delay = network.as_ref().and_then(Network::delay_meter);
+            let load = Load {
+                hosts,
+                cores: cores.as_ref(),
+                seconds: args.seconds,
+                is_synced,
+                is_shaped,
+                capacity_bytes,
+                delay,
+            };
             schedule.measure_rows(&load, quotas.as_mut()).await?;
         }
     }
     schedule.bar.finish_and_clear();
     Ok(())
+}
+
+/// One of the systems and layouts that alternate in a row.
+struct Contender {
+    /// The index of its servers among those that run.
+    running: usize,
+    system: SystemArg,
+    layout: Option<CraqLayout>,
 }
 
 struct Schedule<'a> {
@@ -61,7 +84,7 @@ impl Schedule<'_> {
         rows.retain(|row| (row.synced || self.args.synced) == load.is_synced);
         let mut running = Vec::new();
         let mut outcome = async {
-            self.start(load, &rows, &mut running).await?;
+            self.start(load, &rows, &mut running).await;
             if let Some(quotas) = quotas {
                 running.iter().flat_map(Running::server_pids).try_for_each(|pid| quotas.limit(*pid))?;
             }
@@ -79,31 +102,36 @@ impl Schedule<'_> {
         outcome
     }
 
-    async fn start(&mut self, load: &Load<'_>, rows: &[Row], running: &mut Vec<Running>) -> Result<(), CliError> {
+    async fn start(&mut self, load: &Load<'_>, rows: &[Row], running: &mut Vec<Running>) {
         for system in self.systems.clone() {
-            for layout in self.args.layouts(system) {
+            for layouts in self.args.clusters(system) {
                 if self.systems.contains(&system) && rows.iter().any(|row| row.applies_to(system)) {
                     self.bar.set_message(format!("{}: warming up", system.name()));
-                    match Running::start(self.global, load, system, layout).await {
+                    match Running::start(self.global, load, system, layouts).await {
                         Ok(started) => running.push(started),
-                        Err(error) => self.leave_out(system, error)?,
+                        Err(error) => self.leave_out(system, load, &error),
                     }
                 }
             }
         }
-        Ok(())
     }
 
     async fn measure_row(&mut self, load: &Load<'_>, row: &Row, running: &mut [Running]) -> Result<(), CliError> {
         let servers = load.hosts.len() as u16;
-        let mut active: Vec<_> = running.iter_mut().filter(|one| one.has_row(row)).collect();
+        let mut active = Vec::new();
+        for (index, one) in running.iter().enumerate() {
+            let contender = |layout| Contender { running: index, system: one.system, layout };
+            active.extend(one.layouts_for(row).into_iter().map(contender));
+        }
         for round in 1..=self.args.rounds.unwrap_or(self.args.rounds_max) {
-            for one in &mut active {
+            for one in &active {
                 if self.systems.contains(&one.system) {
                     self.bar.set_message(format!("{}: {}, round {round}", one.system.name(), row.name));
-                    match one.measure(load, row).await {
-                        Ok(report) => self.comparison.cells.add(servers, row, one.system, one.layout, report),
-                        Err(error) => self.leave_out(one.system, error)?,
+                    match running[one.running].measure(load, row, one.layout, round == 1).await {
+                        Ok((report, counts)) => {
+                            self.comparison.cells.add(servers, row, one.system, one.layout, report).counts.push(counts)
+                        }
+                        Err(error) => self.leave_out(one.system, load, &error),
                     }
                 }
             }
@@ -123,26 +151,23 @@ impl Schedule<'_> {
         Ok(())
     }
 
-    fn leave_out(&mut self, system: SystemArg, error: CliError) -> Result<(), CliError> {
-        if system.peer().is_none() {
-            return Err(error);
+    fn leave_out(&mut self, system: SystemArg, load: &Load<'_>, error: &CliError) {
+        if versions::is_missing(system) {
+            self.bar.suspend(|| output::note(format!("skipping {}: {}", system.name(), error.message())));
+        } else {
+            let failed = format!("{} failed on {}", system.name(), report::of(load.hosts.len() as u16));
+            self.bar.suspend(|| output::note(format!("{failed}; continuing without it")));
+            self.comparison.failures.push(format!("{failed}: {}", error.message().trim_end()));
         }
-        self.bar.suspend(|| output::note(format!("skipping {}: {}", system.name(), error.message())));
         self.systems.retain(|other| *other != system);
         if !self.comparison.cells.has(system) {
             self.comparison.systems.retain(|other| *other != system);
         }
-        Ok(())
     }
 }
 
 /// Keeps the systems whose ratios to the first are not precise yet, and the first as long as there are such.
-fn retain_unfinished(
-    active: &mut Vec<&mut Running>,
-    cells: &mut Cells,
-    (servers, row): (u16, &Row),
-    all: &[SystemArg],
-) {
+fn retain_unfinished(active: &mut Vec<Contender>, cells: &mut Cells, (servers, row): (u16, &Row), all: &[SystemArg]) {
     let Some(&first) = all.first().filter(|first| active.iter().any(|one| one.system == **first)) else {
         return active.clear();
     };

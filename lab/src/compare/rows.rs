@@ -100,6 +100,11 @@ impl Row {
         self.read_share < 1.0 && under_way <= StarClient::leader_first_under_way_max(self.value_bytes)
     }
 
+    /// Returns a store capacity that holds this row's objects several times, so that replaced versions never fill it.
+    pub(super) fn capacity_bytes(&self) -> u64 {
+        (8 * self.keys * (self.value_bytes as u64 + 128)).next_multiple_of(MIB as u64).max(64 << 20)
+    }
+
     /// Whether all its keys have values of its length already, since they were written for that row; each load leaves them so.
     pub(super) fn is_filled(&self, with: Option<Self>) -> bool {
         with.is_some_and(|with| with.keys >= self.keys && with.value_bytes == self.value_bytes)

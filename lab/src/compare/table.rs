@@ -16,6 +16,9 @@ use crate::bench::SystemArg;
 pub(super) enum Figure {
     Speed,
     Cost,
+    Counts,
+    /// The cost and the accuracy of the links' delay.
+    Delay,
     /// This system's figures divided by the cell's.
     Beside(SystemArg),
     /// This system's throughput divided by the cell's.
@@ -59,6 +62,8 @@ fn line(servers: u16, row: &Row, systems: &[SystemArg], cells: &Cells, figure: F
         match figure {
             Figure::Speed => cells.find(servers, row, *system).map(speed),
             Figure::Cost => cells.find(servers, row, *system).map(cost),
+            Figure::Counts => cells.find(servers, row, *system).map(counts),
+            Figure::Delay => cells.find(servers, row, *system).and_then(delay),
             Figure::Beside(first) => ratio(first, if row.rate.is_some() { Metric::P99 } else { Metric::Cpu }),
             Figure::Speedup(first) => ratio(first, Metric::Throughput),
             Figure::Busiest(first) => ratio(first, Metric::BusiestCpu),
@@ -99,6 +104,25 @@ fn cost(cell: &Cell) -> String {
     if all.is_empty() { NONE.to_owned() } else { all.join(", ") + &notes(cell) }
 }
 
+fn counts(cell: &Cell) -> String {
+    let shown = |count: Option<f64>| count.map_or_else(|| NONE.to_owned(), three_digits);
+    let messages = shown(cell.count(|counts| counts.server_messages_per_op));
+    let calls = shown(cell.count(|counts| counts.system_calls_per_op));
+    let ring = cell.count(|counts| counts.ring_share).map(|share| format!(", ring {:.0} %", 100.0 * share));
+    format!("{messages} messages, {calls} calls{}{}", ring.unwrap_or_default(), notes(cell))
+}
+
+fn three_digits(count: f64) -> String {
+    let decimals = [100.0, 10.0, 1.0].into_iter().filter(|limit| count < *limit).count();
+    format!("{count:.decimals$}")
+}
+
+fn delay(cell: &Cell) -> Option<String> {
+    let percent = 100.0 * cell.count(|counts| counts.delay_cpu_share)?;
+    let late = cell.count(|counts| counts.delay_late_us).map(|us| format!(", {} late", output::micros(us)));
+    Some(format!("{percent:.1} %{}{}", late.unwrap_or_default(), notes(cell)))
+}
+
 /// Names CRAQ's layout, and in a row of reads over TCP what it lacks.
 fn notes(cell: &Cell) -> String {
     let Some(layout) = cell.layout else { return String::new() };
@@ -111,7 +135,10 @@ mod tests {
     use star_bench::{Part, Report};
 
     use super::*;
-    use crate::{compare::rows::ROWS, peers::CraqLayout};
+    use crate::{
+        compare::{counts::Counts, rows::ROWS},
+        peers::CraqLayout,
+    };
 
     fn report(ops_per_s: f64) -> Report {
         let write = Part { ops: 10, ops_per_s, p50_us: 12.0, ..Part::default() };
@@ -166,6 +193,19 @@ mod tests {
         assert_eq!(shown(Figure::Beside(SystemArg::Star)), "0.90 (0.90 to 0.90), single");
         assert_eq!(shown(Figure::Busiest(SystemArg::Star)), "0.50 (0.50 to 0.50), mesh");
         assert!(cells.is_precise(3, &ROWS[0], SystemArg::Star, SystemArg::Craq));
+    }
+
+    #[test]
+    fn counts_are_medians_of_the_rounds_that_have_them() {
+        let mut cells = Cells::default();
+        for (messages, calls, ring) in [(0.5, Some(17.26), 0.0), (0.026, None, 0.93), (0.02, None, 1.0)] {
+            let counts = Counts { server_messages_per_op: Some(messages), ..Counts::default() };
+            cells.add(3, &ROWS[0], SystemArg::Craq, Some(CraqLayout::Nearest), report(1.0)).counts.push(counts);
+            let counts = Counts { system_calls_per_op: calls, ring_share: Some(ring), ..counts };
+            cells.add(3, &ROWS[0], SystemArg::Star, None, report(1.0)).counts.push(counts);
+        }
+        let line = line(3, &ROWS[0], &[SystemArg::Star, SystemArg::Craq], &cells, Figure::Counts);
+        assert_eq!(line[1..], ["0.026 messages, 17.3 calls, ring 93 %", "0.026 messages, - calls, nearest"]);
     }
 
     #[test]

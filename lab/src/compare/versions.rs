@@ -1,6 +1,6 @@
 //! Finds out the installed versions of the programs that `star compare` benchmarks, for the heading of its report.
 
-use std::process::Command;
+use std::{io::ErrorKind, process::Command};
 
 use crate::bench::SystemArg;
 
@@ -16,16 +16,26 @@ pub(super) fn describe(systems: &[SystemArg]) -> String {
     std::iter::once(format!("star {}", star_core::VERSION)).chain(peers).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the version of an external system. CRAQ and the Raft store are part of this program.
+/// Returns the program of an external system. CRAQ and the Raft store are part of this program.
+fn program(system: SystemArg) -> Option<&'static str> {
+    match system {
+        SystemArg::Star | SystemArg::StarTls | SystemArg::StarJournal | SystemArg::Craq | SystemArg::Raft => None,
+        SystemArg::Redis | SystemArg::RedisTls => Some("redis-server"),
+        SystemArg::Etcd => Some("etcd"),
+        SystemArg::Nats => Some("nats-server"),
+        SystemArg::Memcached => Some("memcached"),
+    }
+}
+
+/// Returns whether a system needs a program that is not installed.
+pub(super) fn is_missing(system: SystemArg) -> bool {
+    let error = program(system).and_then(|program| Command::new(program).arg("--version").output().err());
+    error.is_some_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+/// Returns the version of an external system.
 fn installed(system: SystemArg) -> Option<String> {
-    let program = match system {
-        SystemArg::Star | SystemArg::StarTls | SystemArg::Craq | SystemArg::Raft => return None,
-        SystemArg::Redis | SystemArg::RedisTls => "redis-server",
-        SystemArg::Etcd => "etcd",
-        SystemArg::Nats => "nats-server",
-        SystemArg::Memcached => "memcached",
-    };
-    let output = Command::new(program).arg("--version").output().ok()?;
+    let output = Command::new(program(system)?).arg("--version").output().ok()?;
     first_version(&String::from_utf8_lossy(&output.stdout)).map(str::to_owned)
 }
 

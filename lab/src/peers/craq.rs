@@ -1,11 +1,16 @@
 //! CRAQ's processes: a coordinator, and nodes that form the chains.
 
+use std::{cmp::Reverse, time::Duration};
+
 use clap::ValueEnum;
-use star::{Options, StarClient};
+use serde_json::Value;
 use star_bench::{System, Target};
 use star_cli::{error::CliError, names::free_ports};
-use star_control::ClusterState;
-use star_core::security::Credentials;
+use star_core::{
+    message::{RequestBody, ResponseBody},
+    network::{ClientOptions, TcpClient},
+    security::Credentials,
+};
 
 use super::{Group, Wanted, unique_name};
 use crate::daemon::Daemon;
@@ -15,6 +20,10 @@ use crate::daemon::Daemon;
 pub(crate) enum CraqLayout {
     /// One chain, as in the paper; clients write to its head. This makes the largest batches
     Single,
+    /// One chain; clients are spread over all nodes, as they are for Star, and the nodes forward writes to the head
+    Nearest,
+    /// One chain; clients write to its tail, where a write completes after N message delays instead of 2 (N - 1)
+    Tail,
     /// Eight chains on one ring; clients choose a server as they do for Star's eight stars
     #[default]
     Ring,
@@ -27,6 +36,8 @@ impl CraqLayout {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Single => "single",
+            Self::Nearest => "nearest",
+            Self::Tail => "tail",
             Self::Ring => "ring",
             Self::Mesh => "mesh",
         }
@@ -34,12 +45,18 @@ impl CraqLayout {
 
     /// Returns whether clients send every write to the head of its chain, which saves forwarding it.
     pub(crate) fn writes_to_head(self) -> bool {
-        self != Self::Ring
+        matches!(self, Self::Single | Self::Mesh)
+    }
+
+    /// Returns whether both layouts have the same chains, and differ only in where clients send writes.
+    pub(crate) fn has_chains_of(self, other: Self) -> bool {
+        let is_one_chain = |layout| matches!(layout, Self::Single | Self::Nearest | Self::Tail);
+        self == other || (is_one_chain(self) && is_one_chain(other))
     }
 
     fn chains(self, nodes: usize) -> usize {
         match self {
-            Self::Single => 1,
+            Self::Single | Self::Nearest | Self::Tail => 1,
             Self::Ring => 8,
             Self::Mesh => (nodes * (nodes - 1)).clamp(1, 1024),
         }
@@ -47,7 +64,7 @@ impl CraqLayout {
 }
 
 /// Every node takes writes, which it passes on to the head of their chain, and answers reads by itself, also from its
-/// mapped store.
+/// mapped store. The targets are in the order of the first chain, from its tail to its head.
 pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
     let mut group = Group::new(System::Craq)?;
     let stores = wanted.store_directory.join(unique_name("craq"));
@@ -75,23 +92,36 @@ pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
         let store = Some(stores.join(format!("node-{port}")));
         group.targets.push(Target { addr: host.addr(*port), store });
     }
-    group.daemons[0].ready(async || serves(&coordinator, nodes.len(), chains).await).await?;
+    let targets = group.targets.clone();
+    group.ready(async || positions(&targets).await.is_some()).await?;
+    let positions = positions(&targets).await.ok_or_else(|| CliError::new("CRAQ's chains changed after the start"))?;
+    let mut ordered: Vec<_> = positions.into_iter().zip(targets).collect();
+    ordered.sort_by_key(|(position, _)| Reverse(*position));
+    group.targets = ordered.into_iter().map(|(_, target)| target).collect();
     Ok(group)
 }
 
-/// Whether all chains consist of all nodes, as the coordinator knows them.
-async fn serves(coordinator: &str, nodes: usize, chains: usize) -> bool {
-    let Some(cluster) = cluster(coordinator).await else { return false };
-    let is_whole = |view: &star_control::View| view.serving().count() == nodes && view.learners.is_empty();
-    cluster.stars.len() == chains && cluster.stars.iter().all(is_whole)
+/// Returns each node's position in the first chain, once every node serves every chain and knows all its members.
+async fn positions(nodes: &[Target]) -> Option<Vec<usize>> {
+    let mut positions = Vec::new();
+    for node in nodes {
+        let status = status(&node.addr).await?;
+        let chains = status["stars"].as_array()?;
+        let is_complete = |chain: &Value| chain["chain"].as_array().is_some_and(|order| order.len() == nodes.len());
+        if !chains.iter().all(|chain| chain["serving"] == true && is_complete(chain)) {
+            return None;
+        }
+        positions.push(chains.first()?["chain"].as_array()?.iter().position(|id| *id == status["id"])?);
+    }
+    Some(positions)
 }
 
-async fn cluster(coordinator: &str) -> Option<ClusterState> {
-    let mut options = Options::one_server();
+async fn status(addr: &str) -> Option<Value> {
     // A key file in the environment is that of a Star cluster.
-    options.network.credentials = Credentials::none();
-    let client = StarClient::connect(&[coordinator.to_owned()], options).await.ok()?;
-    let (_, status) = client.status().await.into_iter().next()?;
-    let mut status: serde_json::Value = serde_json::from_str(&status.ok()?).ok()?;
-    serde_json::from_value(status["cluster"].take()).ok()
+    let credentials = Credentials::none();
+    let request_timeout = Duration::from_secs(1);
+    let options = ClientOptions { pool_size: 1, request_timeout, credentials, ..ClientOptions::default() };
+    let response = TcpClient::new(addr.to_owned(), options).call(&RequestBody::Status.into()).await.ok()?;
+    let ResponseBody::Status(text) = response.body else { return None };
+    serde_json::from_str(&text).ok()
 }

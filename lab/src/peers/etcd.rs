@@ -37,8 +37,8 @@ pub(super) async fn group(hosts: &[Host]) -> Result<Group, CliError> {
     let read = format!(
         "POST /v3/kv/range HTTP/1.1\r\nHost: load\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
     );
-    for (daemon, addr) in group.daemons.iter_mut().zip(for_clients) {
-        daemon.ready(async || says(addr, &read, |heard| heard.contains("\"revision\"")).await).await?;
+    for addr in for_clients {
+        group.ready(async || says(addr, &read, |heard| heard.contains("\"revision\"")).await).await?;
     }
     Ok(group)
 }

@@ -16,7 +16,7 @@ pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
     // memcached refuses to run as root without `-u`.
     let args = ["-l", &host.ip, "-p", port, "-U", "0", "-m", &megabytes, "-I", "8m", "-c", "4096", "-u", "root"];
     group.daemons.push(Daemon::start("memcached", &args.map(str::to_owned), group.directory(), (host, 0))?);
-    group.daemons[0].ready(async || says(&addr, "version\r\n", |reply| reply.starts_with("VERSION")).await).await?;
+    group.ready(async || says(&addr, "version\r\n", |reply| reply.starts_with("VERSION")).await).await?;
     group.targets.push(target(&addr));
     Ok(group)
 }

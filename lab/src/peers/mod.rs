@@ -117,6 +117,10 @@ impl Group {
         })
     }
 
+    async fn ready(&mut self, answers: impl AsyncFn() -> bool) -> Result<(), CliError> {
+        Daemon::all_ready(&mut self.daemons, answers).await
+    }
+
     /// The directory of its own.
     fn directory(&self) -> &Path {
         &self.directories[0]

@@ -43,8 +43,8 @@ pub(super) async fn group(hosts: &[Host]) -> Result<Group, CliError> {
         bucket.len()
     );
     // Creating it again is no error. A server that knows nothing of a leader yet does not answer.
-    for (daemon, addr) in group.daemons.iter_mut().zip(for_clients) {
-        daemon.ready(async || says(addr, &create, |heard| heard.contains("\"created\"")).await).await?;
+    for addr in for_clients {
+        group.ready(async || says(addr, &create, |heard| heard.contains("\"created\"")).await).await?;
     }
     Ok(group)
 }

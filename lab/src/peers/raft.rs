@@ -25,7 +25,7 @@ pub(super) async fn group(wanted: &Wanted) -> Result<Group, CliError> {
         ];
         group.daemons.push(Daemon::start_own("raft", &args.concat(), group.directory(), (host, number))?);
     }
-    group.daemons[0].ready(async || leader(&servers).await.is_some()).await?;
+    group.ready(async || leader(&servers).await.is_some()).await?;
     let leader =
         leader(&servers).await.ok_or_else(|| CliError::new("the Raft servers did not elect a stable leader"))?;
     group.targets.push(Target { addr: leader, store: None });

@@ -35,14 +35,13 @@ pub(super) async fn group(wanted: &Wanted, has_tls: bool) -> Result<Group, CliEr
             args.extend(["--include", file, "--port", "0", "--tls-port", port(addr)].map(str::to_owned));
         }
         group.daemons.push(start((host, number), addr, group.directory(), &args)?);
-        let daemon = group.daemons.last_mut().expect("it was added just now");
-        daemon.ready(async || replies(&group.security, addr, PING, PONG).await).await?;
+        Daemon::all_ready(&mut group.daemons, async || replies(&group.security, addr, PING, PONG).await).await?;
     }
     let first = addrs[0].as_str();
     group.targets.push(target(first));
     let wait = format!("SET star-bench-ready 1\r\nWAIT {replicas} 500\r\nDEL star-bench-ready\r\n");
     let all = format!("+OK\r\n:{replicas}\r\n:1\r\n");
-    group.daemons[0].ready(async || replies(&group.security, first, &wait, &all).await).await?;
+    Daemon::all_ready(&mut group.daemons, async || replies(&group.security, first, &wait, &all).await).await?;
     Ok(group)
 }
 
@@ -79,5 +78,5 @@ pub(crate) fn start(
 
 /// Waits until it answers, and has read its files.
 pub(crate) async fn ready(daemon: &mut Daemon, addr: &str) -> Result<(), CliError> {
-    daemon.ready(async || replies(&Security::None, addr, PING, PONG).await).await
+    Daemon::all_ready(std::slice::from_mut(daemon), async || replies(&Security::None, addr, PING, PONG).await).await
 }
