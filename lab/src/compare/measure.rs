@@ -91,18 +91,18 @@ impl Running {
         let (servers, place) = started?;
         let ring = (place.system == System::Star).then(|| RingClients::new(&place.tcp, &place.security));
         let running = Self { system, layouts, ring, servers, place, filled: Some(WARM_UP) };
-        match warm_up(load, &running.place).await {
-            Ok(()) => Ok(running),
-            Err(error) => {
-                running.stop().await.ok();
-                Err(error)
-            }
-        }
+        warm_up(load, &running.place).await?;
+        Ok(running)
     }
 
-    pub(super) async fn stop(self) -> Result<(), CliError> {
+    /// Kills the servers, because an orderly stop of Star takes seconds. Returns an error if one of Star's has exited by itself.
+    pub(super) fn stop(self) -> Result<(), CliError> {
         match self.servers {
-            Servers::Star(processes) => processes.stop_after(Ok(())).await,
+            Servers::Star(mut processes) => processes.states().into_iter().try_for_each(|server| {
+                let Some(how) = server.ended else { return Ok(()) };
+                let log = processes.log_tail(&server.info.name);
+                Err(CliError::new(format!("server {} exited during the comparison ({how}):\n{log}", server.info.name)))
+            }),
             Servers::Peer(group) => {
                 drop(group);
                 Ok(())

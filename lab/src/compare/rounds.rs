@@ -97,7 +97,7 @@ impl Schedule<'_> {
         .await;
         // In reverse order, because the first system may have created a directory that the others use.
         for system in running.into_iter().rev() {
-            outcome = outcome.and(system.stop().await);
+            outcome = outcome.and(system.stop());
         }
         outcome
     }
