@@ -67,11 +67,7 @@ impl Daemon {
     pub(crate) async fn all_ready(daemons: &mut [Self], answers: impl AsyncFn() -> bool) -> Result<(), CliError> {
         let deadline = Clock.now() + READY_WITHIN;
         while !answers().await {
-            for daemon in &mut *daemons {
-                if let Some(status) = daemon.program.ended() {
-                    return Err(CliError::new(format!("{} exited with {status}:\n{}", daemon.name, daemon.log_tail())));
-                }
-            }
+            daemons.iter_mut().try_for_each(Self::check_running)?;
             if Clock.now() > deadline {
                 let log = |daemon: &Self| format!("the end of the log of {}:\n{}", daemon.name, daemon.log_tail());
                 let logs: String = daemons.iter().map(log).collect();
@@ -80,6 +76,12 @@ impl Daemon {
             tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(())
+    }
+
+    /// Returns an error with the end of the log if the program has exited.
+    pub(crate) fn check_running(&mut self) -> Result<(), CliError> {
+        let Some(status) = self.program.ended() else { return Ok(()) };
+        Err(CliError::new(format!("{} exited with {status}:\n{}", self.name, self.log_tail())))
     }
 
     fn log_tail(&self) -> String {

@@ -128,7 +128,7 @@ impl Network {
             Some(Shaping::InterfaceRate(rate)) => network.limit_interfaces(rate)?,
             // As on the loopback device, a write is then one packet, which keeps the cost of delaying low.
             Some(Shaping::Delay(delay)) => {
-                network.delay_links(PACKET_BYTES_MAX, |_, _| Duration::from_micros(delay.microseconds.into()))?
+                network.delay_links(PACKET_BYTES_MAX, |_, _| Duration::from_micros(delay.microseconds.into()))?;
             }
             None => {}
         }

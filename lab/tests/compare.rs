@@ -31,6 +31,7 @@ fn star_stands_beside_others_on_redis_too_and_nothing_is_left() {
         for counted in ["cpu_us_per_op", "busiest_cpu_us_per_op", "messages_per_op", "bytes_per_op"] {
             assert!(report[counted].as_f64() > Some(0.0), "{counted}: {cell}");
         }
+        assert_eq!(cell.get("placement"), None, "Star has placements only beside CRAQ");
         // At the least the value goes to two other servers, and comes from the client.
         assert!(report["bytes_per_op"].as_f64() > Some(300.0), "{cell}");
     }
@@ -56,6 +57,10 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
     let expected: [&[&str]; 3] =
         [&["star", "single", "tail"], &["star", "single"], &["star", "single", "nearest", "tail"]];
     assert_eq!(layouts, expected.concat());
+    let second_placements = cells.iter().filter_map(|cell| cell.get("other_placement"));
+    let cells: Vec<_> = cells.iter().chain(second_placements).collect();
+    let placements: Vec<&str> = cells.iter().filter_map(|cell| cell["placement"].as_str()).collect();
+    assert_eq!(placements, ["leader", "nearest", "nearest", "leader"], "only the mixed row has two");
     let counts_calls = !run.stderr.contains("system calls are not counted");
     for cell in cells {
         let counts = &cell["counts"][0];
@@ -71,6 +76,7 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
     }
     let table = report(&place, "table.md");
     assert!(table.contains(" calls, ring ") && table.contains(" calls, single"), "{table}");
+    assert!(table.contains("(one round), nearest / single"), "{table}");
 }
 
 #[test]

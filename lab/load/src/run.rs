@@ -46,12 +46,15 @@ pub(crate) struct Shared {
 /// Keys are kept as text up to this number; more are made when they are needed.
 const NAMES_MAX: u64 = 1 << 20;
 
+/// How long before the counted interval of a closed loop the first sample is taken, because it stalls the load.
+const SAMPLE_LEAD: Duration = Duration::from_millis(30);
+
 /// Runs the load to its end and says what came of it. `watch` is called about five times a second.
 pub async fn run(options: Options, watch: impl FnMut(Progress) + 'static) -> Result<Report, BenchError> {
     run_sampled(options, watch, |_| {}).await
 }
 
-/// Runs a load like [`run`], and calls `sample` when counting starts and when it ends. The load waits for each call.
+/// Runs a load like [`run`], and calls `sample` shortly before counting starts and when it ends. The load waits for each call.
 #[doc(hidden)]
 pub async fn run_sampled(
     options: Options,
@@ -137,14 +140,18 @@ async fn report_progress(shared: Rc<Shared>, mut watch: impl FnMut(Progress)) {
 /// Notes what servers and network have done at the beginning and at the end of what is counted. In an open loop the warm-up counts
 /// too: reading the figures stalls the load, the longer the more threads a system has, and that would be in the latencies.
 async fn count_usage(shared: Rc<Shared>, mut sample: impl FnMut(Progress)) {
+    if shared.options.rate.is_none() {
+        tokio::time::sleep(shared.counted.start().since(shared.clock.now()).saturating_sub(SAMPLE_LEAD)).await;
+    }
+    sample(shared.progress());
     shared.counted.wait_until_fixed().await;
     let from = if shared.options.rate.is_some() { shared.begin } else { shared.counted.start() };
     for end in [from, shared.counted.end()] {
         tokio::time::sleep(end.since(shared.clock.now())).await;
         let usage = Usage::now(&shared.options.pids);
         shared.tally.borrow_mut().usage.push(usage);
-        sample(shared.progress());
     }
+    sample(shared.progress());
 }
 
 impl Shared {

@@ -1,19 +1,19 @@
 //! The figures of a comparison.
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use star_bench::{Part, Report};
 
-use super::{Row, counts::Counts, statistics::Ratio};
-use crate::{bench::SystemArg, peers::CraqLayout};
+use super::{Row, counts::Counts, layout::Layout, statistics::Ratio};
+use crate::bench::SystemArg;
 
 /// All figures of one row on one system, a report a round.
 #[derive(Debug, Serialize)]
 pub(super) struct Cell {
     pub(super) row: String,
     pub(super) system: &'static str,
-    /// The layout of CRAQ's chains; absent for other systems.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) layout: Option<&'static str>,
+    /// CRAQ's layout, or Star's placement beside CRAQ.
+    #[serde(flatten)]
+    pub(super) layout: Option<Layout>,
     pub(super) servers: u16,
     pub(super) reports: Vec<Report>,
     /// The counts of each round, in the order of the reports.
@@ -52,21 +52,41 @@ impl Metric {
 }
 
 /// The figures of all rows, systems and numbers of servers.
-#[derive(Debug, Default, Serialize)]
-#[serde(transparent)]
+#[derive(Debug, Default)]
 pub(super) struct Cells(Vec<Cell>);
 
+/// A cell in JSON. Released readers expect one cell of Star for each row and size, so its second placement is nested in the first.
+#[derive(Serialize)]
+struct Entry<'a> {
+    #[serde(flatten)]
+    cell: &'a Cell,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    other_placement: Option<&'a Cell>,
+}
+
+impl Serialize for Cells {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut entries: Vec<Entry<'_>> = Vec::new();
+        for cell in &self.0 {
+            match entries.iter_mut().find(|entry| cell.is_other_placement_of(entry.cell)) {
+                Some(entry) => entry.other_placement = Some(cell),
+                None => entries.push(Entry { cell, other_placement: None }),
+            }
+        }
+        entries.serialize(serializer)
+    }
+}
+
 impl Cells {
-    /// Adds one round's report of a row and a system. Each layout of CRAQ has a cell of its own, which this returns.
+    /// Adds one round's report of a row and a system. Each layout has a cell of its own, which this returns.
     pub(super) fn add(
         &mut self,
         servers: u16,
         row: &Row,
         system: SystemArg,
-        layout: Option<CraqLayout>,
+        layout: Option<Layout>,
         report: Report,
     ) -> &mut Cell {
-        let layout = layout.map(CraqLayout::name);
         let known = self.0.iter().position(|cell| cell.is_of(servers, row, system) && cell.layout == layout);
         let index = known.unwrap_or_else(|| {
             self.0.push(Cell {
@@ -120,9 +140,8 @@ impl Cells {
         servers: u16,
         row: &Row,
         system: SystemArg,
-        layout: Option<CraqLayout>,
+        layout: Option<Layout>,
     ) -> bool {
-        let layout = layout.map(CraqLayout::name);
         let Some(index) = self.0.iter().position(|cell| cell.is_of(servers, row, system) && cell.layout == layout)
         else {
             return false;
@@ -137,6 +156,11 @@ impl Cells {
 impl Cell {
     fn is_of(&self, servers: u16, row: &Row, system: SystemArg) -> bool {
         (self.servers, self.system) == (servers, system.name()) && self.row == row.json_name()
+    }
+
+    fn is_other_placement_of(&self, first: &Self) -> bool {
+        let is_same_row = self.servers == first.servers && self.system == first.system && self.row == first.row;
+        is_same_row && matches!(self.layout, Some(Layout::Star(_)))
     }
 
     /// Ranks the layouts of one row. Higher is better.

@@ -31,6 +31,13 @@ pub(super) struct Counts {
     pub(super) delay_late_us: Option<f64>,
 }
 
+/// The counters at one moment.
+struct Counters {
+    links: Option<Links>,
+    ring: Option<ring::Responses>,
+    delay: Option<DelayUsage>,
+}
+
 /// Runs a load, and counts everything but system calls.
 pub(super) async fn run(
     options: Options,
@@ -38,16 +45,19 @@ pub(super) async fn run(
     delay: Option<DelayMeter>,
 ) -> Result<(Report, Counts), CliError> {
     let pids = options.pids.clone();
-    let sample =
-        move || (Links::of(&pids), ring.as_ref().map(RingClients::request), delay.as_ref().and_then(DelayMeter::read));
+    let sample = move || Counters {
+        links: Links::of(&pids),
+        ring: ring.as_ref().map(RingClients::request),
+        delay: delay.as_ref().and_then(DelayMeter::read),
+    };
     let (report, samples) = run_sampled(options, sample).await?;
     let Some(Samples { ops, seconds, before, after }) = samples else { return Ok((report, Counts::default())) };
-    let sent = before.0.zip(after.0).map(|(before, after)| after.since(&before));
-    let ring_share = match before.1.zip(after.1) {
+    let sent = before.links.zip(after.links).map(|(before, after)| after.since(&before));
+    let ring_share = match before.ring.zip(after.ring) {
         Some((before, after)) => ring::share(before, after).await,
         None => None,
     };
-    let delay = before.2.zip(after.2).map(|(before, after)| after.since(before));
+    let delay = before.delay.zip(after.delay).map(|(before, after)| after.since(before));
     let counts = Counts {
         server_messages_per_op: sent.map(|sent| sent.messages as f64 / ops),
         server_bytes_per_op: sent.map(|sent| sent.bytes as f64 / ops),

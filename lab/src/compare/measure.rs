@@ -14,6 +14,7 @@ use star_core::config::SyncMode;
 use super::{
     Row,
     counts::{self, Counts, RingClients},
+    layout::{Layout, Layouts, Placement},
     rows::SET_256,
 };
 use crate::{
@@ -60,8 +61,7 @@ pub(super) struct Load<'a> {
 /// A system whose servers run. They stay up, idle, during the other systems' slices.
 pub(super) struct Running {
     pub(super) system: SystemArg,
-    /// The layouts that share these servers; one `None` for a system other than CRAQ.
-    layouts: Vec<Option<CraqLayout>>,
+    layouts: Layouts,
     ring: Option<RingClients>,
     servers: Servers,
     place: Place,
@@ -80,11 +80,11 @@ impl Running {
         global: &GlobalArgs,
         load: &Load<'_>,
         system: SystemArg,
-        layouts: Vec<Option<CraqLayout>>,
+        layouts: Layouts,
     ) -> Result<Self, CliError> {
         load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
         let started = match system.peer() {
-            Some(peer) => start_peer(global, load, peer, layouts[0]).await,
+            Some(peer) => start_peer(global, load, peer, layouts.chains()).await,
             None => start_star(global, load, system).await,
         };
         load.cores.iter().for_each(|cores| cores.pin_to_load_core());
@@ -95,7 +95,7 @@ impl Running {
         Ok(running)
     }
 
-    /// Kills the servers, because an orderly stop of Star takes seconds. Returns an error if one of Star's has exited by itself.
+    /// Kills the servers, because an orderly stop of Star takes seconds. Returns an error if one has exited by itself.
     pub(super) fn stop(self) -> Result<(), CliError> {
         match self.servers {
             Servers::Star(mut processes) => processes.states().into_iter().try_for_each(|server| {
@@ -103,10 +103,7 @@ impl Running {
                 let log = processes.log_tail(&server.info.name);
                 Err(CliError::new(format!("server {} exited during the comparison ({how}):\n{log}", server.info.name)))
             }),
-            Servers::Peer(group) => {
-                drop(group);
-                Ok(())
-            }
+            Servers::Peer(mut group) => group.check_running(),
         }
     }
 
@@ -115,12 +112,12 @@ impl Running {
     }
 
     /// Returns the layouts in which a row is measured: none if the system lacks the row, and only the first of those with the same load.
-    pub(super) fn layouts_for(&self, row: &Row) -> Vec<Option<CraqLayout>> {
-        let mut distinct: Vec<Option<CraqLayout>> = Vec::new();
+    pub(super) fn layouts_for(&self, row: &Row) -> Vec<Option<Layout>> {
+        let mut distinct: Vec<Option<Layout>> = Vec::new();
         if row.applies_to(self.system) && !self.place.targets(row).is_empty() {
-            for &layout in &self.layouts {
-                let targets = self.place.write_targets(row, layout);
-                if distinct.iter().all(|other| self.place.write_targets(row, *other) != targets) {
+            let routes = |layout| self.place.routes(row, layout);
+            for layout in self.layouts.of_row(row) {
+                if distinct.iter().all(|other| routes(*other) != routes(layout)) {
                     distinct.push(layout);
                 }
             }
@@ -133,7 +130,7 @@ impl Running {
         &mut self,
         load: &Load<'_>,
         row: &Row,
-        layout: Option<CraqLayout>,
+        layout: Option<Layout>,
         is_first_round: bool,
     ) -> Result<(Report, Counts), CliError> {
         let fill = !row.is_filled(self.filled);
@@ -155,14 +152,14 @@ async fn start_peer(
     global: &GlobalArgs,
     load: &Load<'_>,
     peer: Peer,
-    craq_layout: Option<CraqLayout>,
+    craq_layout: CraqLayout,
 ) -> Result<(Servers, Place), CliError> {
     let wanted = Wanted {
         hosts: load.hosts.to_vec(),
         capacity_bytes: load.capacity_bytes,
         store_directory: settings::load(global)?.store.directory,
         is_synced: load.is_synced,
-        craq_layout: craq_layout.unwrap_or_default(),
+        craq_layout,
     };
     let group = Group::start(peer, &wanted).await?;
     let tcp = group.tcp_targets();
@@ -211,6 +208,15 @@ async fn start_star(global: &GlobalArgs, load: &Load<'_>, system: SystemArg) -> 
     }
 }
 
+/// Where the clients of one row and layout send their requests.
+#[derive(Debug, PartialEq)]
+struct Routes<'a> {
+    /// The servers over which the clients are spread.
+    targets: &'a [Target],
+    /// The target for the writes of each star or chain. It is empty if each client writes to its own server.
+    leaders: &'a [usize],
+}
+
 /// Where the loads go.
 struct Place {
     system: System,
@@ -239,17 +245,19 @@ impl Place {
         if row.at_one_server { &all[..all.len().min(1)] } else { all }
     }
 
-    /// Returns the target for the writes of each star or chain. It is empty if each client writes to its own server.
-    fn write_targets(&self, row: &Row, layout: Option<CraqLayout>) -> Vec<usize> {
+    fn routes(&self, row: &Row, layout: Option<Layout>) -> Routes<'_> {
+        let targets = self.targets(row);
         if row.read_share >= 1.0 || row.at_one_server {
-            Vec::new()
-        } else if layout == Some(CraqLayout::Tail) {
-            vec![0]
-        } else if row.writes_to_leader() || layout.is_some_and(CraqLayout::writes_to_head) {
-            self.leaders.clone()
-        } else {
-            Vec::new()
+            return Routes { targets, leaders: &[] };
         }
+        let writes_to_leader = match layout {
+            // Reads go there too, because only the tail reads a dirty key without a message.
+            Some(Layout::Craq(CraqLayout::Tail)) => return Routes { targets: &targets[..1], leaders: &[] },
+            Some(Layout::Craq(layout)) => layout.writes_to_head() || row.writes_to_leader(),
+            Some(Layout::Star(placement)) => placement == Placement::Leader,
+            None => row.writes_to_leader(),
+        };
+        Routes { targets, leaders: if writes_to_leader { &self.leaders } else { &[] } }
     }
 }
 
@@ -279,12 +287,13 @@ async fn warm_up(load: &Load<'_>, place: &Place) -> Result<(), CliError> {
     Ok(())
 }
 
-fn options(load: &Load<'_>, row: &Row, place: &Place, layout: Option<CraqLayout>) -> Options {
+fn options(load: &Load<'_>, row: &Row, place: &Place, layout: Option<Layout>) -> Options {
+    let routes = place.routes(row, layout);
     Options {
         system: place.system.clone(),
         security: place.security.clone(),
-        targets: place.targets(row).to_vec(),
-        leaders: place.write_targets(row, layout),
+        targets: routes.targets.to_vec(),
+        leaders: routes.leaders.to_vec(),
         servers: load.hosts.len(),
         pids: place.pids.clone(),
         clients: row.clients,
@@ -324,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_decides_where_writes_go() {
+    fn a_layout_decides_where_requests_go() {
         let tcp = ["tail:1", "middle:2", "head:3"].map(|addr| Target { addr: addr.to_owned(), store: None });
         let place = Place {
             system: System::Craq,
@@ -335,11 +344,22 @@ mod tests {
             leaders: vec![2],
             has_journal: false,
         };
-        let layouts = [CraqLayout::Single, CraqLayout::Nearest, CraqLayout::Tail];
-        let targets = |row: &Row| layouts.map(|layout| place.write_targets(row, Some(layout)).first().copied());
-        assert_eq!(targets(&SET_256), [Some(2), None, Some(0)]);
-        assert_eq!(targets(&ROWS[0]), [Some(2), Some(2), Some(0)], "a lone client writes to the leader, as in Star");
-        assert_eq!(targets(&Row { read_share: 1.0, ..SET_256 }), [None; 3]);
+        let to_leader = Routes { targets: &tcp, leaders: &[2] };
+        let to_nearest = Routes { targets: &tcp, leaders: &[] };
+        let to_tail = Routes { targets: &tcp[..1], leaders: &[] };
+        let mixed = Row { read_share: 0.5, ..SET_256 };
+        for (layout, expected) in [
+            (Layout::Craq(CraqLayout::Single), &to_leader),
+            (Layout::Craq(CraqLayout::Nearest), &to_nearest),
+            (Layout::Craq(CraqLayout::Tail), &to_tail),
+            (Layout::Star(Placement::Leader), &to_leader),
+            (Layout::Star(Placement::Nearest), &to_nearest),
+        ] {
+            assert_eq!(&place.routes(&mixed, Some(layout)), expected, "{layout:?}");
+            assert_eq!(place.routes(&Row { read_share: 1.0, ..mixed }, Some(layout)), to_nearest, "{layout:?}");
+        }
+        let lone = place.routes(&ROWS[0], Some(Layout::Craq(CraqLayout::Nearest)));
+        assert_eq!(lone, to_leader, "a lone client writes to the leader, as in Star");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod cells;
 mod counts;
+mod layout;
 mod measure;
 mod plot;
 mod report;
@@ -24,6 +25,7 @@ use star_cli::{
 
 use self::{
     cells::Cells,
+    layout::Layouts,
     report::Comparison,
     rows::{ROWS, Row},
 };
@@ -49,6 +51,7 @@ Examples:
   star compare --systems star,craq --cpu-quota 10%
                                                    the same with equal CPU quotas, so that the busiest server is the limit
 Without --synced, Star runs without a journal, as Redis and CRAQ do.
+Beside CRAQ, Star counts with the better placement that its real clients choose: writes go to the key's leader, or to the nearest server.
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
 of each ratio is within 10 %. The tables say where it is not.
 With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning. If a
@@ -119,19 +122,20 @@ impl CompareArgs {
         rate.or(self.link_delay.map(Shaping::Delay))
     }
 
-    /// Returns the clusters to start for a system, each with the layouts that it serves. Only CRAQ has layouts.
-    fn clusters(&self, system: SystemArg) -> Vec<Vec<Option<CraqLayout>>> {
+    /// Returns the clusters to start for a system, each with the layouts that it serves.
+    fn clusters(&self, system: SystemArg) -> Vec<Layouts> {
         if system != SystemArg::Craq {
-            return vec![vec![None]];
+            let is_star_beside_craq = system.peer().is_none() && self.systems.contains(&SystemArg::Craq);
+            return vec![if is_star_beside_craq { Layouts::Star } else { Layouts::Unnamed }];
         }
-        let mut clusters: Vec<Vec<Option<CraqLayout>>> = Vec::new();
+        let mut clusters: Vec<Vec<CraqLayout>> = Vec::new();
         for &layout in &self.craq_layouts {
-            match clusters.iter_mut().find(|cluster| cluster[0].is_some_and(|first| first.has_chains_of(layout))) {
-                Some(cluster) => cluster.push(Some(layout)),
-                None => clusters.push(vec![Some(layout)]),
+            match clusters.iter_mut().find(|cluster| cluster[0].has_chains_of(layout)) {
+                Some(cluster) => cluster.push(layout),
+                None => clusters.push(vec![layout]),
             }
         }
-        clusters
+        clusters.into_iter().map(Layouts::Craq).collect()
     }
 }
 

@@ -7,12 +7,13 @@ use super::{
     CompareArgs,
     cells::Cells,
     counts,
+    layout::Layout,
     measure::{Load, Running},
     report::{self, Comparison},
     rows::Row,
     versions,
 };
-use crate::{bench::SystemArg, cores::Cores, network::Network, peers::CraqLayout, quota::Quotas};
+use crate::{bench::SystemArg, cores::Cores, network::Network, quota::Quotas};
 
 /// Fewer rounds give no useful interval.
 const ROUNDS_MIN: u16 = 5;
@@ -65,7 +66,7 @@ struct Contender {
     /// The index of its servers among those that run.
     running: usize,
     system: SystemArg,
-    layout: Option<CraqLayout>,
+    layout: Option<Layout>,
 }
 
 struct Schedule<'a> {
@@ -129,7 +130,7 @@ impl Schedule<'_> {
                     self.bar.set_message(format!("{}: {}, round {round}", one.system.name(), row.name));
                     match running[one.running].measure(load, row, one.layout, round == 1).await {
                         Ok((report, counts)) => {
-                            self.comparison.cells.add(servers, row, one.system, one.layout, report).counts.push(counts)
+                            self.comparison.cells.add(servers, row, one.system, one.layout, report).counts.push(counts);
                         }
                         Err(error) => self.leave_out(one.system, load, &error),
                     }

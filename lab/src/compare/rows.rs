@@ -3,6 +3,7 @@
 use star::StarClient;
 use star_bench::Distribution;
 
+use super::layout::Placement;
 use crate::bench::SystemArg;
 
 /// One load.
@@ -100,6 +101,21 @@ impl Row {
         self.read_share < 1.0 && under_way <= StarClient::leader_first_under_way_max(self.value_bytes)
     }
 
+    /// Returns the placements that Star's real clients choose for this load.
+    ///
+    /// The first is the choice of one client that sends all requests. Separate clients may each have few enough for the leader.
+    pub(super) fn placements(&self) -> &'static [Placement] {
+        if self.at_one_server {
+            &[Placement::Nearest]
+        } else if self.writes_to_leader() {
+            &[Placement::Leader]
+        } else if (Self { clients: 1, ..*self }).writes_to_leader() {
+            &[Placement::Nearest, Placement::Leader]
+        } else {
+            &[Placement::Nearest]
+        }
+    }
+
     /// Returns a store capacity that holds this row's objects several times, so that replaced versions never fill it.
     pub(super) fn capacity_bytes(&self) -> u64 {
         (8 * self.keys * (self.value_bytes as u64 + 128)).next_multiple_of(MIB as u64).max(64 << 20)
@@ -129,6 +145,20 @@ mod tests {
             let name = row.name.replace(" at one server", "");
             let spread = ROWS.into_iter().find(|other| other.name == name).expect("the row at all servers");
             assert_eq!(Row { name: spread.name, at_one_server: false, ..row }, spread);
+        }
+    }
+
+    #[test]
+    fn star_has_only_the_placements_of_real_clients() {
+        let placements = |name| ROWS.iter().find(|row| row.matches(name)).expect("a row").placements();
+        for name in ["SET, 1 client", "SET, 16 clients"] {
+            assert_eq!(placements(name), [Placement::Leader], "{name}");
+        }
+        for name in ["SET, 64", "SET of 64 KiB", "50 % GET"] {
+            assert_eq!(placements(name), [Placement::Nearest, Placement::Leader], "{name}");
+        }
+        for name in ["SET, 256", "SET of 1 MiB", "GET, 64", "95 % GET at one server"] {
+            assert_eq!(placements(name), [Placement::Nearest], "{name}");
         }
     }
 

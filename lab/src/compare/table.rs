@@ -8,6 +8,7 @@ use star_cli::output;
 use super::{
     Row,
     cells::{Cell, Cells, Metric},
+    layout::Layout,
 };
 use crate::bench::SystemArg;
 
@@ -56,8 +57,8 @@ fn line(servers: u16, row: &Row, systems: &[SystemArg], cells: &Cells, figure: F
     let cell = |system: &SystemArg| {
         let ratio = |first, metric| {
             let other = cells.best(servers, row, *system, metric)?;
-            let ratio = cells.best(servers, row, first, metric)?.ratio(other, metric)?;
-            Some(format!("{ratio}{}", notes(other)))
+            let own = cells.best(servers, row, first, metric)?;
+            Some(format!("{}{}", own.ratio(other, metric)?, notes(&[own, other])))
         };
         match figure {
             Figure::Speed => cells.find(servers, row, *system).map(speed),
@@ -87,7 +88,7 @@ fn speed(cell: &Cell) -> String {
         Some(true) => format!("{p50}, {p99}, {p999}"),
         Some(false) => format!("only {rate}/s"),
     };
-    text.push_str(&notes(cell));
+    text.push_str(&notes(&[cell]));
     if cell.errors() > 0 {
         let _ = write!(text, ", {} ({})", output::errors(cell.errors()), cell.error_codes().join(", "));
     }
@@ -101,7 +102,7 @@ fn cost(cell: &Cell) -> String {
     let messages = cell.median_of_counted(|report| report.messages_per_op).map(|count| format!("{count:.2} messages"));
     let bytes = cell.median_of_counted(|report| report.bytes_per_op).map(|count| format!("{count:.0} B"));
     let all: Vec<String> = [cpu, busiest, messages, bytes].into_iter().flatten().collect();
-    if all.is_empty() { NONE.to_owned() } else { all.join(", ") + &notes(cell) }
+    if all.is_empty() { NONE.to_owned() } else { all.join(", ") + &notes(&[cell]) }
 }
 
 fn counts(cell: &Cell) -> String {
@@ -109,7 +110,7 @@ fn counts(cell: &Cell) -> String {
     let messages = shown(cell.count(|counts| counts.server_messages_per_op));
     let calls = shown(cell.count(|counts| counts.system_calls_per_op));
     let ring = cell.count(|counts| counts.ring_share).map(|share| format!(", ring {:.0} %", 100.0 * share));
-    format!("{messages} messages, {calls} calls{}{}", ring.unwrap_or_default(), notes(cell))
+    format!("{messages} messages, {calls} calls{}{}", ring.unwrap_or_default(), notes(&[cell]))
 }
 
 fn three_digits(count: f64) -> String {
@@ -120,14 +121,19 @@ fn three_digits(count: f64) -> String {
 fn delay(cell: &Cell) -> Option<String> {
     let percent = 100.0 * cell.count(|counts| counts.delay_cpu_share)?;
     let late = cell.count(|counts| counts.delay_late_us).map(|us| format!(", {} late", output::micros(us)));
-    Some(format!("{percent:.1} %{}{}", late.unwrap_or_default(), notes(cell)))
+    Some(format!("{percent:.1} %{}{}", late.unwrap_or_default(), notes(&[cell])))
 }
 
-/// Names CRAQ's layout, and in a row of reads over TCP what it lacks.
-fn notes(cell: &Cell) -> String {
-    let Some(layout) = cell.layout else { return String::new() };
-    let reads_over_tcp = cell.reports.iter().any(|report| report.read.ops > 0 && report.mapped_reads == 0);
-    format!(", {layout}{}", if reads_over_tcp { ", no reader threads" } else { "" })
+/// Names the layouts of one cell or of both sides of a ratio, and what CRAQ lacks in a row of reads over TCP.
+fn notes(cells: &[&Cell]) -> String {
+    let names: Vec<&str> = cells.iter().filter_map(|cell| cell.layout).map(Layout::name).collect();
+    if names.is_empty() {
+        return String::new();
+    }
+    let craq = cells.iter().filter(|cell| matches!(cell.layout, Some(Layout::Craq(_))));
+    let reads_over_tcp =
+        craq.flat_map(|cell| &cell.reports).any(|report| report.read.ops > 0 && report.mapped_reads == 0);
+    format!(", {}{}", names.join(" / "), if reads_over_tcp { ", no reader threads" } else { "" })
 }
 
 #[cfg(test)]
@@ -136,7 +142,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        compare::{counts::Counts, rows::ROWS},
+        compare::{counts::Counts, layout::Placement, rows::ROWS},
         peers::CraqLayout,
     };
 
@@ -166,12 +172,29 @@ mod tests {
         let mut cells = Cells::default();
         cells.add(3, &ROWS[0], SystemArg::Star, None, report(600.0));
         for (layout, ops_per_s) in [(CraqLayout::Single, 100.0), (CraqLayout::Mesh, 400.0), (CraqLayout::Ring, 200.0)] {
-            cells.add(3, &ROWS[0], SystemArg::Craq, Some(layout), report(ops_per_s));
+            cells.add(3, &ROWS[0], SystemArg::Craq, Some(Layout::Craq(layout)), report(ops_per_s));
         }
         let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
         assert_eq!(shown(Figure::Speed), "400/s, 12 µs, mesh");
         assert!(shown(Figure::Cost).ends_with(", mesh"));
         assert_eq!(shown(Figure::Speedup(SystemArg::Star)), "1.50 (one round), mesh");
+    }
+
+    #[test]
+    fn star_counts_with_its_better_placement_and_keeps_one_cell_in_json() {
+        let mut cells = Cells::default();
+        cells.add(3, &ROWS[2], SystemArg::Star, Some(Layout::Star(Placement::Nearest)), report(400.0));
+        cells.add(3, &ROWS[2], SystemArg::Star, Some(Layout::Star(Placement::Leader)), report(600.0));
+        cells.add(3, &ROWS[2], SystemArg::Craq, Some(Layout::Craq(CraqLayout::Tail)), report(300.0));
+        let shown = |system, figure| line(3, &ROWS[2], &[system], &cells, figure).remove(1);
+        assert_eq!(shown(SystemArg::Star, Figure::Speed), "600/s, 12 µs, leader");
+        assert_eq!(shown(SystemArg::Craq, Figure::Speedup(SystemArg::Star)), "2.00 (one round), leader / tail");
+        let json = serde_json::to_value(&cells).expect("JSON");
+        assert_eq!(json.as_array().map(Vec::len), Some(2));
+        assert_eq!(json[0].get("layout"), None);
+        assert_eq!(json[0]["reports"][0]["write"]["ops_per_s"], 400.0);
+        assert_eq!(json[0]["other_placement"]["placement"], "leader");
+        assert_eq!(json[1]["layout"], "tail");
     }
 
     #[test]
@@ -184,10 +207,17 @@ mod tests {
             cells.add(3, &ROWS[0], SystemArg::Star, None, costs(9.0, 2.0));
             for (layout, all, busiest) in layouts {
                 let write = Part { ops_per_s: 1e6 / all, ..Part::default() };
-                cells.add(3, &ROWS[0], SystemArg::Craq, Some(layout), Report { write, ..costs(all, busiest) });
+                cells.add(
+                    3,
+                    &ROWS[0],
+                    SystemArg::Craq,
+                    Some(Layout::Craq(layout)),
+                    Report { write, ..costs(all, busiest) },
+                );
             }
         }
-        let excluded = layouts.map(|(layout, ..)| cells.exclude_if_beaten(3, &ROWS[0], SystemArg::Craq, Some(layout)));
+        let excluded = layouts
+            .map(|(layout, ..)| cells.exclude_if_beaten(3, &ROWS[0], SystemArg::Craq, Some(Layout::Craq(layout))));
         assert_eq!(excluded, [false, false, true]);
         let shown = |figure| line(3, &ROWS[0], &[SystemArg::Craq], &cells, figure).remove(1);
         assert_eq!(shown(Figure::Beside(SystemArg::Star)), "0.90 (0.90 to 0.90), single");
@@ -200,7 +230,10 @@ mod tests {
         let mut cells = Cells::default();
         for (messages, calls, ring) in [(0.5, Some(17.26), 0.0), (0.026, None, 0.93), (0.02, None, 1.0)] {
             let counts = Counts { server_messages_per_op: Some(messages), ..Counts::default() };
-            cells.add(3, &ROWS[0], SystemArg::Craq, Some(CraqLayout::Nearest), report(1.0)).counts.push(counts);
+            cells
+                .add(3, &ROWS[0], SystemArg::Craq, Some(Layout::Craq(CraqLayout::Nearest)), report(1.0))
+                .counts
+                .push(counts);
             let counts = Counts { system_calls_per_op: calls, ring_share: Some(ring), ..counts };
             cells.add(3, &ROWS[0], SystemArg::Star, None, report(1.0)).counts.push(counts);
         }

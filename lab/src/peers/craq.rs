@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use clap::ValueEnum;
+use serde::Serialize;
 use serde_json::Value;
 use star_bench::{System, Target};
 use star_cli::{error::CliError, names::free_ports};
@@ -16,13 +17,14 @@ use super::{Group, Wanted, unique_name};
 use crate::daemon::Daemon;
 
 /// How CRAQ's chains are laid over its nodes, and where clients send writes. The best layout depends on what limits the load.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum CraqLayout {
     /// One chain, as in the paper; clients write to its head. This makes the largest batches
     Single,
     /// One chain; clients are spread over all nodes, as they are for Star, and the nodes forward writes to the head
     Nearest,
-    /// One chain; clients write to its tail, where a write completes after N message delays instead of 2 (N - 1)
+    /// One chain; clients that write connect to its tail. There a write takes N message delays instead of 2 (N - 1), and a read none
     Tail,
     /// Eight chains on one ring; clients choose a server as they do for Star's eight stars
     #[default]
@@ -48,7 +50,7 @@ impl CraqLayout {
         matches!(self, Self::Single | Self::Mesh)
     }
 
-    /// Returns whether both layouts have the same chains, and differ only in where clients send writes.
+    /// Returns whether both layouts have the same chains, and differ only in where clients send requests.
     pub(crate) fn has_chains_of(self, other: Self) -> bool {
         let is_one_chain = |layout| matches!(layout, Self::Single | Self::Nearest | Self::Tail);
         self == other || (is_one_chain(self) && is_one_chain(other))

@@ -117,6 +117,11 @@ impl Group {
         })
     }
 
+    /// Returns an error if one of the programs has exited.
+    pub(crate) fn check_running(&mut self) -> Result<(), CliError> {
+        self.daemons.iter_mut().try_for_each(Daemon::check_running)
+    }
+
     async fn ready(&mut self, answers: impl AsyncFn() -> bool) -> Result<(), CliError> {
         Daemon::all_ready(&mut self.daemons, answers).await
     }
