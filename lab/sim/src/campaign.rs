@@ -2,7 +2,7 @@
 
 use star_core::store::MemoryStore;
 use star_protocol::{
-    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, MergeBug, ObjectBug, RingBug, StarNode,
+    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug, RingBug, StarNode,
 };
 
 use crate::{
@@ -40,6 +40,8 @@ pub struct Campaign {
     pub busy: bool,
     /// Whether there are at least three servers, which often send their batches along a ring.
     pub ring: bool,
+    /// Whether servers often start with the feature level of the last release, as in an upgrade or a rollback.
+    pub released: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
     /// Whether joins have so short a timeout that they often start again.
@@ -117,6 +119,8 @@ pub enum Bug {
     Object(ObjectBug),
     /// In the ring route.
     Ring(RingBug),
+    /// In ack summaries or the relay.
+    LoneWrite(LoneWriteBug),
     /// In dropping a moved star.
     Drop(DropBug),
     /// In the waits for keys on disk.
@@ -137,6 +141,7 @@ impl Bug {
         let protocol =
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
+        let protocol = protocol.chain(LoneWriteBug::ALL.iter().copied().map(Self::LoneWrite));
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
         let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
         let agents = agents.chain(MoveBug::ALL.map(Self::Move));
@@ -164,6 +169,7 @@ impl Bug {
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
+            Self::LoneWrite(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Move(bug) => format!("{bug:?}"),
             Self::Index(bug) => format!("{bug:?}"),
@@ -199,6 +205,7 @@ impl Campaign {
             moves: draw(25) || self.moves,
             disaster: draw(10) || self.disaster,
             objects: draw(55) || self.objects,
+            released: draw(25) || self.released,
             ..self
         }
     }
@@ -268,6 +275,7 @@ impl Campaign {
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
+            Some(Bug::LoneWrite(bug)) => subject.lone_write_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
                 settings.control_bug = Some(bug);
@@ -287,6 +295,7 @@ impl Campaign {
         settings.writes_again = subject.sessions_max > SESSIONS_FEW;
         settings.servers = self.servers.unwrap_or(settings.servers) + u16::from(self.witness);
         settings.has_witness = self.witness;
+        settings.has_released = self.released;
         settings.steps = self.steps.unwrap_or(settings.steps);
         World::new(seed, settings, subject, trace)
     }
@@ -323,6 +332,7 @@ impl Campaign {
             (self.backups, " --backups"),
             (self.busy, " --busy"),
             (self.ring, " --ring"),
+            (self.released, " --released"),
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),

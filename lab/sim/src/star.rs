@@ -13,8 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, MergeBug, NodeConfig,
-    ObjectBug, Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug, MergeBug,
+    NodeConfig, ObjectBug, Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -54,6 +54,8 @@ pub struct StarSettings {
     pub ring: Option<RingPolicy>,
     /// A planted bug of the ring route.
     pub ring_bug: Option<RingBug>,
+    /// A planted bug of ack summaries or of the relay.
+    pub lone_write_bug: Option<LoneWriteBug>,
     /// When a former member drops its copy; `None`: never.
     pub drop_policy: Option<DropPolicy>,
     /// A planted bug of that.
@@ -102,6 +104,7 @@ impl StarSettings {
             link_watch: config.link_watch,
             ring: None,
             ring_bug: None,
+            lone_write_bug: None,
             drop_policy: None,
             drop_bug: None,
             buffer_bytes_max: config.buffer_bytes_max,
@@ -133,6 +136,7 @@ impl StarSettings {
             link_watch: LinkWatch::default(),
             ring: None,
             ring_bug: None,
+            lone_write_bug: None,
             drop_policy: None,
             drop_bug: None,
             buffer_bytes_max: *random.pick(&[600, 3_000, 1 << 20, 1 << 20]),
@@ -175,7 +179,9 @@ impl StarSettings {
         policy.in_flight_min = 0.0;
         policy.direct_up_to = *random.pick(&[0, 0, 1, 2]);
         policy.batched_share_min = 0.0;
-        policy.deficit_max = *random.pick(&[1.0, f64::INFINITY, f64::INFINITY]);
+        policy.deficit_max = *random.pick(&[0.0, 1.0, 1.0]);
+        policy.first_trial_periods = 1;
+        policy.cpu_bound_trial_periods = 1;
         self.route = Route::Auto;
         self.ring = Some(policy);
         self
@@ -207,6 +213,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         link_watch: settings.link_watch,
         ring: settings.ring.unwrap_or_default(),
         ring_bug: settings.ring_bug,
+        lone_write_bug: settings.lone_write_bug,
         drop_policy: settings.drop_policy,
         drop_bug: settings.drop_bug,
         buffer_bytes_max: settings.buffer_bytes_max,

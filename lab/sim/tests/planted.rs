@@ -2,8 +2,8 @@
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
 use star_protocol::{
-    Bug as Star, DropBug, IndexBug as Index, JournalBug as Journal, MergeBug as Merge, ObjectBug as Object,
-    RingBug as Ring,
+    Bug as Star, DropBug, IndexBug as Index, JournalBug as Journal, LoneWriteBug as Lone, MergeBug as Merge,
+    ObjectBug as Object, RingBug as Ring,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -130,6 +130,13 @@ const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
 ];
 
+/// The bugs of ack summaries and of the relay.
+const OF_LONE_WRITES: [(Bug, Mode, &str, u64); 3] = [
+    (Bug::LoneWrite(Lone::SummaryOfReady), Mode::Churn, "committed on all members", 40),
+    (Bug::LoneWrite(Lone::SummaryWithoutOwnAck), Mode::Links, "committed on all members", 200),
+    (Bug::LoneWrite(Lone::RelayTakenForOrigin), Mode::Churn, "agreement", 20),
+];
+
 /// The bugs of keys on disk. `index_rules.rs` has scripts for the others.
 const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "not linearizable", 10),
@@ -249,6 +256,11 @@ fn each_planted_bug_of_the_ring_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_lone_writes_is_found_by_its_check() {
+    are_found(&OF_LONE_WRITES, Campaign { journals: true, ..Campaign::default() });
+}
+
+#[test]
 fn each_planted_bug_of_keys_on_disk_is_found_by_its_check() {
     are_found(&WITH_COLD_KEYS, Campaign { cold_keys: true, journals: true, objects: true, ..Campaign::default() });
 }
@@ -279,6 +291,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_DISASTERS)
         .chain(&WITH_OBJECTS)
         .chain(&WITH_RING)
+        .chain(&OF_LONE_WRITES)
         .chain(&WITH_COLD_KEYS)
         .chain(&WITH_SETTINGS)
         .chain(&WITH_WITNESS)

@@ -1,8 +1,8 @@
 //! Sends and counts the replicas' acks of replicated writes, and decides which peers get an ack immediately and which may get it later.
 //!
 //! A late ack only causes delay, so it is sent immediately only to peers where a request waits for it. The other peers need it to apply the
-//! writes and mark their keys clean, and get it piggybacked on the next message. A single write therefore does not make every server wake
-//! every other one.
+//! writes and mark their keys clean. They get it with the next message, or as part of a [summary](crate::ack_summary). A single write
+//! therefore does not make every server wake every other one.
 
 use std::time::Duration;
 
@@ -66,8 +66,9 @@ impl Replica {
     }
 
     /// Requests immediate acks, because a read waits here. The request is sent to all peers at once, unless it is already in effect.
-    pub(crate) fn request_urgent_acks(&mut self, now: Time) {
-        if !self.wants_urgent_acks(now) {
+    pub(crate) fn request_urgent_acks(&mut self, now: Time, uses_ring: bool) {
+        // The ring takes all acks to all members, and no request.
+        if !uses_ring && (!self.wants_urgent_acks(now) || self.outgoing.summary.lacks_urgent_acks()) {
             self.outgoing.ack_due = true;
             self.outgoing.ack_awaited_by.clone_from(&self.peers);
         }

@@ -91,6 +91,9 @@ impl Replica {
             self.ready = self.ready.next();
             self.journal_ready(cx, &stamp);
             self.add_ack_waiter(stamp.write.origin);
+            if stamp.write.origin == cx.me() {
+                self.outgoing.summary.record_own(self.ready, self.buffer.get(&stamp.write).map(|write| &write.head));
+            }
         }
         if self.ready != before {
             self.schedule_ack(cx);

@@ -9,6 +9,7 @@ use star_core::{
 };
 
 use super::{
+    ack_summary::LoneWriteBug,
     cold_keys::IndexBug,
     journal::{JournalBug, MergeBug},
     moved::{DropBug, DropPolicy},
@@ -90,6 +91,8 @@ pub struct NodeConfig {
     pub object_bug: Option<ObjectBug>,
     /// A bug of the ring route to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub ring_bug: Option<RingBug>,
+    /// A planted bug of ack summaries or of the relay.
+    pub lone_write_bug: Option<LoneWriteBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
@@ -133,6 +136,7 @@ impl NodeConfig {
             journal_bug: None,
             merge_bug: None,
             ring_bug: None,
+            lone_write_bug: None,
             bug: None,
         }
     }
@@ -174,6 +178,7 @@ macro_rules! planted_in {
 }
 
 planted_in! {
+    LoneWriteBug => lone_write_bug,
     Bug => bug,
     DropBug => drop_bug,
     IndexBug => index_bug,

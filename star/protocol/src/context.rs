@@ -16,6 +16,7 @@ use star_core::{
 };
 
 use super::{
+    ack_summary::SummaryQueue,
     catch_up::{CopyPace, LargePartQueue},
     config::NodeConfig,
     invariants::Violation,
@@ -90,6 +91,7 @@ pub(crate) struct Shared {
     /// The messages to peers that are sent at the end of this turn.
     pub(crate) peer_batches: PeerBatches,
     pub(crate) ring: RingState,
+    pub(crate) summaries: SummaryQueue,
     /// Whether this turn may stay open for more writes.
     pub(crate) linger: Linger,
     /// A reusable buffer for the decoded writes of a batch; empty between messages.

@@ -8,6 +8,7 @@
 //! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
 //! and return decisions. A new message goes into `extension`, and `compat` has the encodings that exist only for older servers.
 
+mod ack_summary;
 mod acks;
 mod catch_up;
 mod chain;
@@ -29,6 +30,7 @@ mod objects;
 mod peer_batch;
 mod propagate;
 mod read;
+mod relay;
 mod repair;
 pub mod replica;
 mod resume;
@@ -41,9 +43,12 @@ mod sounding;
 mod space;
 mod status;
 mod takeover;
+#[cfg(test)]
+mod test_cluster;
 mod uncommitted_writes;
 mod write_batch;
 
+pub use ack_summary::LoneWriteBug;
 pub use cold_keys::IndexBug;
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};

@@ -241,6 +241,7 @@ impl<S: Store> StarNode<S> {
 
     /// Has the stars say what this turn gave cause to say.
     fn end_turn_of_touched<E: Effects<Message>>(&mut self, effects: &mut E) {
+        self.plan_summaries();
         self.count_in_flight();
         let mut touched = std::mem::take(&mut self.shared.touched);
         touched.sort_unstable();
@@ -252,6 +253,7 @@ impl<S: Store> StarNode<S> {
             replica.is_touched = false;
         }
         self.shared.touched = touched;
+        self.shared.summaries.end_turn();
         if self.shared.violation.is_none() {
             self.shared.peer_batches.send(effects);
         }
@@ -340,6 +342,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
                 self.choose_route(effects);
+                self.shared.summaries.on_tick(now, self.shared.counters.committed);
                 self.send_wall_clock(effects);
                 self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);

@@ -16,7 +16,9 @@
 //!  a stamp:  origin u16 | number u64 | outcome u8 | version u64 | repeat u8
 //! ```
 //!
-//! A section with [`FLAG_ITEMS`] has the items of the [ring route](super::ring_route) in place of the writes, and nothing else.
+//! A section with [`FLAG_ITEMS`] has the items of the [ring route](super::ring_route) in place of the writes, and nothing else. One with
+//! [`FLAG_SUMMARY`] has only a [summary of acks](super::ack_summary), in place of `ready`. One with [`FLAG_RELAY`] has only a
+//! [relayed write](super::relay), and its origin in place of `ready`.
 
 use std::{mem, ops::Range};
 
@@ -47,6 +49,10 @@ const FLAG_URGENT: u8 = 2;
 const FLAG_ITEMS: u8 = 4;
 /// The sender has several writes of its own clients in flight. Servers before 0.2.0 ignore this flag.
 const FLAG_CONCURRENT: u8 = 8;
+/// Only servers with `Feature::AckSummary` get these flags: not all members get the ack; `ready` is a summary; the write is relayed.
+const FLAG_PARTIAL: u8 = 16;
+const FLAG_SUMMARY: u8 = 32;
+const FLAG_RELAY: u8 = 64;
 
 /// The peer batches of the current turn. Stars with the same set of peers share one batch.
 #[derive(Debug, Default)]
@@ -55,8 +61,10 @@ pub(crate) struct PeerBatches(Vec<PeerBatch>);
 #[derive(Debug)]
 struct PeerBatch {
     to: Vec<ServerId>,
-    /// The peers that get the batch immediately. The others may get it later.
+    /// The peers that get the batch immediately.
     urgent: Vec<ServerId>,
+    /// Whether the others get it later. They need no batch that has only partial acks.
+    is_for_all: bool,
     /// The star and the epoch of the first section.
     star: StarId,
     epoch: Epoch,
@@ -70,7 +78,15 @@ impl PeerBatches {
     /// Returns the batch for these peers, to which a section of this star and epoch is added next.
     fn for_peers(&mut self, servers: &[ServerId], star: StarId, epoch: Epoch) -> &mut PeerBatch {
         let index = self.0.iter().position(|batch| batch.to == servers).unwrap_or_else(|| {
-            self.0.push(PeerBatch { to: servers.to_vec(), urgent: Vec::new(), star, epoch, sections: BytesMut::new() });
+            let to = servers.to_vec();
+            self.0.push(PeerBatch {
+                to,
+                urgent: Vec::new(),
+                is_for_all: false,
+                star,
+                epoch,
+                sections: BytesMut::new(),
+            });
             self.0.len() - 1
         });
         let batch = &mut self.0[index];
@@ -81,9 +97,9 @@ impl PeerBatches {
         batch
     }
 
-    /// Returns the buffer for a star's section to its successor on the ring.
-    pub(crate) fn for_successor(&mut self, successor: ServerId, star: StarId, epoch: Epoch) -> &mut BytesMut {
-        let batch = self.for_peers(&[successor], star, epoch);
+    /// Returns the buffer for a star's section that these servers get immediately.
+    pub(crate) fn urgent_for(&mut self, servers: &[ServerId], star: StarId, epoch: Epoch) -> &mut BytesMut {
+        let batch = self.for_peers(servers, star, epoch);
         batch.urgent.clone_from(&batch.to);
         &mut batch.sections
     }
@@ -91,14 +107,15 @@ impl PeerBatches {
     /// Sends all batches that are not empty.
     pub(crate) fn send<E: Effects<Message>>(&mut self, effects: &mut E) {
         for batch in self.0.iter_mut().filter(|batch| !batch.sections.is_empty()) {
-            let PeerBatch { to, urgent, star, epoch, sections } = batch;
+            let PeerBatch { to, urgent, is_for_all, star, epoch, sections } = batch;
+            let is_for_all = mem::take(is_for_all);
             let message = Message { star: *star, epoch: *epoch, body: Body::Letter, tail: sections.split().freeze() };
             if urgent.len() == to.len() {
                 effects.broadcast(to, &message);
             } else {
                 effects.broadcast(urgent, &message);
                 to.iter()
-                    .filter(|one| !urgent.contains(one))
+                    .filter(|one| is_for_all && !urgent.contains(one))
                     .for_each(|one| effects.broadcast_later(&[*one], &message));
             }
             urgent.clear();
@@ -114,6 +131,7 @@ struct Ack {
     ready: Seq,
     /// Whether the sender requests immediate acks.
     hurry: bool,
+    is_partial: bool,
 }
 
 /// One star's section of a peer batch.
@@ -122,7 +140,7 @@ pub(crate) struct Section {
     pub(crate) star: StarId,
     pub(crate) epoch: Epoch,
     flags: u8,
-    ack: Option<Ack>,
+    ready: Seq,
     first: Seq,
     writes: Range<usize>,
     stamps: Range<usize>,
@@ -141,7 +159,7 @@ impl Section {
             star: StarId(u16::from_le_bytes([header[0], header[1]])),
             epoch: Epoch(u64_at(2)),
             flags,
-            ack: (flags & FLAG_ACK != 0).then(|| Ack { ready: Seq(u64_at(11)), hurry: flags & FLAG_URGENT != 0 }),
+            ready: Seq(u64_at(11)),
             first: Seq(u64_at(19)),
             writes,
             stamps,
@@ -150,6 +168,11 @@ impl Section {
 
     fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
+    }
+
+    fn ack(&self) -> Option<Ack> {
+        let ack = Ack { ready: self.ready, hurry: self.has_flag(FLAG_URGENT), is_partial: self.has_flag(FLAG_PARTIAL) };
+        self.has_flag(FLAG_ACK).then_some(ack)
     }
 
     /// Returns the offset of the next section.
@@ -162,6 +185,14 @@ impl Section {
 pub(crate) fn put_item_section(out: &mut BytesMut, star: StarId, epoch: Epoch, items: &[u8]) {
     out.extend_from_slice(&header(star, epoch, FLAG_ITEMS, items.len()));
     out.extend_from_slice(items);
+}
+
+/// Appends a section that consists of a relayed write batch.
+pub(crate) fn put_relay_section(out: &mut BytesMut, star: StarId, epoch: Epoch, origin: ServerId, batch: &[u8]) {
+    let mut header = header(star, epoch, FLAG_RELAY, batch.len());
+    header[11..13].copy_from_slice(&origin.0.to_le_bytes());
+    out.extend_from_slice(&header);
+    out.extend_from_slice(batch);
 }
 
 /// Returns the header of a section without an ack or stamps.
@@ -218,27 +249,47 @@ impl Replica {
     /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
     pub(crate) fn add_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
         let is_ack_due = self.take_ack_due(cx.config);
-        if self.peers.is_empty()
-            || (self.outgoing.write_batch.is_empty() && self.outgoing.stamps_due.is_empty() && !is_ack_due)
-        {
+        let is_urgent = self.outgoing.has_writes_or_stamps();
+        if self.peers.is_empty() || (!is_urgent && !is_ack_due) {
             return self.outgoing.stamps_due.clear();
         }
-        let ack = is_ack_due.then(|| Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
-        let is_for_all = !self.outgoing.write_batch.is_empty() || !self.outgoing.stamps_due.is_empty();
+        let ack = is_ack_due.then(|| {
+            let ready = self.seq_to_ack(cx.config);
+            let hurry = self.wants_urgent_acks(cx.now);
+            Ack { ready, hurry, is_partial: self.choose_partial_ack(cx, ready, hurry) }
+        });
         let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);
-        for peer in &self.peers {
-            if !batch.urgent.contains(peer) && (is_for_all || self.is_ack_urgent(cx.config, *peer)) {
-                batch.urgent.push(*peer);
+        batch.is_for_all |= !ack.is_some_and(|ack| ack.is_partial);
+        if is_urgent {
+            batch.urgent.clone_from(&batch.to);
+        } else if batch.urgent.len() < batch.to.len() {
+            for peer in &self.peers {
+                if !batch.urgent.contains(peer) && self.is_ack_urgent(cx.config, *peer) {
+                    batch.urgent.push(*peer);
+                }
             }
         }
         self.put_section(&mut batch.sections, ack, cx.shared.linger.has_concurrent_writes());
     }
 
+    /// Adds this star's summary of acks to the batch for its peers, if one is due.
+    pub(crate) fn add_summary_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
+        let Some(acked) = self.take_summary(cx) else { return };
+        let mut header = header(self.star, self.view.epoch, FLAG_SUMMARY, 0);
+        header[11..19].copy_from_slice(&acked.0.to_le_bytes());
+        let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);
+        batch.is_for_all = true;
+        batch.sections.extend_from_slice(&header);
+    }
+
     /// Appends this star's section, and clears the pending writes and stamps.
     fn put_section(&mut self, out: &mut BytesMut, ack: Option<Ack>, is_concurrent: bool) {
-        let Ack { ready, hurry } = ack.unwrap_or_default();
+        let Ack { ready, hurry, is_partial } = ack.unwrap_or_default();
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let flags = flag(FLAG_ACK, ack.is_some()) | flag(FLAG_URGENT, hurry) | flag(FLAG_CONCURRENT, is_concurrent);
+        let flags = flag(FLAG_ACK, ack.is_some())
+            | flag(FLAG_URGENT, hurry)
+            | flag(FLAG_PARTIAL, is_partial)
+            | flag(FLAG_CONCURRENT, is_concurrent);
         let mut header = header(self.star, self.view.epoch, flags, self.outgoing.write_batch.len());
         header[11..19].copy_from_slice(&ready.0.to_le_bytes());
         header[19..27].copy_from_slice(&self.first_stamp_due().0.to_le_bytes());
@@ -278,13 +329,19 @@ impl Replica {
             return self.early.push(from, Message { epoch: section.epoch, tail, ..self.message(Body::Letter) });
         }
         if !self.listens_to(cx, from, section.epoch) {
-            if let Some(Ack { ready, hurry }) = section.ack.filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks)) {
+            if let Some(Ack { ready, hurry, .. }) =
+                section.ack().filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks))
+            {
                 self.on_ack(cx, from, ready, hurry);
             }
             return;
         }
         if section.has_flag(FLAG_ITEMS) {
             self.on_items(cx, from, &batch[section.writes.clone()]);
+            return self.advance(cx);
+        }
+        if section.has_flag(FLAG_RELAY) {
+            self.on_relayed(cx, from, ServerId(section.ready.0 as u16), &batch[section.writes.clone()]);
             return self.advance(cx);
         }
         let writes = self.on_write_batch(cx, from, &batch[section.writes.clone()]);
@@ -294,8 +351,13 @@ impl Replica {
         if !section.stamps.is_empty() {
             self.take_stamps(cx.config, from, section.first, read_stamps(&batch[section.stamps.clone()]));
         }
-        if let Some(Ack { ready, hurry }) = section.ack {
+        if let Some(Ack { ready, hurry, is_partial }) = section.ack() {
             self.record_ack(from, ready, hurry);
+            if is_partial {
+                self.outgoing.summary.record_partial_ack(ready);
+            }
+        } else if section.has_flag(FLAG_SUMMARY) {
+            self.on_summary(cx.me(), section.ready);
         }
         self.advance(cx);
     }
@@ -320,10 +382,13 @@ pub fn format_message(message: &Message) -> String {
         }
         let writes = decode_heads(&message.tail[section.writes.clone()]);
         let stamps: Vec<Stamp> = read_stamps(&message.tail[section.stamps.clone()]).collect();
-        let writes = (!writes.is_empty()).then(|| format!("Writes({writes:?})"));
+        let origin = if section.has_flag(FLAG_RELAY) { format!("{}: ", section.ready.0) } else { String::new() };
+        let writes = (!writes.is_empty()).then(|| format!("{origin}Writes({writes:?})"));
         let stamps = (!stamps.is_empty()).then(|| format!("Stamps({:?}, {stamps:?})", section.first));
-        let ack = section.ack.map(|Ack { ready, hurry }| format!("Ack({ready:?}, {hurry})"));
-        let items: Vec<String> = [writes, stamps, ack].into_iter().flatten().collect();
+        let kind = if section.has_flag(FLAG_PARTIAL) { "PartialAck" } else { "Ack" };
+        let ack = section.ack().map(|Ack { ready, hurry, .. }| format!("{kind}({ready:?}, {hurry})"));
+        let summary = section.has_flag(FLAG_SUMMARY).then(|| format!("Summary({:?})", section.ready));
+        let items: Vec<String> = [writes, stamps, ack, summary].into_iter().flatten().collect();
         sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
     }
     format!("PeerBatch {{ {} }}", sections.join("; "))
@@ -362,18 +427,16 @@ mod tests {
         other.outgoing.write_batch.extend_from_slice(b"writes");
         let mut batch = BytesMut::new();
         one.put_section(&mut batch, None, false);
-        other.put_section(&mut batch, Some(Ack { ready: Seq(9), hurry: true }), true);
+        let ack = Ack { ready: Seq(9), hurry: true, is_partial: true };
+        other.put_section(&mut batch, Some(ack), true);
         assert!(one.outgoing.stamps_due.is_empty() && other.outgoing.write_batch.is_empty(), "nothing is pending");
 
         let first = Section::read(&batch, 0).expect("a section");
-        assert_eq!((first.star, first.epoch, first.ack, first.first), (StarId(3), Epoch(1 << 33), None, Seq(1)));
+        assert_eq!((first.star, first.epoch, first.ack(), first.first), (StarId(3), Epoch(1 << 33), None, Seq(1)));
         let found: Vec<Stamp> = batch[first.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
         assert_eq!(found, stamps);
         let second = Section::read(&batch, first.end()).expect("another section");
-        assert_eq!(
-            (second.star, second.epoch, second.ack),
-            (StarId(1023), Epoch(2), Some(Ack { ready: Seq(9), hurry: true }))
-        );
+        assert_eq!((second.star, second.epoch, second.ack()), (StarId(1023), Epoch(2), Some(ack)));
         assert_eq!((&batch[second.writes.clone()], second.end()), (&b"writes"[..], batch.len()));
         for end in 0..batch.len() {
             assert_eq!(

@@ -134,7 +134,7 @@ impl Replica {
         if cx.config.dirty_reads == DirtyReads::Leader && !self.leads(cx.me()) {
             return self.ask_leader(cx, read);
         }
-        self.request_urgent_acks(cx.now);
+        self.request_urgent_acks(cx.now, cx.shared.ring.is_active(cx.now, &cx.config.ring));
         self.wait(self.last_change(&read.key), Waiter::Read(read));
     }
 

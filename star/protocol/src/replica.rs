@@ -256,7 +256,9 @@ impl Replica {
         self.reserve_memory(cx);
         if self.outgoing.peers_support_batches {
             self.add_to_ring_batch(cx);
+            self.add_to_relay_batch(cx);
             self.add_to_peer_batch(cx);
+            self.add_summary_to_peer_batch(cx);
         } else {
             let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.outgoing.stamps_due));
             if !stamps.is_empty() {

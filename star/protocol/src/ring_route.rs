@@ -37,7 +37,7 @@ use super::{
 /// The size at which forwarded items are sent before the turn ends.
 const FORWARDED_BYTES_MAX: usize = 64 << 10;
 /// For how many periods a member follows a coordinator that has not repeated its choice.
-const FOLLOWED_PERIODS: u32 = 3;
+const FOLLOWED_PERIODS: u32 = 5;
 
 /// What the stars of a server share about the ring route.
 #[derive(Debug, Default)]
@@ -180,7 +180,7 @@ impl Replica {
             items::put_ack(&mut self.outgoing.ring.forwarded, author, ready);
         }
         if !self.outgoing.ring.forwarded.is_empty() {
-            let out = cx.shared.peer_batches.for_successor(successor, self.star, self.view.epoch);
+            let out = cx.shared.peer_batches.urgent_for(&[successor], self.star, self.view.epoch);
             put_item_section(out, self.star, self.view.epoch, &self.outgoing.ring.forwarded);
             self.outgoing.ring.forwarded.clear();
             cx.shared.ring.sections_sent += 1;

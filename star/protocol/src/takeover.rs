@@ -102,6 +102,7 @@ impl Replica {
         let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
         self.outgoing.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
         self.reset_ring(cx);
+        self.reset_summary(cx);
         self.restart_catch_up(cx);
         self.update_resumability(me);
         self.restart_drop(cx);

@@ -33,7 +33,7 @@ use super::{
 };
 
 /// The largest value in a batch. For larger ones the cost of a separate message is negligible.
-const VALUE_BYTES_MAX: usize = 4 << 10;
+pub(crate) const VALUE_BYTES_MAX: usize = 4 << 10;
 /// The size at which a batch is sent before the turn ends.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// The size of the fixed fields before a key.

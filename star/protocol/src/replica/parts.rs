@@ -11,6 +11,7 @@ use star_core::{
 
 use super::Waiter;
 use crate::{
+    ack_summary::SummaryProgress,
     catch_up::{Learner, RecentChanges, Source, WriteLimits},
     journal::{Attachment, JournalProgress, Tally},
     message::Stamp,
@@ -39,6 +40,7 @@ pub(crate) struct Outgoing {
     /// Whether all other members support peer batches ([`Body::Letter`](crate::Body::Letter)).
     pub(crate) peers_support_batches: bool,
     pub(crate) ring: RingLink,
+    pub(crate) summary: SummaryProgress,
     /// The encoded writes of this turn, which are sent at its end.
     pub(crate) write_batch: BytesMut,
     /// The time of the last write in `write_batch`.
@@ -53,6 +55,13 @@ pub(crate) struct Outgoing {
     pub(crate) urgent_ack_peers: Vec<ServerId>,
     /// Until when this server requests immediate acks, because reads wait here.
     pub(crate) urgent_acks_until: Time,
+}
+
+impl Outgoing {
+    #[inline]
+    pub(crate) fn has_writes_or_stamps(&self) -> bool {
+        !self.write_batch.is_empty() || !self.stamps_due.is_empty()
+    }
 }
 
 /// The copying of a star to a joining server, at that server and at its source.

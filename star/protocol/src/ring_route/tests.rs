@@ -2,136 +2,31 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use bytes::Bytes;
-use star_core::{
-    ClusterState, View,
-    ids::{Epoch, Incarnation, RequestId},
-    key::Key,
-    message::{Condition, Request, RequestBody, ResponseBody},
-    protocol::{Effect, Input, Protocol, Token},
-    store::{Encoding, MemoryStore},
-    view::ServerRecord,
-};
+use star_core::protocol::{Input, Protocol};
 
 use super::*;
-use crate::{Control, format_message};
+use crate::{format_message, test_cluster::Cluster};
 
 const RING_LEVEL: u32 = Feature::Ring.level();
 
-struct Cluster {
-    nodes: Vec<StarNode<MemoryStore>>,
-    levels: Vec<u32>,
-    now: Time,
-    /// Senders, receivers and messages, in the order of sending.
-    in_flight: VecDeque<(u16, u16, Message)>,
-    /// The links of all delivered messages.
-    delivered: Vec<(u16, u16)>,
-    written: usize,
-}
-
 impl Cluster {
-    /// Starts a server of each level. Server 0 leads and coordinates.
-    fn new(levels: &[u32], bug: Option<RingBug>) -> Self {
-        let node = |id: u16| {
-            let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
-            config.ring.in_flight_min = 0.0;
-            config.ring_bug = bug;
-            StarNode::new(config, MemoryStore::new(1, 64 << 20))
-        };
-        let nodes = (0..levels.len() as u16).map(node).collect();
-        let mut cluster = Self {
-            nodes,
-            levels: levels.to_vec(),
-            now: Time::ZERO,
-            in_flight: VecDeque::new(),
-            delivered: Vec::new(),
-            written: 0,
-        };
-        for id in 0..levels.len() as u16 {
-            let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
-            cluster.turn(id, vec![cluster.view(1), lease]);
-        }
-        cluster.deliver_all();
-        cluster
-    }
-
     /// Starts servers whose coordinator has been busy for long enough to choose the ring.
     fn busy(levels: &[u32], bug: Option<RingBug>) -> Self {
-        let mut cluster = Self::new(levels, bug);
+        let mut cluster = Self::new(levels, |config| {
+            config.ring.in_flight_min = 0.0;
+            config.ring_bug = bug;
+        });
         let mut load = Load::default();
         load.is_busy = true;
         cluster.nodes[0].observe_load(&load);
-        for _ in 0..2 {
-            cluster.write(0, 8);
-            cluster.deliver_all();
-            cluster.now = cluster.now + RingPolicy::default().period;
-            cluster.turn(0, vec![Input::Tick]);
-            cluster.deliver_all();
-        }
+        cluster.write(0, 8);
+        cluster.deliver_all();
+        cluster.now = cluster.now + RingPolicy::default().period;
+        cluster.turn(0, vec![Input::Tick]);
+        cluster.deliver_all();
         cluster.delivered.clear();
         cluster.written = 0;
         cluster
-    }
-
-    fn view(&self, epoch: u64) -> Input<Message, Control> {
-        let mut state = ClusterState::new("test-1", 1);
-        let record = |(id, level): (u16, &u32)| ServerRecord {
-            id: ServerId(id),
-            name: id.to_string(),
-            incarnation: Incarnation(1),
-            knows_letters: true,
-            level: *level,
-            ..ServerRecord::default()
-        };
-        state.servers = (0..).zip(&self.levels).map(record).collect();
-        let members = state.servers.iter().map(|server| server.id).collect();
-        state.stars[0] = View { epoch: Epoch(epoch), founded: Epoch(1), members, ..View::default() };
-        Input::Control(Control::Cluster(state.into()))
-    }
-
-    fn turn(&mut self, id: u16, inputs: Vec<Input<Message, Control>>) {
-        let node = &mut self.nodes[usize::from(id)];
-        let mut effects = Vec::new();
-        inputs.into_iter().for_each(|input| node.step(self.now, input, &mut effects));
-        node.end_turn(self.now, &mut effects);
-        for effect in effects {
-            match effect {
-                Effect::Send { to, message } => self.in_flight.push_back((id, to.0, message)),
-                Effect::Reply { body: ResponseBody::Written { .. }, .. } => self.written += 1,
-                Effect::Reply { body, .. } => panic!("{body:?}"),
-            }
-        }
-    }
-
-    fn write_bytes(&mut self, origin: u16, count: u64, value_bytes: usize) {
-        let set = |request: u64| {
-            let key = Key::new(format!("{origin}-{request}"));
-            let request_id = RequestId::Unnamed;
-            let body = RequestBody::Set { key, encoding: Encoding::Raw, condition: Condition::Always, request_id };
-            let value = Bytes::from(vec![7; value_bytes]);
-            Input::Request { token: Token { connection: 0, request }, request: Request { body, value } }
-        };
-        self.turn(origin, (0..count).map(set).collect());
-    }
-
-    fn write(&mut self, origin: u16, count: u64) {
-        self.write_bytes(origin, count, 10);
-    }
-
-    /// Delivers the oldest or the newest message, if there is one.
-    fn deliver(&mut self, is_newest: bool) -> Option<()> {
-        let (from, to, message) = if is_newest { self.in_flight.pop_back() } else { self.in_flight.pop_front() }?;
-        self.delivered.push((from, to));
-        self.turn(to, vec![Input::Message { from: ServerId(from), message }]);
-        Some(())
-    }
-
-    fn deliver_all(&mut self) {
-        while self.deliver(false).is_some() {}
-    }
-
-    fn is_idle(&self) -> bool {
-        self.nodes.iter().all(StarNode::is_idle)
     }
 
     fn has_used_ring(&self) -> bool {
@@ -153,8 +48,7 @@ fn messages_grow_with_the_members_on_the_ring_and_with_their_square_otherwise() 
         assert!(ring.is_idle() && ring.delivered.len() == 2 * usize::from(members - 1), "{:?}", ring.delivered);
         assert!(ring.delivered.iter().all(|(from, to)| (from + 1) % members == *to), "{:?}", ring.delivered);
 
-        let mut direct = Cluster::new(&levels, None);
-        direct.delivered.clear();
+        let mut direct = Cluster::new(&levels, |_| {});
         direct.write(0, 8);
         direct.deliver_all();
         assert_eq!(direct.delivered.len(), usize::from(members * (members - 1)));

@@ -1,0 +1,133 @@
+//! A scripted cluster with one star, whose messages are counted. It is for the tests of this crate.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use star_core::{
+    ClusterState, View,
+    ids::{Epoch, Incarnation, RequestId, ServerId},
+    key::Key,
+    message::{Condition, Request, RequestBody, ResponseBody},
+    protocol::{Effect, Input, Protocol, TICK_MS, Token},
+    store::{Encoding, MemoryStore},
+    time::Time,
+    view::ServerRecord,
+};
+
+use crate::{Control, Message, NodeConfig, StarNode};
+
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<StarNode<MemoryStore>>,
+    levels: Vec<u32>,
+    pub(crate) now: Time,
+    /// Senders, receivers and messages, in the order of sending.
+    pub(crate) in_flight: VecDeque<(u16, u16, Message)>,
+    /// The links of all delivered messages.
+    pub(crate) delivered: Vec<(u16, u16)>,
+    pub(crate) written: usize,
+    /// How many reads have returned a value.
+    pub(crate) values_read: usize,
+}
+
+impl Cluster {
+    /// Starts a server of each level. Server 0 leads and coordinates.
+    pub(crate) fn new(levels: &[u32], configure: impl Fn(&mut NodeConfig)) -> Self {
+        let node = |id: u16| {
+            let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
+            configure(&mut config);
+            StarNode::new(config, MemoryStore::new(1, 64 << 20))
+        };
+        let nodes = (0..levels.len() as u16).map(node).collect();
+        let mut cluster = Self {
+            nodes,
+            levels: levels.to_vec(),
+            now: Time::ZERO,
+            in_flight: VecDeque::new(),
+            delivered: Vec::new(),
+            written: 0,
+            values_read: 0,
+        };
+        for id in 0..levels.len() as u16 {
+            let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
+            cluster.turn(id, vec![cluster.view(1), lease]);
+        }
+        cluster.deliver_all();
+        cluster.delivered.clear();
+        cluster
+    }
+
+    pub(crate) fn view(&self, epoch: u64) -> Input<Message, Control> {
+        let mut state = ClusterState::new("test-1", 1);
+        let record = |(id, level): (u16, &u32)| ServerRecord {
+            id: ServerId(id),
+            name: id.to_string(),
+            incarnation: Incarnation(1),
+            knows_letters: true,
+            level: *level,
+            ..ServerRecord::default()
+        };
+        state.servers = (0..).zip(&self.levels).map(record).collect();
+        let members = state.servers.iter().map(|server| server.id).collect();
+        state.stars[0] = View { epoch: Epoch(epoch), founded: Epoch(1), members, ..View::default() };
+        Input::Control(Control::Cluster(state.into()))
+    }
+
+    pub(crate) fn turn(&mut self, id: u16, inputs: Vec<Input<Message, Control>>) {
+        let node = &mut self.nodes[usize::from(id)];
+        let mut effects = Vec::new();
+        inputs.into_iter().for_each(|input| node.step(self.now, input, &mut effects));
+        node.end_turn(self.now, &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Send { to, message } => self.in_flight.push_back((id, to.0, message)),
+                Effect::Reply { body: ResponseBody::Written { .. }, .. } => self.written += 1,
+                Effect::Reply { body: ResponseBody::Value { .. }, .. } => self.values_read += 1,
+                Effect::Reply { body, .. } => panic!("{body:?}"),
+            }
+        }
+    }
+
+    pub(crate) fn write_bytes(&mut self, origin: u16, count: u64, value_bytes: usize) {
+        let set = |request: u64| {
+            let key = Key::new(format!("{origin}-{request}"));
+            let request_id = RequestId::Unnamed;
+            let body = RequestBody::Set { key, encoding: Encoding::Raw, condition: Condition::Always, request_id };
+            let value = Bytes::from(vec![7; value_bytes]);
+            Input::Request { token: Token { connection: 0, request }, request: Request { body, value } }
+        };
+        self.turn(origin, (0..count).map(set).collect());
+    }
+
+    pub(crate) fn write(&mut self, origin: u16, count: u64) {
+        self.write_bytes(origin, count, 10);
+    }
+
+    /// Reads the first key that `origin` writes.
+    pub(crate) fn read(&mut self, server: u16, origin: u16) {
+        let request = Request::from(RequestBody::Get { key: Key::new(format!("{origin}-0")) });
+        self.turn(server, vec![Input::Request { token: Token { connection: 1, request: 0 }, request }]);
+    }
+
+    /// Advances the time by one tick, which every server gets, and delivers all messages.
+    pub(crate) fn tick(&mut self) {
+        self.now = self.now + Duration::from_millis(TICK_MS);
+        (0..self.nodes.len() as u16).for_each(|id| self.turn(id, vec![Input::Tick]));
+        self.deliver_all();
+    }
+
+    /// Delivers the oldest or the newest message, if there is one.
+    pub(crate) fn deliver(&mut self, is_newest: bool) -> Option<()> {
+        let (from, to, message) = if is_newest { self.in_flight.pop_back() } else { self.in_flight.pop_front() }?;
+        self.delivered.push((from, to));
+        self.turn(to, vec![Input::Message { from: ServerId(from), message }]);
+        Some(())
+    }
+
+    pub(crate) fn deliver_all(&mut self) {
+        while self.deliver(false).is_some() {}
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.nodes.iter().all(StarNode::is_idle)
+    }
+}
