@@ -5,6 +5,9 @@
 //! Nothing here knows which protocol runs: Star, CRAQ and Raft plug in from above.
 
 pub mod admission;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod alarm;
 pub mod cluster;
 pub mod collections;
 #[doc(hidden)]

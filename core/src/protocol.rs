@@ -78,6 +78,11 @@ pub enum Input<M, C> {
 /// How often a protocol gets [`Input::Tick`], in milliseconds.
 pub const TICK_MS: u64 = 20;
 
+/// The longest time between two ticks while [`Protocol::may_skip_ticks`] holds. It exceeds the default interval of lease renewals, whose
+/// wake-ups then serve for the ticks too.
+#[doc(hidden)]
+pub const IDLE_TICK: Duration = Duration::from_millis(250);
+
 /// What a driver has measured of its own thread and its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -116,6 +121,12 @@ pub trait Protocol {
     /// Whether the turn may stay open, so that later inputs share its messages. A driver that leaves it open sends the effects so
     /// far, asks again after the next inputs, and ends the turn with the next tick at the latest.
     fn may_linger(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the protocol is idle, and needs a tick only once in [`IDLE_TICK`]. A driver asks again after each input.
+    #[doc(hidden)]
+    fn may_skip_ticks(&self) -> bool {
         false
     }
 

@@ -155,6 +155,14 @@ impl TcpClient {
         self.send(kind, &tail, |out| out.extend_from_slice(header), limit, false).await
     }
 
+    /// Sends a frame that needs no response, if a connection is open. Returns whether it did.
+    #[doc(hidden)]
+    pub fn send_one_way(&self, kind: FrameKind, header: &[u8]) -> bool {
+        let trust_epoch = self.pool.options.credentials.trust_epoch();
+        let connection = self.pool.slots.iter().find_map(|slot| slot.live(trust_epoch));
+        connection.is_some_and(|connection| connection.send_one_way(kind, header))
+    }
+
     async fn send(
         &self,
         kind: FrameKind,

@@ -99,6 +99,18 @@ impl Connection {
         call.answer().await
     }
 
+    /// Queues a frame with the id [`frame::ONE_WAY_ID`]. Returns false, and sends nothing, unless that is possible at once.
+    pub(super) fn send_one_way(&self, kind: FrameKind, header: &[u8]) -> bool {
+        let mut state = self.shared.state.lock();
+        let is_possible =
+            state.broken.is_none() && state.outbox.len() < OUTBOX_BYTES_MAX && header.len() <= HEADER_BYTES_MAX;
+        if is_possible {
+            frame::encode_with(kind, frame::ONE_WAY_ID, 0, state.outbox.open(), |out| out.extend_from_slice(header));
+            self.shared.filled.notify_one();
+        }
+        is_possible
+    }
+
     /// Takes notice that a call which began at `began` timed out. A connection on which nothing at all was heard for
     /// `silence_max` since the first call of that kind is broken: the server, or the way to it, is gone without a word.
     pub(super) fn note_timeout(&self, began: Time, now: Time, silence_max: Duration) {

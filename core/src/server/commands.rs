@@ -112,7 +112,11 @@ pub(super) async fn drain_queue<P: Protocol + 'static>(
                     drop(state);
                     links.set(shared, peers);
                 }
-                Command::Turn => shared.turn_due(&mut shared.state.borrow_mut()),
+                Command::Turn => {
+                    let mut state = shared.state.borrow_mut();
+                    state.ticks.has_background_work = true;
+                    shared.turn_due(&mut state);
+                }
                 Command::FailLink(to, failed) => shared.with_io(|io| io.fail_link(to, failed)),
                 Command::TakeBack(connection) => connection::came_back(shared, *connection),
                 Command::Stop => {

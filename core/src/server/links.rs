@@ -30,8 +30,6 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 /// After this many shorter links in a row, the peer counts as unreachable.
 const REJECTIONS_MAX: u32 = 3;
-/// How often a server is greeted on a link: so that one that hears nothing knows that something is wrong.
-const GREET_EVERY: Duration = Duration::from_secs(1);
 /// How long bytes may stay unacknowledged by the other machine until the link counts as broken. Long, because a program
 /// that reads nothing for so long breaks it too; that costs a new connection, and what was under way is said again.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
@@ -161,15 +159,13 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     greet(id, ticket);
     info!(%server, addr, "linked");
     shared.step(Input::LinkUp(server));
-    let mut timer = tokio::time::interval(GREET_EVERY);
-    timer.reset(); // The first greeting is on its way.
-    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
     while is_whole(id) {
         let Some((heard, on)) = link.greeting.take().filter(|(_, on)| *on != id) else {
             tokio::select! {
                 () = link.news.notified() => {}
-                _ = timer.tick() => greet(id, ticket),
+                // A server that hears nothing then knows that something is wrong.
+                () = shared.each_second.notified() => greet(id, ticket),
             }
             continue;
         };

@@ -25,9 +25,14 @@ pub trait LocalService<P> {
     /// Takes a question. `token` names it where the answer comes later.
     fn ask(&mut self, now: Time, protocol: &mut P, token: Token, question: Local) -> LocalOutcome;
 
-    /// The end of a turn, of which there is one in every [`crate::protocol::TICK_MS`] at least: answers what waited, through
-    /// `answer`.
+    /// The end of a turn, of which there is one with every tick at least: answers what waited, through `answer`.
     fn end_turn(&mut self, now: Time, protocol: &mut P, answer: &mut dyn FnMut(Token, &ResponseBody));
+
+    /// Returns whether this service needs no turn before `until`, so that an idle server may skip ticks.
+    #[doc(hidden)]
+    fn is_idle_until(&self, _until: Time, _protocol: &P) -> bool {
+        false
+    }
 }
 
 impl<P: Protocol> Shared<P> {

@@ -150,6 +150,10 @@ pub(crate) struct Shared<P: Protocol> {
     state: RefCell<State<P>>,
     supervisor: Rc<Supervisor>,
     turn: Notify,
+    /// Notified by the first input while the server skips ticks.
+    resume_ticks: Notify,
+    /// Notifies its waiters once a second, with a tick.
+    each_second: Notify,
     clock: Clock,
     /// Who this server is, once it has joined a cluster.
     hello: OnceCell<Hello>,
@@ -169,6 +173,7 @@ pub(crate) struct State<P> {
     faults: Faults,
     reach: Reach,
     pressure: CpuPressure,
+    ticks: timers::Ticks,
     turn_is_due: bool,
     /// Whether the turn has a cause that the protocol may not know of, so that it must not linger.
     turn_must_end: bool,
@@ -304,6 +309,7 @@ impl<P: Protocol + 'static> Server<P> {
             faults: Faults::new(self.allows_faults),
             reach: Reach::default(),
             pressure: CpuPressure::default(),
+            ticks: timers::Ticks::default(),
             turn_is_due: false,
             turn_must_end: false,
             later_is_due: false,
@@ -312,6 +318,8 @@ impl<P: Protocol + 'static> Server<P> {
             state: RefCell::new(state),
             supervisor: self.supervisor,
             turn: Notify::new(),
+            resume_ticks: Notify::new(),
+            each_second: Notify::new(),
             clock: Clock,
             hello: OnceCell::new(),
             has_joined: Notify::new(),
@@ -325,7 +333,6 @@ impl<P: Protocol + 'static> Server<P> {
             shared.supervisor.spawn(accept(Rc::clone(&shared), self.listener)),
             shared.supervisor.spawn(turn::end_turns(Rc::clone(&shared))),
             shared.supervisor.spawn(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
-            shared.supervisor.spawn(timers::expire_connections(Rc::clone(&shared))),
         ];
         let main = async {
             drain_queue(&shared, self.queue).await;
@@ -406,6 +413,10 @@ impl<P: Protocol> Shared<P> {
     fn wake_turn(&self, state: &mut State<P>) {
         if !std::mem::replace(&mut state.turn_is_due, true) {
             self.turn.notify_one();
+        }
+        if state.ticks.are_paused {
+            state.ticks.are_paused = false;
+            self.resume_ticks.notify_one();
         }
     }
 

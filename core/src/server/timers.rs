@@ -7,10 +7,27 @@ use tracing::info;
 
 use super::{Io, Shared, State, TickHook, cpu_pressure::SchedTimes};
 use crate::{
+    alarm::Alarm,
     ids::ServerId,
-    protocol::{Input, Load, Protocol, TICK_MS},
+    protocol::{IDLE_TICK, Input, Load, Protocol, TICK_MS},
     time::Time,
 };
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// For how long no tick is skipped after another thread has requested a turn. Paced work on the disks continues with the ticks.
+const BACKGROUND_WORK_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The state that decides whether an idle server skips ticks.
+#[derive(Debug, Default)]
+pub(super) struct Ticks {
+    /// Whether the task of the ticks waits for an input.
+    pub(super) are_paused: bool,
+    /// Whether another thread has requested a turn since the last check.
+    pub(super) has_background_work: bool,
+    needed_until: Time,
+}
 
 /// Ticks the protocol, samples CPU pressure, and reports to the observer and the agent.
 pub(super) async fn tick<P: Protocol + 'static>(
@@ -19,11 +36,28 @@ pub(super) async fn tick<P: Protocol + 'static>(
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     recalls_reads: bool,
 ) {
-    let mut timer = tokio::time::interval(Duration::from_millis(TICK_MS));
+    let mut timer = tokio::time::interval(TICK);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut generation = shared.security.generation();
+    let mut alarm = Alarm::of_kernel();
+    let mut last_tick = shared.clock.now();
+    let mut next_second = last_tick;
+    let mut has_skipped = false;
     loop {
-        let late = timer.tick().await.elapsed();
+        let was_idle = is_idle(&mut shared.state.borrow_mut(), last_tick);
+        let is_due = was_idle && skip_ticks(&shared, &mut alarm, last_tick).await;
+        has_skipped |= was_idle;
+        if !is_due && std::mem::take(&mut has_skipped) {
+            // A skipped tick must not count as late.
+            timer.reset();
+        }
+        let late = if is_due { Duration::ZERO } else { timer.tick().await.elapsed() };
+        last_tick = shared.clock.now();
+        if last_tick >= next_second {
+            next_second = (next_second + SECOND).max(last_tick + SECOND / 2);
+            expire_connections(&shared);
+            shared.each_second.notify_waiters();
+        }
         if std::mem::replace(&mut generation, shared.security.generation()) != generation {
             shared.with_io(Io::close_refused);
         }
@@ -36,7 +70,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
                 protocol.observe_load(&Load { is_busy: pressure.is_busy, round_trips });
             }
             if protocol.uses_ring() {
-                io.record_ring_time(Duration::from_millis(TICK_MS) + late);
+                io.record_ring_time(TICK + late);
             }
             io.batches_responses = pressure.is_starved;
             io.offloaded.recall(recalls_reads && pressure.is_starved);
@@ -52,27 +86,54 @@ pub(super) async fn tick<P: Protocol + 'static>(
     }
 }
 
-/// Closes connections with a stalled frame, unread responses or no key, and samples the metrics. Runs once a second.
-pub(super) async fn expire_connections<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
-    let mut timer = tokio::time::interval(Duration::from_secs(1));
+/// Waits while the server is idle. Returns true when a tick is due, or false once the server is not idle.
+async fn skip_ticks<P: Protocol>(shared: &Shared<P>, alarm: &mut Alarm, last_tick: Time) -> bool {
     loop {
-        timer.tick().await;
-        let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
-        shared.with_io(|io| {
-            io.sample_metrics();
-            io.look_after_unread();
-            io.close_unauthenticated();
-            for id in io.ids() {
-                let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
-                connection.partial_age_s += 1;
-                if connection.partial_age_s > age_max_s {
-                    info!(
-                        "closing a connection: a frame stayed incomplete for {age_max_s} s ([limits] \
-                         partial_age_ms_max)"
-                    );
-                    io.close(id);
-                }
-            }
-        });
+        shared.state.borrow_mut().ticks.are_paused = true;
+        tokio::select! {
+            () = shared.resume_ticks.notified() => {}
+            () = alarm.wait(shared.clock.now(), last_tick + IDLE_TICK) => {}
+        }
+        let now = shared.clock.now();
+        let mut state = shared.state.borrow_mut();
+        state.ticks.are_paused = false;
+        if !is_idle(&mut state, now) {
+            return false;
+        }
+        // After an input the thread is awake anyway, so a tick now saves the alarm's wake-up.
+        if now.since(last_tick) >= TICK {
+            return true;
+        }
     }
+}
+
+fn is_idle<P: Protocol>(state: &mut State<P>, now: Time) -> bool {
+    let State { protocol, local, ticks, .. } = state;
+    if std::mem::take(&mut ticks.has_background_work) {
+        ticks.needed_until = now + BACKGROUND_WORK_PAUSE_MAX;
+    }
+    now >= ticks.needed_until
+        && protocol.may_skip_ticks()
+        && local.as_ref().is_none_or(|local| local.is_idle_until(now + IDLE_TICK, protocol))
+}
+
+/// Closes connections with a stalled frame, unread responses or no key, and samples the metrics. Runs once a second.
+fn expire_connections<P: Protocol>(shared: &Shared<P>) {
+    let age_max_s = shared.limits.partial_age_max.as_secs() as u32;
+    shared.with_io(|io| {
+        io.sample_metrics();
+        io.look_after_unread();
+        io.close_unauthenticated();
+        for id in io.ids() {
+            let Some(connection) = io.get(id).filter(|connection| connection.partial_bytes > 0) else { continue };
+            connection.partial_age_s += 1;
+            if connection.partial_age_s > age_max_s {
+                info!(
+                    "closing a connection: a frame stayed incomplete for {age_max_s} s ([limits] \
+                         partial_age_ms_max)"
+                );
+                io.close(id);
+            }
+        }
+    });
 }

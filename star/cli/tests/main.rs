@@ -16,6 +16,7 @@ mod disks;
 mod documents;
 mod errors;
 mod faults;
+mod idle;
 mod journal_recovery;
 mod key_index;
 mod keys;

@@ -68,6 +68,24 @@ impl ReportChannels {
             offers: self.offers.borrow().clone(),
         }
     }
+
+    /// Waits for a report that may need a change of the views.
+    async fn changed(&mut self) {
+        tokio::select! {
+            biased;
+            () = changed(&mut self.ready) => {}
+            () = changed(&mut self.cut) => {}
+            () = changed(&mut self.disk_trouble) => {}
+            () = changed(&mut self.offers) => {}
+        }
+    }
+}
+
+/// Waits for a new value. It never ends once the sender is dropped.
+async fn changed<T>(channel: &mut watch::Receiver<T>) {
+    if channel.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// The task that drives one server's agent and executes its calls to the control plane.
@@ -190,8 +208,10 @@ impl<P: ControlPlane> AgentTask<P> {
         // Dropping this future aborts the calls in flight.
         let mut calls = JoinSet::new();
         let mut input = Input::Look;
+        let mut alarm = PlaneClock::alarm();
         loop {
             let now = PlaneClock::now();
+            self.agent.set_wall_offset(PlaneClock::wall_offset());
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
             self.agent.set_damaged_copies(&self.damaged_copies.borrow());
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
@@ -223,7 +243,6 @@ impl<P: ControlPlane> AgentTask<P> {
             {
                 self.states.send_replace(Some((revision, Arc::clone(state))));
             }
-            let wait = self.agent.next_look().since(now);
             input = tokio::select! {
                 biased;
                 () = &mut stop, if !is_stopped => {
@@ -242,7 +261,10 @@ impl<P: ControlPlane> AgentTask<P> {
                     Err(aborted) if aborted.is_cancelled() => Input::Look,
                     Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
                 },
-                () = tokio::time::sleep(wait) => Input::Look,
+                () = self.report.changed() => Input::Look,
+                () = changed(&mut self.stalled_joins) => Input::Look,
+                () = changed(&mut self.damaged_copies) => Input::Look,
+                () = alarm.wait(now, self.agent.next_look()) => Input::Look,
             };
         }
     }

@@ -281,6 +281,7 @@ pub fn spawn_server<P: Protocol<Message: Send, Control: Send> + 'static>(
             Ok(runtime) => runtime,
             Err(error) => return drop(started.send(Err(error))),
         };
+        star_control::clock::PlaneClock::use_kernel_timers();
         let work = async move {
             match Server::new(listener, limits) {
                 Ok(server) => {

@@ -3,7 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star_control::{
-    Plane, agent::PlacementPolicy, clock::PlaneClock, placement::PlacementDocument, settings::ClusterSettings,
+    Plane,
+    agent::PlacementPolicy,
+    clock::{PlaneClock, PollTimer},
+    placement::PlacementDocument,
+    settings::ClusterSettings,
 };
 use star_core::Time;
 use tokio::sync::watch;
@@ -58,6 +62,7 @@ pub(crate) async fn follow_document(
     policy: watch::Sender<PlacementPolicy>,
 ) {
     let mut shrunk_at: Option<Time> = None;
+    let mut timer = PollTimer::new(POLL_INTERVAL);
     let limited_values = |settings: &Option<ClusterSettings>| {
         settings.as_ref().map(|settings| settings.values).filter(|values| values.replicas.is_some())
     };
@@ -76,10 +81,13 @@ pub(crate) async fn follow_document(
                 policy.send_replace(options.first_policy(false));
             }
             let limited = settings.wait_for(|settings| limited_values(settings).is_some());
-            match tokio::time::timeout(POLL_INTERVAL, limited).await {
-                Ok(Ok(_)) => drop(policy.send_replace(options.first_policy(true))),
-                Ok(Err(_)) => return,
-                Err(_) => {}
+            tokio::select! {
+                biased;
+                limited = limited => match limited {
+                    Ok(_) => drop(policy.send_replace(options.first_policy(true))),
+                    Err(_) => return,
+                },
+                () = timer.wait() => {}
             }
             continue;
         };
@@ -103,6 +111,6 @@ pub(crate) async fn follow_document(
             shrunk_at = is_smaller.then(|| shrunk_at.unwrap_or(now));
             policy.send_modify(|policy| document.apply(policy, PlaneClock::now()));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        timer.wait().await;
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use star_control::{
     AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing,
+    clock::PlaneClock,
     settings::{self, ClusterSettings, Values},
     space::{self, SpaceDocument},
 };
@@ -314,6 +315,7 @@ impl Run {
             drop(stops_server);
         };
         std::thread::Builder::new().name(format!("agent-{}", options.name)).spawn(move || {
+            PlaneClock::use_kernel_timers();
             runtime.block_on(work.instrument(span));
             // A lookup of Redis's name may still wait for DNS.
             runtime.shutdown_background();

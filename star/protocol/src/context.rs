@@ -19,6 +19,7 @@ use super::{
     ack_summary::SummaryQueue,
     catch_up::{CopyPace, LargePartQueue},
     config::NodeConfig,
+    idle::Activity,
     invariants::Violation,
     journal::Journal,
     linger::Linger,
@@ -128,6 +129,7 @@ pub(crate) struct Shared {
     /// Where the background repair of damaged values is.
     pub(crate) repair_pass: RepairPass,
     pub(crate) drops: Drops,
+    pub(crate) activity: Activity,
     /// What was done so far, for people.
     pub(crate) counters: Counters,
 }

@@ -328,6 +328,7 @@ impl<S: Store> Protocol for StarNode<S> {
         }
         self.shared.now = now;
         self.shared.linger.record_input(matches!(input, Input::Request { .. }));
+        self.record_activity(&input);
         match input {
             Input::Request { token, request } => self.on_request(effects, token, request),
             Input::Message { from, message } => self.on_peer(effects, from, message),
@@ -350,6 +351,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.checkpoint_when_due();
                 self.record_referenced_commits();
                 self.shared.journal.may_record_committed = true;
+                self.review_activity();
             }
         }
         self.finish_lists(effects);
@@ -366,6 +368,10 @@ impl<S: Store> Protocol for StarNode<S> {
     fn may_linger(&self) -> bool {
         // On a ring, the writes of other origins also bring another batch.
         self.shared.linger.is_allowed(if self.uses_ring() { 0 } else { self.config.linger_from })
+    }
+
+    fn may_skip_ticks(&self) -> bool {
+        self.is_quiet()
     }
 
     fn observe_load(&mut self, load: &Load) {

@@ -75,6 +75,8 @@ struct State {
     /// When each member last acknowledged this one as its leader, and when it last called this one.
     acks: BTreeMap<StoreId, Time>,
     calls: BTreeMap<StoreId, Time>,
+    /// When each member last accepted this one's entries or heartbeat, unless it has rejected something since.
+    successes: BTreeMap<StoreId, Time>,
     /// The times of all responses, including their waits for disks and CPUs.
     delays: Recent,
     /// By the server's name.
@@ -113,8 +115,19 @@ fn since(table: &BTreeMap<StoreId, Time>, earliest: Time) -> BTreeSet<StoreId> {
 }
 
 impl Contacts {
-    pub(crate) fn on_ack(&self, now: Time, from: StoreId) {
-        entry(&mut self.lock().acks, from).insert_entry(now);
+    pub(crate) fn on_ack(&self, now: Time, from: StoreId, is_success: bool) {
+        let mut state = self.lock();
+        entry(&mut state.acks, from).insert_entry(now);
+        if is_success {
+            entry(&mut state.successes, from).insert_entry(now);
+        } else {
+            state.successes.remove(&from);
+        }
+    }
+
+    /// Returns whether the member's last response to this leader was a success, and no earlier than `earliest`.
+    pub(crate) fn follows_since(&self, member: StoreId, earliest: Time) -> bool {
+        self.lock().successes.get(&member).is_some_and(|at| *at >= earliest)
     }
 
     /// Records a call on a connection that the other member has opened.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use star_core::{
-    message::frame::{Decoder, Frame, FrameKind, HEADER_BYTES_MAX, encode_with},
+    message::frame::{Decoder, Frame, FrameKind, HEADER_BYTES_MAX, ONE_WAY_ID, encode_with},
     network::{StreamReader, StreamWriter},
     security::{Access, Action},
     server::ControlConnection,
@@ -99,8 +99,10 @@ async fn read<S: Answers>(
                 let (service, answers) = (Arc::clone(service), answers.clone());
                 calls.spawn(async move {
                     let answer = service.handle(&header).await;
-                    // Nobody waits for it if the connection has ended.
-                    let _ = answers.send(framed(id, &answer)).await;
+                    if id != ONE_WAY_ID {
+                        // Nobody waits for it if the connection has ended.
+                        let _ = answers.send(framed(id, &answer)).await;
+                    }
                 });
             }
             Ok(Some(_)) => return debug!("closing a control-plane connection after a frame of another kind"),

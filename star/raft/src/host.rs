@@ -92,6 +92,7 @@ impl RaftHost {
             }
         };
         let thread = thread.spawn(move || {
+            PlaneClock::use_kernel_timers();
             let disk_thread = runtime.block_on(run);
             // What the tasks hold of the store goes with them, and so the store's thread ends.
             runtime.shutdown_timeout(STOP_LIMIT);

@@ -53,6 +53,7 @@ pub mod seat;
 mod serve;
 #[doc(hidden)]
 pub mod store;
+mod ticker;
 #[doc(hidden)]
 pub mod types;
 

@@ -12,13 +12,14 @@ use std::{
 
 use openraft::{Config, SnapshotPolicy};
 use star_control::{clock::PlaneClock, embedded::Reply};
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinSet};
 use tracing::{error, info};
 
 use crate::{
     door::Answers,
     election, founding,
     host::MemberState,
+    leadership,
     links::Links,
     membership::{
         discovery::{self, Findings, Outcome},
@@ -30,6 +31,7 @@ use crate::{
     seat::Seat,
     serve::Service,
     store::{self, Held, Identity, Opened, SharedReplica, StateStore, encoded},
+    ticker,
     types::{Group as _, Raft, StoreId, Types},
 };
 
@@ -37,6 +39,8 @@ use crate::{
 const SNAPSHOT_EVERY: u64 = 1000;
 /// … and so many are kept before it, for members that are only a little behind.
 const ENTRIES_KEPT: u64 = 200;
+/// The library's timer cannot be stopped, so it is made slow. [`ticker`] starts the heartbeats, and [`Network`] times the calls out.
+const LIBRARY_HEARTBEAT_MS: u64 = 2000;
 /// How long a member may take to end.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// Before a store that failed is opened again. Doubles while it fails, up to the second one.
@@ -222,6 +226,10 @@ impl Life {
     ) -> Result<End, StartError> {
         let mut durable = parts.disk.durable().clone();
         let service = Arc::new(start_raft(&self.options, parts, Arc::clone(&self.findings)).await?);
+        // These continue during a handover.
+        let mut tasks = JoinSet::new();
+        tasks.spawn(ticker::run(Arc::clone(&service)));
+        tasks.spawn(leadership::run_rounds(Arc::clone(&service)));
         self.current.service.send_replace(Some(Arc::clone(&service)));
         match started.take() {
             // Nobody waits for it only if whoever started the member has gone.
@@ -258,6 +266,7 @@ impl Life {
         }
         let _ = tokio::time::timeout(STOP_LIMIT, service.seat.raft.shutdown()).await;
         self.current.clear();
+        tasks.shutdown().await;
         let Some(why) = why else { return Ok(discovered.map_or(End::Stopped, End::Discovered)) };
         let path = self.options.directory.join(Types::FILE);
         let why = durable.failed().map_or(why, |why| StartError::Store { path, why: why.to_string() }.to_string());
@@ -284,12 +293,14 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let network = Network {
         log: Some(log.shared()),
         limit: (options.ttl_max * 5 / 6).clamp(LIMIT_MIN, LIMIT_MAX),
+        append_timeout: Some(options.times.heartbeat),
         ..Network::new(Arc::clone(&options.carrier), identity.group, durable.clone())
     };
     let replica = SharedReplica::new(store, identity.ttl_max);
     let state = StateStore::new(replica.clone(), disk, snapshot)
         .map_err(|why| StartError::Damaged { path: options.directory.clone(), why })?;
     let config = config(options, store).validate().map_err(|error| StartError::System(error.to_string()))?;
+    let config = Config { heartbeat_interval: LIBRARY_HEARTBEAT_MS, enable_heartbeat: false, ..config };
     let shared = log.shared();
     let raft = Raft::new(store, Arc::new(config), network.clone(), log, state)
         .await

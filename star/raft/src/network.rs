@@ -53,6 +53,9 @@ pub(crate) const LIMIT_MAX: Duration = Duration::from_secs(5);
 /// The interval of heartbeats to a learner, and of attempts to reach one.
 const LEARNER_INTERVAL: Duration = Duration::from_millis(500);
 
+/// For how long a voter's response makes those to heartbeats needless. Renewals of a default lease get one more often.
+const RESPONSE_VALID_FOR: Duration = Duration::from_millis(225);
+
 type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftError<StoreId, E>>;
 
 /// Makes the ways to other members.
@@ -71,6 +74,8 @@ pub struct Network {
     pub(crate) grants: Grants,
     /// How long a response is awaited, although the library has timed the call out.
     pub(crate) limit: Duration,
+    /// Replaces the library's timeout of a replication call.
+    pub(crate) append_timeout: Option<Duration>,
 }
 
 impl Network {
@@ -85,6 +90,7 @@ impl Network {
             contacts: Contacts::default(),
             grants: Grants::default(),
             limit: LIMIT_MIN,
+            append_timeout: None,
         }
     }
 
@@ -132,7 +138,13 @@ impl Network {
         let answer = self.carrier.exchange(addr, call.clone(), limit).await?;
         let told = from_postcard(&answer).map_err(CarryError::NoAnswer)?;
         match (&told, to) {
-            (Told::Append(_) | Told::Snapshot(_), Some(to)) => self.contacts.on_ack(PlaneClock::now(), to),
+            (Told::Append(_) | Told::Snapshot(_), Some(to)) => {
+                self.contacts.on_ack(
+                    PlaneClock::now(),
+                    to,
+                    matches!(told, Told::Append(AppendEntriesResponse::Success)),
+                );
+            }
             // A server that has lost its disk is the right peer, with another store.
             (Told::Refused(why), _)
                 if OtherGroup.is_in(why) || OtherStore.is_in(why) && !self.directory.has_other(addr, to) =>
@@ -213,6 +225,68 @@ impl Peer {
         is_cut_off
     }
 
+    /// Sends entries or a heartbeat. The caller gives up after `timeout`.
+    async fn append<G: Group>(
+        &mut self,
+        mut append: AppendEntriesRequest<G>,
+        timeout: Duration,
+    ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
+        // The library keeps replicating after this member has stepped down, which would keep the others from voting.
+        if self.network.has_stepped_down(append.vote) {
+            return Err(Unreachable::new(&io::Error::other("this member no longer leads")).into());
+        }
+        // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
+        // for the others, or they would have applied what is in no log any more if this member lost it.
+        append.leader_commit = append.leader_commit.min(self.network.durable.upto());
+        let wait = timeout / 4;
+        let mut is_cut_off = self.withhold_uncommitted(&mut append);
+        if is_cut_off && append.entries.is_empty() {
+            // The library repeats such a call at once.
+            tokio::time::sleep(wait).await;
+            if self.acknowledged.is_some_and(|(known, _)| known[0] == append.prev_log_id) {
+                return Ok(AppendEntriesResponse::PartialSuccess(append.prev_log_id));
+            }
+        }
+        is_cut_off |= self.withhold_membership(&mut append, wait).await;
+        let entries = append.entries.len() as u64;
+        let prev = append.prev_log_id;
+        let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
+        let news = [range.last, append.leader_commit];
+        let now = PlaneClock::now();
+        let repeats = self.acknowledged.filter(|(known, _)| *known == news && entries == 0 && !is_cut_off);
+        let is_learner = self.network.directory.is_learner(self.target);
+        if is_learner && repeats.is_some_and(|(_, at)| now.since(at) < LEARNER_INTERVAL) {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        let call = self.network.call(Some(self.target), Ask::<G>::Append(append));
+        if call.len() > CALL_BYTES_MAX && entries > 1 {
+            return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
+        }
+        let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
+        // A response would only wake this member. The library learns nothing new from the success, and no read relies on it.
+        if repeats.is_some()
+            && network.contacts.follows_since(self.target, now - RESPONSE_VALID_FOR)
+            && network.append_timeout.is_some()
+            && network.carrier.send_one_way(&addr, &call)
+        {
+            return Ok(AppendEntriesResponse::Success);
+        }
+        let limit = timeout.max(network.limit);
+        let target = self.target;
+        let call = async move { network.carry(&addr, Some(target), &call, limit).await };
+        match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
+            Told::Append(AppendEntriesResponse::Success) if is_cut_off => {
+                Ok(AppendEntriesResponse::PartialSuccess(range.last))
+            }
+            Told::Append(AppendEntriesResponse::Success) => {
+                self.acknowledged = Some((news, PlaneClock::now()));
+                Ok(AppendEntriesResponse::Success)
+            }
+            Told::Append(response) => Ok(response),
+            other => Err(self.refused(other)),
+        }
+    }
+
     /// What an answer to something else means: a member that does not take part.
     fn refused<E: std::error::Error>(&self, told: Told) -> Failure<E> {
         let why = match told {
@@ -233,55 +307,12 @@ fn failure<E: std::error::Error>(error: &CarryError) -> Failure<E> {
 impl<G: Group> RaftNetwork<G> for Peer {
     async fn append_entries(
         &mut self,
-        mut append: AppendEntriesRequest<G>,
+        append: AppendEntriesRequest<G>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
-        // The library keeps replicating after this member has stepped down, which would keep the others from voting.
-        if self.network.has_stepped_down(append.vote) {
-            return Err(Unreachable::new(&io::Error::other("this member no longer leads")).into());
-        }
-        // The library counts this member's own copy as soon as it is in memory. What is not on disk here is not committed
-        // for the others, or they would have applied what is in no log any more if this member lost it.
-        append.leader_commit = append.leader_commit.min(self.network.durable.upto());
-        let wait = option.hard_ttl() / 4;
-        let mut is_cut_off = self.withhold_uncommitted(&mut append);
-        if is_cut_off && append.entries.is_empty() {
-            // The library repeats such a call at once.
-            tokio::time::sleep(wait).await;
-            if self.acknowledged.is_some_and(|(known, _)| known[0] == append.prev_log_id) {
-                return Ok(AppendEntriesResponse::PartialSuccess(append.prev_log_id));
-            }
-        }
-        is_cut_off |= self.withhold_membership(&mut append, wait).await;
-        let entries = append.entries.len() as u64;
-        let prev = append.prev_log_id;
-        let range = Range { vote: append.vote, prev, last: append.entries.last().map(|entry| entry.log_id).or(prev) };
-        let news = [range.last, append.leader_commit];
-        let is_repeated = self
-            .acknowledged
-            .is_some_and(|(known, at)| known == news && PlaneClock::now().since(at) < LEARNER_INTERVAL);
-        if is_repeated && entries == 0 && !is_cut_off && self.network.directory.is_learner(self.target) {
-            return Ok(AppendEntriesResponse::Success);
-        }
-        let call = self.network.call(Some(self.target), Ask::<G>::Append(append));
-        if call.len() > CALL_BYTES_MAX && entries > 1 {
-            return Err(RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)));
-        }
-        let (network, addr) = (self.network.clone(), self.network.directory.addr(self.target, &self.addr));
-        let limit = option.hard_ttl().max(network.limit);
-        let target = self.target;
-        let call = async move { network.carry(&addr, Some(target), &call, limit).await };
-        match self.pipeline.send(range, call).await.map_err(|error| failure(&error))? {
-            Told::Append(AppendEntriesResponse::Success) if is_cut_off => {
-                Ok(AppendEntriesResponse::PartialSuccess(range.last))
-            }
-            Told::Append(AppendEntriesResponse::Success) => {
-                self.acknowledged = Some((news, PlaneClock::now()));
-                Ok(AppendEntriesResponse::Success)
-            }
-            Told::Append(response) => Ok(response),
-            other => Err(self.refused(other)),
-        }
+        let Some(timeout) = self.network.append_timeout else { return self.append(append, option.hard_ttl()).await };
+        let result = tokio::time::timeout(timeout, self.append(append, timeout)).await;
+        result.unwrap_or_else(|elapsed| Err(NetworkError::new(&elapsed).into()))
     }
 
     async fn install_snapshot(

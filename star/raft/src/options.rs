@@ -54,7 +54,7 @@ impl Member {
 /// These are the shortest times. A member waits longer when it measures delays of the network, the disks or the CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimes {
-    /// Between two heartbeats of a leader. Default: 25 ms.
+    /// How long a leader waits for a member's response before it sends again. Default: 25 ms.
     pub heartbeat: Duration,
     /// The election time of the first member. Default: 80 ms; more than `heartbeat`.
     pub election_min: Duration,
@@ -79,6 +79,11 @@ impl RaftTimes {
     /// How long a member lets a leader wait for its disk; the rest of the heartbeat is for the way.
     pub fn patience(&self) -> Duration {
         self.heartbeat * 3 / 5
+    }
+
+    /// Returns the longest time between two heartbeats. It is below `election_min`, after which a follower grants votes.
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
+        self.election_min * 7 / 8
     }
 
     /// The shortest and longest election time of member `index` of `count`: a slice of its own.

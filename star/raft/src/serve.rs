@@ -7,7 +7,7 @@ use openraft::{
     error::{ClientWriteError, RaftError},
 };
 use star_control::{
-    Revision,
+    Revision, Versioned,
     clock::PlaneClock,
     embedded::{Call, CarryError, Envelope, Reply},
     machine::{Answer, Command},
@@ -18,13 +18,14 @@ use tokio::sync::Semaphore;
 use crate::{
     door::Answers,
     election::{self, Election},
-    leadership,
+    leadership::{self, Rounds},
     membership::discovery::{self, Findings},
     network::{CALL_BYTES_MAX, Network},
     options::{Member, RaftOptions},
     rpc::Told,
     seat::Seat,
     store::{Identity, SharedReplica, encoded},
+    ticker::Ticker,
     types::{LogId, Membership, StoreId, Types},
 };
 
@@ -34,8 +35,8 @@ const CALLS_MAX: usize = 1024;
 const WATCHES_MAX: usize = 1024;
 /// The longest that one call may wait for a change; a client that waits longer calls again.
 const WATCH_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How often a member that answers a watch makes sure that it still leads.
-const WATCH_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A member that answers a watch confirms that it still leads, unless another call has done so within this time.
+const WATCH_LOOK_EVERY: Duration = Duration::from_millis(300);
 /// How long a call that is passed on to the leader may take. Clients watch for a second at a time.
 const FORWARD_WITHIN: Duration = Duration::from_secs(3);
 /// What surrounds a proposal on its way to the other members, in bytes.
@@ -50,6 +51,8 @@ pub(crate) struct Service {
     pub(crate) identity: Identity,
     pub(crate) findings: Arc<Findings>,
     pub(crate) election: Election,
+    pub(crate) ticker: Ticker,
+    pub(crate) rounds: Rounds,
     /// Whether the log had excluded older releases when the member started. The replica applies it only under a leader.
     was_extended: bool,
     pub(crate) calls: Semaphore,
@@ -115,7 +118,20 @@ impl Service {
             |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
         );
         let election = Election::new(&options, &seat);
-        Self { seat, network, replica, options, identity, findings, election, was_extended, calls, watches }
+        Self {
+            seat,
+            network,
+            replica,
+            options,
+            identity,
+            findings,
+            election,
+            ticker: Ticker::default(),
+            rounds: Rounds::default(),
+            was_extended,
+            calls,
+            watches,
+        }
     }
 
     /// Returns the id of the plane whose log this member has.
@@ -216,7 +232,7 @@ impl Service {
 
     /// Reads what is decided now: a majority confirms that this member leads, and all that was committed is applied.
     async fn read(&self, command: Command) -> Reply {
-        let reign = leadership::confirm(&self.seat, &self.network).await;
+        let reign = leadership::confirm(self).await;
         let (answer, depends_on) = {
             let mut replica = self.replica.lock();
             if reign.is_none() || reign != replica.applied().map(|applied| applied.leader_id) {
@@ -267,20 +283,39 @@ impl Service {
     async fn watch(&self, key: String, after: Revision, wait: Duration) -> Reply {
         // Listening before looking: a change between the two is heard.
         let mut changes = self.replica.changes();
+        let mut metrics = self.seat.raft.server_metrics();
         let ends = PlaneClock::now() + wait;
+        let local = || self.replica.lock().document(&key).cloned();
+        let revision = |document: Option<&Versioned>| document.map_or(Revision::ABSENT, |document| document.revision);
+        // Only a change needs a confirmed read, because the client just calls again after any other answer.
+        let mut must_read = wait.is_zero();
         loop {
             changes.mark_unchanged();
-            let reply = self.in_time(self.command(Command::Get { key: key.clone() })).await;
-            let Reply::Answer(Answer::Document(document)) = &reply else {
-                return reply;
-            };
-            let revision = document.as_ref().map_or(Revision::ABSENT, |document| document.revision);
-            let left = ends.since(PlaneClock::now());
-            if revision != after || left.is_zero() {
-                return reply;
+            metrics.mark_unchanged();
+            if must_read || self.leads().is_err() || revision(local().as_ref()) != after {
+                let reply = self.in_time(self.command(Command::Get { key: key.clone() })).await;
+                let Reply::Answer(Answer::Document(document)) = &reply else {
+                    return reply;
+                };
+                if revision(document.as_ref()) != after || PlaneClock::now() >= ends {
+                    return reply;
+                }
             }
-            // No news is no error: time to make sure that this member still leads.
-            let _ = tokio::time::timeout(left.min(WATCH_LOOK_EVERY), changes.changed()).await;
+            let left = ends.since(PlaneClock::now());
+            must_read = tokio::select! {
+                biased;
+                changed = changes.changed() => changed.is_err(),
+                _ = metrics.changed() => true,
+                () = self.rounds.next_success() => {
+                    // An early answer goes out with those of this round, and so saves both sides a wake-up.
+                    let document = local();
+                    if ends.since(PlaneClock::now()) < WATCH_LOOK_EVERY && revision(document.as_ref()) == after {
+                        return Reply::Answer(Answer::Document(document));
+                    }
+                    false
+                }
+                () = tokio::time::sleep(left.min(WATCH_LOOK_EVERY)) => true,
+            };
         }
     }
 }

@@ -174,6 +174,10 @@ impl Clients {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.free.len() == self.slots.len()
+    }
+
     fn on_released(&mut self, slot: usize, stream: TcpStream, is_closed: bool) {
         let Some(mut client) = self.slots[slot].take() else { return };
         client.answer(&mut self.responder);

@@ -16,6 +16,8 @@ use crate::{Options, clients::Clients, epoll::Epoll, sockets::Sockets, time_slic
 
 /// The interval between checks for stalled partial frames.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A thread without clients has nothing to check. A new connection wakes it.
+const WAIT_WITHOUT_CLIENTS: Duration = Duration::from_mins(1);
 
 /// Sets up `io_uring` or `epoll`, reports the result on `started`, and serves clients until `arrivals` is closed.
 pub(crate) fn start(
@@ -49,7 +51,8 @@ pub(crate) fn start(
 fn run(mut sockets: impl Sockets, mut clients: Clients, arrivals: &mpsc::Receiver<OffloadedConnection>) {
     let mut checked = Clock.now();
     loop {
-        if let Err(error) = sockets.wait(STALL_CHECK_INTERVAL, &mut |event| clients.on(event)) {
+        let limit = if clients.is_empty() { WAIT_WITHOUT_CLIENTS } else { STALL_CHECK_INTERVAL };
+        if let Err(error) = sockets.wait(limit, &mut |event| clients.on(event)) {
             return error!(%error, "cannot wait for socket events; this reader thread exits and closes its connections");
         }
         loop {

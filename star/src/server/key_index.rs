@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use star_control::{ClusterState, Plane, key_index};
+use star_control::{ClusterState, Plane, clock::PollTimer, key_index};
 use star_core::config::KeyIndexMode;
 use star_objstore::journal::INDEXED_KEY_BYTES_MAX;
 use tokio::sync::watch;
@@ -53,6 +53,7 @@ impl IndexSwitch {
     pub(super) async fn follow(self, plane: Plane, mut cluster: watch::Receiver<Option<Arc<ClusterState>>>) {
         let Ok(Some(cluster)) = cluster.wait_for(Option::is_some).await.map(|known| known.clone()) else { return };
         let mut last_request = None;
+        let mut timer = PollTimer::new(POLL_INTERVAL);
         loop {
             // The agent reports a control plane that fails. The request comes first, so that one is noticed once the index is on.
             if let Ok(request) = key_index::read_compaction_request(&plane).await {
@@ -66,7 +67,7 @@ impl IndexSwitch {
             {
                 flag.store(key_index::is_enabled(choice, &cluster), Relaxed);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            timer.wait().await;
         }
     }
 }

@@ -211,6 +211,10 @@ impl LocalService<Node> for StoreService {
             store.watch(false);
         }
     }
+
+    fn is_idle_until(&self, until: Time, node: &Node) -> bool {
+        self.watchers.iter().all(|watcher| watcher.until > until) && !node.store().has_paced_work(until)
+    }
 }
 
 impl Watcher {

@@ -19,8 +19,10 @@ use super::{
 };
 use crate::protocol::{Control, PlaneRole, PlaneStatus};
 
-/// How often it is looked whether there is news of the control plane for people.
+/// How often the control plane's status is refreshed before the first event of the agent.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The same after an event. The next renewal of a default lease comes earlier, so an idle server needs no wake-up for this.
+const LOOK_AFTER_EVENT: Duration = Duration::from_millis(300);
 
 const WITHOUT_LEADER: &str = "this server has no control-plane data, and finds no leader: start the voters, and check the network to \
      them; if most of them have lost their data, see `star server recover`";
@@ -137,15 +139,20 @@ fn failed(why: &str) -> String {
 }
 
 /// Tells the protocol, which answers for the server's status, what people should know of the control plane.
-pub(super) async fn report(plane: ControlPlane, trouble: watch::Receiver<Option<String>>, handle: Handle<Node>) {
+pub(super) async fn report(plane: ControlPlane, mut trouble: watch::Receiver<Option<String>>, handle: Handle<Node>) {
     let mut told = None;
+    let mut pause = LOOK_EVERY;
     loop {
         let status = status(&plane, trouble.borrow().as_deref());
         if told.as_ref() != Some(&status) {
             handle.input(Input::Control(Control::Plane(status.clone())));
             told = Some(status);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        match tokio::time::timeout(pause, trouble.changed()).await {
+            Ok(Ok(())) => pause = LOOK_AFTER_EVENT,
+            Ok(Err(_)) => return,
+            Err(_) => {}
+        }
     }
 }
 

@@ -3,14 +3,19 @@
 use std::{cell::RefCell, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
 
 use bytes::Bytes;
-use star_control::{ControlPlane, Plane, PlaneError, document::CLUSTER_KEY, plane::Revision};
+use star_control::{
+    ControlPlane, Plane, PlaneError,
+    clock::{PlaneClock, PollTimer},
+    document::CLUSTER_KEY,
+    plane::Revision,
+};
 use star_core::{
     Clock, Time,
     security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring, Security, ServerMode},
 };
 use star_host::ControlOptions;
 use tokio::{
-    sync::{oneshot, watch},
+    sync::{Notify, oneshot, watch},
     time::sleep,
 };
 use tracing::{Instrument, debug, error, info, info_span, warn};
@@ -23,8 +28,10 @@ const RELOAD_EVERY: Duration = Duration::from_secs(1);
 const RENEW_EVERY_MS: u64 = 24 * 3600 * 1000;
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The keys are polled, because a watch would not show that they are still current.
-const POLL_EVERY: Duration = Duration::from_millis(250);
+/// The keys are polled, because a watch would not show that they are still current. The polls coincide with default renewals.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// A poll confirms the keys for this much longer than a lease.
+const VALID_BEYOND_LEASE: Duration = Duration::from_millis(250);
 const POLL_WHILE_UNDECIDED: Duration = Duration::from_millis(20);
 const POLL_WITHOUT_FOLDER: Duration = Duration::from_secs(5);
 /// How long a poll confirms the keys, if the lease is shorter.
@@ -53,6 +60,8 @@ pub(super) struct ServerKeys {
     /// A server without a key folder cannot reach an embedded control plane that requires keys, but it can reach Redis.
     uses_redis: bool,
     state: RefCell<State>,
+    /// Notified after each attempt to reload the folder.
+    reloaded: Notify,
 }
 
 #[derive(Default)]
@@ -100,9 +109,10 @@ impl ServerKeys {
             folder,
             hosts: hosts.collect::<std::collections::BTreeSet<_>>().into_iter().collect(),
             mode_file: options.key_mode_file.clone(),
-            valid_for: (options.lease.ttl + POLL_EVERY).max(VALID_FOR_MIN),
+            valid_for: (options.lease.ttl + VALID_BEYOND_LEASE).max(VALID_FOR_MIN),
             uses_redis: control.is_none(),
             state: RefCell::new(State { saved_mode, ..State::default() }),
+            reloaded: Notify::new(),
         };
         keys.reload().map_err(|error| StartError::Keys(error.to_string()))?;
         keys.set_mode(mode).map_err(|error| StartError::Keys(error.to_string()))?;
@@ -124,6 +134,7 @@ impl ServerKeys {
         let (stop, stopped) = oneshot::channel();
         let span = info_span!("keys", name = %self.name);
         let thread = std::thread::Builder::new().name(format!("keys-{}", self.name)).spawn(move || {
+            PlaneClock::use_kernel_timers();
             let work = async {
                 tokio::select! {
                     _ = stopped => {}
@@ -143,6 +154,7 @@ impl ServerKeys {
 
     async fn follow_folder(&self) {
         let mut exposed = None;
+        let mut timer = PollTimer::new(RELOAD_EVERY);
         let path = self.folder.path().display();
         loop {
             if std::mem::replace(&mut exposed, self.folder.exposed_file()) != exposed
@@ -150,8 +162,9 @@ impl ServerKeys {
             {
                 warn!(file = %file.display(), "every user of this machine can read a secret: run `chmod -R go= {path}`");
             }
-            sleep(RELOAD_EVERY).await;
+            timer.wait().await;
             let problem = self.reload().and_then(|()| Ok(self.folder.check_not_nested()?)).err();
+            self.reloaded.notify_waiters();
             let kept =
                 if self.state.borrow().loaded.is_some() { ". The server keeps the key files that it had" } else { "" };
             self.report(0, problem.map(|why| format!("{why}{kept}")));
@@ -194,6 +207,7 @@ impl ServerKeys {
     /// Returns only if the server must stop.
     async fn follow_plane(&self, plane: &Plane) -> String {
         let mut next_check = Time::ZERO;
+        let mut timer = PollTimer::new(POLL_EVERY);
         loop {
             let began = Clock.now();
             let has_folder = self.state.borrow().loaded.is_some();
@@ -216,12 +230,13 @@ impl ServerKeys {
                     return StartError::KeyFolderMissing { path: self.folder.path().to_owned() }.to_string();
                 }
             }
-            sleep(if self.is_undecided() {
-                POLL_WHILE_UNDECIDED
+            if self.is_undecided() {
+                sleep(POLL_WHILE_UNDECIDED).await;
+            } else if self.state.borrow().loaded.is_none() && (!self.uses_redis || began < next_check) {
+                self.reloaded.notified().await;
             } else {
-                POLL_EVERY.saturating_sub(Clock.now().since(began))
-            })
-            .await;
+                timer.wait_since(began).await;
+            }
         }
     }
 

@@ -7,7 +7,10 @@ use star_control::{
     AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts, View,
     agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, PlacementPolicy, ServerReport},
 };
-use star_core::{ids::ServerId, time::Time};
+use star_core::{
+    ids::{Epoch, ServerId, StarId},
+    time::Time,
+};
 
 use super::{
     Event, World,
@@ -31,6 +34,8 @@ pub(crate) struct Steward {
     look: (Time, u64),
     /// Its call that waits for a change of the document.
     follows: Option<u64>,
+    /// What its server had reported at its last step, and the joins that had stalled.
+    report: (ServerReport, Vec<(StarId, Epoch)>),
 }
 
 /// What happens to an agent.
@@ -80,7 +85,14 @@ impl Steward {
         agent.plant_move_bug(settings.move_bug);
         agent.know_store(store);
         agent.plant(settings.control_bug);
-        Self { agent, follower, began: now, look: (Time::ZERO, 0), follows: None }
+        Self {
+            agent,
+            follower,
+            began: now,
+            look: (Time::ZERO, 0),
+            follows: None,
+            report: (ServerReport::default(), Vec::new()),
+        }
     }
 
     /// The latest revision of the document that it has seen; none before it is registered.
@@ -115,6 +127,15 @@ impl<S: Subject> World<S> {
     /// An agent that has not begun does.
     pub(super) fn wake_agent(&mut self, id: ServerId) {
         self.occasion_in(id, 0, Occasion::Look(0));
+    }
+
+    /// Wakes the agent if its server has something new to report. A real server checks that with each tick.
+    pub(super) fn report_to_agent(&mut self, id: ServerId) {
+        let word = self.word(id);
+        let server = self.server(id);
+        if server.steward.report != (word, server.node.as_ref().map(S::stalled_joins).unwrap_or_default()) {
+            self.occasion_in(id, 0, Occasion::Word);
+        }
     }
 
     /// Where copies are lost, people give them up in the end.
@@ -168,7 +189,9 @@ impl<S: Subject> World<S> {
         }
         let server = self.server(id);
         let began = server.steward.began;
-        server.steward.agent.set_stalled_joins(&server.node.as_ref().map(S::stalled_joins).unwrap_or_default());
+        let stalled_joins = server.node.as_ref().map(S::stalled_joins).unwrap_or_default();
+        server.steward.agent.set_stalled_joins(&stalled_joins);
+        server.steward.report = (word.clone(), stalled_joins);
         for effect in self.server(id).steward.agent.step(now, &word, input) {
             if self.server(id).life != life {
                 return Ok(()); // It has ended by the one before.

@@ -11,7 +11,7 @@ use star_control::{Claim, ClusterState, StoreFacts, agent::JournalFacts};
 use star_core::{
     ids::{Incarnation, ServerId, StarId},
     message::Request,
-    protocol::{Input, TICK_MS, Token},
+    protocol::{IDLE_TICK, Input, TICK_MS, Token},
     time::Time,
 };
 
@@ -66,6 +66,8 @@ pub(crate) struct Server<S: Subject> {
     turn_planned: bool,
     /// Whether a tick waits in the inbox: a server that was away gets one, not all that it missed.
     tick_waits: bool,
+    /// When it last got a tick, by the world's clock.
+    ticked_at: u64,
     /// How many faults keep it from taking steps.
     pub(crate) pauses: u32,
     /// What would have happened to it while it is paused.
@@ -129,6 +131,7 @@ impl<S: Subject> Server<S> {
             inbox: VecDeque::new(),
             turn_planned: false,
             tick_waits: false,
+            ticked_at: 0,
             pauses: 0,
             frozen: Vec::new(),
             clock_offset: random.between(0, settings.clock_offset_max),
@@ -283,8 +286,13 @@ impl<S: Subject> World<S> {
         let now = self.now;
         let server = self.server(id);
         let life = server.life;
-        if !std::mem::replace(&mut server.tick_waits, true) {
+        // An idle server gets the fewest ticks that a real one may get.
+        let is_skipped =
+            server.node.as_ref().is_some_and(S::may_skip_ticks) && now - server.ticked_at < IDLE_TICK.as_nanos() as u64;
+        if !is_skipped && !std::mem::replace(&mut server.tick_waits, true) {
+            server.ticked_at = now;
             self.arrive(id, Arrival::Tick);
+            self.report_to_agent(id);
         }
         self.queue.plan(now + TICK_MS * MS, Event::Tick { server: id, life });
     }

@@ -39,6 +39,7 @@ impl Keeping {
 impl Agent {
     pub(super) fn keep_lease(&mut self, now: Time, report: &ServerReport) -> Result<(), AgentError> {
         let Keeping { requests, reluctance, at, .. } = &mut self.keeping;
+        requests.align(self.renewals);
         if let Some((_, state)) = self.knowledge.known()
             && reluctance.is_overdue(now, &self.config.lease, state, self.me.id, &report.ready)
         {

@@ -28,6 +28,7 @@ use std::{
 };
 
 use star_core::{
+    alarm::Schedule,
     ids::{Epoch, Incarnation, ServerId, StarId},
     time::Time,
     view::Replayed,
@@ -262,6 +263,8 @@ pub struct Agent {
     last_call: u64,
     registration: Registration,
     keeping: Keeping,
+    /// When the lease is renewed.
+    renewals: Schedule,
     /// When it asks for changes of the views again.
     follow_at: Time,
     /// When it last began to wait for a change of the views.
@@ -294,6 +297,7 @@ impl Agent {
             last_call: 0,
             registration: Registration::default(),
             keeping: Keeping::new(lease),
+            renewals: Schedule::new(lease.renew_every(), Duration::ZERO),
             follow_at: Time::ZERO,
             follows_since: Time::ZERO,
             tending: Tending::new(lease),
@@ -315,6 +319,11 @@ impl Agent {
     /// The server goes on from a journal, or has an empty one. That must name the present run before the agent's first step.
     pub fn know_journal(&mut self, journal: JournalFacts) {
         self.journal = Some(journal);
+    }
+
+    /// Sets how far the wall clock is ahead of the agent's. All servers then renew at the same times, which saves the control plane work.
+    pub(crate) fn set_wall_offset(&mut self, offset: Duration) {
+        self.renewals = Schedule::new(self.config.lease.renew_every(), offset);
     }
 
     /// Plants a bug, so that a test can show that it is detected. It has an effect only with the cargo feature `planted-bugs`.
@@ -344,11 +353,13 @@ impl Agent {
         std::mem::take(&mut self.knowledge.effects)
     }
 
-    /// When it wants to be asked again, if no answer comes before.
+    /// When it wants to be asked again, if no answer comes before, and the server reports nothing new.
     pub fn next_look(&self) -> Time {
         match self.stage {
             Stage::Registers => self.registration.at,
-            Stage::Works => self.keeping.at.min(self.follow_at).min(self.tending.at).min(self.handover.next_tick()),
+            Stage::Works => {
+                self.keeping.at.min(self.follow_at).min(self.tending.next_look()).min(self.handover.next_tick())
+            }
             Stage::Rests | Stage::GivesLeaseBack | Stage::Ended => NEVER,
         }
     }
@@ -368,6 +379,7 @@ impl Agent {
                 }
                 self.keep_lease(now, report)?;
                 self.tend_views(now, report);
+                self.tending.review_calm(now, self.knowledge.revision(), report);
                 self.drive_handover(now, report);
                 Ok(())
             }

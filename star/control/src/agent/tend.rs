@@ -27,6 +27,9 @@ use crate::{
     view::{ClusterState, ServerRecord, Standing},
 };
 
+/// A poll moves by up to this fraction of a lease, to coincide with a renewal.
+const POLL_SHIFT_DIVISOR: u32 = 50;
+
 /// How far the agent is with the views.
 #[derive(Debug)]
 pub(super) struct Tending {
@@ -35,6 +38,8 @@ pub(super) struct Tending {
     blocked: BlockedStars,
     expired: ExpiredPeers,
     calm: Option<Calm>,
+    /// Until when no poll is needed, as of the last step.
+    calm_until: Time,
     /// The stars whose join is to start again, in their epochs.
     stalled_joins: Vec<(StarId, Epoch)>,
     /// The stars of which this server has a damaged copy, in their epochs.
@@ -65,6 +70,7 @@ impl Tending {
             blocked: BlockedStars::default(),
             expired: ExpiredPeers::default(),
             calm: None,
+            calm_until: Time::ZERO,
             stalled_joins: Vec::new(),
             damaged_copies: Vec::new(),
             grace_until: Time::ZERO,
@@ -113,6 +119,16 @@ impl Tending {
         self.calm = None;
     }
 
+    /// Returns when the views need the next step, unless an input or the server's report changes something.
+    pub(super) fn next_look(&self) -> Time {
+        self.at.max(self.calm_until)
+    }
+
+    pub(super) fn review_calm(&mut self, now: Time, revision: Revision, report: &ServerReport) {
+        let calm = self.calm.as_ref().filter(|_| self.is_calm(now, revision, report));
+        self.calm_until = calm.map_or(Time::ZERO, |calm| calm.until);
+    }
+
     /// Whether the last look showed that all is well, and nothing has changed here since.
     fn is_calm(&self, now: Time, revision: Revision, report: &ServerReport) -> bool {
         self.calm.as_ref().is_some_and(|calm| {
@@ -155,6 +171,12 @@ impl Agent {
             }
         }
         self.tend_later(now);
+    }
+
+    /// Returns the time of a renewal that is close to `due`, or else `due`. The poll then needs no wake-up of its own.
+    fn align_poll(&self, now: Time, due: Time) -> Time {
+        let shift_max = self.config.lease.ttl / POLL_SHIFT_DIVISOR;
+        Some(self.renewals.after(now.max(due - shift_max))).filter(|at| *at <= due + shift_max).unwrap_or(due)
     }
 
     pub(super) fn tend_later(&mut self, now: Time) {
@@ -251,7 +273,7 @@ impl Agent {
                 self.install(Purpose::Tend(Asked::Set(Arc::clone(&next))), revision, &state, &next);
             }
             None => {
-                let until = Calm::until(&state, &alive, leases, asked);
+                let until = Calm::until(&state, &alive, leases, asked).map(|until| self.align_poll(now, until));
                 self.tending.calm = until.map(|until| Calm { revision, ready: report.ready.clone(), until });
             }
         }

@@ -76,6 +76,12 @@ pub trait Carrier: Debug + Send + Sync + 'static {
     /// Sends `call`, an encoded [`Envelope`], to the member at `addr`, and waits at most `limit` for the answer.
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a>;
 
+    /// Sends a call whose response is not needed, if that is possible at once. Returns whether it did.
+    #[doc(hidden)]
+    fn send_one_way(&self, _addr: &str, _call: &Bytes) -> bool {
+        false
+    }
+
     /// Reports that another server than the expected one answers at `addr`. The next call should resolve the name again.
     fn on_wrong_peer(&self, _addr: &str) {}
 }
@@ -162,6 +168,10 @@ impl Carrier for TcpCarrier {
                 Err(error) => Err(CarryError::NoAnswer(error.without_advice())),
             }
         })
+    }
+
+    fn send_one_way(&self, addr: &str, call: &Bytes) -> bool {
+        self.client(addr).send_one_way(FrameKind::Control, call)
     }
 
     fn on_wrong_peer(&self, addr: &str) {

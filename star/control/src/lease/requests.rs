@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use star_core::time::Time;
+use star_core::{alarm::Schedule, time::Time};
 
 use super::{LeaseConfig, LeaseKeeper, LeaseState};
 
@@ -61,13 +61,28 @@ pub struct LeaseRequests {
     /// The lease is not asked for, and the views are not read, before.
     ask_at: Time,
     read_at: Time,
+    /// The times of renewals. Without it, they count from the previous one.
+    schedule: Option<Schedule>,
 }
 
 impl LeaseRequests {
     /// Of a server that holds nothing.
     pub fn new(config: LeaseConfig) -> Self {
         let keeper = LeaseKeeper::new(config);
-        Self { config, keeper, under_way: BTreeMap::new(), last_number: 0, ask_at: Time::ZERO, read_at: Time::ZERO }
+        Self {
+            config,
+            keeper,
+            under_way: BTreeMap::new(),
+            last_number: 0,
+            ask_at: Time::ZERO,
+            read_at: Time::ZERO,
+            schedule: None,
+        }
+    }
+
+    /// Renews at the times of `schedule`, whose period must be [`LeaseConfig::renew_every`]. So no renewal is later than without it.
+    pub(crate) fn align(&mut self, schedule: Schedule) {
+        self.schedule = Some(schedule);
     }
 
     /// What the server may count on at `now`.
@@ -90,7 +105,8 @@ impl LeaseRequests {
                     return LeaseDue::Ask(LeaseRequest::ReadViews);
                 }
                 let until = if needs_views { until.min(self.read_at) } else { until };
-                (LeaseRequest::Renew, until, self.ask_at.max(sent + self.config.renew_every()))
+                let due = self.schedule.map_or(sent + self.config.renew_every(), |schedule| schedule.after(sent));
+                (LeaseRequest::Renew, until, self.ask_at.max(due))
             }
             _ => {
                 self.forget_but_acquisitions();

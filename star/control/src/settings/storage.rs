@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::{ClusterSettings, Setting, SettingsDocument, Values};
-use crate::{ClusterState, ControlPlane, PlaneError, Revision, json_document};
+use crate::{ClusterState, ControlPlane, PlaneError, Revision, clock::PollTimer, json_document};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,6 +60,7 @@ pub async fn follow(
     status: watch::Sender<PlacementStatus>,
 ) {
     let mut known = SettingsDocument::default();
+    let mut timer = PollTimer::new(POLL_INTERVAL);
     loop {
         let latest = cluster.borrow_and_update().clone();
         if let Some((revision, state)) = latest {
@@ -79,8 +80,10 @@ pub async fn follow(
                 Err(error) => warn!(%error, "cannot update the cluster's settings in the control plane"),
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, cluster.changed()).await {
-            return;
+        tokio::select! {
+            biased;
+            changed = cluster.changed() => if changed.is_err() { return },
+            () = timer.wait() => {}
         }
     }
 }

@@ -17,7 +17,7 @@ use tracing::warn;
 use self::receiver::{Assigned, Receiver};
 use crate::{
     ClusterState, ControlPlane, PlaneError, Revision, Standing,
-    clock::PlaneClock,
+    clock::{PlaneClock, PollTimer},
     json_document,
     plan::{Spaces, extra_member},
     settings::{ClusterSettings, KnownState},
@@ -122,6 +122,7 @@ pub async fn follow(
         return;
     }
     let mut publisher = Publisher { name, receiver: Receiver::default(), published_at: Time::ZERO };
+    let mut timer = PollTimer::new(POLL_INTERVAL);
     loop {
         let latest = cluster.borrow().clone().zip(measurements.borrow().clone());
         if let Some(((_, state), mut space)) = latest {
@@ -136,6 +137,6 @@ pub async fn follow(
                 Err(error) => warn!(%error, "cannot publish this server's free space in the control plane"),
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        timer.wait().await;
     }
 }

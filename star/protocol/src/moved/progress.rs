@@ -141,7 +141,7 @@ impl DropProgress {
     }
 
     /// Returns whether the copy is void, and some of its objects remain.
-    pub(super) fn is_removing(&self) -> bool {
+    pub(crate) fn is_removing(&self) -> bool {
         self.is_removing
     }
 

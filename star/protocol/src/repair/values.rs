@@ -73,7 +73,7 @@ impl ValueRepairs {
     }
 
     /// Returns the length of each value whose repair waits for a reply.
-    pub(super) fn running(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = u32> {
         self.running.values().map(|repair| repair.value_bytes)
     }
 

@@ -7,7 +7,7 @@ use star_core::planted::is_planted;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{TICK, campaign::enter_term, position, set_library_timer};
+use super::{campaign::enter_term, position, set_library_timer};
 use crate::{
     leadership::is_quorum,
     life::STOP_LIMIT,
@@ -34,7 +34,7 @@ pub(super) async fn supervise(service: &Service) {
     service.election.lock().timer.reset(since);
     while service.leads().is_ok() {
         let before = PlaneClock::now();
-        sleep(TICK).await;
+        service.ticker.tick().await;
         let now = PlaneClock::now();
         let silence = SILENCE_MIN.max(service.options.ttl_max / 3).max(service.options.times.election_max * 4)
             + contacts.delay(now).min(service.network.limit) * 2;

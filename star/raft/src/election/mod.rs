@@ -8,7 +8,6 @@ mod timer;
 use std::{
     convert::Infallible,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use openraft::{
@@ -17,7 +16,7 @@ use openraft::{
 };
 use star_control::clock::PlaneClock;
 use star_core::Time;
-use tokio::{sync::Notify, time::timeout};
+use tokio::sync::Notify;
 
 use self::timer::Timer;
 pub(crate) use self::{campaign::Grants, leader::hand_over};
@@ -26,11 +25,9 @@ use crate::{
     rpc::{Ask, Told},
     seat::Seat,
     serve::Service,
+    ticker::TICK,
     types::{LogId, StoreId, Types, Vote},
 };
-
-/// How often a learner or a leader checks its state.
-const TICK: Duration = Duration::from_millis(100);
 
 /// The election state of one member.
 #[derive(Debug)]
@@ -80,10 +77,12 @@ fn position(seat: &Seat<Types>) -> (Vote, Option<LogId>) {
 
 /// Runs for as long as the member does.
 pub(crate) async fn run(service: &Service) -> Infallible {
-    let Service { election, network, seat, .. } = service;
+    let Service { election, network, seat, ticker, .. } = service;
+    let mut alarm = PlaneClock::alarm();
     loop {
         let now = PlaneClock::now();
         let voters: Vec<StoreId> = service.membership().voter_ids().collect();
+        let state = seat.raft.server_metrics().borrow().state;
         set_library_timer(service);
         leave_stale_leadership(service).await;
         if service.leads().is_ok() {
@@ -91,13 +90,17 @@ pub(crate) async fn run(service: &Service) -> Infallible {
             election.lock().timer.restart(PlaneClock::now());
             continue;
         }
-        if voters.len() < 2 || !voters.contains(&seat.store) {
-            election.lock().timer.reset(now);
-            tokio::time::sleep(TICK).await;
-            continue;
-        }
         let own = position(seat).0.leader_id;
         let is_synced = seat.durable.held().vote.unwrap_or_default().leader_id == own;
+        if voters.len() < 2 || !voters.contains(&seat.store) {
+            election.lock().timer.reset(now);
+            if voters == [seat.store] && is_synced && state == ServerState::Follower {
+                // The library's timer would take seconds. An error means that the member is stopping.
+                let _ = seat.raft.trigger().elect().await;
+            }
+            ticker.tick().await;
+            continue;
+        }
         let was_called = !network.contacts.called_since(Time::ZERO).is_empty();
         let due = {
             let timer = &mut election.lock().timer;
@@ -106,10 +109,16 @@ pub(crate) async fn run(service: &Service) -> Infallible {
         };
         if now >= due {
             campaign::run(service, Time::ZERO).await;
-        } else if timeout(due.since(now).min(TICK), election.requested.notified()).await.is_ok()
-            // Otherwise its own timer was first, and a second campaign would depose it.
-            && position(seat).0.leader_id.node_id != seat.store
-        {
+            continue;
+        }
+        let is_requested = tokio::select! {
+            biased;
+            () = election.requested.notified() => true,
+            () = ticker.tick() => false,
+            () = alarm.wait(now, due) => false,
+        };
+        // If it has voted for itself, its own timer was first, and a second campaign would depose it.
+        if is_requested && position(seat).0.leader_id.node_id != seat.store {
             // Heartbeats that the old leader has sent may still arrive.
             let now = PlaneClock::now();
             campaign::run(service, now + TICK + network.contacts.delay(now)).await;
@@ -157,6 +166,7 @@ pub(crate) async fn respond(service: &Service, call: &[u8]) -> Told {
         let mut state = service.election.lock();
         state.timer.on_heartbeat(began, leader);
         state.refused_term = 0;
+        service.ticker.on_heartbeat(began);
     }
     let told = service.seat.execute(ask).await;
     if matches!(told, Told::Vote(_)) {

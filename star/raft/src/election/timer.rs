@@ -25,7 +25,7 @@ pub(super) struct Timer {
     base: Duration,
     /// The most that late heartbeats add to it, so that an election still fits into a lease.
     extra_max: Duration,
-    heartbeat: Duration,
+    heartbeat_interval: Duration,
     started: Time,
     /// The term of this member's vote, and its candidate.
     vote: Reign,
@@ -44,7 +44,7 @@ impl Timer {
             // The library grants no vote within one of its timeouts after a heartbeat.
             base: options.election_timeouts(store).0 * 2,
             extra_max: (options.ttl_max / 3).saturating_sub(options.times.election_max * 2),
-            heartbeat: options.times.heartbeat,
+            heartbeat_interval: options.times.heartbeat_interval(),
             started: now,
             vote,
             contact: None,
@@ -77,7 +77,7 @@ impl Timer {
 
     pub(super) fn on_heartbeat(&mut self, now: Time, leader: Reign) {
         if let Some(last) = self.contact.filter(|_| leader == self.vote) {
-            self.lateness.record(now, now.since(last).saturating_sub(self.heartbeat * 2));
+            self.lateness.record(now, now.since(last).saturating_sub(self.heartbeat_interval));
         }
         self.restart(now);
         self.vote = leader;

@@ -19,10 +19,10 @@ use crate::{
     network::Network,
     serve::Service,
     store::Identity,
+    ticker::TICK,
     types::{StoreId, Types},
 };
 
-const TICK: Duration = Duration::from_millis(100);
 /// The interval of announcements to a leader that responds.
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(400);
 /// How many servers other than voters a member without a leader tries per tick.
@@ -196,7 +196,7 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
         }
         let targets = match &leader_responded {
             _ if service.leads().is_ok() => silent_members(service),
-            Some((_, at)) if PlaneClock::now().since(*at) < ANNOUNCE_EVERY => BTreeMap::new(),
+            Some((_, at)) if PlaneClock::now() < PlaneClock::schedule(ANNOUNCE_EVERY).after(*at) => BTreeMap::new(),
             Some((addr, at)) if PlaneClock::now().since(*at) < ANNOUNCE_EVERY + TICK * 2 => {
                 [(addr.clone(), None)].into()
             }
@@ -210,7 +210,7 @@ pub(crate) async fn announce(service: &Service) -> Outcome {
                 calls.spawn(async move { (announce_to(&network, &addr, to, own).await, addr) });
             }
         }
-        sleep(TICK).await;
+        service.ticker.tick().await;
         while let Some(Ok((response, addr))) = calls.try_join_next() {
             in_flight.remove(&addr);
             let Ok(from) = response else { continue };

@@ -20,7 +20,6 @@ use crate::{
     types::{Reign, Site, StoreId},
 };
 
-const TICK: Duration = Duration::from_millis(100);
 /// How many entries a member may lack, and still count as caught up.
 const LAG_MAX: u64 = 32;
 /// How long changes of the voters wait for a new learner.
@@ -35,7 +34,7 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
     let mut document = (Revision::ABSENT, None);
     let mut waits_since = None;
     loop {
-        tokio::time::sleep(TICK).await;
+        service.ticker.tick().await;
         let directory = &service.network.directory;
         let Some(reign) = established_reign(service) else {
             directory.set_learners(BTreeSet::new());

@@ -131,6 +131,21 @@ impl Carrier for Dialer {
         })
     }
 
+    fn send_one_way(&self, addr: &str, call: &Bytes) -> bool {
+        let open = self.connections.lock().expect("a lock").get(addr).copied();
+        let Some(connection) = open else { return false };
+        let Some(to) = self.peer(connection).map(|peer| peer.member) else { return false };
+        let dialer = Self { network: self.network.clone(), from: self.from, connections: Mutex::default() };
+        let call = call.clone();
+        tokio::spawn(async move {
+            dialer.transmit(to, false).await;
+            if let Some(peer) = dialer.peer(connection) {
+                peer.host.handle(call).await;
+            }
+        });
+        true
+    }
+
     fn on_wrong_peer(&self, addr: &str) {
         if !self.network.lock().keeps_wrong_peers {
             self.connections.lock().expect("a lock").remove(addr);

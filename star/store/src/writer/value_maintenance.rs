@@ -40,6 +40,12 @@ impl MappedStore {
         is_due
     }
 
+    /// Returns whether work that is paced by the turns needs one before `until`. Other work requests its turns.
+    #[doc(hidden)]
+    pub fn has_paced_work(&self, until: Time) -> bool {
+        self.tiering.scrubber.is_due(until) || self.tiering.verification.has_pass()
+    }
+
     /// Moves some more values of the current round.
     fn compact(&mut self) {
         let Some(mut walk) = self.tiering.compaction.take_walk(&self.tiering.copies) else { return };

@@ -71,6 +71,11 @@ impl Scrubber {
         Some(ScrubTurn { rate, credit, budget: (credit.as_secs_f64() * rate) as u64, spent: 0 })
     }
 
+    /// Returns whether the rate allows further checks by `time`.
+    pub(crate) fn is_due(&self, time: Time) -> bool {
+        self.busy_until.is_some_and(|busy_until| time >= busy_until)
+    }
+
     /// Returns the next key to check in this turn. `advance` moves the walk.
     pub(crate) fn next(&mut self, turn: &mut ScrubTurn, advance: impl FnOnce(&mut Walk) -> Step) -> Option<Step> {
         if turn.spent > turn.budget || self.pass.is_finishing || self.in_flight >= IN_FLIGHT_MAX {
