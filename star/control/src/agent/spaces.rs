@@ -33,6 +33,10 @@ pub(super) struct Measurements {
 }
 
 impl Measurements {
+    pub(super) fn is_enabled(&self) -> bool {
+        self.published.is_some()
+    }
+
     /// Returns the planner's input.
     pub(super) fn update(&mut self, now: Time, state: &ClusterState, alive: &BTreeSet<ServerId>) -> Spaces {
         let mut spaces =

@@ -219,7 +219,11 @@ impl Agent {
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
         let may_withdraw = has_journal && now >= self.tending.knows_others_at;
         let newcomers = self.tending.newcomers(now, &state, self.config.lease.ttl);
-        let (wanted, placement) = self.planner_inputs(now, (revision, &state), &alive);
+        let (wanted, mut placement) = self.planner_inputs(now, (revision, &state), &alive);
+        if self.measurements.is_enabled() {
+            // The planner counts these as alive. Without a measurement, every star would fit on them.
+            placement.spaces.unmeasured.extend(newcomers.difference(&alive));
+        }
         let steps = self.ready_stars(now, report);
         self.tending.renewals.update(asked, leases);
         // A renewal may still be on its way when its server dies.
