@@ -209,6 +209,10 @@ impl<P: ControlPlane> AgentTask<P> {
         let mut calls = JoinSet::new();
         let mut input = Input::Look;
         let mut alarm = PlaneClock::alarm();
+        // Waiting for a change marks it as seen, so the waits have receivers of their own.
+        let mut policy = self.policy.clone();
+        let mut spaces = self.spaces.clone();
+        let mut settings = self.settings.clone().unwrap_or_else(|| watch::channel(None).1);
         loop {
             let now = PlaneClock::now();
             self.agent.set_wall_offset(PlaneClock::wall_offset());
@@ -264,6 +268,9 @@ impl<P: ControlPlane> AgentTask<P> {
                 () = self.report.changed() => Input::Look,
                 () = changed(&mut self.stalled_joins) => Input::Look,
                 () = changed(&mut self.damaged_copies) => Input::Look,
+                () = changed(&mut policy) => Input::Look,
+                () = changed(&mut spaces) => Input::Look,
+                () = changed(&mut settings) => Input::Look,
                 () = alarm.wait(now, self.agent.next_look()) => Input::Look,
             };
         }

@@ -54,7 +54,7 @@ pub(crate) const LIMIT_MAX: Duration = Duration::from_secs(5);
 const LEARNER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// For how long a voter's response makes those to heartbeats needless. Renewals of a default lease get one more often.
-const RESPONSE_VALID_FOR: Duration = Duration::from_millis(225);
+pub(crate) const RESPONSE_VALID_FOR: Duration = Duration::from_millis(225);
 
 type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftError<StoreId, E>>;
 

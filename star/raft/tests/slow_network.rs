@@ -1,4 +1,4 @@
-//! Members whose round trip takes longer than the heartbeat interval.
+//! Members whose round trip takes longer than the timeout of a heartbeat.
 
 use std::time::Duration;
 

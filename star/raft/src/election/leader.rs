@@ -12,6 +12,7 @@ use crate::{
     leadership::is_quorum,
     life::STOP_LIMIT,
     membership::announcement::{Request, exchange},
+    network::RESPONSE_VALID_FOR,
     serve::Service,
     types::StoreId,
 };
@@ -108,13 +109,15 @@ pub(crate) async fn hand_over(service: &Service) {
     let contacts = &service.network.contacts;
     let now = PlaneClock::now();
     let limit = (times.election_max * 2 + contacts.delay(now) * 4).min(STOP_LIMIT);
-    let responsive = contacts.acked_since(now - limit);
+    // Most heartbeats get no response.
+    let responded_within = limit + RESPONSE_VALID_FOR;
+    let responsive = contacts.acked_since(now - responded_within);
     if service.leads().is_err() || !service.membership().voter_ids().any(|voter| responsive.contains(&voter)) {
         return;
     }
     let transfer = async {
         let successors = loop {
-            match successors(service, limit) {
+            match successors(service, responded_within) {
                 none if none.is_empty() => sleep(times.heartbeat).await,
                 successors => break successors,
             }
