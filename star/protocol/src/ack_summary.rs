@@ -21,9 +21,9 @@ pub use self::bug::LoneWriteBug;
 use super::{
     config::NodeConfig,
     context::{Context, Io},
-    message::{Operation, WriteHead},
+    message::{Operation, WriteId},
     node::StarNode,
-    replica::Replica,
+    replica::{Buffered, Replica},
     write_batch::VALUE_BYTES_MAX,
 };
 
@@ -31,6 +31,8 @@ use super::{
 const STREAM_COMMITS_MIN: u64 = 4;
 /// A tick sends the summaries that have waited this long.
 const WAIT_MAX: Duration = Duration::from_millis(10);
+/// The values that a star's waiting summary may keep uncommitted at the other members.
+const WAITING_BYTES_MAX: u64 = 64 << 10;
 
 /// The summaries of a server's stars that wait for its next batch to all members.
 #[derive(Debug, Default)]
@@ -84,8 +86,10 @@ pub(crate) struct SummaryProgress {
     partial: Seq,
     /// The last ready write whose origin is this server.
     own: Seq,
-    /// The last of those that is large, or a delete. Members need its space back soon, so its summary does not wait.
+    /// The last of those whose summary must not wait, because members need space back.
     own_prompt: Seq,
+    /// The size of their values since the last summary that this server has sent.
+    own_bytes: u64,
     /// The highest summary that any server is known to have sent.
     summarized: Seq,
     /// Whether the last ack to all members requested immediate acks.
@@ -93,27 +97,18 @@ pub(crate) struct SummaryProgress {
 }
 
 impl SummaryProgress {
-    /// Records that a write of this server is ready. `head` is `None` if its stamp needs no write.
-    #[inline]
-    pub(crate) fn record_own(&mut self, seq: Seq, head: Option<&WriteHead>) {
-        self.own = seq;
-        if head.is_some_and(|head| head.operation == Operation::Delete || head.value_bytes as usize > VALUE_BYTES_MAX) {
-            self.own_prompt = seq;
-        }
-    }
-
     pub(crate) fn record_partial_ack(&mut self, ready: Seq) {
         self.partial = self.partial.max(ready);
     }
 
     /// Returns whether some members may depend on this server to learn of a commit.
-    fn is_owed(&self) -> bool {
+    pub(crate) fn is_owed(&self) -> bool {
         self.summarized < self.partial.min(self.own)
     }
 
-    /// Returns whether a read that waits here must first ask the members for their acks.
-    pub(crate) fn lacks_urgent_acks(&self) -> bool {
-        self.is_supported && !self.has_requested_urgent
+    /// Returns whether the members must still be told that this server wants immediate acks, or no longer does.
+    pub(crate) fn is_request_due(&self, hurry: bool) -> bool {
+        self.is_supported && hurry != self.has_requested_urgent
     }
 }
 
@@ -141,15 +136,38 @@ impl Replica {
         self.outgoing.summary = SummaryProgress { is_supported, ..SummaryProgress::default() };
     }
 
+    /// Records that a write of this server has become ready.
+    #[inline]
+    pub(crate) fn record_own_ready(&mut self, cx: &Context<'_, impl Io>, id: WriteId) {
+        let summary = &mut self.outgoing.summary;
+        summary.own = self.ready;
+        let is_large = |bytes: u64| bytes > VALUE_BYTES_MAX as u64;
+        let may_wait = |write: &Buffered| {
+            let bytes = u64::from(write.head.value_bytes);
+            summary.own_bytes += bytes;
+            let replaced_bytes = || cx.store.header_of(&write.head.key).map_or(0, |header| header.info().size);
+            write.head.operation != Operation::Delete
+                && summary.own_bytes < WAITING_BYTES_MAX
+                && !is_large(bytes)
+                && !is_large(replaced_bytes())
+        };
+        if cx.shared.linger.has_concurrent_writes() || !self.buffer.get(&id).is_some_and(may_wait) {
+            summary.own_prompt = self.ready;
+        }
+    }
+
     /// Decides whether this turn's ack is a partial one, and records that.
     ///
-    /// All members get it if its request for immediate acks has changed, or if a write's origin is no member and so cannot collect.
+    /// All members get it if its request for immediate acks has changed. So they do if a write's origin may not collect: it is no member,
+    /// or the write is from an earlier epoch.
     pub(crate) fn choose_partial_ack(&mut self, cx: &Context<'_, impl Io>, ready: Seq, hurry: bool) -> bool {
         let summary = &self.outgoing.summary;
         let is_partial = summary.is_supported
             && !cx.shared.summaries.sends_to_all
             && !self.outgoing.has_writes_or_stamps()
             && hurry == summary.has_requested_urgent
+            && ready > self.base
+            && !cx.shared.ring.is_chosen_for(cx.now, &self.outgoing.ring)
             && self.outgoing.ack_awaited_by.iter().all(|origin| self.view.is_member(*origin))
             && !self.peers.iter().all(|peer| self.is_ack_urgent(cx.config, *peer));
         if is_partial {
@@ -172,6 +190,7 @@ impl Replica {
             return None;
         }
         summary.summarized = acked;
+        summary.own_bytes = 0;
         Some(acked)
     }
 

@@ -19,6 +19,7 @@ use super::{
     journal::JournalBug,
     message::Body,
     replica::Replica,
+    ring_route::RingState,
 };
 
 /// How long this server requests immediate acks after a read had to wait. More such reads are likely to follow.
@@ -66,9 +67,10 @@ impl Replica {
     }
 
     /// Requests immediate acks, because a read waits here. The request is sent to all peers at once, unless it is already in effect.
-    pub(crate) fn request_urgent_acks(&mut self, now: Time, uses_ring: bool) {
-        // The ring takes all acks to all members, and no request.
-        if !uses_ring && (!self.wants_urgent_acks(now) || self.outgoing.summary.lacks_urgent_acks()) {
+    pub(crate) fn request_urgent_acks(&mut self, now: Time, ring: &RingState) {
+        // While the ring is chosen, all members get all acks.
+        let is_due = !self.wants_urgent_acks(now) || self.outgoing.summary.is_request_due(true);
+        if is_due && !ring.is_chosen_for(now, &self.outgoing.ring) {
             self.outgoing.ack_due = true;
             self.outgoing.ack_awaited_by.clone_from(&self.peers);
         }

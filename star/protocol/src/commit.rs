@@ -92,7 +92,7 @@ impl Replica {
             self.journal_ready(cx, &stamp);
             self.add_ack_waiter(stamp.write.origin);
             if stamp.write.origin == cx.me() {
-                self.outgoing.summary.record_own(self.ready, self.buffer.get(&stamp.write).map(|write| &write.head));
+                self.record_own_ready(cx, stamp.write);
             }
         }
         if self.ready != before {

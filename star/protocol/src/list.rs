@@ -36,10 +36,7 @@ impl<S: Store> StarNode<S> {
             let replica = &mut self.replicas[usize::from(star.0)];
             if let Some(seq) = replica.last_change_under(&list.prefix) {
                 replica.touch(&mut self.shared);
-                replica.request_urgent_acks(
-                    self.shared.now,
-                    self.shared.ring.is_active(self.shared.now, &self.config.ring),
-                );
+                replica.request_urgent_acks(self.shared.now, &self.shared.ring);
                 replica.wait(seq, Waiter::List(number));
                 waits_for.insert(replica.star);
             }

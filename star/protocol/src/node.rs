@@ -156,7 +156,8 @@ impl<S: Store> StarNode<S> {
 
     /// The stars of which this server has noted all that it can, in their epochs: nothing is under way.
     pub fn settled(&self) -> Vec<(StarId, Epoch)> {
-        let is_settled = |one: &&Replica| one.installed && one.committed == one.log.last();
+        let is_settled =
+            |one: &&Replica| one.installed && one.committed == one.log.last() && !one.outgoing.summary.is_owed();
         self.replicas.iter().filter(is_settled).map(|one| (one.star, one.epoch())).collect()
     }
 

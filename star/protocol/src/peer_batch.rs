@@ -248,14 +248,16 @@ fn read_stamp(bytes: &[u8; STAMP_BYTES]) -> Option<Stamp> {
 impl Replica {
     /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
     pub(crate) fn add_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
-        let is_ack_due = self.take_ack_due(cx.config);
+        let hurry = self.wants_urgent_acks(cx.now);
         let is_urgent = self.outgoing.has_writes_or_stamps();
+        // A leader without a journal sends no acks otherwise, and so could not request immediate ones.
+        let has_request = is_urgent && self.installed && self.outgoing.summary.is_request_due(hurry);
+        let is_ack_due = self.take_ack_due(cx.config) || has_request;
         if self.peers.is_empty() || (!is_urgent && !is_ack_due) {
             return self.outgoing.stamps_due.clear();
         }
         let ack = is_ack_due.then(|| {
             let ready = self.seq_to_ack(cx.config);
-            let hurry = self.wants_urgent_acks(cx.now);
             Ack { ready, hurry, is_partial: self.choose_partial_ack(cx, ready, hurry) }
         });
         let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);

@@ -134,7 +134,7 @@ impl Replica {
         if cx.config.dirty_reads == DirtyReads::Leader && !self.leads(cx.me()) {
             return self.ask_leader(cx, read);
         }
-        self.request_urgent_acks(cx.now, cx.shared.ring.is_active(cx.now, &cx.config.ring));
+        self.request_urgent_acks(cx.now, &cx.shared.ring);
         self.wait(self.last_change(&read.key), Waiter::Read(read));
     }
 
@@ -320,6 +320,7 @@ impl Replica {
         if seq <= self.committed {
             self.send(cx, from, Body::ReadAnswer { read, seq });
         } else {
+            self.request_urgent_acks(cx.now, &cx.shared.ring);
             self.wait(seq, Waiter::Remote { from, read });
         }
     }

@@ -76,8 +76,11 @@ impl RingState {
         }
     }
 
-    fn is_chosen_by(&self, now: Time, coordinator: ServerId) -> bool {
-        self.chosen_by.iter().any(|(other, until)| *other == coordinator && *until > now)
+    /// Returns whether a star's coordinator has chosen the ring.
+    #[inline]
+    pub(crate) fn is_chosen_for(&self, now: Time, star: &RingLink) -> bool {
+        star.successor.is_some()
+            && self.chosen_by.iter().any(|(other, until)| *other == star.coordinator && *until > now)
     }
 
     /// Returns whether some coordinator has chosen the ring, and so many writes are in flight that they take it.
@@ -163,7 +166,7 @@ impl Replica {
     fn takes_ring(&self, cx: &Context<'_, impl Io>) -> bool {
         // The last member of a lap commits at once, so it may have nothing in flight.
         (cx.shared.ring.in_flight > cx.config.ring.direct_up_to || !self.outgoing.ring.forwarded_acks.is_empty())
-            && cx.shared.ring.is_chosen_by(cx.now, self.outgoing.ring.coordinator)
+            && cx.shared.ring.is_chosen_for(cx.now, &self.outgoing.ring)
             && self.installed
             && self.committed > self.base
     }

@@ -102,10 +102,10 @@ impl Cluster {
         self.write_bytes(origin, count, 10);
     }
 
-    /// Reads the first key that `origin` writes.
-    pub(crate) fn read(&mut self, server: u16, origin: u16) {
+    /// Returns a read of the first key that `origin` writes.
+    pub(crate) fn read_input(origin: u16) -> Input<Message, Control> {
         let request = Request::from(RequestBody::Get { key: Key::new(format!("{origin}-0")) });
-        self.turn(server, vec![Input::Request { token: Token { connection: 1, request: 0 }, request }]);
+        Input::Request { token: Token { connection: 1, request: 0 }, request }
     }
 
     /// Advances the time by one tick, which every server gets, and delivers all messages.

@@ -1,5 +1,7 @@
 //! Counts the messages of lone writes on a scripted cluster.
 
+use star_core::protocol::Input;
+
 use super::*;
 use crate::{format_message, test_cluster::Cluster};
 
@@ -65,11 +67,37 @@ fn a_stream_of_lone_writes_takes_two_messages_for_each_peer_and_a_tick_sends_the
 }
 
 #[test]
-fn the_summary_of_a_large_write_does_not_wait() {
+fn a_summary_does_not_wait_if_a_large_value_is_written_or_replaced() {
     let mut cluster = with_stream(5);
-    cluster.write_bytes(0, 1, VALUE_BYTES_MAX + 1);
+    for value_bytes in [VALUE_BYTES_MAX + 1, 1] {
+        cluster.write_bytes(0, 1, value_bytes);
+        cluster.deliver_all();
+        assert!(cluster.is_idle(), "a value of {value_bytes} bytes");
+    }
+}
+
+#[test]
+fn a_waiting_summary_keeps_few_bytes_uncommitted() {
+    let mut cluster = with_stream(5);
+    let is_idle_after_write = |_| {
+        cluster.write_bytes(1, 1, VALUE_BYTES_MAX);
+        cluster.deliver_all();
+        cluster.is_idle()
+    };
+    let summarized: Vec<bool> = (0..48).map(is_idle_after_write).collect();
+    assert!(summarized.chunks(16).all(|writes| writes.iter().position(|is_idle| *is_idle) == Some(15)));
+}
+
+#[test]
+fn a_leader_whose_stamps_are_its_acks_requests_immediate_acks_too() {
+    let mut cluster = with_stream(5);
+    cluster.write(1, 1);
     cluster.deliver_all();
-    assert!(cluster.written == 1 && cluster.is_idle());
+    cluster.write(2, 1);
+    let (from, _, message) = cluster.in_flight.pop_front().expect("the write");
+    cluster.turn(0, vec![Cluster::read_input(1), Input::Message { from: ServerId(from), message }]);
+    cluster.deliver_all();
+    assert_eq!(cluster.values_read, 1);
 }
 
 #[test]
@@ -77,7 +105,7 @@ fn a_waiting_read_gets_acks_directly_until_its_server_no_longer_requests_that() 
     let mut cluster = with_stream(5);
     cluster.write(0, 1);
     cluster.deliver_all();
-    cluster.read(3, 0);
+    cluster.turn(3, vec![Cluster::read_input(0)]);
     cluster.deliver_all();
     assert_eq!(cluster.values_read, 1, "the read waits for no summary");
 
