@@ -312,7 +312,7 @@ impl<G: Group> RaftNetwork<G> for Peer {
     ) -> Result<AppendEntriesResponse<StoreId>, Failure> {
         let Some(timeout) = self.network.append_timeout else { return self.append(append, option.hard_ttl()).await };
         let result = tokio::time::timeout(timeout, self.append(append, timeout)).await;
-        result.unwrap_or_else(|elapsed| Err(NetworkError::new(&elapsed).into()))
+        result.map_err(|elapsed| NetworkError::new(&elapsed))?
     }
 
     async fn install_snapshot(

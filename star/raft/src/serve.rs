@@ -304,7 +304,7 @@ impl Service {
             let left = ends.since(PlaneClock::now());
             must_read = tokio::select! {
                 biased;
-                changed = changes.changed() => changed.is_err(),
+                result = changes.changed() => result.is_err(),
                 _ = metrics.changed() => true,
                 () = self.rounds.next_success() => {
                     // An early answer goes out with those of this round, and so saves both sides a wake-up.
