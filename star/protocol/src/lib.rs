@@ -42,6 +42,7 @@ mod sessions;
 mod slow;
 mod sounding;
 mod space;
+mod stale_tail;
 mod status;
 mod takeover;
 #[cfg(test)]

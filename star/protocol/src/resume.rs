@@ -193,6 +193,7 @@ impl Replica {
         if self.disk.recorded.is_from_journal {
             record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
             self.discard_after(cx, record.committed);
+            self.renumber_stale_tail(cx);
         }
         self.commit_to(cx, record.committed);
         if self.disk.recorded.is_from_journal && !view.may_lack_writes {

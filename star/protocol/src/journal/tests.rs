@@ -3,6 +3,7 @@
 mod earlier_changes;
 mod invariants;
 mod repair;
+mod stale_tail;
 
 use bytes::Bytes;
 use star_core::{

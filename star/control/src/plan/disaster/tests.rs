@@ -74,12 +74,16 @@ fn alive(state: &ClusterState) -> BTreeSet<ServerId> {
     state.present().filter(|server| server.incarnation == Incarnation(2)).map(|server| server.id).collect()
 }
 
-/// Returns the star's next view, with a configuration that still lists five servers.
-fn next_view(state: &ClusterState) -> View {
+/// Returns the next state, with a configuration that still lists five servers.
+fn next_state(state: &ClusterState) -> ClusterState {
     let wanted = PlanConfig { stars: 1, initial_servers: 5, replicas: None, follow_alive: true };
     let next = plan(state, &wanted, &alive(state)).unwrap_or_else(|| state.clone());
     assert_eq!(next.recovering(STAR).is_some(), next.stars[0].is_lost());
-    next.stars[0].clone()
+    next
+}
+
+fn next_view(state: &ClusterState) -> View {
+    next_state(state).stars[0].clone()
 }
 
 /// Returns the server from which the star resumes; empty if it stays without members.
@@ -107,6 +111,23 @@ fn the_star_resumes_from_the_best_copy() {
         let state = start(&recover(&cluster("abc", 9, holders), "ab"), "a", Some(a), None);
         assert_eq!(source(&state), "", "b has not registered: {why}");
         assert_eq!(source(&start(&state, "b", Some(b), None)), expected, "{why}");
+    }
+}
+
+#[test]
+fn only_a_log_that_missed_the_last_view_is_recorded_as_stale() {
+    let cases = [
+        ("bc", "", log(4, 5, 3), true, "a former member"),
+        ("ab", "", log(8, 5, 3), false, "a holder that has not installed the last view"),
+        ("bca", "a", log(9, 5, 3), false, "a joining member, which may have been promoted"),
+    ];
+    for (members, joining, claim, is_stale, why) in cases {
+        let mut stored = cluster("abc", 9, members);
+        stored.stars[0].joining = joining.chars().map(|name| id(&stored, &name.to_string())).collect();
+        let state = start(&recover(&stored, "a"), "a", Some(claim), None);
+        assert_eq!(source(&state), "a", "{why}");
+        let recovery = next_state(&state).recovery.expect("a recovery");
+        assert_eq!(recovery.stale.contains(&STAR), is_stale, "{why}");
     }
 }
 
