@@ -13,15 +13,16 @@ use std::{mem, time::Duration};
 use star_core::{
     compat::Feature,
     ids::{Seq, ServerId, StarId},
-    store::Store,
+    store::{Availability, Store},
     time::Time,
 };
 
 pub use self::bug::LoneWriteBug;
 use super::{
+    cold_keys::fetch_key,
     config::NodeConfig,
     context::{Context, Io},
-    message::{Operation, WriteId},
+    message::{Operation, Stamp},
     node::StarNode,
     replica::{Buffered, Replica},
     write_batch::VALUE_BYTES_MAX,
@@ -138,9 +139,12 @@ impl Replica {
 
     /// Records that a write of this server has become ready.
     #[inline]
-    pub(crate) fn record_own_ready(&mut self, cx: &Context<'_, impl Io>, id: WriteId) {
+    pub(crate) fn record_own_ready(&mut self, cx: &Context<'_, impl Io>, stamp: &Stamp) {
         let summary = &mut self.outgoing.summary;
         summary.own = self.ready;
+        if !summary.is_supported || stamp.effect().is_none() {
+            return;
+        }
         let is_large = |bytes: u64| bytes > VALUE_BYTES_MAX as u64;
         let may_wait = |write: &Buffered| {
             let bytes = u64::from(write.head.value_bytes);
@@ -149,9 +153,11 @@ impl Replica {
             write.head.operation != Operation::Delete
                 && summary.own_bytes < WAITING_BYTES_MAX
                 && !is_large(bytes)
+                // A write may replace an object whose key cannot be read.
+                && fetch_key(cx.store, &write.head.key, false) == Availability::Ready
                 && !is_large(replaced_bytes())
         };
-        if cx.shared.linger.has_concurrent_writes() || !self.buffer.get(&id).is_some_and(may_wait) {
+        if cx.shared.linger.has_concurrent_writes() || !self.buffer.get(&stamp.write).is_some_and(may_wait) {
             summary.own_prompt = self.ready;
         }
     }

@@ -92,7 +92,7 @@ impl Replica {
             self.journal_ready(cx, &stamp);
             self.add_ack_waiter(stamp.write.origin);
             if stamp.write.origin == cx.me() {
-                self.record_own_ready(cx, stamp.write);
+                self.record_own_ready(cx, &stamp);
             }
         }
         if self.ready != before {
