@@ -197,6 +197,7 @@ impl Replica {
         }
         summary.summarized = acked;
         summary.own_bytes = 0;
+        cx.shared.summaries.waiting.retain(|star| *star != self.star);
         Some(acked)
     }
 
