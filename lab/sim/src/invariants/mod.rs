@@ -107,8 +107,7 @@ impl Checks {
     /// Forgets the order of writes, because all stars resume from older copies in `epoch` or later. All servers must be down.
     pub(crate) fn forget_history_before(&mut self, epoch: Epoch) {
         (self.agreement, self.history_from) = (agreement::Agreement::new(self.stars), epoch);
-        // The last writes of a stale log get new versions. No request is retried across such a disaster.
-        self.exactly_once = exactly_once::ExactlyOnce::default();
+        self.exactly_once = exactly_once::ExactlyOnce::after_lossy_disaster();
     }
 
     /// The highest seq that any server has committed in a foundation of a star.
