@@ -46,7 +46,7 @@ const STATED: [(Bug, Mode, &str, u64); 42] = [
     (Bug::Control(Control::LeaseRevived), Mode::Churn, "committed on all members", 60),
     (Bug::Control(Control::EvictionBeforeLeaseEnd), Mode::Churn, "committed on all members", 20),
     (Bug::Control(Control::LeaseBeforeViews), Mode::Churn, "committed on all members", 60),
-    (Bug::Control(Control::LeaverTakenOut), Mode::Loss, "committed on all members", 100),
+    (Bug::Control(Control::LeaverTakenOut), Mode::Loss, "committed on all members", 600),
     (Bug::Control(Control::OldStateFollowed), Mode::Loss, "lease exclusion", 10),
     (Bug::Star(Star::ReadyNotedLate), Mode::Loss, "committed on all members", 300),
     (Bug::Star(Star::EpochNotedLate), Mode::Loss, "committed on all members", 800),
