@@ -18,6 +18,7 @@ mod compat;
 pub mod config;
 mod context;
 mod extension;
+mod hosted;
 mod idle;
 pub mod invariants;
 mod journal;

@@ -10,7 +10,7 @@ use star_core::{
     key::Key,
     message::{Condition, ObjectRequest, RequestBody, ResponseBody},
     note::cluster_mark,
-    protocol::{Effects, Hosted, Input, Load, Protocol, StalledJoin, Token},
+    protocol::{Effects, Input, Load, Protocol, Token},
     replication::{
         gather::Gathers,
         lists::List,
@@ -24,8 +24,7 @@ use star_core::{
 };
 
 use super::{
-    catch_up::{is_retry_due, learns_without_space},
-    cold_keys::index_damaged_since,
+    catch_up::learns_without_space,
     config::{Bug, NodeConfig},
     context::{Context, Shared},
     journal::{Attachment, JournalBug},
@@ -406,79 +405,6 @@ impl<S: Store> Protocol for StarNode<S> {
                 break;
             }
         }
-    }
-}
-
-impl<S: Store + 'static> Hosted for StarNode<S> {
-    type Store = S;
-
-    fn joined(id: ServerId, incarnation: Incarnation) -> Control {
-        Control::Joined { id, incarnation }
-    }
-
-    fn cluster(state: Arc<ClusterState>) -> Control {
-        Control::Cluster(state)
-    }
-
-    fn lease(until: Time) -> Control {
-        Control::Lease { until }
-    }
-
-    fn may_advance(&self) -> Vec<(StarId, Epoch)> {
-        self.may_advance()
-    }
-
-    fn settled(&self) -> Vec<(StarId, Epoch)> {
-        self.settled()
-    }
-
-    fn offers(&self) -> Option<Vec<Offer>> {
-        Some(self.offers())
-    }
-
-    fn slow_links(&self) -> Vec<ServerId> {
-        self.slow_links()
-    }
-
-    fn disk_trouble(&self) -> Option<Time> {
-        let is_member = || self.replicas.iter().any(|replica| replica.view.is_member(self.config.me));
-        let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);
-        // A member without memory for a stamped write blocks its star as a full disk does, and leaves in the same way.
-        let stalled = || self.replicas.iter().filter_map(|replica| replica.stalled_since(self.shared.now)).min();
-        self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
-    }
-
-    fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
-        let damaged = self.replicas.iter().filter(|replica| index_damaged_since(&self.store, replica.star).is_some());
-        let memberships = damaged.filter(|replica| replica.view.is_member(self.config.me));
-        memberships.map(|replica| (replica.star, replica.view.epoch)).collect()
-    }
-
-    fn disk_capacity_bytes(&self) -> u64 {
-        // A server whose disks have all failed is the smallest. 0 would mean that it has no size.
-        self.store.storage().map_or(0, |storage| storage.capacity_bytes.max(storage.warnings().count() as u64))
-    }
-
-    fn copies(&mut self) -> Option<star_core::space::Copies<'_, S>> {
-        Some(self.describe_copies())
-    }
-
-    fn stalled_joins(&self) -> Vec<StalledJoin> {
-        self.timed_stalled_joins().into_iter().map(|(join, _)| join).collect()
-    }
-
-    fn failure(&self) -> Option<String> {
-        self.failure()
-    }
-
-    fn set_replicas(&mut self, replicas: Option<usize>) {
-        if let Some(policy) = &mut self.config.drop_policy {
-            policy.replicas = replicas;
-        }
-    }
-
-    fn into_store(self) -> S {
-        self.into_store()
     }
 }
 
