@@ -17,7 +17,7 @@ use tracing::info;
 
 use self::backpressure::Backpressure;
 pub(super) use self::backpressure::SHORT_FRAME_BYTES_MAX;
-use super::{Limits, links::Link, offload::OffloadShared, round_trip};
+use super::{Limits, TcpInfo, links::Link, offload::OffloadShared};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -412,7 +412,7 @@ impl Io {
     /// Returns the shortest round-trip time of each link.
     pub(super) fn round_trips(&mut self) -> Vec<(ServerId, Duration)> {
         let links = self.links.clone().into_iter();
-        links.filter_map(|(to, id)| Some((to, round_trip::shortest(self.get(id)?.socket())?))).collect()
+        links.filter_map(|(to, id)| Some((to, TcpInfo::of(self.get(id)?.socket())?.min_round_trip?))).collect()
     }
 
     pub(crate) fn fail_link(&mut self, to: ServerId, failed: bool) {

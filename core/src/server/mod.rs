@@ -19,8 +19,8 @@ mod offload;
 mod operation;
 mod reach;
 mod read_size;
-mod round_trip;
 mod supervisor;
+mod tcp_info;
 mod timers;
 mod turn;
 mod unread;
@@ -49,6 +49,8 @@ pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetric
 use reach::Reach;
 pub use supervisor::FatalError;
 use supervisor::{Supervisor, assert_invariants};
+#[doc(hidden)]
+pub use tcp_info::TcpInfo;
 use tokio::{
     net::TcpListener,
     sync::{Notify, Semaphore, mpsc, watch},

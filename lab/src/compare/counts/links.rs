@@ -4,17 +4,13 @@ use std::{
     collections::BTreeMap,
     fs,
     net::{SocketAddr, TcpStream},
-    os::fd::AsRawFd,
 };
 
 use rustix::{
     io::Errno,
     process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
 };
-
-/// The positions of `tcpi_bytes_received` and `tcpi_data_segs_in` in Linux's `struct tcp_info`, in bytes.
-const BYTES_RECEIVED_AT: usize = 128;
-const DATA_SEGMENTS_IN_AT: usize = 152;
+use star_core::server::TcpInfo;
 
 /// What has arrived through one or more sockets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,24 +59,8 @@ impl Links {
 }
 
 fn received(socket: &TcpStream) -> Option<Traffic> {
-    let mut info = [0_u8; DATA_SEGMENTS_IN_AT + 4];
-    let mut length = info.len() as libc::socklen_t;
-    #[allow(unsafe_code, reason = "this socket option has no safe wrapper")]
-    // SAFETY: the kernel writes at most `length` bytes, the size of `info`.
-    let result = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            info.as_mut_ptr().cast(),
-            &raw mut length,
-        )
-    };
-    let info = info.get(..length as usize).filter(|_| result == 0)?;
-    Some(Traffic {
-        messages: u32::from_ne_bytes(*info.get(DATA_SEGMENTS_IN_AT..)?.first_chunk()?).into(),
-        bytes: u64::from_ne_bytes(*info.get(BYTES_RECEIVED_AT..)?.first_chunk()?),
-    })
+    let info = TcpInfo::of(socket)?;
+    Some(Traffic { messages: info.data_segments_received.into(), bytes: info.bytes_received })
 }
 
 #[cfg(test)]
