@@ -41,6 +41,7 @@ impl<'a> KeyRef<'a> {
     }
 
     /// The same with a text of its own.
+    #[inline]
     pub fn to_key(self) -> Key {
         Key { hash: self.hash, text: self.text.into() }
     }
@@ -94,6 +95,7 @@ impl Key {
 }
 
 impl PartialEq for Key {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         self.hash == other.hash && self.text == other.text
     }

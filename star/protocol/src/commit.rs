@@ -54,6 +54,7 @@ impl Replica {
     }
 
     /// Adds the next stamp to the log and ties it to its write.
+    #[inline]
     pub(crate) fn add_stamp(&mut self, stamp: Stamp) {
         self.log.push(stamp);
         let seq = self.log.last();

@@ -22,6 +22,18 @@ use super::{
     space::{Allowance, free_memory_advice},
 };
 
+/// What a server knows of a write when a copy of it arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Arrival {
+    New,
+    /// Its stamp came first.
+    Stamped,
+    /// An earlier copy came, perhaps without the whole value.
+    Buffered,
+    /// It is a late copy, which nothing needs.
+    Finished,
+}
+
 impl Replica {
     /// A client's write: this server is its origin. `modified` replaces the current time.
     pub(crate) fn begin(
@@ -103,21 +115,22 @@ impl Replica {
         self.own[0]
     }
 
-    /// Whether this is a late copy of a write that needs nothing any more.
-    fn is_finished(&mut self, me: ServerId, head: &WriteHead) -> bool {
+    /// Returns what this server knows of a write that has arrived.
+    #[inline]
+    fn classify(&mut self, me: ServerId, head: &WriteHead) -> Arrival {
         let finished_below = self.finished_below.entry(head.id.origin).or_default();
         *finished_below = (*finished_below).max(head.id.number - head.distance().min(head.id.number));
         if let Some(write) = self.buffer.get(&head.id) {
-            return write.is_own;
+            return if write.is_own { Arrival::Finished } else { Arrival::Buffered };
         }
         if self.missing.contains_key(&head.id) {
-            return false; // Also where an earlier life of this server was the origin.
-        }
-        if head.id.origin == me {
-            return true;
+            return Arrival::Stamped; // Also where an earlier life of this server was the origin.
         }
         // The leader answers a repeated request; to everyone else its write is nothing new.
-        head.id.number < *finished_below || (!self.leads(me) && self.sessions.judge(head, None) != Standing::New)
+        let is_finished = head.id.origin == me
+            || head.id.number < *finished_below
+            || (!self.leads(me) && self.sessions.judge(head, None) != Standing::New);
+        if is_finished { Arrival::Finished } else { Arrival::New }
     }
 
     /// Why this server can do nothing for a client of this star now, if so.
@@ -250,11 +263,12 @@ impl Replica {
     /// A write of another server, with the first bytes of its value.
     pub(crate) fn take_write(&mut self, cx: &mut Context<'_, impl Io>, head: WriteHead, bytes: &[u8]) {
         let id = head.id;
-        if self.is_finished(cx.me(), &head) {
+        let arrival = self.classify(cx.me(), &head);
+        if arrival == Arrival::Finished {
             return;
         }
         self.observe_time(cx, head.modified());
-        if self.buffer.contains_key(&id) {
+        if arrival == Arrival::Buffered {
             return self.receive(cx, id, 0, bytes);
         }
         let value_bytes = head.value_bytes as usize;
@@ -268,7 +282,7 @@ impl Replica {
                     cx.store.place(&head.key, encoding, value_bytes)
                 };
                 let placed = placed.or_else(|refusal| {
-                    let allowance = if self.missing.contains_key(&id) { Allowance::Reserve } else { head.allowance() };
+                    let allowance = if arrival == Arrival::Stamped { Allowance::Reserve } else { head.allowance() };
                     let whole = if is_whole { bytes } else { &[] };
                     allowance.place_after(refusal, cx.store, (&head.key, encoding, value_bytes), whole)
                 });
@@ -277,7 +291,9 @@ impl Replica {
                 Some(place)
             }
         };
-        let (epoch, seq, hint) = (self.view.epoch, self.missing.remove(&id), Hint::default());
+        let seq = if arrival == Arrival::Stamped { self.missing.remove(&id) } else { None };
+        let epoch = self.view.epoch;
+        let hint = Hint::default();
         let (is_own, asker, said_at, repeats) = (false, None, cx.now, 0);
         let received_bytes = if is_whole { head.value_bytes } else { 0 };
         let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };

@@ -42,8 +42,18 @@ impl UncommittedWrites {
         let slot = self.ring[cell_of(id)];
         match self.buffered.get(slot as usize) {
             Some(Some(write)) if write.head.id == *id => Some(slot),
-            _ => self.displaced.get(id).copied(),
+            _ => self.displaced_slot(id),
         }
+    }
+
+    #[inline]
+    fn displaced_slot(&self, id: &WriteId) -> Option<u32> {
+        /// Out of line, so that the usual lookup is short enough to be inlined.
+        #[cold]
+        fn search(displaced: &Map<WriteId, u32>, id: &WriteId) -> Option<u32> {
+            displaced.get(id).copied()
+        }
+        if self.displaced.is_empty() { None } else { search(&self.displaced, id) }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -60,7 +70,10 @@ impl UncommittedWrites {
 
     #[inline]
     pub(crate) fn get(&self, id: &WriteId) -> Option<&Buffered> {
-        self.buffered[self.slot(id)? as usize].as_ref()
+        match self.buffered.get(self.ring[cell_of(id)] as usize) {
+            Some(Some(write)) if write.head.id == *id => Some(write),
+            _ => self.buffered[self.displaced_slot(id)? as usize].as_ref(),
+        }
     }
 
     #[inline]
@@ -76,6 +89,7 @@ impl UncommittedWrites {
         self.buffered[slot as usize] = Some(write);
     }
 
+    #[inline]
     fn allocate_slot(&mut self, id: WriteId) -> u32 {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.buffered.push(None);
@@ -95,12 +109,14 @@ impl UncommittedWrites {
     }
 
     /// Removes a write without moving it out of its slot.
+    #[inline]
     pub(crate) fn forget(&mut self, id: &WriteId) {
         if let Some(slot) = self.free_slot(id) {
             self.buffered[slot] = None;
         }
     }
 
+    #[inline]
     fn free_slot(&mut self, id: &WriteId) -> Option<usize> {
         let slot = self.slot(id)?;
         self.free.push(slot);

@@ -153,6 +153,7 @@ fn encode(out: &mut BytesMut, time: &mut Modified, head: &WriteHead, value: &[u8
 /// Decodes the write at offset `at` of a batch from `origin`. Returns `None` at the end of the batch, or if the bytes are malformed.
 ///
 /// `time` is that of the write before it.
+#[inline]
 fn decode(origin: ServerId, batch: &[u8], mut at: usize, time: &mut Modified) -> Option<BatchedWrite> {
     if *batch.get(at)? == TIME {
         *time = Modified::from_bytes(batch.get(at + 1..=at + Modified::BYTES)?);

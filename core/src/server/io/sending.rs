@@ -112,10 +112,14 @@ impl Io {
 
     /// Writes queued output without blocking. Returns the connections whose socket buffer is full.
     pub(crate) fn flush(&mut self) -> Vec<(ConnectionId, Rc<OwnedWriteHalf>)> {
-        for id in std::mem::take(&mut self.dirty) {
+        let mut dirty = std::mem::take(&mut self.dirty);
+        for id in dirty.drain(..) {
             self.flush_one(id);
             self.count_unread(id);
         }
+        // Keeps the list's memory, which would otherwise be allocated in every turn.
+        dirty.append(&mut self.dirty);
+        self.dirty = dirty;
         self.record_turn();
         std::mem::take(&mut self.blocked)
     }

@@ -52,6 +52,7 @@ fn is_typed(client: ClientId) -> bool {
 
 impl Window {
     /// Where the result for `number` is, or belongs. Most are looked for at the end, or when they are settled.
+    #[inline]
     fn place(&self, number: u64) -> Result<usize, usize> {
         if number > self.highest {
             return Err(self.results.len());
@@ -65,6 +66,7 @@ impl Window {
         }
     }
 
+    #[inline]
     fn insert(&mut self, place: usize, done: DoneNumber) {
         self.highest = self.highest.max(done.number);
         if place == self.results.len() { self.results.push_back(done) } else { self.results.insert(place, done) }

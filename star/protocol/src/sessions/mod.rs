@@ -70,6 +70,7 @@ enum Name<'a> {
     Text(&'a str),
 }
 
+#[inline]
 fn name(head: &WriteHead) -> Name<'_> {
     let counted = |client, number: u64, behind| Counted { client, number, lowest: number.saturating_sub(behind) };
     match &head.request_id {
@@ -91,6 +92,7 @@ impl Sessions {
     }
 
     /// What is known of a request.
+    #[inline]
     pub(crate) fn judge(&self, head: &WriteHead, bug: Option<Bug>) -> Standing {
         match name(head) {
             _ if bug == Some(Bug::RequestIdForgotten) => Standing::New,
@@ -103,6 +105,7 @@ impl Sessions {
     }
 
     /// Remembers the result of the write at `seq`, which is ready here.
+    #[inline]
     pub(crate) fn insert(&mut self, now: Time, seq: Seq, head: &WriteHead, outcome: Outcome, max: usize) {
         match name(head) {
             Name::Counted(counted) => self.clients.insert(counted, seq, outcome),
