@@ -83,6 +83,10 @@ def main() -> None:
     parser.add_argument("--servers", default="3,5,7")
     parser.add_argument("--rounds", default="5")
     args, further = parser.parse_known_args()
+    if any(flag.startswith("--rows") for flag in further):
+        parser.error(
+            "the tables need all their rows; for one row, run `star compare --systems star,craq --rows PREFIX`"
+        )
     # On Ctrl-C, `subprocess.run` would kill the comparison before it has removed its namespaces and cgroups.
     signal.signal(signal.SIGINT, lambda *_: None)
     exit_code = 0

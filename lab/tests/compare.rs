@@ -121,6 +121,13 @@ fn only_star_journal_has_a_journal_in_memory() {
 }
 
 #[test]
+fn a_system_that_cannot_sync_is_named() {
+    let place = Place::new(1).with_default_lease();
+    let run = compare(&place, &["--systems", "star,craq", "--servers", "1", "--rows", "SET, 1 client", "--synced"]);
+    assert!(run.stderr.contains("craq syncs nothing") && !run.stderr.contains("star syncs nothing"), "{run:#?}");
+}
+
+#[test]
 fn reads_at_one_server_have_rows_of_their_own_on_redis_too() {
     let place = Place::new(1).with_default_lease();
     let run = compare(&place, &["--rows", "GET at one server", "--systems", "star,craq,raft,redis"]);
@@ -341,7 +348,7 @@ fn what_was_measured_by_then_is_kept_when_it_is_interrupted() {
     wait_until("figures of the first round", || report.exists());
     signal(compare.id(), Signal::INT);
     let run = Run::of(&compare.wait_with_output().expect("it ends")).expect(130);
-    assert!(run.stdout.contains("SET, 16 clients"), "{run:#?}");
+    assert!(run.stdout.contains("SET, 16 clients") && run.stderr.contains("interrupted"), "{run:#?}");
     let table = fs::read_to_string(&report).expect("a table");
     assert!(table.contains("medians of an incomplete run"), "{table}");
     let left = place.left_behind();

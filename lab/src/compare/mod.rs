@@ -27,7 +27,7 @@ use self::{
     cells::Cells,
     layout::Layouts,
     report::Comparison,
-    rows::{ROWS, Row},
+    rows::{ROWS, Row, can_sync},
 };
 use crate::{
     bench::SystemArg,
@@ -53,7 +53,8 @@ Examples:
 Without --synced, Star runs without a journal, as Redis and CRAQ do.
 Beside CRAQ, Star counts with the better placement that its real clients choose: writes go to the key's leader, or to the nearest server.
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
-of each ratio is within 10 %. The tables say where it is not.
+of each ratio is within 10 %. The tables say where it is not. Rates are medians, and a ratio is the geometric mean of each
+round's ratio, so the two can disagree within the interval. `leader / tail` names Star's placement and CRAQ's layout.
 With several cores, the load generator gets a dedicated one. Systems that are not installed are skipped with a warning. If a
 system fails, the others continue, and the command ends with the cause and exit code 1.
 The table of costs counts the messages and bytes of the whole machine, or with --apart those of the load generator. The next
@@ -88,7 +89,7 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_name = "PERCENT")]
     cpu_quota: Option<Quota>,
     /// Sync writes to disk before they are acknowledged, in every row. Star and Redis then wait for the disks of all servers. etcd
-    /// and the Raft store always wait for a majority's disks
+    /// and the Raft store always wait for a majority's disks. The other systems do not sync
     #[arg(long)]
     synced: bool,
     /// Run each server in its own network namespace, so that traffic between servers crosses network interfaces, as between
@@ -155,6 +156,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
     }
     // An invalid configuration is a usage error, not a failure of each system.
     settings::load(global)?;
+    for system in args.systems.iter().filter(|system| args.synced && !can_sync(**system)) {
+        output::note(format!(
+            "warning: {} syncs nothing to a disk, even with --synced, so it does less work",
+            system.name()
+        ));
+    }
     let mut comparison = planned(global, args, rows);
     let outcome = connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
@@ -164,6 +171,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
         }
     });
     comparison.is_finished = matches!(outcome, Ok(Exit::Done));
+    if matches!(outcome, Ok(Exit::Interrupted)) {
+        output::note(format!(
+            "interrupted{}",
+            if comparison.cells.is_empty() { " before the first result" } else { "" }
+        ));
+    }
     // What took so long is not thrown away because there is no more of it.
     if (comparison.is_finished && comparison.failures.is_empty()) || !comparison.cells.is_empty() {
         show(global, args, &comparison)?;

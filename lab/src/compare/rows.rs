@@ -78,6 +78,11 @@ pub(super) const ROWS: [Row; 25] = [
     Row { name: "95 % GET at one server, 20,000 a second", at_one_server: true, ..AT_A_RATE },
 ];
 
+/// Returns whether a system can sync its writes to a disk here.
+pub(super) fn can_sync(system: SystemArg) -> bool {
+    [SystemArg::Star, SystemArg::Raft, SystemArg::Redis, SystemArg::Etcd].contains(&system.without_tls())
+}
+
 impl Row {
     /// Returns the name that identifies the row in JSON output. It keeps the wording of earlier releases.
     pub(super) fn json_name(&self) -> String {
@@ -91,8 +96,7 @@ impl Row {
 
     /// Returns false for a row of synced writes and a system that has no disk.
     pub(super) fn applies_to(&self, system: SystemArg) -> bool {
-        let has_disk = [SystemArg::Star, SystemArg::Raft, SystemArg::Redis, SystemArg::Etcd];
-        !self.synced || has_disk.contains(&system.without_tls())
+        !self.synced || can_sync(system)
     }
 
     /// Whether writes go to who leads their key, as those of Star's clients do while they have few under way.
