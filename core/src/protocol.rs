@@ -130,6 +130,18 @@ pub trait Protocol {
         false
     }
 
+    /// Returns whether this server has had a lease, and has none at `now`.
+    #[doc(hidden)]
+    fn has_lost_lease(&self, _now: Time) -> bool {
+        false
+    }
+
+    /// Returns whether this server serves something, and no other server serves any of that. A driver then waits briefly for a lost lease.
+    #[doc(hidden)]
+    fn serves_alone(&self) -> bool {
+        false
+    }
+
     /// Takes the driver's latest measurement. It may affect performance only.
     fn observe_load(&mut self, _load: &Load) {}
 

@@ -15,7 +15,7 @@ use crate::{
     error::{ErrorCode, Failure},
     message::{Local, Request, RequestBody, ResponseBody},
     planted::is_planted,
-    time::Clock,
+    time::{Clock, Time},
 };
 
 /// What a frame asks for.
@@ -160,6 +160,11 @@ impl Access {
 
     /// Decides whether the connection may do this now, and counts a refusal.
     pub fn authorize(&mut self, action: Action<'_>) -> Result<(), Denial> {
+        self.authorize_at(Clock.now(), action)
+    }
+
+    /// `now` is not before the frame's arrival.
+    fn authorize_at(&mut self, now: Time, action: Action<'_>) -> Result<(), Denial> {
         if let Some(refusal) = self.refusal() {
             let is_posing = refusal == Refusal::NoKey && matches!(action, Action::ServerFrame);
             return Err(self.deny(if is_posing { Refusal::ServerFrame } else { refusal }));
@@ -175,7 +180,7 @@ impl Access {
             }
         };
         let is_status = matches!(action, Action::Request(Request { body: RequestBody::Status, .. }));
-        if !is_status && !self.security.are_keys_current() {
+        if !is_status && !self.security.are_keys_current_at(now) {
             return Err(stale());
         }
         rules::apply(&Caller { key, deny_rules: &self.deny_rules }, action).map_err(|what| {
@@ -186,9 +191,9 @@ impl Access {
     }
 
     /// Like [`Self::authorize`], and remembers a write that got a condition because the key may not overwrite.
-    pub(crate) fn authorize_request(&mut self, frame_id: u64, request: &mut Request) -> Result<(), Denial> {
+    pub(crate) fn authorize_request(&mut self, now: Time, frame_id: u64, request: &mut Request) -> Result<(), Denial> {
         let was_unconditional = rules::is_unconditional_write(&request.body);
-        self.authorize(Action::Request(request))?;
+        self.authorize_at(now, Action::Request(request))?;
         if was_unconditional && !rules::is_unconditional_write(&request.body) {
             self.limited_writes.insert(frame_id);
         }

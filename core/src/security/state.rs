@@ -203,7 +203,18 @@ impl Security {
     }
 
     pub(super) fn are_keys_current(&self) -> bool {
-        Clock.now().0 < self.keys_valid_until.load(Ordering::Acquire)
+        self.are_keys_current_at(Clock.now())
+    }
+
+    pub(super) fn are_keys_current_at(&self, now: Time) -> bool {
+        now.0 < self.keys_valid_until.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the keys were confirmed once, and are not at `now`.
+    #[cfg(feature = "server")]
+    #[inline]
+    pub(crate) fn has_key_confirmation_lapsed(&self, now: Time) -> bool {
+        (1..=now.0).contains(&self.keys_valid_until.load(Ordering::Acquire))
     }
 
     pub(crate) fn certificates(&self) -> Option<Arc<Certificates>> {

@@ -101,7 +101,11 @@ pub(super) async fn drain_queue<P: Protocol + 'static>(
                     shared.hello.get_or_init(|| hello);
                     shared.has_joined.notify_waiters();
                 }
-                Command::Input(input) => shared.step(input),
+                Command::Input(input) => {
+                    shared.step(input);
+                    // A new lease ends the wait for it.
+                    shared.must_wait_for_lease(shared.clock.now());
+                }
                 Command::Peers(mut peers) => {
                     let Some(hello) = shared.hello.get() else { continue };
                     peers.retain(|peer| peer.id != hello.server);

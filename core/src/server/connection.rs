@@ -30,6 +30,7 @@ use crate::{
     network::{DetachedStream, Stream},
     protocol::{Input, Protocol},
     security::{Access, Purpose, Refusal, Session, session},
+    time::Time,
 };
 
 /// How many inputs are read from their frames before the first of them is a step: so many can be got ready for together.
@@ -148,6 +149,7 @@ fn serve<P: Protocol + 'static>(
                 inputs,
                 read_size,
                 streak,
+                now: Time::ZERO,
             })
             .await;
         }
@@ -204,6 +206,8 @@ struct Connection<'a, P: Protocol> {
     inputs: Vec<Input<P::Message, P::Control>>,
     read_size: ReadSize,
     streak: ReadStreak,
+    /// When the frames that are being handled had all arrived.
+    now: Time,
 }
 
 impl<P: Protocol + 'static> Connection<'_, P> {
@@ -216,6 +220,14 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             }
             if self.must_pause() {
                 self.wake.notified().await;
+                continue;
+            }
+            self.now = self.shared.clock.now();
+            if self.shared.must_wait_for_lease(self.now) {
+                tokio::select! {
+                    () = self.shared.lease_wait_ended.notified() => {}
+                    () = self.wake.notified() => {}
+                }
                 continue;
             }
             let is_large = self.buffer.len() > KEPT_BYTES_MAX;
@@ -382,7 +394,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     fn step_inputs(&mut self) {
         if !self.inputs.is_empty() {
-            self.shared.step_all(self.id, &mut self.inputs);
+            self.shared.step_all(self.now, self.id, &mut self.inputs);
         }
     }
 

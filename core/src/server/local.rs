@@ -37,10 +37,9 @@ pub trait LocalService<P> {
 
 impl<P: Protocol> Shared<P> {
     /// Hands a question about the server's own store to whom it concerns.
-    pub(crate) fn ask_local(&self, token: Token, question: Local) {
+    pub(crate) fn ask_local(&self, now: Time, token: Token, question: Local) {
         let mut state = self.state.borrow_mut();
         let State { protocol, local, io, .. } = &mut *state;
-        let now = self.clock.now();
         io.record_start(token, Operation::of_local(&question), now);
         let answer = match &question {
             Local::Metrics { history_since_s } => {

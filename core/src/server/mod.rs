@@ -12,6 +12,7 @@ mod cpu_pressure;
 mod faults;
 mod files;
 mod io;
+mod lease_wait;
 mod links;
 pub(crate) mod listen;
 mod local;
@@ -41,6 +42,7 @@ use cpu_pressure::CpuPressure;
 use faults::Faults;
 pub use files::make_room;
 use io::{ConnectionId, Io};
+use lease_wait::LeaseWait;
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
 #[doc(hidden)]
@@ -156,6 +158,7 @@ pub(crate) struct Shared<P: Protocol> {
     resume_ticks: Notify,
     /// Notifies its waiters once a second, with a tick.
     each_second: Notify,
+    lease_wait_ended: Notify,
     clock: Clock,
     /// Who this server is, once it has joined a cluster.
     hello: OnceCell<Hello>,
@@ -176,6 +179,7 @@ pub(crate) struct State<P> {
     reach: Reach,
     pressure: CpuPressure,
     ticks: timers::Ticks,
+    lease_wait: LeaseWait,
     turn_is_due: bool,
     /// Whether the turn has a cause that the protocol may not know of, so that it must not linger.
     turn_must_end: bool,
@@ -312,6 +316,7 @@ impl<P: Protocol + 'static> Server<P> {
             reach: Reach::default(),
             pressure: CpuPressure::default(),
             ticks: timers::Ticks::default(),
+            lease_wait: LeaseWait::default(),
             turn_is_due: false,
             turn_must_end: false,
             later_is_due: false,
@@ -322,6 +327,7 @@ impl<P: Protocol + 'static> Server<P> {
             turn: Notify::new(),
             resume_ticks: Notify::new(),
             each_second: Notify::new(),
+            lease_wait_ended: Notify::new(),
             clock: Clock,
             hello: OnceCell::new(),
             has_joined: Notify::new(),
@@ -366,9 +372,13 @@ impl<P: Protocol> Shared<P> {
 
     /// Steps the protocol, and has the turn ended once everything that is ready has run.
     pub(crate) fn step(&self, input: Input<P::Message, P::Control>) {
+        self.step_at(self.clock.now(), input);
+    }
+
+    /// Like [`Self::step`]. `now` was read after the input arrived, and no task has run since.
+    pub(crate) fn step_at(&self, now: Time, input: Input<P::Message, P::Control>) {
         let mut state = self.state.borrow_mut();
         let State { protocol, io, .. } = &mut *state;
-        let now = self.clock.now();
         if let Input::Request { token, request } = &input {
             io.record_request(*token, request, now);
         }
@@ -379,7 +389,7 @@ impl<P: Protocol> Shared<P> {
 
     /// Steps the protocol through inputs that came together on a connection. Leaves those of a client that has to read its
     /// answers first.
-    pub(crate) fn step_all(&self, from: ConnectionId, inputs: &mut Vec<Input<P::Message, P::Control>>) {
+    pub(crate) fn step_all(&self, now: Time, from: ConnectionId, inputs: &mut Vec<Input<P::Message, P::Control>>) {
         let mut state = self.state.borrow_mut();
         let State { protocol, io, .. } = &mut *state;
         if io.is_full(from) {
@@ -388,7 +398,6 @@ impl<P: Protocol> Shared<P> {
         if inputs.len() > 1 {
             protocol.expect(inputs);
         }
-        let now = self.clock.now();
         let mut stepped = 0;
         for input in inputs.iter_mut() {
             if let Input::Request { token, request } = input {

@@ -62,7 +62,8 @@ pub(super) async fn tick<P: Protocol + 'static>(
             shared.with_io(Io::close_refused);
         }
         {
-            let State { protocol, io, pressure, .. } = &mut *shared.state.borrow_mut();
+            let State { protocol, io, pressure, lease_wait, .. } = &mut *shared.state.borrow_mut();
+            lease_wait.on_tick();
             pressure.reads += io.offloaded.take_reads();
             pressure.late += late;
             if pressure.tick(shared.clock.now(), SchedTimes::of_this_thread) {
@@ -75,7 +76,10 @@ pub(super) async fn tick<P: Protocol + 'static>(
             io.batches_responses = pressure.is_starved;
             io.offloaded.recall(recalls_reads && pressure.is_starved);
         }
-        shared.step(Input::Tick);
+        let now = shared.clock.now();
+        if !shared.must_wait_for_lease(now) {
+            shared.step_at(now, Input::Tick);
+        }
         if let Some(observe) = &mut observer {
             observe(&mut shared.state.borrow_mut().protocol);
         }
@@ -108,11 +112,12 @@ async fn skip_ticks<P: Protocol>(shared: &Shared<P>, alarm: &mut Alarm, last_tic
 }
 
 fn is_idle<P: Protocol>(state: &mut State<P>, now: Time) -> bool {
-    let State { protocol, local, ticks, .. } = state;
+    let State { protocol, local, ticks, lease_wait, .. } = state;
     if std::mem::take(&mut ticks.has_background_work) {
         ticks.needed_until = now + BACKGROUND_WORK_PAUSE_MAX;
     }
     now >= ticks.needed_until
+        && !lease_wait.is_waiting
         && protocol.may_skip_ticks()
         && local.as_ref().is_none_or(|local| local.is_idle_until(now + IDLE_TICK, protocol))
 }

@@ -3,7 +3,10 @@
 use std::{rc::Rc, time::Duration};
 
 use super::{Shared, State, supervisor::assert_invariants, yield_budget::YieldBudget};
-use crate::protocol::{Effects, Protocol};
+use crate::{
+    protocol::{Effects, Protocol},
+    time::Time,
+};
 
 /// So long waits what may wait (see [`Effects::broadcast_later`]), if nothing else goes the same way: long beside what an
 /// operation takes, so that a server is woken once for many, and short beside what people notice.
@@ -14,6 +17,11 @@ pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut yield_budget = YieldBudget::default();
     loop {
         shared.turn.notified().await;
+        let mut now = shared.clock.now();
+        while shared.must_wait_for_lease(now) {
+            shared.lease_wait_ended.notified().await;
+            now = shared.clock.now();
+        }
         let state = shared.state.borrow();
         let uses_ring = state.protocol.uses_ring();
         let lingers = (state.pressure.is_busy || uses_ring) && !state.turn_must_end && state.protocol.may_linger();
@@ -22,7 +30,7 @@ pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
             // On a ring the next batch ends the turn. A timer would put one more batch on the ring.
             flush(&shared, !uses_ring);
         } else {
-            end_turn(&shared);
+            end_turn_at(&shared, now);
         }
         if should_yield(&shared.state.borrow()) {
             yield_budget.try_yield(shared.clock.now(), || {
@@ -39,10 +47,13 @@ fn should_yield<P>(state: &State<P>) -> bool {
 }
 
 pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
+    end_turn_at(shared, shared.clock.now());
+}
+
+fn end_turn_at<P: Protocol + 'static>(shared: &Rc<Shared<P>>, now: Time) {
     let mut state = shared.state.borrow_mut();
     let State { protocol, local, io, turn_must_end, .. } = &mut *state;
     *turn_must_end = false;
-    let now = shared.clock.now();
     protocol.end_turn(now, io);
     assert_invariants(protocol);
     if let Some(local) = local {

@@ -1,6 +1,10 @@
 //! A server that stood still longer than its lease: what it says when it goes on must be of now.
 
-use std::time::Duration;
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 use star_core::{Clock, Key, Version};
@@ -97,6 +101,109 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
     }
     assert!(refused_over_tcp > 0, "it was asked while it had no lease, or this proves nothing");
     assert!(refused_mapped > 0, "its store was read while it had no lease, or this proves nothing");
+}
+
+#[test]
+fn a_pause_of_the_only_server_fails_no_request() {
+    const CLIENTS: usize = 4;
+    let place = Place::new(1).with_default_lease();
+    let servers = Cluster::serve(&place);
+    let pid = servers.pid("a");
+    let addr = place.addrs[0].as_str();
+    let is_over = AtomicBool::new(false);
+    let answered = AtomicU64::new(0);
+    // All use one key, so that some reads wait for a write when the pause begins.
+    let run_client = || {
+        let mut wire = Wire::connect(addr);
+        let mut refusals = Vec::new();
+        while !is_over.load(Relaxed) {
+            let requests = [json!({"type": "SET", "key": "k", "value": "v"}), json!({"type": "GET", "key": "k"})];
+            refusals.extend(requests.iter().map(|request| wire.ask(request)).filter(|answer| answer["status"] != "OK"));
+            answered.fetch_add(1, Relaxed);
+        }
+        refusals
+    };
+    let wait_for_answers = || {
+        let before = answered.load(Relaxed);
+        wait_until("the clients get answers", || answered.load(Relaxed) > before + 100);
+    };
+    std::thread::scope(|scope| {
+        let clients = [(); CLIENTS].map(|()| scope.spawn(run_client));
+        let pauses = scope.spawn(|| {
+            for _ in 0..3 {
+                wait_for_answers();
+                signal(pid, Signal::STOP);
+                let stop = Clock.now();
+                wait_until("the lease has expired", || Clock.now().since(stop) > BEYOND_THE_LEASE);
+                signal(pid, Signal::CONT);
+            }
+            wait_for_answers();
+        });
+        let outcome = pauses.join();
+        is_over.store(true, Relaxed);
+        outcome.expect("the server continues after each pause");
+        let refusals: Vec<Value> = clients.into_iter().flat_map(|client| client.join().expect("a client")).collect();
+        assert_eq!(refusals, [] as [Value; 0]);
+    });
+    assert!(place.log("a").contains("the lease is lost"), "it lost its lease, or this proves nothing");
+}
+
+/// One thread of a server, which is stopped until this is dropped.
+struct StoppedThread(libc::pid_t);
+
+impl StoppedThread {
+    fn new(pid: u32, name: &str) -> Self {
+        let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the server runs").flatten();
+        let task = tasks.find(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|own| own.trim() == name));
+        let thread = Self(task.expect("the thread").file_name().to_string_lossy().parse().expect("its id"));
+        let no_data = std::ptr::null_mut::<libc::c_void>();
+        #[allow(unsafe_code, reason = "only a debugger can stop one thread")]
+        // SAFETY: these calls get no pointer to any memory.
+        let is_stopped = unsafe {
+            libc::ptrace(libc::PTRACE_SEIZE, thread.0, no_data, no_data) == 0
+                && libc::ptrace(libc::PTRACE_INTERRUPT, thread.0, no_data, no_data) == 0
+                && libc::waitpid(thread.0, std::ptr::null_mut(), libc::__WALL) == thread.0
+        };
+        assert!(is_stopped, "this test needs ptrace: {}", std::io::Error::last_os_error());
+        thread
+    }
+}
+
+impl Drop for StoppedThread {
+    fn drop(&mut self) {
+        let no_data = std::ptr::null_mut::<libc::c_void>();
+        #[allow(unsafe_code, reason = "only a debugger can stop one thread")]
+        // SAFETY: this call gets no pointer to any memory.
+        unsafe {
+            libc::ptrace(libc::PTRACE_DETACH, self.0, no_data, no_data);
+        }
+    }
+}
+
+#[test]
+fn writes_continue_without_a_server_whose_thread_hangs() {
+    let place = Place::new(3).with_default_lease();
+    let servers = Cluster::serve(&place);
+    let mut writer = Wire::connect(&place.addrs[0]);
+    set(&mut writer, &key(0), "0");
+    // The control plane's leader needs that thread to accept connections.
+    let (name, addr) =
+        if place.status()["plane"]["leader"] == "c" { ("b", &place.addrs[1]) } else { ("c", &place.addrs[2]) };
+    wait_until("the server serves", || serves(addr));
+    let mut waiting = Wire::connect(addr);
+
+    let hung = StoppedThread::new(servers.pid(name), &format!("server-{name}"));
+    for number in 0..KEYS {
+        set(&mut writer, &key(number), "1");
+    }
+    wait_until("its log names the cause", || place.log(name).contains("the server's thread hangs"));
+    waiting.send(&json!({"type": "GET", "key": key(0)})).expect("the socket takes it");
+    drop(hung);
+
+    is_of_now(&waiting.answer().expect("an answer"), 1);
+    wait_until("it serves the new values", || {
+        (0..KEYS).all(|number| is_of_now(&waiting.ask(&json!({"type": "GET", "key": key(number)})), 1))
+    });
 }
 
 /// Whether this server answers a read over TCP.

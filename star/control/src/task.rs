@@ -99,6 +99,7 @@ pub struct AgentTask<P> {
     report: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
+    server_ticks: watch::Receiver<u64>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
     spaces: watch::Receiver<Option<SpaceDocument>>,
@@ -125,6 +126,7 @@ impl<P: ControlPlane> AgentTask<P> {
             report,
             stalled_joins: watch::channel(Vec::new()).1,
             damaged_copies: watch::channel(Vec::new()).1,
+            server_ticks: watch::channel(0).1,
             policy: watch::channel(PlacementPolicy::default()).1,
             placement: watch::Sender::default(),
             spaces: watch::channel(None).1,
@@ -158,6 +160,14 @@ impl<P: ControlPlane> AgentTask<P> {
     #[must_use]
     pub fn with_damaged_copies(mut self, damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
         self.damaged_copies = damaged_copies;
+        self
+    }
+
+    /// Adds the channel on which the server's thread counts its ticks. If they stop while the channel is open, the lease may expire.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_server_ticks(mut self, server_ticks: watch::Receiver<u64>) -> Self {
+        self.server_ticks = server_ticks;
         self
     }
 
@@ -216,6 +226,7 @@ impl<P: ControlPlane> AgentTask<P> {
         loop {
             let now = PlaneClock::now();
             self.agent.set_wall_offset(PlaneClock::wall_offset());
+            self.agent.set_server_ticks(self.server_ticks.has_changed().is_ok().then(|| *self.server_ticks.borrow()));
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
             self.agent.set_damaged_copies(&self.damaged_copies.borrow());
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {

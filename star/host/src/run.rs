@@ -55,6 +55,7 @@ struct Agency {
     word: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
+    ticks: watch::Receiver<u64>,
     disk_bytes: watch::Receiver<u64>,
     space: watch::Receiver<Option<Space>>,
     placement: watch::Sender<PlacementStatus>,
@@ -88,6 +89,7 @@ impl Run {
         let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
         let (report_damaged, damaged_copies) = watch::channel(Vec::new());
+        let (count_ticks, ticks) = watch::channel(0);
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
         let (report_space, space) = watch::channel(None);
         let mut meter = SpaceMeter::new(report_space);
@@ -99,6 +101,7 @@ impl Run {
             word,
             stalled_joins,
             damaged_copies,
+            ticks,
             disk_bytes,
             space,
             placement,
@@ -112,6 +115,7 @@ impl Run {
         let mut stalled = Vec::new();
         let (report_failure, stops_server) = (self.report_failure.clone(), handle.clone());
         server.observe_mut(move |protocol| {
+            count_ticks.send_modify(|ticks| *ticks += 1);
             if shares_settings {
                 protocol
                     .set_replicas(cluster_settings.borrow().as_ref().and_then(ClusterSettings::sufficient_replicas));
@@ -211,8 +215,18 @@ impl Run {
         handle: Handle<P>,
         agency: Agency,
     ) -> std::io::Result<JoinHandle<()>> {
-        let Agency { events, word, stalled_joins, damaged_copies, disk_bytes, space, placement, settings, mut stops } =
-            agency;
+        let Agency {
+            events,
+            word,
+            stalled_joins,
+            damaged_copies,
+            ticks,
+            disk_bytes,
+            space,
+            placement,
+            settings,
+            mut stops,
+        } = agency;
         let (options, mut leave) = (&self.options, word.leave.clone());
         let security = Arc::clone(&options.company.security);
         let mut me = ServerRecord {
@@ -242,6 +256,7 @@ impl Run {
             .with_store(options.store)
             .with_stalled_joins(stalled_joins)
             .with_damaged_copies(damaged_copies)
+            .with_server_ticks(ticks)
             .with_placement(policy, placement.clone());
         let mut documents = None;
         if options.placement.is_enabled() {

@@ -374,6 +374,15 @@ impl<S: Store> Protocol for StarNode<S> {
         self.is_quiet()
     }
 
+    fn has_lost_lease(&self, now: Time) -> bool {
+        !self.has_lease(now) && (self.shared.lease_until > Time::ZERO || self.shared.counters.leases_lost > 0)
+    }
+
+    fn serves_alone(&self) -> bool {
+        let mut served = self.replicas.iter().filter(|replica| replica.serves(self.config.me)).peekable();
+        served.peek().is_some() && served.all(|replica| replica.view.serving().count() == 1)
+    }
+
     fn observe_load(&mut self, load: &Load) {
         self.record_load(load);
     }

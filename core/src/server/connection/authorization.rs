@@ -74,7 +74,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     #[inline]
     pub(super) fn authorize_request(&self, frame_id: u64, request: &mut Request) -> Result<(), Box<Denial>> {
         if self.is_restricted {
-            self.authorize_restricted(|access| access.authorize_request(frame_id, request))
+            self.authorize_restricted(|access| access.authorize_request(self.now, frame_id, request))
         } else {
             Ok(())
         }

@@ -78,7 +78,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         self.with(|connection| connection.speaks_json = true);
         match asked {
             Ok(Asked::Request(mut request)) => match self.authorize_request(JSON_REQUEST, &mut request) {
-                Ok(()) => self.shared.step(Input::Request { token: self.id.token(JSON_REQUEST), request }),
+                Ok(()) => self.shared.step_at(self.now, Input::Request { token: self.id.token(JSON_REQUEST), request }),
                 Err(denial) => return self.deny_operation(JSON_REQUEST, Operation::of(&request.body), denial),
             },
             Ok(Asked::Fault(fault)) => return self.on_fault(JSON_REQUEST, &fault),
@@ -119,7 +119,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         if let Err(denial) = self.authorize(Action::Local(&mut question)) {
             return self.deny_operation(frame_id, Operation::of_local(&question), denial);
         }
-        self.shared.ask_local(self.id.token(frame_id), question);
+        self.shared.ask_local(self.now, self.id.token(frame_id), question);
         Next::Read
     }
 

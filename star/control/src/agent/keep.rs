@@ -41,7 +41,8 @@ impl Agent {
         let Keeping { requests, reluctance, at, .. } = &mut self.keeping;
         requests.align(self.renewals);
         if let Some((_, state)) = self.knowledge.known()
-            && reluctance.is_overdue(now, &self.config.lease, state, self.me.id, &report.ready)
+            && (self.watchdog.withholds_lease(now, &self.config.lease, state, self.me.id)
+                || reluctance.is_overdue(now, &self.config.lease, state, self.me.id, &report.ready))
         {
             // It runs out by itself, at the plane and, a little earlier, here; whatever is answered still.
             requests.forget();

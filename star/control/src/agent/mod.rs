@@ -19,6 +19,7 @@ mod spaces;
 mod spare;
 mod survivor;
 mod tend;
+mod watchdog;
 mod witness;
 
 use std::{
@@ -41,7 +42,7 @@ pub use self::{
 };
 use self::{
     absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
-    tend::Tending,
+    tend::Tending, watchdog::Watchdog,
 };
 pub use self::{
     absences::PlacementPolicy,
@@ -263,6 +264,7 @@ pub struct Agent {
     last_call: u64,
     registration: Registration,
     keeping: Keeping,
+    watchdog: Watchdog,
     /// When the lease is renewed.
     renewals: Schedule,
     /// When it asks for changes of the views again.
@@ -297,6 +299,7 @@ impl Agent {
             last_call: 0,
             registration: Registration::default(),
             keeping: Keeping::new(lease),
+            watchdog: Watchdog::default(),
             renewals: Schedule::new(lease.renew_every(), Duration::ZERO),
             follow_at: Time::ZERO,
             follows_since: Time::ZERO,

@@ -1,0 +1,112 @@
+//! Holds the work of a server whose lease has lapsed, if no other server can do it instead.
+//!
+//! After a pause of the process, its agent acquires the lease again within milliseconds. A refusal would only send clients to the same
+//! server. So connections are not read, and no turn ends, until the lease is back. The protocol checks the lease as always, so safety
+//! does not depend on this.
+
+use tokio::sync::Notify;
+
+use super::Shared;
+use crate::{
+    protocol::{Protocol, TICK_MS},
+    time::Time,
+};
+
+/// The longest wait, one second. It counts ticks, so that a further pause does not use it up.
+const TICKS_MAX: u64 = 1000 / TICK_MS;
+
+/// For how many ticks something has been lapsed. `None` while it is valid.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lapse(Option<u64>);
+
+impl Lapse {
+    fn update(&mut self, has_lapsed: bool) {
+        self.0 = has_lapsed.then(|| self.0.unwrap_or_default());
+    }
+
+    fn on_tick(&mut self) {
+        self.0 = self.0.map(|ticks| ticks + 1);
+    }
+
+    fn is_recent(self) -> bool {
+        self.0.is_some_and(|ticks| ticks < TICKS_MAX)
+    }
+}
+
+/// Decides whether the server waits.
+#[derive(Debug, Default)]
+pub(super) struct LeaseWait {
+    lease: Lapse,
+    /// The confirmation of the client keys lapses in a pause too.
+    keys: Lapse,
+    pub(super) is_waiting: bool,
+}
+
+impl LeaseWait {
+    pub(super) fn on_tick(&mut self) {
+        self.lease.on_tick();
+        self.keys.on_tick();
+    }
+
+    /// Returns whether a wait begins. Notifies `ended` if one ends.
+    #[inline]
+    fn update(&mut self, lacks_lease: bool, lacks_keys: bool, ended: &Notify) -> bool {
+        self.lease.update(lacks_lease);
+        self.keys.update(lacks_keys);
+        let was_waiting = std::mem::replace(&mut self.is_waiting, self.lease.is_recent() || self.keys.is_recent());
+        if was_waiting && !self.is_waiting {
+            ended.notify_waiters();
+        }
+        self.is_waiting && !was_waiting
+    }
+}
+
+impl<P: Protocol> Shared<P> {
+    /// Returns whether work must wait for [`Shared::lease_wait_ended`]. Otherwise the protocol must get this same `now`, because the
+    /// process may be paused at any moment.
+    #[inline]
+    pub(super) fn must_wait_for_lease(&self, now: Time) -> bool {
+        let state = &mut *self.state.borrow_mut();
+        let lacks_lease = state.protocol.has_lost_lease(now);
+        let lacks_keys = self.security.has_key_confirmation_lapsed(now);
+        let is_alone = (lacks_lease || lacks_keys) && state.protocol.serves_alone();
+        if state.lease_wait.update(lacks_lease && is_alone, lacks_keys && is_alone, &self.lease_wait_ended) {
+            // An idle server skips the ticks, which end the wait.
+            self.wake_turn(state);
+        }
+        state.lease_wait.is_waiting
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns for how many of 100 ticks the server waits.
+    fn waiting_ticks(wait: &mut LeaseWait, lacks_lease: bool, lacks_keys: bool) -> u64 {
+        let mut count = 0;
+        for _ in 0..100 {
+            wait.update(lacks_lease, lacks_keys, &Notify::new());
+            count += u64::from(wait.is_waiting);
+            wait.on_tick();
+        }
+        count
+    }
+
+    #[test]
+    fn a_server_waits_once_for_each_lapse() {
+        let mut wait = LeaseWait::default();
+        for _ in 0..2 {
+            assert_eq!(waiting_ticks(&mut wait, false, false), 0);
+            assert_eq!(waiting_ticks(&mut wait, true, true), TICKS_MAX);
+            assert_eq!(waiting_ticks(&mut wait, true, true), 0, "a long outage is reported at once");
+        }
+    }
+
+    #[test]
+    fn keys_that_stay_unconfirmed_do_not_prevent_a_wait_for_the_lease() {
+        let mut wait = LeaseWait::default();
+        assert_eq!(waiting_ticks(&mut wait, false, true), TICKS_MAX);
+        assert_eq!(waiting_ticks(&mut wait, true, true), TICKS_MAX);
+    }
+}
