@@ -7,7 +7,7 @@ mod marker;
 
 pub(crate) use self::marker::is_about_credentials;
 pub use self::{
-    document::Impairment,
+    document::{Impairment, Symptom},
     marker::{Marker, names_setting},
 };
 use crate::{
@@ -62,6 +62,8 @@ pub enum Feature {
     Witnesses,
     /// Collects the acks of its own writes, and sends the other members a summary.
     AckSummary,
+    /// Answers probes, and plans no star for a demoted server.
+    Demotion,
 }
 
 impl Feature {
@@ -80,7 +82,7 @@ impl Feature {
             | Self::S3Format2
             | Self::Capacity
             | Self::Maintenance => 4,
-            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses | Self::AckSummary => 5,
+            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses | Self::AckSummary | Self::Demotion => 5,
         }
     }
 }

@@ -332,7 +332,7 @@ impl ClusterState {
 
     /// Whether a server may come into views and stay in them.
     pub fn is_active(&self, id: ServerId) -> bool {
-        self.server(id).is_some_and(|server| server.standing.is_active()) && !self.is_ailing(id)
+        self.server(id).is_some_and(|server| server.standing.is_active() && !server.is_demoted()) && !self.is_ailing(id)
     }
 
     /// Returns the servers that may have objects: those that are neither removed nor witnesses.

@@ -68,6 +68,8 @@ pub struct ServerOptions {
     pub disk_capacity_bytes: u64,
     /// How long a member may be absent before its stars are copied to other servers.
     pub replace_after: Duration,
+    /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
+    pub demote_slow_servers: bool,
     /// Whether writes are acknowledged before they are on disk, and synced soon after.
     pub syncs_soon: bool,
     /// How fast the scrubber reads the journal. 0 turns it off.
@@ -163,6 +165,7 @@ impl ServerOptions {
             data_directories: config.journal.data_directories.clone(),
             disk_capacity_bytes: config.journal.capacity_bytes,
             replace_after: Duration::from_millis(replication.replace_after_ms),
+            demote_slow_servers: replication.demote_slow_servers,
             syncs_soon: config.journal.sync == SyncMode::Soon,
             scrub_bytes_per_second: config.journal.scrub_bytes_per_second,
             scrub_period: Duration::from_millis(config.journal.scrub_period_ms),

@@ -170,6 +170,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
         let name = |impairment| match impairment {
             Impairment::Disk => Some("its disk"),
             Impairment::Link(id) => Some(state.server(id)?.name.as_str()),
+            Impairment::Peer(..) | Impairment::DemotionOff => None,
         };
         let unreachable: Vec<&str> = server.impairments().filter_map(name).collect();
         let standing = serde_json::to_value(server.standing)?;
@@ -178,6 +179,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
             server.name.clone(),
             server.addr.clone(),
             match standing.as_str().unwrap_or_default() {
+                "active" if server.is_demoted() => "demoted".to_owned(),
                 word if !server.is_witness() => word.to_owned(),
                 _ if server.standing.is_active() => "witness".to_owned(),
                 word => format!("witness, {word}"),
@@ -194,7 +196,7 @@ async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
         servers.push(json!({
             "name": server.name, "addr": server.addr, "standing": standing, "lease": holds, "views": part.views,
             "leads": part.leads, "moving": part.moving, "unreachable": unreachable, "zone": server.zone_name(),
-            "witness": server.is_witness(), "maintenance": maintenance,
+            "witness": server.is_witness(), "demoted": server.is_demoted(), "maintenance": maintenance,
         }));
     }
     output::result(global, &json!({ "servers": servers }), table.to_string())
