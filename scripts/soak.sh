@@ -146,6 +146,8 @@ sim/kills/moves simulate 400 --mode kills --moves
 sim/churn/parallel-moves simulate 400 --mode churn --parallel-moves
 sim/churn/settings simulate 400 --mode churn --settings --moves
 sim/kills/witness simulate 400 --mode kills --witness
+sim/links/sick simulate 200 --mode links --sick
+sim/churn/sick simulate 100 --mode churn --sick
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster

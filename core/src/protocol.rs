@@ -258,6 +258,12 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         Vec::new()
     }
 
+    /// Returns the peers that persistently delay writes.
+    #[doc(hidden)]
+    fn slow_peers(&self) -> Vec<ServerId> {
+        Vec::new()
+    }
+
     /// Since when its disk has kept it waiting for too long, or has had too little room.
     fn disk_trouble(&self) -> Option<Time> {
         None

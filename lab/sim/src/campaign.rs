@@ -10,7 +10,7 @@ use crate::{
     star::{SESSIONS_FEW, StarSettings},
     world::{
         Failure, Settings, Summary, Trace, World,
-        settings::{ControlBug, DiskBug, MoveBug, SettingsBug, WitnessBug},
+        settings::{ControlBug, DemotionBug, DiskBug, MoveBug, SettingsBug, WitnessBug},
     },
 };
 
@@ -54,6 +54,8 @@ pub struct Campaign {
     pub settings: bool,
     /// Whether there is one more server, which is a witness.
     pub witness: bool,
+    /// Whether one server is slow or keeps losing its lease. In [`Mode::Links`] nothing else breaks then.
+    pub sick: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
     pub disaster: bool,
     /// Whether clients use objects with chunks and lifetimes, and servers have wall clocks.
@@ -131,6 +133,8 @@ pub enum Bug {
     Witness(WitnessBug),
     /// In the planning of moves.
     Move(MoveBug),
+    /// In demotions.
+    Demotion(DemotionBug),
 }
 
 impl Bug {
@@ -144,7 +148,7 @@ impl Bug {
         let protocol = protocol.chain(LoneWriteBug::ALL.iter().copied().map(Self::LoneWrite));
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
         let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
-        let agents = agents.chain(MoveBug::ALL.map(Self::Move));
+        let agents = agents.chain(MoveBug::ALL.map(Self::Move)).chain(DemotionBug::ALL.map(Self::Demotion));
         protocol.chain(agents).chain(DiskBug::ALL.into_iter().map(Self::Disk))
     }
 
@@ -172,6 +176,7 @@ impl Bug {
             Self::LoneWrite(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Move(bug) => format!("{bug:?}"),
+            Self::Demotion(bug) => format!("{bug:?}"),
             Self::Index(bug) => format!("{bug:?}"),
             Self::Settings(bug) => format!("{bug:?}"),
             Self::Witness(bug) => format!("{bug:?}"),
@@ -272,6 +277,7 @@ impl Campaign {
             Some(Bug::Settings(bug)) => settings.settings_bug = Some(bug),
             Some(Bug::Witness(bug)) => settings.witness_bug = Some(bug),
             Some(Bug::Move(bug)) => settings.move_bug = Some(bug),
+            Some(Bug::Demotion(bug)) => settings.demotion_bug = Some(bug),
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
@@ -296,6 +302,10 @@ impl Campaign {
         settings.servers = self.servers.unwrap_or(settings.servers) + u16::from(self.witness);
         settings.has_witness = self.witness;
         settings.has_released = self.released;
+        if self.sick {
+            settings = settings.with_sick_server(&mut random, self.mode != Mode::Links);
+            subject.probes_peers = true;
+        }
         settings.steps = self.steps.unwrap_or(settings.steps);
         World::new(seed, settings, subject, trace)
     }
@@ -339,6 +349,7 @@ impl Campaign {
             (self.parallel_moves, " --parallel-moves"),
             (self.settings, " --settings"),
             (self.witness, " --witness"),
+            (self.sick, " --sick"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),
             (self.cold_keys, " --cold-keys"),

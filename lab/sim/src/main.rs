@@ -43,6 +43,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
   --released      servers often start with the feature level of the last release, as in an upgrade or a rollback
   --witness       one more server is a witness, which must never get a star or count as a copy
+  --sick          one server is slow or keeps losing its lease; in the mode links nothing else breaks, and writes must recover
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged
   --objects       clients upload objects in chunks, stall and die, and give objects lifetimes; wall clocks are wrong,
@@ -158,6 +159,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--parallel-moves" => options.campaign.parallel_moves = true,
             "--moves" => options.campaign.moves = true,
             "--settings" => options.campaign.settings = true,
+            "--sick" => options.campaign.sick = true,
             "--witness" => options.campaign.witness = true,
             "--late" => options.campaign.late = true,
             "--restart-joins" => options.campaign.restart_joins = true,

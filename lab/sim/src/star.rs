@@ -58,7 +58,9 @@ pub struct StarSettings {
     pub lone_write_bug: Option<LoneWriteBug>,
     /// When a former member drops its copy; `None`: never.
     pub drop_policy: Option<DropPolicy>,
-    /// A planted bug of that.
+    /// Whether servers probe their peers.
+    pub probes_peers: bool,
+    /// A planted bug in dropping a copy.
     pub drop_bug: Option<DropBug>,
     /// The most bytes of unfinished writes at an origin.
     pub buffer_bytes_max: u64,
@@ -106,6 +108,7 @@ impl StarSettings {
             ring_bug: None,
             lone_write_bug: None,
             drop_policy: None,
+            probes_peers: false,
             drop_bug: None,
             buffer_bytes_max: config.buffer_bytes_max,
             repair_after: config.repair_after,
@@ -138,6 +141,7 @@ impl StarSettings {
             ring_bug: None,
             lone_write_bug: None,
             drop_policy: None,
+            probes_peers: false,
             drop_bug: None,
             buffer_bytes_max: *random.pick(&[600, 3_000, 1 << 20, 1 << 20]),
             repair_after: Duration::from_millis(random.between(40, 200)),
@@ -215,6 +219,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         ring_bug: settings.ring_bug,
         lone_write_bug: settings.lone_write_bug,
         drop_policy: settings.drop_policy,
+        probes_peers: settings.probes_peers,
         drop_bug: settings.drop_bug,
         buffer_bytes_max: settings.buffer_bytes_max,
         repair_after: settings.repair_after,

@@ -12,6 +12,7 @@ mod planted;
 mod rates;
 mod reach;
 mod settings;
+mod sickness;
 mod star;
 mod toy;
 mod voters;

@@ -7,7 +7,7 @@ use star_protocol::{
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
-    world::settings::{ControlBug as Control, DiskBug as Disk, MoveBug, SettingsBug, WitnessBug},
+    world::settings::{ControlBug as Control, DemotionBug, DiskBug as Disk, MoveBug, SettingsBug, WitnessBug},
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
@@ -158,6 +158,14 @@ const WITH_WITNESS: [(Bug, Mode, &str, u64); 2] = [
     (Bug::Witness(WitnessBug::WitnessCountedAsCopy), Mode::Links, "a witness is no copy", 200),
 ];
 
+/// The bugs that need a sick server to show.
+const WITH_SICK_SERVER: [(Bug, Mode, &str, u64); 4] = [
+    (Bug::Demotion(DemotionBug::SlowPeerIgnored), Mode::Links, "writes recover from a sick server", 20),
+    (Bug::Demotion(DemotionBug::FlappingIgnored), Mode::Links, "writes recover from a sick server", 40),
+    (Bug::Demotion(DemotionBug::NeverReadmitted), Mode::Links, "no progress", 20),
+    (Bug::Demotion(DemotionBug::MinimumIgnored), Mode::Links, "a demotion keeps a majority", 200),
+];
+
 /// The bugs of parallel moves.
 const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Move(MoveBug::SpaceIgnored), Mode::Links, "a move fits", 20),
@@ -276,6 +284,11 @@ fn each_planted_bug_of_the_witness_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_demotions_is_found_by_its_check() {
+    are_found(&WITH_SICK_SERVER, Campaign { sick: true, ..Campaign::default() });
+}
+
+#[test]
 fn each_planted_bug_of_moves_is_found_by_its_check() {
     are_found(&WITH_PARALLEL_MOVES, Campaign { parallel_moves: true, ..Campaign::default() });
 }
@@ -295,6 +308,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_COLD_KEYS)
         .chain(&WITH_SETTINGS)
         .chain(&WITH_WITNESS)
+        .chain(&WITH_SICK_SERVER)
         .chain(&WITH_PARALLEL_MOVES)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)

@@ -5,6 +5,7 @@
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
 mod damaged;
+mod demotion;
 mod disaster;
 mod fit;
 mod forecast;
@@ -26,6 +27,9 @@ mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use damaged::replace_damaged;
+#[doc(hidden)]
+pub use demotion::DemotionBug;
+pub(crate) use demotion::next_demotion;
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
 #[doc(hidden)]
 pub use fit::{MoveBug, Shortage};
@@ -129,7 +133,7 @@ pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
 ///   that leads the fewest stars leads it from then on. A star of which no member with all objects is alive stays as it
 ///   is and waits for one of them: nobody else has its objects.
 /// * Where living members do not reach each other, as few as possible are asked to leave; so are members that are to
-///   stop or to be drained, and those that a star has too many. They take themselves out, see [`advanced`].
+///   stop, demoted or drained, and those that a star has too many. They take themselves out, see [`advanced`].
 /// * A living server that a star lacks becomes its learner; how it goes on from there is up to itself, see [`advanced`].
 /// * The members of each star are spread evenly over the zones.
 pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {

@@ -100,6 +100,7 @@ pub struct AgentTask<P> {
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     server_ticks: watch::Receiver<u64>,
+    slow_peers: watch::Receiver<Vec<ServerId>>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
     spaces: watch::Receiver<Option<SpaceDocument>>,
@@ -127,6 +128,7 @@ impl<P: ControlPlane> AgentTask<P> {
             stalled_joins: watch::channel(Vec::new()).1,
             damaged_copies: watch::channel(Vec::new()).1,
             server_ticks: watch::channel(0).1,
+            slow_peers: watch::channel(Vec::new()).1,
             policy: watch::channel(PlacementPolicy::default()).1,
             placement: watch::Sender::default(),
             spaces: watch::channel(None).1,
@@ -168,6 +170,15 @@ impl<P: ControlPlane> AgentTask<P> {
     #[must_use]
     pub fn with_server_ticks(mut self, server_ticks: watch::Receiver<u64>) -> Self {
         self.server_ticks = server_ticks;
+        self
+    }
+
+    /// Makes the agent [report peers](Agent::report_peers), and adds the channel on which the server names the slow ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_slow_peers(mut self, slow_peers: watch::Receiver<Vec<ServerId>>, allows_demotion: bool) -> Self {
+        self.agent.report_peers(allows_demotion);
+        self.slow_peers = slow_peers;
         self
     }
 
@@ -227,6 +238,7 @@ impl<P: ControlPlane> AgentTask<P> {
             let now = PlaneClock::now();
             self.agent.set_wall_offset(PlaneClock::wall_offset());
             self.agent.set_server_ticks(self.server_ticks.has_changed().is_ok().then(|| *self.server_ticks.borrow()));
+            self.agent.set_slow_peers(&self.slow_peers.borrow());
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
             self.agent.set_damaged_copies(&self.damaged_copies.borrow());
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {

@@ -29,6 +29,8 @@ pub struct PlacementOptions {
     pub capacity_bytes: u64,
     /// Whether the server only votes in the control plane, and holds no star.
     pub is_witness: bool,
+    /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
+    pub demotes_slow_servers: bool,
 }
 
 impl PlacementOptions {

@@ -56,6 +56,7 @@ struct Agency {
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     ticks: watch::Receiver<u64>,
+    slow_peers: watch::Receiver<Vec<ServerId>>,
     disk_bytes: watch::Receiver<u64>,
     space: watch::Receiver<Option<Space>>,
     placement: watch::Sender<PlacementStatus>,
@@ -90,6 +91,7 @@ impl Run {
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
         let (report_damaged, damaged_copies) = watch::channel(Vec::new());
         let (count_ticks, ticks) = watch::channel(0);
+        let (report_slow_peers, slow_peers) = watch::channel(Vec::new());
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
         let (report_space, space) = watch::channel(None);
         let mut meter = SpaceMeter::new(report_space);
@@ -102,6 +104,7 @@ impl Run {
             stalled_joins,
             damaged_copies,
             ticks,
+            slow_peers,
             disk_bytes,
             space,
             placement,
@@ -127,6 +130,7 @@ impl Run {
                 stops_server.stop();
             }
             tell_of_slow_links(&mut slow, protocol.slow_links());
+            send_if_changed(&report_slow_peers, protocol.slow_peers());
             send_if_changed(&advance, protocol.may_advance());
             let joins = protocol.stalled_joins();
             if joins != stalled {
@@ -221,6 +225,7 @@ impl Run {
             stalled_joins,
             damaged_copies,
             ticks,
+            slow_peers,
             disk_bytes,
             space,
             placement,
@@ -273,7 +278,7 @@ impl Run {
                 set_policy,
             );
             let (set_spaces, spaces) = watch::channel(Some(SpaceDocument::new()));
-            agent = agent.with_spaces(spaces);
+            agent = agent.with_spaces(spaces).with_slow_peers(slow_peers, options.placement.demotes_slow_servers);
             let space = space::follow(
                 plane.clone(),
                 name.clone(),

@@ -77,6 +77,8 @@ pub struct NodeConfig {
     pub garbage_delay: Duration,
     /// When the objects of a star that has moved to other servers are dropped. `None` keeps them.
     pub drop_policy: Option<DropPolicy>,
+    /// Whether the server probes its peers, to find those that delay writes.
+    pub probes_peers: bool,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
@@ -129,6 +131,7 @@ impl NodeConfig {
             hold_ttl: Duration::from_secs(45),
             garbage_delay: Duration::from_secs(10),
             drop_policy: None,
+            probes_peers: false,
             is_durable: false,
             drop_bug: None,
             index_bug: None,

@@ -28,6 +28,7 @@ use super::{
     node::StarNode,
     objects::{Arrived, WallClock},
     peer_batch::PeerBatches,
+    probes::Probes,
     repair::RepairPass,
     replica::Replica,
     ring_route::RingState,
@@ -105,6 +106,7 @@ pub(crate) struct Shared {
     pub(crate) promised_bytes: u64,
     /// What this server knows of slow links.
     pub(crate) slow: SlowLinks,
+    pub(crate) probes: Probes,
     /// How fast this server takes over objects.
     pub(crate) copy_pace: CopyPace,
     pub(crate) large_parts: LargePartQueue,

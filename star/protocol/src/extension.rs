@@ -14,12 +14,14 @@ use star_core::{
     compat::Feature,
     ids::{Epoch, ServerId},
     message::{from_postcard, to_postcard},
+    time::Time,
 };
 
 use crate::{
     compat::EXTENSION_CARRIER,
     context::{Context, Io},
     moved::CopyState,
+    probes::ProbeReply,
     repair::SnapshotMessage,
     replica::Replica,
 };
@@ -33,6 +35,11 @@ pub(crate) enum Extension {
     /// A former member wants to drop its copy, and asks for the state of the receiver's.
     AskCopy,
     Copy(CopyState),
+    /// Asks for a reply as soon as a write would get its ack. It has the time on the sender's clock.
+    Probe {
+        sent_ns: u64,
+    },
+    ProbeReply(ProbeReply),
 }
 
 impl Extension {
@@ -45,6 +52,7 @@ impl Extension {
         match self {
             Self::Snapshot(_) => Feature::SnapshotRepair,
             Self::AskCopy | Self::Copy(_) => Feature::CopyProof,
+            Self::Probe { .. } | Self::ProbeReply(_) => Feature::Demotion,
         }
     }
 
@@ -68,6 +76,14 @@ impl Replica {
         let Some(extension) = Extension::decode(bytes) else { return };
         let reply = match extension {
             Extension::Snapshot(message) => self.on_snapshot_message(cx, from, message).map(Extension::Snapshot),
+            Extension::Probe { sent_ns } => {
+                cx.on_probe(from, Time(sent_ns));
+                None
+            }
+            Extension::ProbeReply(reply) => {
+                cx.shared.probes.on_reply(cx.now, from, &reply);
+                None
+            }
             // The arms above count in any epoch, and those below only in this server's.
             _ if epoch != self.view.epoch => None,
             Extension::AskCopy => Some(Extension::Copy(self.copy_state(cx))),

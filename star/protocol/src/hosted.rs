@@ -48,6 +48,10 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         self.slow_links()
     }
 
+    fn slow_peers(&self) -> Vec<ServerId> {
+        self.slow_peers()
+    }
+
     fn disk_trouble(&self) -> Option<Time> {
         let is_member = || self.replicas.iter().any(|replica| replica.view.is_member(self.config.me));
         let retries = |since: Time| !self.store.has_disk_room() && !is_member() && is_retry_due(since, self.shared.now);

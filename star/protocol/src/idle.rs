@@ -68,6 +68,7 @@ impl<S: Store> StarNode<S> {
             || !self.has_lease(now)
             || !self.shared.awaiting_clocks.is_empty()
             || !self.shared.lists.is_empty()
+            || self.shared.probes.are_running(now)
             || self.replicas.iter().any(|replica| self.needs_ticks(replica));
         let quiet_since = &mut self.shared.activity.quiet_since;
         *quiet_since = (!has_work).then(|| quiet_since.unwrap_or(now));

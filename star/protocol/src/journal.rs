@@ -102,6 +102,16 @@ impl Journal {
         false
     }
 
+    /// Returns the number of the batch that has the latest record. Without a journal it is 0.
+    pub(crate) fn last_batch(&self) -> u64 {
+        self.turn.saturating_sub(self.records.is_empty().into())
+    }
+
+    /// Makes this turn write a batch, with a record that changes nothing.
+    pub(crate) fn force_batch(&mut self, current: Incarnation) {
+        self.add(&Record::Run(current), &[]);
+    }
+
     /// Records the cluster state that the server acts on from now on.
     pub(crate) fn cluster(&mut self, state: &ClusterState) {
         self.earlier.clear();
@@ -163,8 +173,7 @@ impl Replica {
     pub(crate) fn schedule_ack(&mut self, cx: &Context<'_, impl Io>) {
         if cx.config.is_durable {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
-            let journal = &cx.shared.journal;
-            let turn = journal.turn - u64::from(journal.records.is_empty());
+            let turn = cx.shared.journal.last_batch();
             match self.disk.journaled.due.back_mut().filter(|due| due.turn == turn) {
                 Some(due) => due.seq = self.ready,
                 None => self.disk.journaled.due.push_back(DueAck { turn, seq: self.ready }),

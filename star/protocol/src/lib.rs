@@ -30,6 +30,7 @@ mod moved;
 mod node;
 mod objects;
 mod peer_batch;
+mod probes;
 mod propagate;
 mod read;
 mod relay;

@@ -182,6 +182,7 @@ impl<S: Store> StarNode<S> {
                         replica.verify(cx.shared);
                     }
                     self.shared.journal.cluster(&cluster);
+                    self.shared.probes.set_cluster(&cluster, self.config.me);
                     self.send_wall_clock(effects);
                 }
             }
@@ -342,6 +343,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.watch_links(effects);
+                self.send_probes(effects);
                 self.choose_route(effects);
                 self.shared.summaries.on_tick(now, self.shared.counters.committed);
                 self.send_wall_clock(effects);
@@ -414,6 +416,7 @@ impl<S: Store> Protocol for StarNode<S> {
                 break;
             }
         }
+        self.reply_to_probes(effects);
     }
 }
 

@@ -217,7 +217,10 @@ impl Replica {
             Body::AskUnderWay { writes } => self.on_ask_under_way(cx, from, writes),
             Body::Finished { writes } => self.on_finished(cx, &writes),
             Body::CatchUp { ask, since, kept } => self.on_catch_up(cx, Request { from, ask: Ask(ask), since, kept }),
-            Body::Changes { ask, changes } => self.on_changes(cx, Reply::new(Ask(ask), changes, message.tail)),
+            Body::Changes { ask, changes } => {
+                cx.shared.probes.record_copy(cx.now, message.tail.len());
+                self.on_changes(cx, Reply::new(Ask(ask), changes, message.tail));
+            }
             Body::TooOld { ask } => self.run_learner(cx, |learner, facts| learner.on_too_old(facts, from, Ask(ask))),
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
             Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
@@ -279,6 +282,9 @@ impl Replica {
     }
 
     pub(crate) fn send_with_tail(&self, cx: &mut Context<'_, impl Io>, to: ServerId, body: Body, tail: Bytes) {
+        if matches!(body, Body::Changes { .. }) {
+            cx.shared.probes.record_copy(cx.now, tail.len());
+        }
         cx.effects.send(to, &Message { star: self.star, epoch: self.view.epoch, body, tail });
     }
 

@@ -83,6 +83,10 @@ impl Steward {
         agent.plant_settings_bug(settings.settings_bug);
         agent.plant_witness_bug(settings.witness_bug);
         agent.plant_move_bug(settings.move_bug);
+        agent.plant_demotion_bug(settings.demotion_bug);
+        if settings.sickness.is_some() {
+            agent.report_peers(true);
+        }
         agent.know_store(store);
         agent.plant(settings.control_bug);
         Self {
@@ -191,6 +195,9 @@ impl<S: Subject> World<S> {
         let began = server.steward.began;
         let stalled_joins = server.node.as_ref().map(S::stalled_joins).unwrap_or_default();
         server.steward.agent.set_stalled_joins(&stalled_joins);
+        if let Some(star) = server.node.as_ref().and_then(S::as_star) {
+            server.steward.agent.set_slow_peers(&star.slow_peers());
+        }
         server.steward.report = (word.clone(), stalled_joins);
         for effect in self.server(id).steward.agent.step(now, &word, input) {
             if self.server(id).life != life {
@@ -370,6 +377,7 @@ impl<S: Subject> World<S> {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
             self.check_replicas(by, &before.1)?;
             self.check_witness(by, &before.1)?;
+            self.check_demotions(by, &before.1)?;
             self.check_moves(by, &before.1)?;
             self.check_recovery(by, &before.1, self.store_facts().lose_objects)?;
             self.views_changed(by);

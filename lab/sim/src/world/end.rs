@@ -59,6 +59,9 @@ pub struct Summary {
     pub went_around: u64,
     /// Sections of peer batches that were sent along a ring.
     pub ring_sections: u64,
+    /// How often a server was demoted.
+    #[serde(default)]
+    pub demotions: u64,
     /// How often a turn stayed open for more writes.
     #[serde(default)]
     pub lingered: u64,
@@ -132,6 +135,7 @@ impl Summary {
         self.over += other.over;
         self.went_around += other.went_around;
         self.ring_sections += other.ring_sections;
+        self.demotions += other.demotions;
         self.lingered += other.lingered;
         self.damaged += other.damaged;
         self.logs_repaired += other.logs_repaired;
@@ -196,6 +200,7 @@ impl<S: Subject> World<S> {
             dropped: nodes().filter_map(S::as_star).map(star_protocol::StarNode::moved_objects_dropped).sum(),
             went_around: nodes().map(S::went_around).sum(),
             ring_sections: self.ring_sections,
+            demotions: self.demotions,
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,
             refused: self.disasters.refused,
@@ -229,7 +234,7 @@ impl<S: Subject> World<S> {
 
     /// Goes on until every request is answered and no server has had anything unfinished for `quiet`.
     pub(super) fn come_to_rest(&mut self, quiet: u64) -> Result<(), String> {
-        let end = self.now + REST_MAX;
+        let end = self.now + REST_MAX + self.settings.readmission_max();
         let mut quiet_since = None;
         // Servers get the time to repair what they can by themselves.
         let operator_at = self.now + 3 * self.settings.lease.ttl.as_nanos() as u64;

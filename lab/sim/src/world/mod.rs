@@ -23,6 +23,7 @@ mod queue;
 mod replicas;
 mod server;
 pub mod settings;
+mod sickness;
 #[cfg(test)]
 mod tests;
 mod trace;
@@ -53,6 +54,7 @@ use self::{
     replicas::Replicas,
     server::Arrival,
     settings::ScriptedCut,
+    sickness::SicknessEvent,
     workload::Workload,
 };
 pub(crate) use self::{book::Book, foundations::Foundations, server::Server};
@@ -106,6 +108,7 @@ pub struct World<S: Subject> {
     /// How often a turn stayed open.
     lingered: u64,
     ring_sections: u64,
+    demotions: u64,
     /// A star has gone on with a store that may lack writes that clients were told of. What comes after cannot be judged.
     is_over: bool,
     /// How often a server found its disk damaged or not mounted.
@@ -188,6 +191,7 @@ pub(crate) enum Event<S: Subject> {
     Cut(ScriptedCut),
     Undo(u64),
     Object(ObjectEvent),
+    Sickness(SicknessEvent),
 }
 
 impl<S: Subject> World<S> {
@@ -226,6 +230,7 @@ impl<S: Subject> World<S> {
             resumed: 0,
             lingered: 0,
             ring_sections: 0,
+            demotions: 0,
             is_over: false,
             damaged: 0,
             logs_repaired: 0,
@@ -250,6 +255,7 @@ impl<S: Subject> World<S> {
         }
         (0..self.settings.workload.clients).for_each(|client| self.queue.plan(0, Event::Wake(client)));
         self.begin_objects();
+        self.begin_sickness();
         self.settings.script.iter().for_each(|cut| self.queue.plan(cut.at, Event::Cut(*cut)));
         if self.settings.faults.weights.iter().any(|weight| *weight > 0) {
             self.queue.plan(self.settings.faults.every.1, Event::Fault);
@@ -303,6 +309,7 @@ impl<S: Subject> World<S> {
             Event::Cut(cut) => self.cut_as_scripted(cut),
             Event::Undo(number) => self.undo(number),
             Event::Object(event) => self.on_object_event(event),
+            Event::Sickness(event) => self.on_sickness_event(event)?,
         }
         Ok(true)
     }

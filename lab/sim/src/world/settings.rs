@@ -5,11 +5,12 @@ use std::time::Duration;
 use star_control::{LeaseConfig, PlanConfig};
 pub use star_control::{
     agent::{Bug as ControlBug, SettingsBug, WitnessBug},
-    plan::MoveBug,
+    plan::{DemotionBug, MoveBug},
 };
 use star_core::ids::ServerId;
 
 use super::faults::FaultKind;
+pub use super::sickness::Sickness;
 use crate::random::Random;
 
 /// A millisecond in the world's nanoseconds.
@@ -91,6 +92,10 @@ pub struct Settings {
     pub stars_of_last_server: Option<u64>,
     /// A planted bug in the planning of moves.
     pub move_bug: Option<MoveBug>,
+    /// The settings of the option `--sick`.
+    pub sickness: Option<Sickness>,
+    /// A planted bug in demotions.
+    pub demotion_bug: Option<DemotionBug>,
     /// The clients of objects with chunks and lifetimes, if there are any. Servers have wall clocks only then.
     pub objects: Option<ObjectSettings>,
     /// A mistake of the disks' keepers, put in on purpose.
@@ -261,6 +266,8 @@ impl Settings {
             moves: None,
             stars_of_last_server: None,
             move_bug: None,
+            sickness: None,
+            demotion_bug: None,
             objects: None,
             disk_bug: None,
             control_bug: None,

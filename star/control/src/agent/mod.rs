@@ -12,6 +12,7 @@ mod expired_peers;
 mod handover;
 mod keep;
 mod knowledge;
+mod peer_reports;
 mod register;
 mod renewals;
 mod settings;
@@ -41,8 +42,8 @@ pub use self::{
     settings::SettingsBug, witness::WitnessBug,
 };
 use self::{
-    absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge, register::Registration,
-    tend::Tending, watchdog::Watchdog,
+    absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge,
+    peer_reports::PeerReports, register::Registration, tend::Tending, watchdog::Watchdog,
 };
 pub use self::{
     absences::PlacementPolicy,
@@ -272,6 +273,7 @@ pub struct Agent {
     /// When it last began to wait for a change of the views.
     follows_since: Time,
     tending: Tending,
+    peer_reports: PeerReports,
     absences: Absences,
     measurements: spaces::Measurements,
     settings: settings::Source,
@@ -304,6 +306,7 @@ impl Agent {
             follow_at: Time::ZERO,
             follows_since: Time::ZERO,
             tending: Tending::new(lease),
+            peer_reports: PeerReports::default(),
             absences: Absences::default(),
             measurements: spaces::Measurements::default(),
             settings: settings::Source::Own,

@@ -19,8 +19,8 @@ use super::{
 use crate::{
     lease::LeaseConfig,
     plan::{
-        advanced, can_do_without, clear_last_holders, given_up, record_offers, replace_damaged, reported,
-        restarted_joins, restore_dropped_fields, withdraw_claims,
+        advanced, can_do_without, clear_last_holders, given_up, next_demotion, record_offers, replace_damaged,
+        reported, restarted_joins, restore_dropped_fields, withdraw_claims,
     },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
@@ -159,6 +159,9 @@ impl Agent {
     /// Looks at the views again and again: soon, or as long as all is well when the first lease could be over. So servers
     /// with nothing to do do not ask the plane ten times as often.
     pub(super) fn tend_views(&mut self, now: Time, report: &ServerReport) {
+        if !self.knowledge.holds_lease(now) {
+            self.peer_reports.record_outage(now);
+        }
         if now < self.tending.at {
             return;
         }
@@ -244,6 +247,8 @@ impl Agent {
         if !can_do_without(&state, me, &alive) {
             unreachable.remove(&disk);
         }
+        let peer_reports = self.peer_reports.update(now, self.config.lease.ttl, me, &state, &alive);
+        unreachable.extend(peer_reports.into_iter().map(|report| report.entry(me)));
         // After a full stop the others come back, too. Nobody is taken out before.
         let is_patient = now < *grace_until && !are_all_there(&state, &alive);
         let next = restore_dropped_fields(&state, &self.me)
@@ -251,6 +256,10 @@ impl Agent {
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
             .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &unreachable))
+            .or_else(|| {
+                let knows_replicas = !placement.adds_no_members;
+                next_demotion(&state, wanted.replicas, &alive, self.peer_reports.bug).filter(|_| knows_replicas)
+            })
             .or_else(|| restarted_joins(&state, me, stalled_joins, &alive))
             .or_else(|| {
                 // Until then, a lease may belong to a server that has crashed together with this one.

@@ -1,10 +1,10 @@
 //! The steps that a server takes in views by itself, as it has come so far: in, and out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::ids::{Epoch, ServerId, StarId};
 
-use super::{ask_to_leave, chronicled, leaderships, machines, reach::reaches_all_that_stay};
+use super::{ask_to_leave, chronicled, demotion::members_min, leaderships, machines, reach::reaches_all_that_stay};
 use crate::view::{ClusterState, Standing, View};
 
 /// The state after a server took its next step in stars where it is ready for it: a learner becomes a joining member, a
@@ -78,14 +78,20 @@ pub fn stopped(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -
     chronicled(state, next)
 }
 
-/// Has servers that are about to end, or whose disks are in trouble, leave all their views at once, where another serving member
-/// stays. A holder with a degraded disk leaves only if at least half of the wanted members serve without it.
+/// Has servers that are about to end, are demoted, or whose disks are in trouble leave all their views at once, where another serving
+/// member stays. A holder with a degraded disk leaves only if at least half of the wanted members serve without it. A demoted one needs
+/// [`members_min`].
 pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
     let stopping = stopping(state);
     if !stopping.is_empty() {
         let wanted = full_membership(state, replicas);
-        let ending: BTreeSet<ServerId> = stopping.iter().copied().filter(|id| is_ending(state, *id)).collect();
-        ask_all_to_leave(state, &stopping, alive, |id, staying| ending.contains(&id) || 2 * staying >= wanted);
+        let needed = |id: ServerId| match (is_ending(state, id), state.is_ailing(id)) {
+            (true, _) => 0,
+            (false, true) => wanted.div_ceil(2),
+            (false, false) => members_min(wanted),
+        };
+        let needed: BTreeMap<ServerId, usize> = stopping.iter().map(|id| (*id, needed(*id))).collect();
+        ask_all_to_leave(state, &stopping, alive, |id, staying| needed.get(&id).is_some_and(|least| staying >= *least));
     }
 }
 
@@ -95,13 +101,13 @@ pub(super) fn full_membership(state: &ClusterState, replicas: Option<usize>) -> 
     machines(state, active).min(replicas.unwrap_or(usize::MAX))
 }
 
-/// Those that are to leave at once: they are about to end, or their disks are in trouble.
+/// Those that are to leave at once: they are about to end or demoted, or their disks are in trouble.
 fn stopping(state: &ClusterState) -> BTreeSet<ServerId> {
     state.servers.iter().map(|one| one.id).filter(|id| stops(state, *id)).collect()
 }
 
 pub(super) fn stops(state: &ClusterState, id: ServerId) -> bool {
-    state.is_ailing(id) || is_ending(state, id)
+    state.is_ailing(id) || state.is_demoted(id) || is_ending(state, id)
 }
 
 fn is_ending(state: &ClusterState, id: ServerId) -> bool {

@@ -35,9 +35,10 @@ pub(super) fn is_moving(view: &View, alive: &BTreeSet<ServerId>) -> bool {
 pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
     let wanted = wanted_members(state, goal.replicas, alive);
     let spaces = &goal.placement.spaces;
-    // A drain also waits for a server whose disk is full or slow, instead of ending with fewer replicas.
+    // A drain also waits for a server that is demoted or has a full disk, instead of ending with fewer replicas.
     let is_receiver = |id: &ServerId| {
-        state.is_active(*id) || spaces.is_known(*id) && state.is_ailing(*id) && !is_draining(state, *id)
+        let is_impaired = state.is_ailing(*id) || state.is_demoted(*id);
+        state.is_active(*id) || spaces.is_known(*id) && is_impaired && !is_draining(state, *id)
     };
     let wanted_by_drain = machines(state, alive.iter().copied().filter(is_receiver)).min(goal.replicas.unwrap_or(0));
     let mut led = leaderships(state);

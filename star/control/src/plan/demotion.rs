@@ -1,0 +1,204 @@
+//! Demotes a machine that its peers report as slow, and readmits it. A demoted server then leaves its views like a stopping one.
+//!
+//! It leaves by its own step or by the end of its lease, so a wrong verdict costs a copy, and never a stale read.
+
+use std::collections::BTreeSet;
+
+use star_core::{
+    compat::{Feature, Impairment},
+    ids::ServerId,
+};
+
+use super::{leave::full_membership, machines};
+use crate::view::{ClusterState, ServerRecord};
+
+/// The report of one machine may be about its own link.
+const REPORTERS_MIN: usize = 2;
+
+/// A deliberate mistake in demotions. It has an effect only with the cargo feature `planted-bugs`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DemotionBug {
+    /// Slow peers are not reported.
+    SlowPeerIgnored,
+    /// Peers that keep losing their lease are not reported.
+    FlappingIgnored,
+    /// A report is never withdrawn.
+    NeverReadmitted,
+    /// A server is demoted, however few replicas remain.
+    MinimumIgnored,
+}
+
+impl DemotionBug {
+    /// All of them.
+    pub const ALL: [Self; 4] =
+        [Self::SlowPeerIgnored, Self::FlappingIgnored, Self::NeverReadmitted, Self::MinimumIgnored];
+}
+
+/// Returns how many of a star's `wanted` members must remain after a demotion: a majority, and at least two.
+pub(super) fn members_min(wanted: usize) -> usize {
+    (wanted / 2 + 1).max(2)
+}
+
+/// Returns the state with one machine demoted or readmitted; `None` if nothing changes.
+///
+/// This is a step of its own, so that the next plan knows the server as absent, and waits for it before it copies its stars.
+pub(crate) fn next_demotion(
+    state: &ClusterState,
+    replicas: Option<usize>,
+    alive: &BTreeSet<ServerId>,
+    bug: Option<DemotionBug>,
+) -> Option<ClusterState> {
+    if state.present().all(|server| server.unreachable.is_empty()) {
+        return None;
+    }
+    let is_off = |server: &ServerRecord| alive.contains(&server.id) && server.reports(Impairment::DemotionOff);
+    let is_allowed = state.supports(Feature::Demotion) && !state.present().any(is_off);
+    let names: BTreeSet<&str> = state.present().map(ServerRecord::machine_name).collect();
+    names.into_iter().find_map(|machine| {
+        let threads: Vec<&ServerRecord> = state.present().filter(|server| server.machine_name() == machine).collect();
+        let was_demoted = threads.iter().any(|thread| thread.is_demoted());
+        let is_demoted = is_allowed
+            && threads.iter().any(|thread| is_reported(state, thread, was_demoted, alive))
+            && (bug == Some(DemotionBug::MinimumIgnored) || is_dispensable(state, machine, replicas, alive));
+        threads.iter().any(|thread| thread.is_demoted() != is_demoted).then(|| {
+            let mut next = state.clone();
+            threads.iter().for_each(|thread| next.servers[usize::from(thread.id.0)].set_demoted(is_demoted));
+            next
+        })
+    })
+}
+
+/// Returns whether enough machines report a server. A new demotion needs most of those that share a star with it.
+fn is_reported(state: &ClusterState, server: &ServerRecord, was_demoted: bool, alive: &BTreeSet<ServerId>) -> bool {
+    let counts = |id: &ServerId| alive.contains(id) && !state.share_machine(*id, server.id) && !state.is_demoted(*id);
+    let reporters = machines(state, state.reporters_of(server.id).map(|(reporter, _)| reporter.id).filter(counts));
+    let views = state.stars.iter().filter(|view| view.is_member(server.id));
+    let peers = || machines(state, views.flat_map(|view| view.members.iter().copied()).filter(counts));
+    server.standing.is_active() && reporters >= REPORTERS_MIN && (was_demoted || 2 * reporters > peers())
+}
+
+/// Returns whether enough other machines can hold each star.
+fn is_dispensable(state: &ClusterState, machine: &str, replicas: Option<usize>, alive: &BTreeSet<ServerId>) -> bool {
+    let wanted = full_membership(state, replicas);
+    let others = state.data_servers().filter(|server| server.machine_name() != machine).map(|server| server.id);
+    let healthy = machines(state, others.filter(|id| alive.contains(id) && state.is_active(*id)));
+    wanted > members_min(wanted) && healthy >= members_min(wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use star_core::{compat::Symptom, ids::Incarnation};
+
+    use super::*;
+    use crate::plan::{PlanConfig, plan, registered};
+
+    struct Cluster {
+        state: ClusterState,
+        wanted: PlanConfig,
+        alive: BTreeSet<ServerId>,
+    }
+
+    impl Cluster {
+        fn new(servers: u16, replicas: Option<usize>) -> Self {
+            let mut state = ClusterState::new("test-1", 1);
+            for number in 0..servers {
+                let name = format!("s{number}");
+                let level = ServerRecord::LEVEL;
+                let record = ServerRecord { name, level, incarnation: Incarnation(1), ..ServerRecord::default() };
+                state = registered(&state, &record, &BTreeSet::new()).0;
+            }
+            let wanted = PlanConfig { stars: 1, initial_servers: 1, replicas, follow_alive: true };
+            let mut cluster = Self { state, wanted, alive: (0..servers).map(ServerId).collect() };
+            cluster.settle();
+            cluster
+        }
+
+        fn report(&mut self, reporters: &[usize], impairment: Impairment) {
+            for reporter in reporters {
+                let record = &mut self.state.servers[*reporter];
+                record.unreachable.insert(impairment.entry(record.id));
+            }
+        }
+
+        /// Returns the demoted servers, once nothing changes any more.
+        fn settle(&mut self) -> Vec<u16> {
+            while let Some(next) = next_demotion(&self.state, self.wanted.replicas, &self.alive, None)
+                .or_else(|| plan(&self.state, &self.wanted, &self.alive))
+            {
+                self.state = next;
+            }
+            self.state.servers.iter().filter(|server| server.is_demoted()).map(|server| server.id.0).collect()
+        }
+    }
+
+    fn slow(id: u16) -> Impairment {
+        Impairment::Peer(ServerId(id), Symptom::Slow)
+    }
+
+    #[test]
+    fn most_peers_demote_a_server_and_it_is_asked_to_leave() {
+        let mut cluster = Cluster::new(5, None);
+        cluster.report(&[1, 2], slow(0));
+        assert_eq!(cluster.settle(), [0; 0], "two of four");
+        cluster.report(&[3], slow(0));
+        assert_eq!(cluster.settle(), [0]);
+        let view = &cluster.state.stars[0];
+        assert!(view.is_member(ServerId(0)) && view.leaving == [ServerId(0)] && view.leader != ServerId(0));
+        cluster.state.servers[3].unreachable.clear();
+        assert_eq!(cluster.settle(), [0], "two reports keep it out");
+        cluster.state.servers[2].unreachable.clear();
+        assert_eq!(cluster.settle(), [0; 0]);
+    }
+
+    #[test]
+    fn a_majority_of_the_replicas_and_at_least_two_remain() {
+        for (servers, replicas, most) in [(2, None, 0), (4, Some(2), 0), (3, None, 1), (4, None, 1), (5, None, 2)] {
+            let mut cluster = Cluster::new(servers, replicas);
+            let everybody: Vec<usize> = (0..servers.into()).collect();
+            (0..servers).for_each(|id| cluster.report(&everybody, slow(id)));
+            assert_eq!(cluster.settle().len(), most, "{servers} servers, {replicas:?} replicas");
+            assert_eq!(cluster.state.stars[0].leaving.len(), most);
+        }
+    }
+
+    #[test]
+    fn a_star_keeps_a_demoted_member_that_it_needs() {
+        let mut cluster = Cluster::new(5, Some(3));
+        cluster.report(&[3, 4], slow(0));
+        cluster.state.servers[0].set_demoted(true);
+        cluster.alive.remove(&ServerId(1));
+        assert_eq!(cluster.settle(), [0]);
+        let view = &cluster.state.stars[0];
+        assert!(view.serving().eq([0, 2].map(ServerId)) && !view.learners.is_empty(), "{view:?}");
+    }
+
+    #[test]
+    fn another_failure_the_setting_and_an_older_server_each_readmit_it() {
+        let changes: [fn(&mut Cluster); 4] = [
+            |cluster| cluster.alive.retain(|id| id.0 != 3),
+            |cluster| cluster.report(&[3], Impairment::Disk),
+            |cluster| cluster.report(&[1], Impairment::DemotionOff),
+            |cluster| cluster.state.servers[3].level -= 1,
+        ];
+        for change in changes {
+            let mut cluster = Cluster::new(4, None);
+            cluster.report(&[1, 2, 3], slow(0));
+            assert_eq!(cluster.settle(), [0]);
+            change(&mut cluster);
+            assert_eq!(cluster.settle(), [0; 0]);
+        }
+    }
+
+    #[test]
+    fn the_write_threads_of_a_machine_count_once_and_are_demoted_together() {
+        let mut cluster = Cluster::new(5, None);
+        cluster.state.servers[3].machine = "s0".into();
+        cluster.state.servers[4].machine = "s1".into();
+        cluster.report(&[1, 4], slow(3));
+        assert_eq!(cluster.settle(), [0; 0]);
+        cluster.report(&[2], slow(3));
+        assert_eq!(cluster.settle(), [0, 3]);
+    }
+}

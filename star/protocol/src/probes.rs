@@ -1,0 +1,251 @@
+//! Finds the servers that delay writes, by probes that take the path of a write: the link, the server's thread, and a sync of its journal.
+//!
+//! Acks cannot show who is late. On a ring one slow server delays them all, and with summaries only the origin sees them. A demoted
+//! server sends none. So each server probes its peers directly, but only while writes flow or while it reports one of them.
+
+mod delays;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use star_core::{
+    ClusterState,
+    compat::Feature,
+    ids::{Epoch, Incarnation, ServerId},
+    protocol::{Effects, TICK_MS},
+    store::Store,
+    time::Time,
+};
+
+use self::delays::{Delays, INTERVAL, Sample};
+use crate::{
+    compat::EXTENSION_CARRIER,
+    context::{Context, Io},
+    extension::Extension,
+    message::Message,
+    node::StarNode,
+};
+
+/// The time between two probes of a peer. The next tick follows within 20 ms.
+const PROBE_EVERY: Duration = Duration::from_millis(90);
+/// For how long probes continue after the last write.
+const PROBE_AFTER_WRITES: Duration = Duration::from_secs(3);
+/// The most probes that wait for a sync. Further ones get no reply.
+const WAITING_MAX: usize = 4096;
+/// A server that sends or receives this much of a copy in one interval is late for a good reason. Demoting it would end the copy.
+const COPY_BYTES_MIN: usize = 1 << 20;
+/// A part of a copy counts as at least this large, because its keys are work too.
+const PART_BYTES_MIN: usize = 16 << 10;
+
+/// The reply to a probe.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ProbeReply {
+    /// The probe's time, on its sender's clock.
+    sent_ns: u64,
+    /// For how long the reply has waited for the journal.
+    sync_wait_us: u64,
+    is_copying: bool,
+}
+
+/// A probe whose reply waits until the journal has synced `batch`.
+#[derive(Debug)]
+struct Waiting {
+    from: ServerId,
+    sent: Time,
+    arrived: Time,
+    batch: u64,
+}
+
+/// A server's probes of its peers, and its replies to theirs.
+#[derive(Debug, Default)]
+pub(crate) struct Probes {
+    peers: BTreeMap<ServerId, Incarnation>,
+    /// Whether this server's record reports a peer. Only probes can show that it has recovered.
+    reports_peer: bool,
+    /// The number of commits at the last tick.
+    committed: u64,
+    probes_until: Time,
+    sent_at: Time,
+    /// The last tick, if probes were sent then.
+    ticked_at: Option<Time>,
+    /// The most that a tick was late since the last probe.
+    tick_delay: Duration,
+    waiting: VecDeque<Waiting>,
+    /// Since when bytes of copies are counted, and their number.
+    copied: (Time, usize),
+    copies_until: Time,
+    delays: Delays,
+}
+
+impl Probes {
+    /// Chooses the peers: those that share a star with `me`, and those that it reports.
+    pub(crate) fn set_cluster(&mut self, cluster: &ClusterState, me: ServerId) {
+        let Some(own) = cluster.server(me) else { return };
+        let views = cluster.stars.iter().filter(|view| view.is_member(me));
+        let sharing: BTreeSet<ServerId> = views.flat_map(|view| view.members.iter().copied()).collect();
+        let is_reported = |id: ServerId| own.symptom_of(id).is_some();
+        let peers = cluster.data_servers().filter(|server| {
+            server.supports(Feature::Demotion)
+                && !cluster.share_machine(me, server.id)
+                && (sharing.contains(&server.id) || is_reported(server.id))
+        });
+        self.peers = peers.map(|server| (server.id, server.incarnation)).collect();
+        self.reports_peer = self.peers.keys().any(|id| is_reported(*id));
+        self.delays.retain(|id, incarnation| cluster.server(id).is_some_and(|one| one.incarnation == incarnation));
+    }
+
+    /// Returns whether probes are sent. Ticks must then be regular, because late ones count as this server's own delay.
+    pub(crate) fn are_running(&self, now: Time) -> bool {
+        !self.peers.is_empty() && (self.reports_peer || now < self.probes_until)
+    }
+
+    /// Records a part of a copy that this server has sent or received.
+    pub(crate) fn record_copy(&mut self, now: Time, bytes: usize) {
+        if now.since(self.copied.0) >= INTERVAL {
+            self.copied = (now, 0);
+        }
+        self.copied.1 += bytes.max(PART_BYTES_MIN);
+        if self.copied.1 >= COPY_BYTES_MIN {
+            self.copies_until = now + INTERVAL;
+        }
+    }
+
+    pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply) {
+        if let Some(incarnation) = self.peers.get(&from).filter(|_| !reply.is_copying) {
+            let round_trip = now.since(Time(reply.sent_ns));
+            let sync_wait = Duration::from_micros(reply.sync_wait_us);
+            self.delays.record(from, *incarnation, Sample { round_trip, sync_wait });
+        }
+    }
+
+    /// Keeps a probe until the journal has synced `batch`.
+    fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64) {
+        if self.waiting.len() < WAITING_MAX {
+            self.waiting.push_back(Waiting { from, sent, arrived: now, batch });
+        }
+    }
+
+    /// Returns whether a probe is due.
+    fn on_tick(&mut self, now: Time, committed: u64, has_pending_writes: bool) -> bool {
+        if std::mem::replace(&mut self.committed, committed) != committed || has_pending_writes {
+            self.probes_until = now + PROBE_AFTER_WRITES;
+        }
+        self.delays.on_tick(now);
+        let are_running = self.are_running(now);
+        let previous = std::mem::replace(&mut self.ticked_at, are_running.then_some(now));
+        let late = previous.map_or(Duration::ZERO, |at| now.since(at + Duration::from_millis(TICK_MS)));
+        self.tick_delay = self.tick_delay.max(late);
+        are_running && now.since(self.sent_at) >= PROBE_EVERY
+    }
+}
+
+impl<I: Io> Context<'_, I> {
+    pub(crate) fn on_probe(&mut self, from: ServerId, sent: Time) {
+        // A demoted server gets no writes, so its disk would seem to have recovered.
+        let is_demoted = self.shared.cluster.as_ref().is_some_and(|cluster| cluster.is_demoted(self.config.me));
+        if is_demoted && self.shared.probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
+            self.shared.journal.force_batch(self.config.incarnation);
+        }
+        self.shared.probes.enqueue(self.now, from, sent, self.shared.journal.last_batch());
+    }
+}
+
+impl<S: Store> StarNode<S> {
+    /// Returns the peers that are persistently slower than this server and the others.
+    #[doc(hidden)]
+    pub fn slow_peers(&self) -> Vec<ServerId> {
+        self.shared.probes.delays.slow_peers().collect()
+    }
+
+    /// Sends the probes that are due. Runs with each tick.
+    pub(crate) fn send_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
+        let now = self.shared.now;
+        let has_pending_writes = self.shared.linger.unfinished > 0;
+        if !self.config.probes_peers
+            || !self.shared.probes.on_tick(now, self.shared.counters.committed, has_pending_writes)
+        {
+            return;
+        }
+        if let Some(probe) = self.carry(&Extension::Probe { sent_ns: now.0 }) {
+            self.shared.probes.peers.keys().for_each(|peer| effects.send(*peer, &probe));
+        }
+        // This server probes itself too, so that a load on all servers is not blamed on its only peer.
+        let probes = &mut self.shared.probes;
+        probes.sent_at = now;
+        let due = now - std::mem::take(&mut probes.tick_delay);
+        probes.enqueue(now, self.config.me, due, self.shared.journal.last_batch());
+    }
+
+    /// Replies to the probes whose batch is synced. Runs at the end of each turn.
+    #[inline]
+    pub(crate) fn reply_to_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
+        if !self.shared.probes.waiting.is_empty() {
+            self.reply_to_synced_probes(effects);
+        }
+    }
+
+    #[cold]
+    fn reply_to_synced_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
+        let now = self.shared.now;
+        let synced = if self.config.is_durable { self.store.synced_journal() } else { u64::MAX };
+        while let Some(probe) = self.shared.probes.waiting.pop_front_if(|probe| probe.batch <= synced) {
+            if probe.from == self.config.me {
+                self.shared.probes.delays.record_own(now.since(probe.sent));
+                continue;
+            }
+            let reply = ProbeReply {
+                sent_ns: probe.sent.0,
+                sync_wait_us: now.since(probe.arrived).as_micros() as u64,
+                is_copying: now < self.shared.probes.copies_until,
+            };
+            if let Some(message) = self.carry(&Extension::ProbeReply(reply)) {
+                effects.send(probe.from, &message);
+            }
+        }
+    }
+
+    /// Wraps an extension that concerns no star. Every message names one, and receivers drop those without an epoch.
+    fn carry(&self, extension: &Extension) -> Option<Message> {
+        let replica = self.replicas.iter().find(|replica| replica.epoch() > Epoch(0))?;
+        Some(Message { tail: extension.encode().into(), ..replica.message(EXTENSION_CARRIER) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: ServerId = ServerId(1);
+
+    fn probes() -> Probes {
+        Probes { peers: [(PEER, Incarnation(1))].into(), ..Probes::default() }
+    }
+
+    fn at(ms: u64) -> Time {
+        Time::ZERO + Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn an_idle_server_probes_only_while_it_reports_a_peer() {
+        let mut probes = probes();
+        assert!(!probes.on_tick(at(1_000), 0, false));
+        assert!(probes.on_tick(at(2_000), 1, false));
+        assert!(probes.on_tick(at(4_900), 1, false));
+        assert!(!probes.on_tick(at(5_000), 1, false));
+        assert!(probes.on_tick(at(6_000), 1, true), "a write that cannot commit");
+        probes.reports_peer = true;
+        assert!(probes.on_tick(at(60_000), 1, false));
+    }
+
+    #[test]
+    fn only_a_large_copy_excuses_a_server() {
+        let mut probes = probes();
+        (0..100).for_each(|second| probes.record_copy(at(second * 1_000), 256 << 10));
+        assert_eq!(probes.copies_until, Time::ZERO);
+        (0..4).for_each(|_| probes.record_copy(at(200_000), 256 << 10));
+        assert_eq!(probes.copies_until, at(202_000));
+    }
+}
