@@ -207,4 +207,6 @@ pub struct Wait {
     pub is_maintenance: bool,
     /// Whether the operator has chosen that even a star with only one copy left waits.
     pub no_copy: bool,
+    /// The time that is left of its announced maintenance, which may end before the wait. Releases before 0.3.0 report 0.
+    pub maintenance_ms: u64,
 }

@@ -4,7 +4,9 @@ groups:
   - name: star
     rules:
       - alert: StarServerDown
-        expr: max by (cluster, server) (star_cluster_server_up) == 0
+        expr: >-
+          max by (cluster, server) (star_cluster_server_up) == 0
+          unless on (cluster, server) star_cluster_server_maintenance == 1
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -28,6 +30,14 @@ groups:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} serves nothing, because it holds no lease
           description: Check its network to the voters. `star status` names the cause.
 
+      - alert: StarServerSlow
+        expr: max by (cluster, server) (star_cluster_server_slow + star_cluster_server_demoted) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} delays writes, or is demoted for that
+          description: Check its CPU load, its disk and its network. `star status` says whether writes still wait for it.
+
       # A drained server has no star_cluster_server_up. A spare server does not degrade the cluster.
       - alert: StarServerWithoutStars
         expr: >-
@@ -36,6 +46,7 @@ groups:
           and sum by (cluster, server) (rate(star_catch_up_objects_total[1m])) == 0
           and on (cluster, server) star_cluster_server_up
           unless on (cluster, server) star_server_witness == 1
+          unless on (cluster, server) star_cluster_server_demoted == 1
           unless on (cluster) star_cluster_health{level="ok"} == 1
         for: 5m
         labels: { severity: warning }
@@ -71,8 +82,11 @@ groups:
           summary: The process {{ $labels.instance }} keeps restarting
           description: Read its log, and check the kernel log for the out-of-memory killer.
 
+      # Only a target's earlier samples say which server it is.
       - alert: StarTargetDown
-        expr: up{job="star"} == 0
+        expr: >-
+          up{job="star"} == 0
+          unless on (job, instance) (last_over_time(star_server_info[1d]) and on (cluster, server) star_cluster_server_maintenance == 1)
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -104,6 +118,7 @@ groups:
           max by (cluster) (star_cluster_servers_may_fail) == 0
           and max by (cluster) (star_cluster_servers) > 1
           and min by (cluster) (star_cluster_stars_unserved) == 0
+          unless on (cluster) star_cluster_degraded_by_maintenance == 1
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -122,6 +137,7 @@ groups:
         expr: >-
           max by (cluster) (star_cluster_health{level="degraded"}) == 1
           and max by (cluster) (star_cluster_health{level="ok"}) == 0
+          unless on (cluster) star_cluster_degraded_by_maintenance == 1
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -160,6 +176,14 @@ groups:
         annotations:
           summary: Server {{ $labels.server }} of {{ $labels.cluster }} is short of space
           description: Delete objects, or give its store more memory.
+
+      - alert: StarStoreFull
+        expr: max by (cluster, server) (star_cluster_server_full) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Server {{ $labels.server }} of {{ $labels.cluster }} refuses writes, because its store is full
+          description: Delete objects. `star status` names the other remedies.
 
       - alert: StarJournalDamaged
         expr: max by (cluster, server) (star_journal_damaged) > 0

@@ -60,6 +60,10 @@ pub enum Marker {
     ModelObject,
     /// Triton quotes the Python package's `FormatError`.
     ModelFormat,
+    /// A server warns that its lease is too short for the network.
+    ShortLease,
+    /// A server warns that its clock differs from those of others.
+    ClockSkew,
 }
 
 /// Where a message has its marker.
@@ -102,6 +106,8 @@ impl Marker {
             Self::ModelInput => (Anywhere, "StarError: input"),
             Self::ModelObject => (Anywhere, "StarError: there is no object"),
             Self::ModelFormat => (Anywhere, "FormatError: "),
+            Self::ShortLease => (Anywhere, "is too short for the round trip"),
+            Self::ClockSkew => (Start, "its clock is "),
         }
     }
 
@@ -175,6 +181,8 @@ mod tests {
             (ModelInput, "StarError: input"),
             (ModelObject, "StarError: there is no object"),
             (ModelFormat, "FormatError: "),
+            (ShortLease, "is too short for the round trip"),
+            (ClockSkew, "its clock is "),
         ] {
             assert_eq!(marker.to_string(), text);
             assert!(marker.is_in(text), "{marker:?}");

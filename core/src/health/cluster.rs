@@ -104,6 +104,10 @@ impl<'a> Cluster<'a> {
         self.answers.contains_key(name) || self.probes.iter().any(|probe| probe.name == name && probe.refusal.is_some())
     }
 
+    pub(super) fn has_timed_out(&self, name: &str) -> bool {
+        self.probes.iter().any(|probe| probe.name == name && probe.has_timed_out)
+    }
+
     /// Returns the servers that are loading their journals, without additional write threads.
     pub(super) fn loading(&self) -> Vec<&'a str> {
         let names = self.probes.iter().filter(|probe| probe.is_loading).map(|probe| self.machine(probe.name));

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Detail, Probe, Problem, ProblemKind,
+    Detail, Probe, Problem, ProblemKind, advice,
     cluster::Cluster,
     quorum::Quorum,
-    text::{WAIT_FOR_JOURNAL, are_starting, list, plural},
+    slow,
+    text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
     compat::{Feature, Impairment, Marker, is_about_credentials},
@@ -25,6 +26,9 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
     if !loading.is_empty() && !cluster.answers.is_empty() {
         problems.push(Problem::new(ProblemKind::Joining, &loading, are_starting(&loading), WAIT_FOR_JOURNAL));
     }
+    if !has_outage {
+        problems.extend(slow::find(cluster));
+    }
     if cluster.has_any_lease() && cluster.is_created() {
         let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
         let records = unexplained.filter_map(|name| cluster.record(name));
@@ -40,10 +44,7 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
         problems.extend(disk(cluster, name, own));
         problems.extend(key_folder(cluster, name, own));
     }
-    for probe in cluster.probes.iter().filter(|probe| probe.has_lost_store) {
-        let cause = format!("the store file of {} has been removed", probe.name);
-        problems.push(Problem::new(ProblemKind::StoreFile, &[probe.name], cause, "restart the servers one at a time"));
-    }
+    problems.extend(advice::lost_stores(cluster, |own| own.journal.is_none()));
     if has_outage {
         return;
     }
@@ -135,8 +136,13 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
             [name] => format!("restart it, or run `star server remove {name}`"),
             _ => "restart them, or run `star server remove NAME` for each".to_owned(),
         };
-        let cause = format!("{} {} down", list(&down), plural(down.len(), "is", "are"));
-        problems.push(Problem::new(ProblemKind::Down, &down, cause, action));
+        problems.push(if down.iter().all(|name| cluster.has_timed_out(name)) {
+            let cause = format!("{} {} not answer", list(&down), plural(down.len(), "does", "do"));
+            Problem::new(ProblemKind::Down, &down, cause, format!("{MAY_HANG}: {action}"))
+        } else {
+            let cause = format!("{} {} down", list(&down), plural(down.len(), "is", "are"));
+            Problem::new(ProblemKind::Down, &down, cause, action)
+        });
     }
     problems
 }
@@ -168,7 +174,9 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
 fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem> {
     let journal = own.journal?;
     let problem = |what, action| Problem::new(ProblemKind::Disk, &[name], format!("the disk of {name} {what}"), action);
-    let detail = Some(Detail::LowDiskSpace);
+    let record = cluster.record(name);
+    let is_member = record.is_some_and(|record| cluster.views().iter().any(|view| view.is_member(record.id)));
+    let detail = Some(if journal.is_tight && is_member { Detail::FullMember } else { Detail::LowDiskSpace });
     if journal.damaged_values > 0 || journal.damaged_files > 0 {
         let cause = format!("the journal of {name} is damaged");
         Some(Problem::new(ProblemKind::Disk, &[name], cause, repair_action(cluster, name, own)))
@@ -176,7 +184,7 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
         Some(Problem { detail, ..problem("is nearly full", "delete objects, or other files on that disk") })
     } else if journal.is_slow {
         Some(problem("is slow", "check its kernel log"))
-    } else if cluster.state?.is_ailing(cluster.record(name)?.id) {
+    } else if cluster.state?.is_ailing(record?.id) && !record?.is_demoted() {
         Some(Problem { detail, ..problem("was slow or nearly full", "wait until the server rejoins its stars") })
     } else {
         None
@@ -252,7 +260,12 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
         let action = cluster.note(name).unwrap_or("wait until it has caught up");
         return Some(Problem::new(ProblemKind::Joining, &[name], format!("{name} is still joining its stars"), action));
     }
-    Some(Problem::new(ProblemKind::Warning, &[name], format!("{name} reports a problem"), cluster.note(name)?))
+    Some(Problem::new(
+        ProblemKind::Warning,
+        &[name],
+        format!("{name} reports a problem"),
+        advice::rest_of_note(cluster, name)?,
+    ))
 }
 
 /// Returns whether a server is in no star because the cluster, or its zone, has more servers than replicas.

@@ -2,11 +2,13 @@
 //!
 //! [`assess`] is a pure function, so a command, a metrics endpoint and a web page can all give the same answer.
 
+mod advice;
 mod cluster;
 mod faults;
 mod outages;
 mod problem;
 mod quorum;
+mod slow;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -43,6 +45,8 @@ pub struct Probe<'a> {
     pub is_ready: bool,
     /// Whether it gave no status because it is still loading its journal. Only a process on its machine can detect that.
     pub is_loading: bool,
+    /// Whether the request has timed out. Unlike a refused connection, that does not show that the process has ended.
+    pub has_timed_out: bool,
 }
 
 impl<'a> Probe<'a> {
@@ -56,6 +60,7 @@ impl<'a> Probe<'a> {
             wrong_address: None,
             is_ready: false,
             is_loading: false,
+            has_timed_out: false,
         }
     }
 }
@@ -65,7 +70,7 @@ impl<'a> Probe<'a> {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Level {
-    /// There is no problem.
+    /// There is no problem. There may be advice.
     Ok,
     /// Every star is served, but there is a problem.
     Degraded,
@@ -87,6 +92,9 @@ pub struct Assessment {
     pub zone_may_fail: Option<bool>,
     /// All problems, the worst first.
     pub problems: Vec<Problem>,
+    /// What an operator should know or change, although no request suffers. It does not count for `level`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub advice: Vec<Problem>,
     /// The voters of the embedded control plane, and whether each one works. Empty if no server reports voters.
     pub voters: BTreeMap<String, bool>,
     /// The servers of each zone.
@@ -102,15 +110,19 @@ impl Assessment {
         self.problems.iter().any(|problem| problem.kind == kind)
     }
 
-    /// Appends a problem that [`assess`] cannot see, as the least urgent. Its level must be [`Level::Degraded`].
+    /// Adds a problem that [`assess`] cannot see, in its place by urgency, or adds advice. It must not be an outage.
     #[doc(hidden)]
     pub fn add(&mut self, problem: Problem) {
-        debug_assert_eq!(problem.kind.level(), Level::Degraded);
-        if self.level == Level::Ok {
+        debug_assert_ne!(problem.kind.level(), Level::Unavailable);
+        if problem.kind.level() == Level::Ok {
+            return self.advice.push(problem);
+        }
+        let place = self.problems.partition_point(|known| known.rank() <= problem.rank());
+        if place == 0 {
             self.level = Level::Degraded;
             self.summary = format!("Degraded: {problem}.");
         }
-        self.problems.push(problem);
+        self.problems.insert(place, problem);
     }
 
     /// Replaces the advice for each problem for which `advise` returns one, also in the summary.
@@ -152,7 +164,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let quorum = Quorum::of(&cluster);
     let mut problems = outages::find(&cluster, quorum.as_ref());
     faults::detect(&cluster, quorum.as_ref(), &mut problems);
-    problems.sort_by(|one, other| (one.kind.rank(), &one.servers).cmp(&(other.kind.rank(), &other.servers)));
+    problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
     explain_outage_by_address(&mut problems);
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());
     let tolerance = Tolerance::of(&cluster, quorum.as_ref());
@@ -165,6 +177,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
         servers_may_fail: if serves { tolerance.servers } else { 0 },
         zone_may_fail: (zones.len() > 1).then(|| serves && tolerance.zone_limit.is_none()),
         problems,
+        advice: advice::find(&cluster),
         voters: reported.map(|name| ((*name).to_owned(), cluster.votes(name))).collect(),
         zones,
         witnesses: cluster.witnesses().into_iter().map(str::to_owned).collect(),

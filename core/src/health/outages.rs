@@ -6,7 +6,7 @@ use super::{
     Detail, Problem, ProblemKind,
     cluster::Cluster,
     quorum::Quorum,
-    text::{self, WAIT_FOR_JOURNAL, are_starting, list, plural},
+    text::{self, MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{ids::StarId, view::View};
 
@@ -144,6 +144,12 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
                 let are = plural(names.len(), "is", "are");
                 (format!("{subject} waiting for {}, which {are} starting", list(names)), WAIT_FOR_JOURNAL.to_owned())
             }
+            (None, [name]) if cluster.has_timed_out(name) => (
+                format!("{subject} waiting for {name}, which does not answer"),
+                format!(
+                    "{MAY_HANG}: check and restart it. If it is permanently lost, see `star server remove {name} --lose-objects`"
+                ),
+            ),
             (None, [name]) => (
                 format!("{subject} waiting for {name}, which is down"),
                 format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`"),

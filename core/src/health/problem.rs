@@ -1,7 +1,7 @@
 //! The kinds of problems, and what an operator is told about one.
 //!
 //! To add a problem, add a [`ProblemKind`], and detect it in `faults.rs`. If [`crate::status::ServerStatus`] lacks the facts, detect it in
-//! `Storage::improve_advice` of `star-admin` instead.
+//! `status::judge` of `star-admin` instead.
 
 use std::{cmp::Reverse, fmt};
 
@@ -12,7 +12,8 @@ use crate::ids::StarId;
 
 /// The class of a [`Problem`]. Its name in `snake_case` is its label in JSON.
 ///
-/// A new variant goes at the end. Problems are reported by level, and then in this order, with the exceptions in `rank`.
+/// A new variant goes at the end. Problems are reported by level, and then in this order, with the exceptions in `Problem::rank`.
+/// A kind with [`Level::Ok`] is mere advice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -55,10 +56,26 @@ pub enum ProblemKind {
     Keys,
     /// A server's name resolves to another server.
     Address,
-    /// A server's memory is full, and writes have been refused. `star-admin` detects this.
+    /// A server's store has no memory or no entries left, and refuses writes. `star-admin` detects this.
     StoreFull,
-    /// Stars have too few replicas, and no other server has space for them.
+    /// Stars have too few replicas, although the cluster has enough servers.
     FewReplicas,
+    /// Writes wait for a server that is slow or keeps losing its lease, or for the link between two servers.
+    Slow,
+    /// A server has left its stars, because it delayed their writes.
+    Demoted,
+    /// An S3 gateway is dead or not ready, or its certificate has expired.
+    Gateway,
+    /// Advice: a certificate expires soon.
+    Certificate,
+    /// Advice: an operator has announced maintenance of a server.
+    Maintenance,
+    /// Advice: the cluster has fewer servers than the configured number of replicas.
+    FewServers,
+    /// Advice: the lease is too short for the network.
+    ShortLease,
+    /// Advice: the servers' clocks differ.
+    Clock,
 }
 
 /// What ends a problem.
@@ -90,7 +107,13 @@ impl ProblemKind {
             | Self::Keys
             | Self::Address
             | Self::StoreFull
-            | Self::FewReplicas => (Level::Degraded, Remedy::Operator),
+            | Self::FewReplicas
+            | Self::Slow
+            | Self::Demoted
+            | Self::Gateway => (Level::Degraded, Remedy::Operator),
+            Self::Certificate | Self::Maintenance | Self::FewServers | Self::ShortLease | Self::Clock => {
+                (Level::Ok, Remedy::Operator)
+            }
         }
     }
 
@@ -104,12 +127,16 @@ impl ProblemKind {
     pub fn is_transient(self) -> bool {
         self.properties().1 == Remedy::Waiting
     }
+}
 
-    /// Returns the sort key of its urgency.
-    pub(super) fn rank(self) -> impl Ord {
-        let is_late = matches!(self, Self::Keys | Self::Address);
-        (Reverse(self.level()), if is_late { Self::Blocked } else { self }, self)
-    }
+/// What clients notice of a problem in a cluster that serves all stars, the worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Impact {
+    WritesFail,
+    GatewayFails,
+    WritesWait,
+    /// At most, objects have fewer copies.
+    Unnoticed,
 }
 
 /// A fact about a [`Problem`] that decides between pieces of advice.
@@ -118,6 +145,8 @@ impl ProblemKind {
 pub enum Detail {
     /// A disk is nearly full, or may have been.
     LowDiskSpace,
+    /// The disk of a member is nearly full, so its stars refuse writes.
+    FullMember,
     /// The advice is [`crate::ClusterState::why_blocked`] of this star.
     Blocked(StarId),
 }
@@ -147,6 +176,25 @@ impl Problem {
         let servers = servers.iter().map(ToString::to_string).collect();
         let action = action.as_ref().trim_end_matches('.').to_owned();
         Self { kind, servers, cause: cause.into(), action, detail: None }
+    }
+
+    fn impact(&self) -> Impact {
+        match (self.kind, self.detail) {
+            (ProblemKind::StoreFull, _) | (_, Some(Detail::FullMember)) => Impact::WritesFail,
+            (ProblemKind::Gateway, _) => Impact::GatewayFails,
+            (ProblemKind::Slow, _) => Impact::WritesWait,
+            _ => Impact::Unnoticed,
+        }
+    }
+
+    /// Returns the sort key of its urgency.
+    pub(super) fn rank(&self) -> impl Ord + use<> {
+        let place = match self.kind {
+            ProblemKind::Keys | ProblemKind::Address => ProblemKind::Blocked,
+            ProblemKind::Demoted => ProblemKind::Silent,
+            kind => kind,
+        };
+        (Reverse(self.kind.level()), self.impact(), place, self.kind)
     }
 }
 

@@ -1,5 +1,8 @@
 //! Tables of clusters and their judgements.
 
+mod slow;
+mod urgency;
+
 use super::*;
 use crate::{
     ids::{Epoch, Incarnation, ServerId, StarId},

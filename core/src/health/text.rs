@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt::Display};
 
-use super::{Level, Problem, cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
+use super::{Level, Problem, ProblemKind, cluster::Cluster, quorum::Quorum, tolerance::Tolerance};
 use crate::{ids::StarId, view::Standing};
 
 /// A sentence counts stars instead of listing them if there are more than this.
@@ -10,6 +10,9 @@ const STARS_LISTED_MAX: usize = 8;
 
 /// The advice for servers that are loading their journals.
 pub(super) const WAIT_FOR_JOURNAL: &str = "wait until the journal is loaded, which can take minutes";
+
+/// The advice for servers whose status requests time out.
+pub(super) const MAY_HANG: &str = "a process may hang, or a machine may be cut off";
 
 /// Returns the sentence for a cluster with this worst problem.
 pub(super) fn summary(
@@ -28,6 +31,9 @@ pub(super) fn summary(
     };
     if problem.kind.level() == Level::Unavailable {
         return format!("Unavailable: {problem}.");
+    }
+    if problem.kind == ProblemKind::Slow {
+        return format!("Degraded: {problem}.");
     }
     let margin = match tolerance.servers {
         0 => "one more failure can cause an outage".to_owned(),

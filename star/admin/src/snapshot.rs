@@ -5,7 +5,7 @@ use std::{rc::Rc, time::Duration};
 use bytes::Bytes;
 use star_core::{
     Clock, Time,
-    health::Level,
+    health::{Assessment, Level},
     message::{Local, Response, ResponseBody, Wire, frame::FrameKind},
     metrics::RequestMetrics,
     network::TcpClient,
@@ -76,10 +76,16 @@ impl State {
         self.cluster.get(Box::pin(gather)).await
     }
 
-    pub(super) async fn storage(&self, cluster: &ClusterStatus) -> Rc<Storage> {
+    async fn storage(&self, cluster: &ClusterStatus) -> Rc<Storage> {
         let gather =
             async { Storage::of(cluster, &status::status_texts(cluster, REQUEST_TIMEOUT, &self.credentials()).await) };
         self.storage.get(Box::pin(gather)).await
+    }
+
+    /// Returns the judgement of `star status`, with the storage that it is based on.
+    pub(super) async fn health(&self, cluster: &ClusterStatus) -> (Assessment, Rc<Storage>) {
+        let storage = self.storage(cluster).await;
+        (status::judge(cluster, &storage), storage)
     }
 
     /// Returns `None` if the buckets cannot be read.

@@ -10,7 +10,7 @@ pub(super) async fn get(state: &State) -> Value {
     let cluster = state.cluster().await;
     let charts = &state.console.charts;
     charts.update(state, &cluster).await;
-    let storage = state.storage(&cluster).await;
+    let (health, storage) = state.health(&cluster).await;
     let records = status::newest(&cluster.servers);
     let server = |line: &ServerLine| {
         let own = line.own.as_ref();
@@ -30,7 +30,6 @@ pub(super) async fn get(state: &State) -> Value {
             "traffic": charts.latest(&line.name),
         })
     };
-    let health = cluster.assess();
     json!({
         "cluster": state.options.config.cluster.name,
         "version": star_core::VERSION,

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
 use star_core::{
     config::Config,
-    health::{Level, ProblemKind},
+    health::{Assessment, Level, ProblemKind},
     memory::MemoryUsage,
     metrics::RequestMetrics,
     view::Standing,
@@ -21,7 +21,10 @@ use super::{
     Options, State,
     http::{self, Response},
 };
-use crate::status::{self, ClusterStatus, storage::split_name};
+use crate::status::{
+    self, ClusterStatus,
+    storage::{Storage, split_name},
+};
 
 /// The unit of times in `/proc`, which Linux fixes.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -36,8 +39,9 @@ pub(super) async fn respond(state: &State) -> Response {
     }
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
-        add_cluster(&mut out, &cluster, config);
-        let (storage, known_buckets) = tokio::join!(state.storage(&cluster), state.buckets(&cluster));
+        let ((health, storage), known_buckets) = tokio::join!(state.health(&cluster), state.buckets(&cluster));
+        add_cluster(&mut out, &cluster, &health, config);
+        add_problems(&mut out, &cluster, &health, &storage);
         add_moves(&mut out, &storage.moves);
         if let Some(known) = &*known_buckets {
             buckets::add(&mut out, known);
@@ -136,8 +140,27 @@ fn add_moves(out: &mut Exposition, moves: &status::moves::Moves) {
     out.add("star_cluster_moves_without_space", "Moves of stars that do not fit on their receivers.", waiting);
 }
 
-fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, config: &Config) {
-    let health = cluster.assess();
+/// Adds the problems that alerts need to tell apart.
+fn add_problems(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessment, storage: &Storage) {
+    let servers: BTreeSet<_> = cluster.servers.iter().map(|line| split_name(&line.name).0).collect();
+    for (name, help, kind) in [
+        ("star_cluster_server_slow", "Whether writes wait for a server.", ProblemKind::Slow),
+        ("star_cluster_server_demoted", "Whether a server is demoted for delaying writes.", ProblemKind::Demoted),
+        ("star_cluster_server_full", "Whether a server's store refuses writes.", ProblemKind::StoreFull),
+        ("star_cluster_server_maintenance", "Whether a server is in announced maintenance.", ProblemKind::Maintenance),
+    ] {
+        let problems = health.problems.iter().chain(&health.advice).filter(|problem| problem.kind == kind);
+        let named: BTreeSet<_> = problems.flat_map(|problem| &problem.servers).map(|name| split_name(name).0).collect();
+        for server in &servers {
+            out.add_with(name, help, &[("server", server)], u8::from(named.contains(server)));
+        }
+    }
+    let is_planned = health.level == Level::Degraded && health.problems.iter().all(|one| storage.is_planned(one));
+    let help = "Whether the only problem is that servers in announced maintenance are down.";
+    out.add("star_cluster_degraded_by_maintenance", help, u8::from(is_planned));
+}
+
+fn add_cluster(out: &mut Exposition, cluster: &ClusterStatus, health: &Assessment, config: &Config) {
     for (level, name) in [(Level::Ok, "ok"), (Level::Degraded, "degraded"), (Level::Unavailable, "unavailable")] {
         let help = "1 for the level that star status reports.";
         out.add_with("star_cluster_health", help, &[("level", name)], u8::from(health.level == level));

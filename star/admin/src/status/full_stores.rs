@@ -1,11 +1,12 @@
-//! Finds the servers whose stores refuse writes for lack of memory.
+//! Finds the servers whose stores refuse writes, for lack of memory or of entries for keys.
 
 use std::collections::BTreeMap;
 
 use star_core::{
     health::{Problem, ProblemKind, list},
+    planted::is_planted,
     status::{ServerStatus, field},
-    storage::StorageStatus,
+    storage::{PlacementStatus, StorageStatus},
 };
 
 use super::ClusterStatus;
@@ -13,29 +14,49 @@ use super::ClusterStatus;
 /// A store's reserve is an eighth of it, up to this size. Writes may be refused from twice the reserve on.
 const RESERVE_BYTES_MAX: u64 = 5 << 20;
 
-/// Returns the problem of the write threads whose stores are full, once a write has been refused.
-pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Option<Problem> {
-    let statuses = || cluster.servers.iter().filter_map(|line| line.own.as_ref());
-    if statuses().all(|own| own.counters.no_space == 0) {
-        return None;
+/// Returns the problems of the members whose stores are full.
+pub(super) fn find(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Vec<Problem> {
+    if is_planted("status-ignores-full-stores") {
+        return Vec::new();
     }
-    let is_full = |own: &&ServerStatus| {
-        let storage = texts.get(&own.name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
-        match own.journal {
-            Some(_) => storage.is_some_and(|storage| storage.is_memory_full),
-            None => has_little_free_memory(own),
-        }
+    let statuses = || cluster.servers.iter().filter_map(|line| line.own.as_ref());
+    // No write needs the store of another server.
+    let members = || statuses().filter(|own| cluster.stars.iter().any(|star| star.members.contains(&own.name)));
+    // Small writes still succeed in a store that is close to its reserve.
+    let has_refused = statuses().any(|own| own.counters.no_space > 0);
+    let stays_full = is_planted("status-keeps-full-stores");
+    let lacks_memory = |own: &&ServerStatus| has_refused && (stays_full || is_memory_full(own, texts));
+    let lacks_entries = |own: &&ServerStatus| {
+        let placement = texts.get(&own.name).and_then(|text| field::<PlacementStatus>(text, PlacementStatus::FIELD));
+        placement.and_then(|placement| placement.space).is_some_and(|space| space.free.keys == 0)
     };
-    let full: Vec<&ServerStatus> = statuses().filter(is_full).collect();
-    let names: Vec<&str> = full.iter().map(|own| own.name.as_str()).collect();
-    let cause = format!("the memory of {} is full, and writes have been refused", list(&names));
-    // Only a server with a journal can have a key index.
-    let first_step = if full.iter().any(|own| own.journal.is_some()) { "run `star index on`, " } else { "" };
-    let action = format!("{first_step}delete objects, or give the store more memory");
-    (!names.is_empty()).then(|| Problem::new(ProblemKind::StoreFull, &names, cause, action))
+    let of_memory = problem(members().filter(lacks_memory), "give the store more memory", |names| {
+        format!("the memory of {names} is full, and writes have been refused")
+    });
+    let of_entries = problem(members().filter(lacks_entries), "raise [store] entries_max", |names| {
+        format!("the store of {names} has no entries left, so new keys are refused")
+    });
+    of_memory.into_iter().chain(of_entries).collect()
 }
 
-fn has_little_free_memory(own: &ServerStatus) -> bool {
+fn problem<'a>(
+    full: impl Iterator<Item = &'a ServerStatus>,
+    last_step: &str,
+    cause: fn(String) -> String,
+) -> Option<Problem> {
+    let full: Vec<&ServerStatus> = full.collect();
+    let names: Vec<&str> = full.iter().map(|own| own.name.as_str()).collect();
+    // Only a server with a journal can have a key index.
+    let first_step = if full.iter().any(|own| own.journal.is_some()) { "run `star index on`, " } else { "" };
+    let action = format!("{first_step}delete objects, or {last_step}");
+    (!names.is_empty()).then(|| Problem::new(ProblemKind::StoreFull, &names, cause(list(&names)), action))
+}
+
+fn is_memory_full(own: &ServerStatus, texts: &BTreeMap<String, String>) -> bool {
+    if own.journal.is_some() {
+        let storage = texts.get(&own.name).and_then(|text| field::<StorageStatus>(text, StorageStatus::FIELD));
+        return storage.is_some_and(|storage| storage.is_memory_full);
+    }
     let capacity_bytes = own.store.capacity_bytes;
     capacity_bytes.saturating_sub(own.store.used_bytes) < 2 * (capacity_bytes / 8).min(RESERVE_BYTES_MAX)
 }

@@ -5,12 +5,14 @@ pub mod buckets;
 mod capacity;
 mod full_stores;
 mod health;
+mod judgement;
 #[doc(hidden)]
 pub mod key_index;
 pub mod memory;
 pub mod moves;
 #[doc(hidden)]
 pub mod next_step;
+mod replicas;
 mod request;
 pub mod security;
 #[doc(hidden)]
@@ -34,13 +36,15 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-use self::request::client_with_timeouts;
+#[doc(hidden)]
+pub use self::judgement::judge;
 pub(crate) use self::request::status_and_text;
 pub use self::{
     arrivals::Arrival,
     health::Health,
     request::{ask, ask_through, single_client, status_texts},
 };
+use self::{request::client_with_timeouts, storage::split_name};
 
 /// The cluster in the form of `star status --json`.
 #[derive(Clone, Debug, Serialize)]
@@ -67,7 +71,7 @@ pub struct PlaneLine {
 }
 
 impl ClusterStatus {
-    /// Judges the cluster.
+    /// Judges the cluster by these statuses alone. `star status` also knows of full stores and missing replicas.
     pub fn assess(&self) -> Assessment {
         assess_lines(&self.servers)
     }
@@ -151,6 +155,12 @@ impl ServerLine {
     fn new(name: String, addr: String, state: &'static str) -> Self {
         Self { name, addr, pid: None, state, version: None, is_exposed: false, note: None, error: None, own: None }
     }
+
+    /// Returns whether it gave no status, but may well run. With a note, the request has not reached it.
+    #[doc(hidden)]
+    pub fn has_timed_out(&self) -> bool {
+        self.own.is_none() && self.note.is_none() && [SILENT, DEMOTED].contains(&self.state)
+    }
 }
 
 /// One star: its view, with the names of servers.
@@ -184,8 +194,9 @@ pub const UP: &str = "up";
 /// A server is loading its journal, and does not answer yet. Only `star status` on its machine detects that.
 #[doc(hidden)]
 pub const LOADING: &str = "loading";
-const DOWN: &str = "down";
 const SILENT: &str = "no answer";
+const DEMOTED: &str = "demoted";
+const DOWN: &str = "down";
 const REFUSED: &str = "refused";
 const STARTING: &str = "starting";
 const NO_LEASE: &str = "no lease";
@@ -232,6 +243,10 @@ pub async fn gather_with(known: &[(String, String)], timeout: Duration, credenti
     for problem in health.problems.iter().filter(|problem| problem.kind == ProblemKind::Blocked) {
         lines.iter_mut().filter(|line| problem.servers.contains(&line.name)).for_each(|line| line.state = SILENT);
     }
+    for problem in health.problems.iter().filter(|problem| problem.kind == ProblemKind::Demoted) {
+        let is_named = |line: &&mut ServerLine| problem.servers.iter().any(|name| name == split_name(&line.name).0);
+        lines.iter_mut().filter(is_named).for_each(|line| line.state = DEMOTED);
+    }
     let (stars, plane) = (stars(&lines), plane(&lines, &health));
     let arriving = arrivals::arriving(&lines, &stars, &texts);
     ClusterStatus { servers: lines, stars, arriving, plane }
@@ -260,6 +275,7 @@ fn assess_lines(lines: &[ServerLine]) -> Assessment {
         probe.has_lost_store = noted.is_some_and(|own| lost_store(own, &line.addr, line.pid).is_some());
         probe.is_ready = line.state == UP;
         probe.is_loading = line.state == LOADING;
+        probe.has_timed_out = line.has_timed_out();
         probe.refusal = line.error.as_deref();
         probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
         probe

@@ -6,7 +6,11 @@ use std::{
 };
 
 use serde::Serialize;
-use star_core::{Clock, security::SecurityStatus};
+use star_core::{
+    Clock,
+    health::{Problem, ProblemKind},
+    security::SecurityStatus,
+};
 
 use super::ServerLine;
 use crate::format;
@@ -32,6 +36,17 @@ pub struct Summary<'a> {
 fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&SecurityStatus>)> {
     let own = lines.iter().filter_map(|line| line.own.as_ref());
     own.filter(|own| !own.name.contains('.')).map(|own| (own.name.as_str(), own.security.as_ref()))
+}
+
+/// Returns advice for each server whose certificate expires soon.
+pub(super) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item = Problem> {
+    let soon = 1..Clock.unix_ms() / 1000 + EXPIRY_WARNING_S;
+    machines(lines).filter_map(move |(name, status)| {
+        let expires_s = Some(status?.certificate_expires_s).filter(|expires_s| soon.contains(expires_s))?;
+        let time = format::time(expires_s * 1000);
+        let cause = format!("the certificate of {name} expires at {time}, by its own date or an intermediate's");
+        Some(Problem::new(ProblemKind::Certificate, &[name], cause, "replace server.crt in its key folder"))
+    })
 }
 
 /// The IP addresses of clients without a key, as lists for a message.
@@ -112,13 +127,6 @@ impl<'a> Summary<'a> {
         );
         for (name, status) in &self.servers {
             sentences.extend(status.note.as_ref().map(|note| format!("{name}: {note}")));
-            let expires_s = status.certificate_expires_s;
-            if expires_s > 0 && expires_s < Clock.unix_ms() / 1000 + EXPIRY_WARNING_S {
-                sentences.push(format!(
-                    "{name}: its certificate expires at {}, by its own date or an intermediate's. Replace server.crt",
-                    format::time(expires_s * 1000)
-                ));
-            }
         }
         sentences
     }

@@ -21,6 +21,7 @@ use super::{
     full_stores,
     moves::Moves,
     newest,
+    replicas::Replicas,
 };
 use crate::format;
 
@@ -63,14 +64,18 @@ pub struct Storage {
     /// The latest settings of the cluster that any server has read.
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
+    /// The problems and the advice that need no other cause to be ruled out.
     #[serde(skip)]
-    full_stores: Option<Problem>,
+    problems: Vec<Problem>,
+    /// Most other problems cause this one too, so it is reported only if there is none.
+    #[serde(skip)]
+    missing_replicas: Option<Problem>,
 }
 
 impl Storage {
     /// Combines the statuses, which are the result of [`super::status_texts`].
     pub fn of(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Self {
-        let mut storage = Self { full_stores: full_stores::find(cluster, texts), ..Self::default() };
+        let mut storage = Self { problems: full_stores::find(cluster, texts), ..Self::default() };
         let mut machines = BTreeMap::<&str, Machine>::new();
         let mut waits = BTreeMap::<String, Wait>::new();
         let mut replicas = 0;
@@ -99,6 +104,13 @@ impl Storage {
         }
         storage.waits = waits.into_values().collect();
         storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
+        storage.problems.extend(storage.moves.missing_replicas());
+        storage.problems.extend(storage.waits.iter().filter_map(maintenance_advice));
+        let wanted = newest(&cluster.servers).zip(storage.settings.as_ref());
+        if let Some(wanted) = wanted.and_then(|(state, settings)| Replicas::of(state, settings)) {
+            storage.problems.extend(wanted.few_servers());
+            storage.missing_replicas = wanted.missing();
+        }
         for star in &cluster.stars {
             let staying = star.members.iter().filter(|name| !star.leaving.contains(name));
             for machine in staying.map(|name| split_name(name).0).collect::<BTreeSet<_>>() {
@@ -142,20 +154,33 @@ impl Storage {
         }
     }
 
-    /// Adds the problems of servers that lack space. Replaces the advice for those whose cause is a data disk, or announced maintenance.
+    /// Returns whether an operator has announced maintenance of this server, and it has not ended.
+    fn is_in_maintenance(&self, server: &str) -> bool {
+        self.waits.iter().any(|wait| wait.server == server && maintenance_left(wait).is_some())
+    }
+
+    /// Returns whether a problem is only the absence of servers in maintenance.
+    pub(crate) fn is_planned(&self, problem: &Problem) -> bool {
+        problem.kind == ProblemKind::Down && problem.servers.iter().all(|name| self.is_in_maintenance(name))
+    }
+
+    /// Adds full stores, missing replicas and announced maintenance. Replaces the advice for problems whose cause is a data disk, or
+    /// that maintenance.
     pub fn improve_advice(&self, health: &mut Assessment) {
-        for problem in [self.full_stores.clone(), self.moves.missing_replicas()].into_iter().flatten() {
-            health.add(problem);
+        for problem in &self.problems {
+            health.add(problem.clone());
+        }
+        if let Some(problem) = self.missing_replicas.as_ref().filter(|_| health.level == Level::Ok) {
+            health.add(problem.clone());
         }
         let is_degraded = health.level == Level::Degraded;
-        let is_announced = |name: &String| self.waits.iter().any(|wait| wait.is_maintenance && wait.server == *name);
         health.replace_advice(|problem| match problem.kind {
-            ProblemKind::Down if is_degraded && problem.servers.iter().all(is_announced) => {
+            ProblemKind::Down if is_degraded && self.is_planned(problem) => {
                 Some("that is planned maintenance".to_owned())
             }
             ProblemKind::Disk => {
                 let name = problem.servers.first()?;
-                let lacks_space = problem.detail == Some(Detail::LowDiskSpace);
+                let lacks_space = matches!(problem.detail, Some(Detail::LowDiskSpace | Detail::FullMember));
                 let action = disk_advice(self.disks.get(split_name(name).0)?, lacks_space);
                 let archives = self.archive_advice(name).filter(|_| lacks_space);
                 archives
@@ -188,7 +213,7 @@ impl Storage {
         let mut lines: Vec<String> = self.capacity.iter().map(Capacity::sentence).collect();
         lines.extend(self.capacity.iter().filter_map(Capacity::few_stars_sentence));
         lines.extend(self.settings.iter().flat_map(super::settings::lines));
-        lines.extend(self.waits.iter().map(wait_line));
+        lines.extend(self.waits.iter().filter(|wait| !wait.stars.is_empty()).map(wait_line));
         lines.extend(self.moves.progress().into_iter().chain(self.moves.waiting.iter().map(ToString::to_string)));
         for (name, disks) in &self.disks {
             lines.extend(self.archive_advice(name).map(|advice| format!("{name}: to free space, {advice}")));
@@ -290,12 +315,26 @@ pub fn deadline(remaining: Duration) -> String {
     format!("{end} (in {})", format::uptime(remaining))
 }
 
+/// Returns what is left of a server's announced maintenance.
+fn maintenance_left(wait: &Wait) -> Option<Duration> {
+    let of_older_release = if wait.is_maintenance { wait.remaining_ms } else { 0 };
+    [wait.maintenance_ms, of_older_release].into_iter().find(|left_ms| *left_ms > 0).map(Duration::from_millis)
+}
+
+fn maintenance_advice(wait: &Wait) -> Option<Problem> {
+    let server = &wait.server;
+    let cause = format!("{server} is in maintenance until {}", deadline(maintenance_left(wait)?));
+    let action = format!("`star server maintenance {server} --end` ends it{}", no_copy_risk(wait.no_copy));
+    Some(Problem::new(ProblemKind::Maintenance, &[server], cause, action))
+}
+
+fn no_copy_risk(no_copy: bool) -> String {
+    if no_copy { format!(". With --no-copy, {NO_COPY_RISK}") } else { String::new() }
+}
+
 fn wait_line(Wait { server, stars, remaining_ms, is_maintenance, no_copy, .. }: &Wait) -> String {
     let until = deadline(Duration::from_millis(*remaining_ms));
-    let risk = if *no_copy { format!(". With --no-copy, {NO_COPY_RISK}") } else { String::new() };
-    if stars.is_empty() {
-        return format!("{server} is in maintenance until {until}{risk}");
-    }
+    let risk = no_copy_risk(*no_copy);
     let state = if *is_maintenance { "in maintenance" } else { "absent" };
     format!(
         "{server} is {state}: copying {} to other servers waits until {until}. `star server drain {server}` starts it now{risk}",

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use star::Transport;
-use star_admin::status::{LOADING, next_step::name_next_steps};
+use star_admin::status::{LOADING, judge, next_step::name_next_steps};
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -31,13 +31,15 @@ use crate::{
 };
 
 const EXAMPLES: &str = "\
-The first line says that all is well and how many servers may fail, or what is wrong and what to do.
+The first line says that all is well and how many servers may fail, or the worst problem and what to do.
+Further problems follow, and then advice, which does not change the exit code.
 Keys are sharded into stars, each with its own replicas (members) and leader.
 Server states:
   up          ready
   loading     is loading its journal, and does not answer yet; shown only on its machine
   starting    has not received its stars' views (memberships) yet
   joining     does not serve all of its stars yet
+  demoted     has left its stars because it delayed writes; returns once it has recovered
   no lease    cannot serve reads until it renews its lease
   no answer   the status request timed out, or the server runs behind a blocked port
   refused     it refused this command's key, or its certificate is not trusted
@@ -51,6 +53,9 @@ Exit code without it: 1 if no server answers or a star has lost all its members,
 
 /// Shown for a server that responds without a version. Later releases report theirs.
 const UNREPORTED_VERSION: &str = "<= 0.1.1";
+
+/// A longer next step is printed only once, however many problems share it.
+const REPEATED_BYTES_MAX: usize = 120;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -100,7 +105,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     // Those that were asked for by address are shown in any case.
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
-    let (mut health, details) = (cluster.assess(), Health::of(&cluster));
+    let details = Health::of(&cluster);
     let options = connection::without_frame_limit(connection::options(&config, args.timeout, Transport::Tcp));
     let (texts, buckets) = runtime.block_on(futures_util::future::join(
         status::status_texts(&cluster, args.timeout, &credentials),
@@ -113,7 +118,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
         Err(why) => vec![format!("public buckets and quotas are not shown: {why}")],
     };
     let storage = Storage::of(&cluster, &texts);
-    storage.improve_advice(&mut health);
+    let mut health = judge(&cluster, &storage);
     name_next_steps(&mut health, &cluster, &storage, &restart::client_command(global));
     stopped::name_next_steps(&mut health, &cluster, &config);
     let memory = Memory::of(&texts);
@@ -171,7 +176,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
 pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
-    health.problems.iter().skip(1).try_for_each(|problem| output::line(format!("Also: {problem}.")))?;
+    for (number, problem) in health.problems.iter().enumerate().skip(1) {
+        let is_repeated = health.problems[..number].iter().any(|earlier| earlier.action == problem.action);
+        let action =
+            if is_repeated && problem.action.len() > REPEATED_BYTES_MAX { "as above" } else { &problem.action };
+        output::line(format!("Also: {}; {action}.", problem.cause))?;
+    }
+    health.advice.iter().try_for_each(|advice| output::line(format!("Advice: {advice}.")))?;
     output::line("")?;
     output::line(server_table(cluster).to_string())?;
     if !cluster.stars.is_empty() {
@@ -180,7 +191,7 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
     cluster.arriving.iter().try_for_each(|one| output::line(one.to_string()))?;
     if let Some(plane) = &cluster.plane {
         let led = plane.leader.as_ref().map(|leader| format!(", led by {leader}")).unwrap_or_default();
-        output::line(format!("control plane: {}{led}{}", plane.backend, voters(health)))?;
+        output::line(format!("control plane: {}{led}{}", plane.backend, voters(cluster, health)))?;
     }
     if let Some(readers) = readers(cluster) {
         output::line(readers)?;
@@ -219,13 +230,17 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
 }
 
 /// Returns the clauses that list the control plane's voters, and those of them that do not work.
-fn voters(health: &Assessment) -> String {
+fn voters(cluster: &ClusterStatus, health: &Assessment) -> String {
     let clause = |label: &str, names: Vec<&str>| {
         if names.is_empty() { String::new() } else { format!("; {label}: {}", names.join(" ")) }
     };
     let failed = health.voters.iter().filter(|(_, works)| !**works).map(|(name, _)| name.as_str());
+    // The control plane has a thread of its own, so a server whose request has timed out may still vote.
+    let has_timed_out = |name: &&str| cluster.servers.iter().any(|line| line.name == *name && line.has_timed_out());
+    let (unknown, failed) = failed.partition(has_timed_out);
     clause("voters", health.voters.keys().map(String::as_str).collect())
-        + &clause("not voting", failed.collect())
+        + &clause("not voting", failed)
+        + &clause("no answer", unknown)
         + &clause("witnesses", health.witnesses.iter().map(String::as_str).collect())
 }
 

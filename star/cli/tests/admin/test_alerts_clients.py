@@ -82,9 +82,9 @@ def test_a_store_without_a_journal_fills_up_and_its_server_is_killed(star: Deplo
     put = start_gateway(star)
     prometheus.await_healthy()
 
-    prometheus.await_silent("StarS3Errors gateway", "StarStoreNearlyFull a")
+    prometheus.await_silent("StarS3Errors gateway", "StarStoreNearlyFull a", "StarStoreFull a")
     prometheus.await_firing("StarS3Errors gateway", repeat=put)
-    prometheus.await_firing("StarStoreNearlyFull a", repeat=put)
+    prometheus.await_firing("StarStoreNearlyFull a", "StarStoreFull a", repeat=put)
 
     prometheus.await_silent("StarClusterDown")
     star.kill("a")

@@ -1,8 +1,11 @@
-"""Alerts for servers that are killed, paused or restarted."""
+"""Alerts for servers that are killed, paused, slow, restarted or in maintenance."""
 
 from __future__ import annotations
 
+import json
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from deployment import Deployment, eventually, metric
@@ -19,8 +22,12 @@ def test_killed_servers(star: Deployment) -> None:
     star.start("abc")
     prometheus.await_healthy()
 
-    prometheus.await_silent(*one_down, "StarTargetDown c")
+    star.run("server", "maintenance", "c", "--for=5min")
+    eventually(lambda: bool(prometheus.query('min(star_cluster_server_maintenance{server="c"}) == 1')))
     star.kill("c")
+    eventually(lambda: bool(prometheus.query("min(star_cluster_degraded_by_maintenance) == 1 and on () up == 0")))
+    prometheus.await_silent(*one_down, "StarTargetDown c", "StarDegraded")
+    star.run("server", "maintenance", "c", "--end")
     prometheus.await_firing("StarServerDown c", "StarOneFailureFromOutage", "StarTargetDown c")
 
     prometheus.await_silent(*two_down, "StarServerUnreachable c", "StarVoterFailed")
@@ -53,6 +60,37 @@ def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
     prometheus.await_silent(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
     star.pause(leader)
     prometheus.await_firing(f"StarServerDown {leader}", f"StarTargetDown {leader}", "StarOneFailureFromOutage")
+
+
+@pytest.mark.timed
+def test_a_slow_server(star: Deployment) -> None:
+    def write() -> None:
+        while not is_done.is_set():
+            star.attempt("set", "key", "value", "--connect", star.addrs["a"], "--transport=tcp")
+
+    def stall() -> None:
+        while not is_done.wait(0.1):
+            star.pause("c")
+            time.sleep(0.4)
+            star.resume("c")
+
+    star.configure("abc")
+    prometheus = Prometheus(star, LONG_INTERVAL_S)
+    star.start("abc")
+    prometheus.await_healthy()
+    prometheus.await_silent("StarServerSlow c")
+    is_done = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        tasks = [pool.submit(task) for task in (write, stall)]
+        try:
+            prometheus.await_firing("StarServerSlow c")
+            eventually(lambda: star.attempt("status").stdout.startswith(b"Degraded: c is demoted because it is slow"))
+            assert json.loads(star.run("status", "--check", "--json", code=5))["servers"][2]["state"] == "demoted"
+            assert metric(star.admin["a"], "star_cluster_server_demoted", server="c") == 1
+        finally:
+            is_done.set()
+    for task in tasks:
+        task.result()
 
 
 @pytest.mark.timed

@@ -87,6 +87,8 @@ impl Absences {
             wait.remaining_ms = wait.remaining_ms.max(end.since(now).as_millis() as u64);
             wait.is_maintenance = self.policy.maintenance.get(machine).is_some_and(|until| *until >= end);
             wait.no_copy = forbids_copy(machine);
+            wait.maintenance_ms =
+                self.policy.maintenance.get(machine).map_or(0, |until| until.since(now).as_millis() as u64);
         };
         self.policy
             .maintenance

@@ -12,10 +12,11 @@ import { bytes, count, duration, rate } from "./format.js";
  *   store: {objects: number, used_bytes: number, capacity_bytes: number} | null, disk_bytes: number | null,
  *   traffic: {reads: number, writes: number},
  * }} Server
+ * @typedef {{cause: string, action: string}} Problem
  * @typedef {{id: number, epoch: number, leader: string | null} & Record<"members" | "joining" | "leaving" | "learners", string[]>} Star
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
- *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: {cause: string, action: string}[]},
+ *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: Problem[], advice?: Problem[]},
  *   is_transient: boolean, plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
  * }} Overview
@@ -56,7 +57,9 @@ function showHealth(tone, sentence, details) {
 function serverCard({ name, addr, state, is_drained, is_witness, version, note, store, disk_bytes, traffic }, { health }) {
   const roles = [is_witness && tag("witness", "good"), is_drained && tag("drained", "busy")];
   const tone = state === "up" ? "good" : is_drained || TRANSIENT.includes(state) ? "busy" : "bad";
-  const vote = Object.hasOwn(health.voters, name) && (health.voters[name] ? tag("voter") : tag("not voting", "bad"));
+  // A server whose request has timed out may still vote.
+  const mayVote = health.voters[name] || (!store && ["no answer", "demoted"].includes(state));
+  const vote = Object.hasOwn(health.voters, name) && (mayVote ? tag("voter") : tag("not voting", "bad"));
   return html(
     "article",
     { class: tone === "bad" ? "card server bad" : "card server" },
@@ -106,7 +109,8 @@ function show(overview) {
   update(byId("version"), `Star ${overview.version}`);
   const tone = health.level === "ok" ? "good" : overview.is_transient ? "busy" : "bad";
   const others = health.problems.slice(1).map(({ cause, action }) => `Also: ${cause}; ${action}.`);
-  showHealth(tone, health.summary, [...others, ...overview.arriving]);
+  const advice = (health.advice ?? []).map(({ cause, action }) => `Advice: ${cause}; ${action}.`);
+  showHealth(tone, health.summary, [...others, ...advice, ...overview.arriving]);
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use star::{Options, Page, StarClient, Transport, WriteOptions};
+use star_admin::status::{judge, storage::Storage};
 use star_core::{
     Clock, Version,
     config::Config,
@@ -211,7 +212,10 @@ impl Session {
         match (self.json(), with_stars) {
             (true, true) => output::json_line(&cluster)?,
             (true, false) => output::json_line(&cluster.servers)?,
-            (false, true) => status_command::print(&cluster, &cluster.assess())?,
+            (false, true) => {
+                let texts = status::status_texts(&cluster, STATUS_WITHIN, self.client().credentials()).await;
+                status_command::print(&cluster, &judge(&cluster, &Storage::of(&cluster, &texts)))?;
+            }
             (false, false) => output::line(status_command::server_table(&cluster).to_string())?,
         }
         Ok(Exit::Done)
