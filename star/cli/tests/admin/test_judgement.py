@@ -20,7 +20,7 @@ def await_agreement(star: Deployment, level: str, problems: list[str], advice: l
 
     def observe() -> object:
         status = star.attempt("status", "--check", "--json")
-        console = json.loads(request(star.admin["a"], "/api/overview")[1])
+        console = json.loads(request(star.admin["a"], "/api/overview", headers={"X-Star-Console": "1"})[1])
         gauge = metric(star.admin["a"], "star_cluster_health", level=level)
         return status.returncode, outline(json.loads(status.stdout)["health"]), outline(console["health"]), gauge
 
