@@ -15,37 +15,26 @@ The figure of a round is the longest time in which no write to some star was ans
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import random
-import shutil
 import socket
 import statistics
 import struct
-import subprocess
 import sys
 import tempfile
 import threading
 import time
 from typing import Any
 
+from namespaces import Network, addr, child, mac
+
 NAMES = "abcde"
 STARS = 8
 # How long a write is waited for until it is sent to another server, as the project's own client does.
 ANSWER_WITHIN = 5.0
 HEALED_WITHIN = 60.0
-
-
-def addr(number: int) -> str:
-    return f"10.77.0.{number + 1}"
-
-
-def mac(number: int) -> str:
-    return f"02:00:00:00:00:{number + 1:02x}"
-
-
-def sh(*words: str) -> None:
-    subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
 
 
 class Connection:
@@ -67,25 +56,11 @@ def ask(number: int, **message: object) -> dict[str, Any]:
 
 
 class Servers:
-    def __init__(self, program: str, directory: str) -> None:
-        self.namespaces: list[subprocess.Popen[bytes]] = []
-        self.servers: list[subprocess.Popen[bytes]] = []
-        sh("ip", "link", "set", "lo", "up")
-        sh("ip", "link", "add", "br0", "type", "bridge")
-        sh("ip", "link", "set", "br0", "up")
-        sh("ip", "addr", "add", "10.77.0.100/24", "dev", "br0")
+    def __init__(self, stack: contextlib.ExitStack, program: str) -> None:
+        self.network = Network(stack, len(NAMES))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="star-cuts-", dir="/dev/shm"))
         listed = ", ".join(f'{{ name = "{name}", addr = "{addr(i)}:7000" }}' for i, name in enumerate(NAMES))
         for number, name in enumerate(NAMES):
-            idle = ["unshare", "-n", "sh", "-c", "echo up; exec sleep 1000000"]
-            holder = subprocess.Popen(idle, stdout=subprocess.PIPE)
-            assert holder.stdout
-            holder.stdout.readline()
-            self.namespaces.append(holder)
-            sh("ip", "link", "add", f"v{number}", "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
-            sh("ip", "link", "set", f"v{number}", "master", "br0", "up")
-            self.inside(number, "ip", "link", "set", "lo", "up")
-            self.inside(number, "ip", "link", "set", "eth0", "address", mac(number), "up")
-            self.inside(number, "ip", "addr", "add", f"{addr(number)}/24", "dev", "eth0")
             own = [
                 f"cluster.servers=[{listed}]",
                 "faults.allow=true",
@@ -94,17 +69,16 @@ class Servers:
                 'store.capacity_bytes="64 MiB"',
                 'limits.value_bytes_max="1 MiB"',
             ]
-            command = ["nsenter", "-t", str(holder.pid), "-n", program, "serve", "--name", name]
+            command = [*self.network.launcher(number), program, "serve", "--name", name]
             command += [word for one in own for word in ("--set", one)]
             with open(f"{directory}/{name}.log", "wb") as log:
-                self.servers.append(subprocess.Popen(command, stdout=log, stderr=log))
-
-    def inside(self, number: int, *words: str) -> None:
-        sh("nsenter", "-t", str(self.namespaces[number].pid), "-n", *words)
+                stack.enter_context(child(*command, stdout=log, stderr=log))
 
     def lead(self, here: int, there: int, to: str) -> None:
         """Makes one server send what is for another to this hardware address."""
-        self.inside(here, "ip", "neigh", "replace", addr(there), "lladdr", to, "dev", "eth0", "nud", "permanent")
+        self.network.inside(
+            here, "ip", "neigh", "replace", addr(there), "lladdr", to, "dev", "eth0", "nud", "permanent"
+        )
 
     def cut(self, how: str, one: int, other: int) -> None:
         for here, there in ((one, other), (other, one)):
@@ -138,11 +112,6 @@ class Servers:
                 pass
             time.sleep(0.05)
         sys.exit(f"the servers do not all serve every star after {HEALED_WITHIN} s")
-
-    def end(self) -> None:
-        for process in self.servers + self.namespaces:
-            process.kill()
-            process.wait()
 
 
 class Writer(threading.Thread):
@@ -217,18 +186,11 @@ def main() -> None:
     parser.add_argument("--how", default="breaks,swallows")
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
-    if os.environ.get("MEASURE_CUTS") != "inside":
-        # In a namespace of its own: what is set up here goes away with it.
-        os.execvpe("unshare", ["unshare", "-n", sys.executable, *sys.argv], {**os.environ, "MEASURE_CUTS": "inside"})
-    directory = tempfile.mkdtemp(prefix="star-cuts-", dir="/dev/shm")
-    servers = Servers(os.path.abspath(args.program), directory)
-    try:
+    with contextlib.ExitStack() as stack:
+        servers = Servers(stack, os.path.abspath(args.program))
         servers.wait_until_whole()
         for how in args.how.split(","):
             measure(servers, how, args.rounds, args.seconds, random.Random(args.seed))
-    finally:
-        servers.end()
-        shutil.rmtree(directory)
 
 
 main()

@@ -45,6 +45,7 @@ mod salvage;
 mod server;
 mod server_add;
 mod settings;
+mod slow_server;
 mod small_memory;
 mod snapshot_holes;
 mod stars;

@@ -22,7 +22,7 @@ fn key(number: usize) -> String {
 }
 
 /// Writes through this server until it is done: it may wait for the server that stands still to be left out.
-fn set(wire: &mut Wire, key: &str, value: &str) -> u64 {
+pub(crate) fn set(wire: &mut Wire, key: &str, value: &str) -> u64 {
     let message = json!({"type": "SET", "key": key, "value": value, "request_id": format!("{key} {value}")});
     loop {
         let answer = wire.ask(&message);
@@ -35,7 +35,7 @@ fn set(wire: &mut Wire, key: &str, value: &str) -> u64 {
 }
 
 /// What the server that stood still says of a key, as far as it says anything; it must not be older than `round`.
-fn is_of_now(answer: &Value, round: usize) -> bool {
+pub(crate) fn is_of_now(answer: &Value, round: usize) -> bool {
     match answer["status"].as_str() {
         Some("OK") => {
             assert_eq!(answer["value"], round.to_string(), "a stale answer in round {round}: {answer}");
