@@ -7,6 +7,7 @@ mod delays;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
     time::Duration,
 };
 
@@ -29,14 +30,16 @@ use crate::{
     node::StarNode,
 };
 
-/// The time between two probes of a peer. The next tick follows within 20 ms.
-const PROBE_EVERY: Duration = Duration::from_millis(90);
+/// The time between two probes of a peer, in ms. It varies, because a delay with the same period, as of a CPU quota, would seem constant.
+const PAUSE_MS: Range<u64> = 50..130;
 /// For how long probes continue after the last write.
 const PROBE_AFTER_WRITES: Duration = Duration::from_secs(3);
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
 /// A server that sends or receives this much of a copy in one interval is late for a good reason. Demoting it would end the copy.
 const COPY_BYTES_MIN: usize = 1 << 20;
+/// With this much of values in flight, a probe may wait behind them for several round trips.
+const BULK_BYTES_MIN: u64 = 1 << 20;
 /// A part of a copy counts as at least this large, because its keys are work too.
 const PART_BYTES_MIN: usize = 16 << 10;
 
@@ -67,8 +70,12 @@ pub(crate) struct Probes {
     reports_peer: bool,
     /// The number of commits at the last tick.
     committed: u64,
-    probes_until: Time,
-    sent_at: Time,
+    runs_until: Time,
+    next_at: Time,
+    /// The journal's last batch at the last probe.
+    batch: u64,
+    /// Until when replies may have waited behind large values.
+    bulk_until: Time,
     /// The last tick, if probes were sent then.
     ticked_at: Option<Time>,
     /// The most that a tick was late since the last probe.
@@ -99,7 +106,7 @@ impl Probes {
 
     /// Returns whether probes are sent. Ticks must then be regular, because late ones count as this server's own delay.
     pub(crate) fn are_running(&self, now: Time) -> bool {
-        !self.peers.is_empty() && (self.reports_peer || now < self.probes_until)
+        !self.peers.is_empty() && (self.reports_peer || now < self.runs_until)
     }
 
     /// Records a part of a copy that this server has sent or received.
@@ -117,7 +124,11 @@ impl Probes {
         if let Some(incarnation) = self.peers.get(&from).filter(|_| !reply.is_copying) {
             let round_trip = now.since(Time(reply.sent_ns));
             let sync_wait = Duration::from_micros(reply.sync_wait_us);
-            self.delays.record(from, *incarnation, Sample { round_trip, sync_wait });
+            self.delays.record(
+                from,
+                *incarnation,
+                Sample { round_trip, sync_wait, is_behind_values: now < self.bulk_until },
+            );
         }
     }
 
@@ -131,15 +142,20 @@ impl Probes {
     /// Returns whether a probe is due.
     fn on_tick(&mut self, now: Time, committed: u64, has_pending_writes: bool) -> bool {
         if std::mem::replace(&mut self.committed, committed) != committed || has_pending_writes {
-            self.probes_until = now + PROBE_AFTER_WRITES;
+            self.runs_until = now + PROBE_AFTER_WRITES;
         }
-        self.delays.on_tick(now);
         let are_running = self.are_running(now);
         let previous = std::mem::replace(&mut self.ticked_at, are_running.then_some(now));
         let late = previous.map_or(Duration::ZERO, |at| now.since(at + Duration::from_millis(TICK_MS)));
         self.tick_delay = self.tick_delay.max(late);
-        are_running && now.since(self.sent_at) >= PROBE_EVERY
+        are_running && now >= self.next_at
     }
+}
+
+/// Returns a pause from [`PAUSE_MS`]. A protocol has no random source, so this hashes the time.
+fn pause_after(now: Time) -> Duration {
+    let hash = now.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    Duration::from_millis(PAUSE_MS.start + hash % (PAUSE_MS.end - PAUSE_MS.start))
 }
 
 impl<I: Io> Context<'_, I> {
@@ -163,20 +179,28 @@ impl<S: Store> StarNode<S> {
     /// Sends the probes that are due. Runs with each tick.
     pub(crate) fn send_probes<E: Effects<Message>>(&mut self, effects: &mut E) {
         let now = self.shared.now;
-        let has_pending_writes = self.shared.linger.unfinished > 0;
-        if !self.config.probes_peers
-            || !self.shared.probes.on_tick(now, self.shared.counters.committed, has_pending_writes)
-        {
+        let Some(cluster) = self.shared.cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
+        self.shared.probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
+        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.linger.unfinished > 0) {
             return;
+        }
+        if self.has_under_way(BULK_BYTES_MIN) {
+            self.shared.probes.bulk_until = now + INTERVAL;
         }
         if let Some(probe) = self.carry(&Extension::Probe { sent_ns: now.0 }) {
             self.shared.probes.peers.keys().for_each(|peer| effects.send(*peer, &probe));
         }
         // This server probes itself too, so that a load on all servers is not blamed on its only peer.
         let probes = &mut self.shared.probes;
-        probes.sent_at = now;
+        probes.next_at = now + pause_after(now);
+        // A demoted peer syncs for each probe. Without a sync here, any slow disk would seem worse than this one.
+        let has_written = probes.batch != self.shared.journal.last_batch();
+        if probes.reports_peer && !has_written && probes.waiting.is_empty() && self.store.disk_trouble().is_none() {
+            self.shared.journal.force_batch(self.config.incarnation);
+        }
+        probes.batch = self.shared.journal.last_batch();
         let due = now - std::mem::take(&mut probes.tick_delay);
-        probes.enqueue(now, self.config.me, due, self.shared.journal.last_batch());
+        probes.enqueue(now, self.config.me, due, probes.batch);
     }
 
     /// Replies to the probes whose batch is synced. Runs at the end of each turn.

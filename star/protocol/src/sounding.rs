@@ -45,7 +45,7 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Whether so many bytes of values are under way at this server, its own and others'.
-    fn has_under_way(&self, bytes: u64) -> bool {
+    pub(crate) fn has_under_way(&self, bytes: u64) -> bool {
         let mut sum = 0;
         let writes = self.replicas.iter().flat_map(|replica| replica.buffer.values());
         writes.map(|write| u64::from(write.head.value_bytes)).any(|value_bytes| {

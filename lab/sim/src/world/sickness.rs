@@ -136,9 +136,7 @@ impl<S: Subject> World<S> {
                 }
             }
         }
-        // Without jitter, every probe could fall between two stalls.
-        let next = self.now + period + self.fault_random.below(50 * MS);
-        self.queue.plan(next, Event::Sickness(SicknessEvent::Stall));
+        self.queue.plan(self.now + period, Event::Sickness(SicknessEvent::Stall));
     }
 
     fn check_recovered(&mut self, sick: ServerId, open_before: &BTreeSet<Token>) -> Result<(), String> {

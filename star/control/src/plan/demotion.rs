@@ -10,7 +10,7 @@ use star_core::{
 };
 
 use super::{leave::full_membership, machines};
-use crate::view::{ClusterState, ServerRecord};
+use crate::view::{ClusterState, ServerRecord, View};
 
 /// The report of one machine may be about its own link.
 const REPORTERS_MIN: usize = 2;
@@ -70,13 +70,20 @@ pub(crate) fn next_demotion(
     })
 }
 
-/// Returns whether enough machines report a server. A new demotion needs most of those that share a star with it.
+/// Returns whether enough machines report a server. A new demotion needs most other members of one of its stars. The others may
+/// get no writes.
 fn is_reported(state: &ClusterState, server: &ServerRecord, was_demoted: bool, alive: &BTreeSet<ServerId>) -> bool {
     let counts = |id: &ServerId| alive.contains(id) && !state.share_machine(*id, server.id) && !state.is_demoted(*id);
     let reporters = machines(state, state.reporters_of(server.id).map(|(reporter, _)| reporter.id).filter(counts));
-    let views = state.stars.iter().filter(|view| view.is_member(server.id));
-    let peers = || machines(state, views.flat_map(|view| view.members.iter().copied()).filter(counts));
-    server.standing.is_active() && reporters >= REPORTERS_MIN && (was_demoted || 2 * reporters > peers())
+    let is_majority = |view: &View| {
+        let peers = view.members.iter().copied().filter(counts);
+        let reports = |id: &ServerId| state.server(*id).is_some_and(|peer| peer.symptom_of(server.id).is_some());
+        2 * peers.clone().filter(reports).count() > peers.count()
+    };
+    let mut views = state.stars.iter().filter(|view| view.is_member(server.id)).peekable();
+    server.standing.is_active()
+        && reporters >= REPORTERS_MIN
+        && (was_demoted || views.peek().is_none() || views.any(is_majority))
 }
 
 /// Returns whether enough other machines can hold each star.
@@ -92,7 +99,7 @@ mod tests {
     use star_core::{compat::Symptom, ids::Incarnation};
 
     use super::*;
-    use crate::plan::{PlanConfig, plan, registered};
+    use crate::plan::{Placement, PlanConfig, plan_with, registered};
 
     struct Cluster {
         state: ClusterState,
@@ -124,8 +131,10 @@ mod tests {
 
         /// Returns the demoted servers, once nothing changes any more.
         fn settle(&mut self) -> Vec<u16> {
+            let expected = Some(self.state.servers.iter().map(|server| server.id).collect());
+            let placement = Placement { expected, ..Placement::default() };
             while let Some(next) = next_demotion(&self.state, self.wanted.replicas, &self.alive, None)
-                .or_else(|| plan(&self.state, &self.wanted, &self.alive))
+                .or_else(|| plan_with(&self.state, &self.wanted, &self.alive, &placement))
             {
                 self.state = next;
             }

@@ -62,7 +62,8 @@ impl Placement {
         if has_drain {
             return Vec::new();
         }
-        let has_more_copies = machines(state, view.serving().filter(|id| alive.contains(id))) > 1;
+        let has_more_copies =
+            machines(state, view.serving().filter(|id| alive.contains(id) && !state.is_demoted(*id))) > 1;
         let can_join =
             |id: ServerId| alive.contains(&id) && takes_replicas(state, id) && reaches_all_that_stay(state, view, id);
         let mut former = self.former_members(state, view, replicas);

@@ -23,6 +23,8 @@ const SAMPLES_MAX: usize = 1024;
 const MARGIN: Duration = Duration::from_millis(50);
 /// No distance on earth explains a longer round trip.
 const DISTANCE_MAX: Duration = Duration::from_millis(500);
+/// From this distance on, a link needs several round trips for large values, or is narrower than a local one.
+const DISTANT: Duration = Duration::from_millis(5);
 /// A peer is slow with so many late replies in the window, which is a tenth of them.
 const LATE_REPLIES: usize = 20;
 /// They must be spread over this many intervals.
@@ -34,6 +36,8 @@ pub(super) struct Sample {
     pub(super) round_trip: Duration,
     /// The part of it that the peer spent waiting for its disk.
     pub(super) sync_wait: Duration,
+    /// Whether large values were in flight.
+    pub(super) is_behind_values: bool,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +64,11 @@ impl Series {
     fn end_interval(&mut self) {
         let distance =
             self.current.iter().map(|one| one.round_trip.saturating_sub(one.sync_wait).min(DISTANCE_MAX)).min();
-        let delays = self.current.drain(..).map(|one| one.round_trip.saturating_sub(distance.unwrap_or_default()));
+        let is_distant = self.window.iter().filter_map(|one| one.distance).chain(distance).min() >= Some(DISTANT);
+        let delays = self.current.drain(..).map(|one| {
+            let is_excused = is_distant && one.is_behind_values;
+            if is_excused { one.sync_wait } else { one.round_trip.saturating_sub(distance.unwrap_or_default()) }
+        });
         self.window.push_back(Interval { distance, delays: delays.collect() });
         if self.window.len() > WINDOW {
             self.window.pop_front();
@@ -108,7 +116,7 @@ impl Delays {
 
     /// Records how late this server's own thread and disk were.
     pub(super) fn record_own(&mut self, delay: Duration) {
-        self.own.record(Sample { round_trip: delay, sync_wait: delay });
+        self.own.record(Sample { round_trip: delay, sync_wait: delay, is_behind_values: false });
     }
 
     /// Keeps only the peers that still run in the same incarnation.
@@ -120,8 +128,8 @@ impl Delays {
         self.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(id, _)| *id)
     }
 
-    /// Judges all peers at the end of each interval.
-    pub(super) fn on_tick(&mut self, now: Time) {
+    /// Judges all peers at the end of each interval. The write threads of one machine do not excuse each other.
+    pub(super) fn on_tick(&mut self, now: Time, share_machine: impl Fn(ServerId, ServerId) -> bool) {
         if now.since(self.interval_began) < INTERVAL {
             return;
         }
@@ -133,11 +141,11 @@ impl Delays {
         self.peers.retain(|id, _| tails.contains_key(id));
         let own_tail = self.own.tail().unwrap_or_default();
         for (id, peer) in &mut self.peers {
-            let others = tails.iter().filter(|(other, _)| *other != id).map(|(_, tail)| *tail);
+            let others = tails.iter().filter(|(other, _)| !share_machine(**other, *id)).map(|(_, tail)| *tail);
             let mut others: Vec<Duration> = others.chain([own_tail]).collect();
             others.sort_unstable();
             // The upper median: among five servers, a second slow one hides nothing.
-            peer.is_slow = peer.series.is_slow(others[others.len() / 2], peer.is_slow);
+            peer.is_slow = peer.series.is_slow(others[others.len() / 2].max(own_tail), peer.is_slow);
         }
     }
 }
@@ -158,6 +166,10 @@ mod tests {
 
     /// Probes for two minutes, and returns the seconds in which each peer counts as slow.
     fn slow_seconds(own: Latency<'_>, peers: &[Latency<'_>]) -> Vec<Vec<u64>> {
+        slow_seconds_with(false, own, peers)
+    }
+
+    fn slow_seconds_with(is_behind_values: bool, own: Latency<'_>, peers: &[Latency<'_>]) -> Vec<Vec<u64>> {
         let mut delays = Delays::default();
         let mut replies = BTreeMap::<u64, Vec<(u16, u64)>>::new();
         let mut seconds = vec![Vec::new(); peers.len()];
@@ -167,10 +179,14 @@ mod tests {
                 (0..).zip(peers).for_each(|(id, peer)| replies.entry(ms + peer(ms)).or_default().push((id, peer(ms))));
             }
             for (id, round_trip) in replies.remove(&ms).unwrap_or_default() {
-                let sample = Sample { round_trip: Duration::from_millis(round_trip), sync_wait: Duration::ZERO };
+                let sample = Sample {
+                    round_trip: Duration::from_millis(round_trip),
+                    sync_wait: Duration::ZERO,
+                    is_behind_values,
+                };
                 delays.record(ServerId(id), Incarnation(1), sample);
             }
-            delays.on_tick(Time::ZERO + Duration::from_millis(ms));
+            delays.on_tick(Time::ZERO + Duration::from_millis(ms), |one, other| one == other);
             if ms % 1_000 == 0 {
                 delays.slow_peers().for_each(|id| seconds[usize::from(id.0)].push(ms / 1_000));
             }
@@ -211,6 +227,13 @@ mod tests {
         assert!(is_nobody_slow(FAST, &[FAST, &|ms| 300 + ms % 97]));
         assert!(is_nobody_slow(FAST, &[FAST, &|ms| if ms < 31_000 { 1 } else { 200 }]));
         assert!(!is_nobody_slow(FAST, &[FAST, &|_| 2_000]), "no distance explains that");
+    }
+
+    #[test]
+    fn large_values_excuse_only_a_distant_peer() {
+        let near = paused(400, 500);
+        assert!(slow_seconds_with(true, FAST, &[FAST, &|ms| 40 + near(ms)])[1].is_empty());
+        assert!(!slow_seconds_with(true, FAST, &[FAST, &near])[1].is_empty());
     }
 
     #[test]
