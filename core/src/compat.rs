@@ -17,6 +17,10 @@ use crate::{
     view::{ClusterState, ServerRecord},
 };
 
+/// The first byte of a gateway's message in a frame of kind `Local`. The released enum `Local` cannot gain a variant for it.
+#[cfg(feature = "server")]
+pub(crate) const GATEWAY_TAG: u8 = 0x7f;
+
 /// Something that only servers from a certain feature level on understand.
 ///
 /// Test for it with [`ServerRecord::supports`] or [`ClusterState::supports`]. No other code compares levels.
@@ -64,6 +68,8 @@ pub enum Feature {
     AckSummary,
     /// Answers probes, and plans no star for a demoted server.
     Demotion,
+    /// Tracks the heartbeats of S3 gateways.
+    Gateways,
 }
 
 impl Feature {
@@ -82,7 +88,13 @@ impl Feature {
             | Self::S3Format2
             | Self::Capacity
             | Self::Maintenance => 4,
-            Self::NoCopy | Self::MoveSpace | Self::Spares | Self::Witnesses | Self::AckSummary | Self::Demotion => 5,
+            Self::NoCopy
+            | Self::MoveSpace
+            | Self::Spares
+            | Self::Witnesses
+            | Self::AckSummary
+            | Self::Demotion
+            | Self::Gateways => 5,
         }
     }
 }

@@ -20,6 +20,9 @@ pub mod document;
 #[doc(hidden)]
 pub mod durable_file;
 pub mod error;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod gateways;
 pub mod health;
 #[doc(hidden)]
 pub mod hex;

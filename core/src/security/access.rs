@@ -190,6 +190,20 @@ impl Access {
         })
     }
 
+    /// Decides whether the connection may report a gateway. The key need not be confirmed: gateways would seem dead after an outage.
+    pub(crate) fn authorize_gateway(&mut self) -> Result<(), Denial> {
+        self.authorize(Action::Any)?;
+        match &self.principal {
+            Principal::Key(key) if !key.rights.admin => {
+                self.count(Refusal::Forbidden);
+                let text =
+                    format!("the key {:?} may not change the list of gateways, which needs an admin key", key.name);
+                Err(Denial { failure: Failure::new(ErrorCode::Forbidden, text), ends_connection: false })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Like [`Self::authorize`], and remembers a write that got a condition because the key may not overwrite.
     pub(crate) fn authorize_request(&mut self, now: Time, frame_id: u64, request: &mut Request) -> Result<(), Denial> {
         let was_unconditional = rules::is_unconditional_write(&request.body);

@@ -11,7 +11,7 @@ use rustls::{
 };
 
 use super::{
-    KeyError, Purpose,
+    KeyError, Purpose, Validity,
     authority::Authority,
     credentials::TlsSetup,
     folder::{CA_CERTIFICATE, CA_KEY, FolderContents, OwnKey, SERVER_CERTIFICATE, SERVER_KEY},
@@ -31,7 +31,7 @@ pub struct Certificates {
     pub trusted: Vec<String>,
     /// The fingerprint of the CA that signed the server's certificate.
     pub issuer: String,
-    /// When the server's certificate or one of its intermediates expires, in seconds since 1970.
+    /// When the server's certificate, one of its intermediates or its CA expires, in seconds since 1970.
     pub expires_s: u64,
     /// The fingerprint of the cluster's secret.
     pub folder: String,
@@ -65,7 +65,7 @@ fn verify(
 
 /// Returns the last second in which a chain is valid: the first expiry of its certificates.
 ///
-/// The verifier names one expiry in its error, which saves a second parser of certificates.
+/// The verifier names one expiry in its error, and only of the path that it has chosen.
 fn end_of_validity(roots: &Arc<RootCertStore>, name: &ServerName<'_>, chain: &[CertificateDer<'_>]) -> u64 {
     let mut end_s = END_OF_TIME_S;
     while let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
@@ -124,7 +124,10 @@ impl Certificates {
             tls::roots(std::slice::from_ref(authority))
                 .is_ok_and(|root| verify(&root, &server_name, &own.cert, now()).is_ok())
         };
-        let expires_s = end_of_validity(&roots, &server_name, &own.cert);
+        // Star ignores the dates of a CA, but clients that use OpenSSL do not.
+        let signers = authorities.iter().filter(has_signed).filter_map(|authority| Validity::parse(authority));
+        let authority_end_s = signers.map(|authority| authority.not_after_s).max().unwrap_or(END_OF_TIME_S);
+        let expires_s = end_of_validity(&roots, &server_name, &own.cert).min(authority_end_s);
         let mut config = ServerConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider has suites of TLS 1.3")

@@ -28,6 +28,8 @@ pub(crate) mod session;
 mod state;
 mod status;
 pub(crate) mod tls;
+#[cfg(feature = "server")]
+mod validity;
 
 #[cfg(feature = "server")]
 pub(crate) use self::keyring::PREFIXES_MAX;
@@ -38,6 +40,7 @@ pub use self::{
     folder::{FolderContents, KeyFolder},
     keyring::{ClusterSecret, KEYS_DOCUMENT, KeyRecord, Keyring},
     state::{Security, ServerMode},
+    validity::{EXPIRY_WARNING, Validity},
 };
 pub use self::{
     credentials::{Credentials, KEY_FILE_VARIABLE},

@@ -151,6 +151,7 @@ pub(crate) struct Io {
     backpressure: Backpressure,
     recorder: metrics::Recorder,
     pub(super) placement: Option<tokio::sync::watch::Receiver<crate::storage::PlacementStatus>>,
+    pub(super) gateways: Option<std::sync::Arc<crate::gateways::Registry>>,
 }
 
 impl Io {
@@ -176,6 +177,7 @@ impl Io {
             backpressure: Backpressure::new(),
             recorder: metrics::Recorder::default(),
             placement: None,
+            gateways: None,
         }
     }
 

@@ -141,6 +141,7 @@ pub struct Server<P: Protocol> {
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
     placement: Option<watch::Receiver<crate::storage::PlacementStatus>>,
+    gateways: Option<Arc<crate::gateways::Registry>>,
     allows_faults: bool,
     recalls_reads: bool,
     records_metrics: bool,
@@ -207,6 +208,7 @@ impl<P: Protocol + 'static> Server<P> {
             local: None,
             reporter: None,
             placement: None,
+            gateways: None,
             allows_faults: false,
             recalls_reads: false,
             records_metrics: false,
@@ -261,6 +263,12 @@ impl<P: Protocol + 'static> Server<P> {
         self.placement = Some(placement);
     }
 
+    /// Accepts the heartbeats of gateways, and lists the gateways in each status.
+    #[doc(hidden)]
+    pub fn track_gateways(&mut self, registry: crate::gateways::Registry) {
+        self.gateways = Some(Arc::new(registry));
+    }
+
     /// Has `observer` look at the protocol after every tick.
     pub fn observe(&mut self, mut observer: Observer<P>) {
         self.observe_mut(move |protocol| observer(protocol));
@@ -305,6 +313,7 @@ impl<P: Protocol + 'static> Server<P> {
     pub async fn try_run(self, protocol: P) -> Result<P, FatalError> {
         let mut io = Io::new(self.limits);
         io.placement = self.placement;
+        io.gateways = self.gateways;
         if self.records_metrics {
             io.enable_metrics();
         }

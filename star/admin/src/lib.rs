@@ -18,7 +18,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     rc::Rc,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread::JoinHandle,
@@ -122,7 +122,14 @@ pub struct AdminPort {
     /// Why the port is not open yet.
     pub bind_error: Option<anyhow::Error>,
     has_started: Arc<AtomicBool>,
+    gateway: Arc<OnceLock<OwnGateway>>,
     running: Option<Running>,
+}
+
+/// The process's gateway, once it serves.
+struct OwnGateway {
+    name: String,
+    monitor: star_s3::Monitor,
 }
 
 struct Running {
@@ -134,7 +141,13 @@ struct Running {
 impl AdminPort {
     /// Starts the thread, unless the port is turned off. A port that cannot be bound is no error: the thread retries.
     pub fn start(options: Options) -> io::Result<Self> {
-        let mut port = Self { console_url: None, bind_error: None, has_started: Arc::default(), running: None };
+        let mut port = Self {
+            console_url: None,
+            bind_error: None,
+            has_started: Arc::default(),
+            gateway: Arc::default(),
+            running: None,
+        };
         let Some(listener) = Listener::bind(&options.config.admin, options.default_port) else { return Ok(port) };
         match listener.bound() {
             Ok(addr) => {
@@ -145,10 +158,12 @@ impl AdminPort {
         let (stop, stopped) = oneshot::channel();
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let has_started = Arc::clone(&port.has_started);
+        let gateway = Arc::clone(&port.gateway);
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             let state = Rc::new(State {
                 options,
                 has_started,
+                gateway,
                 cluster: Cache::default(),
                 storage: Cache::default(),
                 buckets: Cache::default(),
@@ -166,6 +181,12 @@ impl AdminPort {
         })?;
         port.running = Some(Running { stop, thread });
         Ok(port)
+    }
+
+    /// Adds the certificate of the process's gateway to the metrics and to the readiness check.
+    #[doc(hidden)]
+    pub fn set_gateway(&self, name: String, monitor: star_s3::Monitor) {
+        self.gateway.get_or_init(|| OwnGateway { name, monitor });
     }
 
     /// Ends the startup phase, in which the process is live but not ready.
@@ -196,6 +217,7 @@ pub fn dial_address(bound: SocketAddr) -> SocketAddr {
 struct State {
     options: Options,
     has_started: Arc<AtomicBool>,
+    gateway: Arc<OnceLock<OwnGateway>>,
     cluster: Cache<ClusterStatus>,
     storage: Cache<Storage>,
     buckets: Cache<Option<Buckets>>,

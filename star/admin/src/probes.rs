@@ -41,6 +41,9 @@ pub(super) async fn readiness(state: &State) -> Result<Response, Error> {
         if !state.has_started.load(Relaxed) || seeds.is_empty() {
             bail!("the process is starting");
         }
+        if let Some(fault) = state.gateway.get().and_then(|gateway| gateway.monitor.certificate_fault()) {
+            bail!("{fault}");
+        }
         let any = select_ok(seeds.iter().map(|(_, addr)| Box::pin(check_server(state, addr))));
         let timed_out = |_| anyhow!("the checks took more than {READY_WITHIN:?}");
         tokio::time::timeout(READY_WITHIN, any).await.map_err(timed_out)?.map(drop)

@@ -1,5 +1,7 @@
 //! `star s3` as a process: its keys, its data directory, and how it starts and stops.
 
+mod status;
+
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt,

@@ -41,7 +41,10 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use star_client::StarClient;
 
 #[doc(hidden)]
-pub use self::{auth::v4::presign, server::starting::StartingGateway};
+pub use self::{
+    auth::v4::presign,
+    server::{monitor::Monitor, starting::StartingGateway},
+};
 pub use self::{
     auth::{AccessKey, Keys},
     error::S3Error,

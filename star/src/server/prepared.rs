@@ -6,7 +6,10 @@ use std::{
 };
 
 use star_control::{Claim, Plane, StoreFacts};
-use star_core::server::{Server, make_room};
+use star_core::{
+    gateways::Registry,
+    server::{Server, make_room},
+};
 use star_host::{Company, ControlPlane, Host, HostError, HostOptions, OnOtherStars, PlacementOptions, new_incarnation};
 use star_readers::Readers;
 use tracing::info;
@@ -27,6 +30,8 @@ pub(super) struct PreparedServer {
     /// Whether `[server] readers` is 0. The server may then take reads back from its reader threads while it is CPU-starved.
     has_auto_readers: bool,
     records_metrics: bool,
+    /// Only the first write thread has one.
+    gateways: Option<Registry>,
     index_switch: Option<IndexSwitch>,
     confirmation: Option<Confirmation>,
     /// Set if the server has nothing that depends on its number of stars, and may take another.
@@ -152,6 +157,8 @@ impl PreparedServer {
             readers,
             has_auto_readers: options.readers == 0,
             records_metrics: options.records_metrics,
+            gateways: (writer.number == 0)
+                .then(|| Registry::load(options.key_mode_file.map(|path| path.with_extension("gateways")))),
         })
     }
 
@@ -186,6 +193,9 @@ impl PreparedServer {
             }
             if self.records_metrics {
                 server.record_metrics();
+            }
+            if let Some(registry) = self.gateways {
+                server.track_gateways(registry);
             }
             companions(server, plane, retirement, self.index_switch, self.confirmation, self.findings)
         };

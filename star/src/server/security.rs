@@ -11,7 +11,9 @@ use star_control::{
 };
 use star_core::{
     Clock, Time,
-    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring, Security, ServerMode},
+    security::{
+        Certificates, EXPIRY_WARNING, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring, Security, ServerMode,
+    },
 };
 use star_host::ControlOptions;
 use tokio::{
@@ -26,7 +28,6 @@ const RELOAD_EVERY: Duration = Duration::from_secs(1);
 /// How often a server signs a new certificate for itself, or checks the given one. It counts dates, as certificates do, so a
 /// step of the clock in either direction renews it too.
 const RENEW_EVERY_MS: u64 = 24 * 3600 * 1000;
-const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The keys are polled, because a watch would not show that they are still current. The polls coincide with default renewals.
 const POLL_EVERY: Duration = Duration::from_millis(200);
@@ -197,7 +198,7 @@ impl ServerKeys {
         info!(%path, issuer = certificates.issuer, trusted = certificates.trusted.join(" "), "loaded the key folder");
         let left = Duration::from_secs(certificates.expires_s.saturating_sub(Clock.unix_ms() / 1000));
         if left < EXPIRY_WARNING {
-            warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon, or one of its intermediates: replace it");
+            warn!(%path, days = left.as_secs() / (24 * 3600), "the server's certificate expires soon, or one of its intermediates or its CA: replace it");
         }
         self.security.set_certificates(certificates);
         state.loaded = Some((contents, Clock.unix_ms()));

@@ -81,7 +81,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     #[inline(never)]
-    fn authorize_restricted(&self, check: impl FnOnce(&mut Access) -> Result<(), Denial>) -> Result<(), Box<Denial>> {
+    pub(super) fn authorize_restricted(
+        &self,
+        check: impl FnOnce(&mut Access) -> Result<(), Denial>,
+    ) -> Result<(), Box<Denial>> {
         let gone = || Err(Access::default().deny(Refusal::NoKey));
         self.with_access(check).unwrap_or_else(gone).map_err(Box::new)
     }

@@ -7,13 +7,14 @@ use tracing::{debug, warn};
 use super::{Connection, Next};
 use crate::{
     error::ErrorCode,
+    gateways,
     message::{
         Asked, Fault, Local, Request, ResponseBody, Wire,
         frame::{Frame, FrameError, FrameKind},
         from_postcard, json,
     },
     protocol::{Input, Protocol},
-    security::{Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
+    security::{Access, Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
     server::{Hello, State, io::JSON_REQUEST, operation::Operation},
 };
 
@@ -108,10 +109,28 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             return self.refuse_reserved_id();
         }
         self.begin_request();
+        if let Some(message) = gateways::Message::decode(header) {
+            return self.on_gateway_message(frame_id, message);
+        }
         match Local::decode(header, tail) {
             Ok(question) => return self.ask_local(frame_id, question),
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
         }
+        Next::Read
+    }
+
+    /// The protocol never sees the message, so an idle server stays idle.
+    fn on_gateway_message(&self, frame_id: u64, message: Result<gateways::Message, String>) -> Next {
+        if let Err(denial) = self.authorize_restricted(Access::authorize_gateway) {
+            return self.deny(frame_id, denial);
+        }
+        let registry = self.shared.state.borrow().io.gateways.clone();
+        let response = match (registry, message) {
+            (Some(registry), Ok(message)) => registry.handle(message),
+            (None, _) => ResponseBody::error(ErrorCode::Disabled, "this server does not track gateways"),
+            (_, Err(why)) => ResponseBody::error(ErrorCode::BadRequest, why),
+        };
+        self.answer(frame_id, &response);
         Next::Read
     }
 

@@ -209,7 +209,10 @@ impl Io {
     }
 
     fn extend_status(&self, text: &str) -> Option<ResponseBody> {
-        let text = MemoryUsage::measure().add_to_status(text)?;
+        let mut text = MemoryUsage::measure().add_to_status(text)?;
+        if let Some(registry) = &self.gateways {
+            text = with_field(&text, crate::gateways::STATUS_FIELD, &registry.entries())?;
+        }
         let placement = self.placement.as_ref().map(watch::Receiver::borrow);
         let with_placement = placement.and_then(|placement| with_field(&text, PlacementStatus::FIELD, &*placement));
         Some(ResponseBody::Status(with_placement.unwrap_or(text)))

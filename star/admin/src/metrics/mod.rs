@@ -37,6 +37,11 @@ pub(super) async fn respond(state: &State) -> Response {
     if let Some(metrics) = s3_metrics {
         add_requests(&mut out, "star_s3", &metrics.snapshot());
     }
+    if let Some(gateway) = state.gateway.get()
+        && let Some(expires_s) = gateway.monitor.certificate_expires_s()
+    {
+        add_certificate_expiry(&mut out, &[("gateway", &gateway.name)], expires_s);
+    }
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
         let ((health, storage), known_buckets) = tokio::join!(state.health(&cluster), state.buckets(&cluster));
@@ -75,6 +80,11 @@ pub(super) async fn respond(state: &State) -> Response {
         }
     }
     http::content("text/plain; version=0.0.4; charset=utf-8", out.finish())
+}
+
+fn add_certificate_expiry(out: &mut Exposition, labels: &[(&str, &str)], expires_s: u64) {
+    let help = "When the certificate of a server or a gateway expires.";
+    out.add_with("star_certificate_expiry_timestamp_seconds", help, labels, expires_s);
 }
 
 fn add_process(out: &mut Exposition) {

@@ -40,8 +40,7 @@ pub(super) fn add_shared(out: &mut Exposition, status: &ServerStatus, config: &C
         out.add_with("star_refusals_total", "Refused keys, certificates and frames.", &[("reason", reason)], count);
     }
     if security.certificate_expires_s > 0 {
-        let help = "When the server's certificate expires.";
-        out.add("star_certificate_expiry_timestamp_seconds", help, security.certificate_expires_s);
+        super::add_certificate_expiry(out, &[], security.certificate_expires_s);
     }
 }
 

@@ -4,6 +4,8 @@ mod arrivals;
 pub mod buckets;
 mod capacity;
 mod full_stores;
+#[doc(hidden)]
+pub mod gateways;
 mod health;
 mod judgement;
 #[doc(hidden)]

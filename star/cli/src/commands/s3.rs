@@ -6,6 +6,8 @@ mod buckets;
 mod cluster;
 mod cluster_keys;
 pub(crate) mod deny_rules;
+mod forget;
+mod heartbeats;
 mod import;
 mod listen;
 mod report;
@@ -26,7 +28,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, report::Report};
+use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats, report::Report};
 pub(crate) use self::{args::S3Args, single::is_single_directory};
 use super::serve::stdin_closes;
 use crate::{
@@ -46,6 +48,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(S3Command::Buckets(args)) => buckets::list(global, args),
         Some(S3Command::Quota(args)) => buckets::quota(global, args),
         Some(S3Command::Import(args)) => import::run(global, args),
+        Some(S3Command::Forget(args)) => forget::run(global, args),
         None => {
             args.check(global)?;
             if args.single { single::run(global, args) } else { cluster::run(global, args) }
@@ -93,14 +96,15 @@ impl Process {
         mut self,
         json: bool,
         admin: AdminPort,
-        start: impl Future<Output = Result<(Gateway, Report), CliError>>,
+        start: impl Future<Output = Result<(Running, Report), CliError>>,
         failure: impl Future<Output = CliError>,
     ) -> CliResult {
         let result = LocalSet::new().block_on(&self.runtime, async {
             let mut running = None;
             let work = async {
-                let (gateway, report) = start.await?;
-                running = Some(gateway);
+                let (started, report) = start.await?;
+                admin.set_gateway(started.heartbeats.name().to_owned(), started.gateway.monitor());
+                running = Some(started);
                 admin.set_started();
                 info!(endpoint = %report.endpoint, "serving S3");
                 // Clients that have their key do not depend on a reader of stdout.
@@ -116,9 +120,11 @@ impl Process {
                 result = work => result,
             };
             drop(admin);
-            if let Some(gateway) = running {
+            if let Some(Running { gateway, heartbeats }) = running {
                 info!("stopping after the requests in flight");
-                spawn_blocking(|| gateway.stop()).await?;
+                let stopped = spawn_blocking(|| gateway.stop());
+                heartbeats.stop().await;
+                stopped.await?;
             }
             result
         });
@@ -126,6 +132,11 @@ impl Process {
         self.runtime.shutdown_background();
         result
     }
+}
+
+struct Running {
+    gateway: Gateway,
+    heartbeats: Heartbeats,
 }
 
 /// A cluster that serves all its stars, and the keys that may use it.
@@ -149,7 +160,7 @@ impl Backend {
         starting: StartingGateway,
         args: &S3Args,
         buckets: &[String],
-    ) -> Result<Gateway, CliError> {
+    ) -> Result<Running, CliError> {
         let Self { addrs, options, keys, metrics, deny_rules, stored_rules } = self;
         let options = connection::without_frame_limit(options);
         let mut settings = args.settings();
@@ -171,8 +182,13 @@ impl Backend {
             }
         }
         spawn_local(async move { Box::pin(deny_rules.keep_current(&client, stored_rules)).await });
+        let description = heartbeats::describe(args, listener.local_addr()?);
+        let seeds = addrs.clone();
+        let credentials = options.network.credentials.clone();
         let start = move || Gateway::start(listener, &addrs, &options, keys, settings).inspect(|_| drop(starting));
-        Ok(spawn_blocking(start).await??)
+        let gateway = spawn_blocking(start).await??;
+        let heartbeats = Heartbeats::start(description, gateway.monitor(), seeds, credentials).await;
+        Ok(Running { gateway, heartbeats })
     }
 }
 

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    auth::Keys,
     error::{Code, Result},
     http::{Request, Response},
-    store::Store,
+    server::Worker,
 };
 
 const READY_WITHIN: Duration = Duration::from_secs(2);
@@ -29,13 +28,16 @@ impl Probe {
             .then_some(probe)
     }
 
-    pub(super) async fn respond(self, store: &Store, keys: &Keys) -> Result<Response> {
+    pub(super) async fn respond(self, worker: &Worker) -> Result<Response> {
         if self == Self::Ready {
-            keys.check_usable()?;
+            worker.shared.keys.check_usable()?;
+            if let Some(fault) = worker.shared.certificate_fault() {
+                return Err(Code::SlowDown.because(format!("the gateway is not ready: {fault}")));
+            }
         }
         // A listing needs every star.
         if self == Self::Ready
-            && !matches!(tokio::time::timeout(READY_WITHIN, store.client.list("/", None, 1)).await, Ok(Ok(_)))
+            && !matches!(tokio::time::timeout(READY_WITHIN, worker.store.client.list("/", None, 1)).await, Ok(Ok(_)))
         {
             return Err(Code::SlowDown.because("the cluster does not serve all keys. `star status` shows why"));
         }

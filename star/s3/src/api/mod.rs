@@ -71,7 +71,7 @@ pub(crate) async fn respond(
             return Box::pin(cors::preflight(&worker, &request)).await;
         }
         if let Some(probe) = health::Probe::of(&request).filter(|_| caller.is_none()) {
-            return Box::pin(probe.respond(&worker.store, &worker.shared.keys)).await;
+            return Box::pin(probe.respond(&worker)).await;
         }
         operation = metrics::operation(&request);
         if request.header("origin").is_some() {

@@ -2,7 +2,9 @@
 
 mod accept;
 mod budget;
+mod lifetime;
 pub(crate) mod metrics;
+pub(crate) mod monitor;
 pub(crate) mod starting;
 mod tls;
 mod worker;
@@ -19,7 +21,7 @@ use std::{
 use star_client::{ClientError, Options, Spool};
 use star_core::memory::{self, Consumer};
 use tokio::{
-    runtime::Builder,
+    runtime::{Builder, Handle},
     sync::{mpsc, watch},
     task::{LocalSet, spawn_local},
 };
@@ -28,6 +30,7 @@ use tracing::error;
 pub(crate) use self::{budget::Reservation, worker::Worker};
 use self::{
     budget::{Budget, STREAM_BYTES},
+    monitor::Monitor,
     tls::Certificate,
 };
 use crate::{Keys, Settings, api::cors, http::xml::Element, lifecycle, store::Ledger};
@@ -92,6 +95,11 @@ impl Shared {
         })
     }
 
+    /// Returns why clients reject the gateway's certificate now.
+    pub(crate) fn certificate_fault(&self) -> Option<String> {
+        self.certificate.as_ref().and_then(Certificate::fault)
+    }
+
     async fn stopping(&self) {
         self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
     }
@@ -103,6 +111,7 @@ impl Shared {
 pub struct Gateway {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
+    runtimes: Vec<Handle>,
 }
 
 impl Gateway {
@@ -116,7 +125,7 @@ impl Gateway {
     ) -> Result<Self, StartError> {
         memory::Budget::add_gateway();
         let shared = Arc::new(Shared::new(settings, keys)?);
-        let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new() };
+        let mut gateway = Self { shared: Arc::clone(&shared), threads: Vec::new(), runtimes: Vec::new() };
 
         // Workers end when these are dropped, which after an error happens before `gateway` waits for them.
         let mut workers = Vec::new();
@@ -163,8 +172,15 @@ impl Gateway {
 
     fn spawn(&mut self, name: String, work: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
         let runtime = Builder::new_current_thread().max_blocking_threads(BLOCKING_THREADS_MAX).enable_all().build()?;
+        self.runtimes.push(runtime.handle().clone());
         self.threads.push(thread::Builder::new().name(name).spawn(move || LocalSet::new().block_on(&runtime, work()))?);
         Ok(())
+    }
+
+    /// Returns a handle that checks the gateway's threads, keys and certificate.
+    #[doc(hidden)]
+    pub fn monitor(&self) -> Monitor {
+        Monitor { shared: Arc::clone(&self.shared), runtimes: self.runtimes.clone() }
     }
 
     /// Closes the port, and waits up to 10 s for the requests in flight.

@@ -15,7 +15,10 @@ use star_core::{Clock, Time};
 use tokio_rustls::TlsAcceptor;
 use tracing::{info, warn};
 
+use super::lifetime::Lifetime;
+
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
+const WARN_EVERY: Duration = Duration::from_hours(24);
 
 #[derive(Debug)]
 pub(super) struct Certificate {
@@ -25,10 +28,21 @@ pub(super) struct Certificate {
 
 #[derive(Debug)]
 struct State {
-    config: Arc<ServerConfig>,
+    current: Loaded,
+    /// What the files have, until it is valid or `current` is not.
+    pending: Option<Loaded>,
     checked: Time,
     /// The last result of reading the files.
     read: Result<Contents, CertificateError>,
+    /// The last warning about the dates, and its time.
+    warned: Option<(String, Time)>,
+}
+
+#[derive(Clone, Debug)]
+struct Loaded {
+    config: Arc<ServerConfig>,
+    /// `None` if its dates cannot be read.
+    lifetime: Option<Lifetime>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -73,27 +87,80 @@ fn configure(read: &Result<Contents, CertificateError>) -> Result<Arc<ServerConf
     config.map(Arc::new).map_err(CertificateError::Mismatch)
 }
 
-impl Certificate {
-    pub(super) fn load(files: (PathBuf, PathBuf)) -> Result<Self, CertificateError> {
-        let read = read(&files);
-        Ok(Self { state: Mutex::new(State { config: configure(&read)?, checked: Clock.now(), read }), files })
+fn now_s() -> u64 {
+    Clock.unix_ms() / 1000
+}
+
+impl Loaded {
+    fn new(read: &Result<Contents, CertificateError>) -> Result<Self, CertificateError> {
+        let lifetime = read.as_ref().ok().and_then(|contents| Lifetime::of(&contents.chain));
+        Ok(Self { config: configure(read)?, lifetime })
     }
 
-    /// Returns the acceptor for a new connection. While the files are not valid, it has the previous certificate.
+    fn fault(&self) -> Option<String> {
+        self.lifetime?.fault(now_s())
+    }
+}
+
+impl Certificate {
+    /// Also loads an invalid certificate, because clients that do not verify it can still be served.
+    pub(super) fn load(files: (PathBuf, PathBuf)) -> Result<Self, CertificateError> {
+        let read = read(&files);
+        let mut state = State { current: Loaded::new(&read)?, pending: None, checked: Clock.now(), read, warned: None };
+        state.warn_of_expiry(&files.0);
+        Ok(Self { files, state: Mutex::new(state) })
+    }
+
+    /// Returns the acceptor for a new connection.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
+        self.current().config.into()
+    }
+
+    pub(super) fn expires_s(&self) -> Option<u64> {
+        Some(self.current().lifetime?.expires_s)
+    }
+
+    /// Returns why clients reject the certificate now.
+    pub(super) fn fault(&self) -> Option<String> {
+        self.current().fault().map(|fault| format!("its certificate or the issuer's {fault}"))
+    }
+
+    fn current(&self) -> Loaded {
         let mut state = self.state.lock();
         if Clock.now().since(state.checked) >= RELOAD_EVERY {
             state.checked = Clock.now();
-            if std::mem::replace(&mut state.read, read(&self.files)) != state.read {
-                match configure(&state.read) {
-                    Ok(config) => {
-                        info!("loaded a new certificate");
-                        state.config = config;
-                    }
-                    Err(why) => warn!("the gateway keeps its previous certificate: {why}"),
-                }
-            }
+            state.reload(&self.files);
+            state.warn_of_expiry(&self.files.0);
         }
-        Arc::clone(&state.config).into()
+        state.current.clone()
+    }
+}
+
+impl State {
+    /// Unusable files replace nothing, and an invalid certificate does not replace a valid one.
+    fn reload(&mut self, files: &(PathBuf, PathBuf)) {
+        let has_changed = std::mem::replace(&mut self.read, read(files)) != self.read;
+        if has_changed {
+            let loaded = Loaded::new(&self.read);
+            self.pending = loaded.inspect_err(|why| warn!("the gateway keeps its previous certificate: {why}")).ok();
+        }
+        let Some(pending) = self.pending.take() else { return };
+        if let Some(fault) = pending.fault().filter(|_| self.current.fault().is_none()) {
+            if has_changed {
+                warn!("the gateway keeps its previous certificate: the new one or its issuer {fault}");
+            }
+            self.pending = Some(pending);
+        } else {
+            info!("loaded a new certificate");
+            self.current = pending;
+        }
+    }
+
+    fn warn_of_expiry(&mut self, file: &Path) {
+        let Some(warning) = self.current.lifetime.and_then(|lifetime| lifetime.warning(now_s())) else { return };
+        if self.warned.as_ref().is_none_or(|(last, at)| *last != warning || Clock.now().since(*at) >= WARN_EVERY) {
+            warn!("{warning}. Replace {}", file.display());
+            self.warned = Some((warning, Clock.now()));
+        }
     }
 }

@@ -7,6 +7,7 @@ use star_s3::Settings;
 
 use super::{
     buckets::{BucketsArgs, QuotaArgs},
+    forget::ForgetArgs,
     import::ImportArgs,
     listen,
     single::Consent,
@@ -95,6 +96,8 @@ pub(super) enum S3Command {
     Quota(QuotaArgs),
     /// Copy buckets from another S3 server, with their versions and settings
     Import(ImportArgs),
+    /// Remove a gateway that will not return from `star status`
+    Forget(ForgetArgs),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,0 +1,165 @@
+//! Tells the servers that this gateway runs, so that `star status` lists it.
+
+use std::{cell::RefCell, fs, net::SocketAddr, process, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use star_core::{
+    ClusterState,
+    compat::Feature,
+    gateways::{HEARTBEAT_EVERY, Heartbeat, Message},
+    message::{Response, ResponseBody, Wire, frame::FrameKind},
+    network::TcpClient,
+    security::Credentials,
+};
+use star_s3::Monitor;
+use tokio::{
+    sync::Notify,
+    task::{JoinHandle, spawn_local},
+    time::{MissedTickBehavior, interval, sleep, timeout},
+};
+use tracing::debug;
+
+use super::S3Args;
+use crate::{error::CliError, status};
+
+/// Status requests end a server's idle time, so they are rare. Until the next one, the known servers get the heartbeats.
+const DISCOVER_EVERY: Duration = Duration::from_mins(1);
+/// How long the start waits for the first heartbeat, and the stop for its message.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// A fault is reported after so many checks in a row, so that an election or a burst of work is none.
+const FAILED_CHECKS_MIN: u32 = 3;
+
+/// Returns the constant part of a gateway's heartbeats.
+pub(super) fn describe(args: &S3Args, bound: SocketAddr) -> Heartbeat {
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_else(|_| "localhost".to_owned());
+    let host = host.trim();
+    let is_any = bound.ip().is_unspecified();
+    let authority = if is_any { format!("{host}:{}", bound.port()) } else { bound.to_string() };
+    Heartbeat {
+        address: format!("{}://{authority}", if args.tls_cert.is_some() { "https" } else { "http" }),
+        // Several machines may have the same address, such as a loopback one behind a proxy.
+        name: if is_any { authority } else { format!("{authority}@{host}") },
+        listen: args.listen.clone(),
+        pid: process::id(),
+        version: star_core::VERSION.to_owned(),
+        is_in_server: args.single,
+        ..Heartbeat::default()
+    }
+}
+
+/// Returns the addresses of the servers that track gateways. Only the first write thread of each does.
+pub(super) fn receivers(state: &ClusterState) -> Vec<String> {
+    let first_threads = state.present().filter(|record| record.name == record.machine_name());
+    first_threads.filter(|record| record.supports(Feature::Gateways)).map(|record| record.addr.clone()).collect()
+}
+
+/// Sends a message to one server.
+pub(super) async fn send(server: &TcpClient, message: &Message) -> Result<(), CliError> {
+    let (_, header, tail) = server.exchange(FrameKind::Local, &message.encode(), Bytes::new()).await?;
+    match Response::decode(&header, tail).map_err(CliError::new)?.body {
+        ResponseBody::Error(failure) => Err(CliError::new(failure.message)),
+        _ => Ok(()),
+    }
+}
+
+/// The task that sends a gateway's heartbeats.
+pub(super) struct Heartbeats {
+    sender: Rc<Sender>,
+    task: JoinHandle<()>,
+}
+
+struct Sender {
+    description: Heartbeat,
+    servers: RefCell<Vec<Rc<TcpClient>>>,
+    discovered: Notify,
+    sent: Notify,
+}
+
+impl Heartbeats {
+    /// Starts the task, and waits briefly for its first heartbeat.
+    pub(super) async fn start(
+        description: Heartbeat,
+        monitor: Monitor,
+        seeds: Vec<String>,
+        credentials: Credentials,
+    ) -> Self {
+        let sender = Rc::new(Sender {
+            description,
+            servers: RefCell::default(),
+            discovered: Notify::new(),
+            sent: Notify::new(),
+        });
+        let shared = Rc::clone(&sender);
+        let task = spawn_local(async move {
+            tokio::join!(Box::pin(shared.discover(seeds, &credentials)), shared.run(&monitor));
+        });
+        timeout(WAIT_MAX, sender.sent.notified()).await.ok();
+        Self { sender, task }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.sender.description.name
+    }
+
+    /// Tells the servers that the gateway stops on purpose.
+    pub(super) async fn stop(self) {
+        self.task.abort();
+        timeout(WAIT_MAX, self.sender.broadcast(&Message::Forget(self.name().to_owned()))).await.ok();
+    }
+}
+
+impl Sender {
+    async fn discover(&self, seeds: Vec<String>, credentials: &Credentials) {
+        loop {
+            let mut addrs = seeds.clone();
+            addrs.extend(self.servers.borrow().iter().map(|server| server.addr().to_owned()));
+            addrs.sort();
+            addrs.dedup();
+            let known: Vec<_> = addrs.into_iter().map(|addr| (addr.clone(), addr)).collect();
+            let cluster = status::gather_with(&known, HEARTBEAT_EVERY, credentials).await;
+            let Some(addrs) = status::newest(&cluster.servers).map(receivers) else {
+                sleep(HEARTBEAT_EVERY).await;
+                continue;
+            };
+            let before = self.servers.take();
+            let client = |addr: &String| match before.iter().find(|server| server.addr() == addr) {
+                Some(server) => Rc::clone(server),
+                None => Rc::new(status::single_client(addr, HEARTBEAT_EVERY, credentials)),
+            };
+            self.servers.replace(addrs.iter().map(client).collect());
+            self.discovered.notify_one();
+            sleep(DISCOVER_EVERY).await;
+        }
+    }
+
+    async fn run(&self, monitor: &Monitor) {
+        self.discovered.notified().await;
+        let mut timer = interval(HEARTBEAT_EVERY);
+        timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failed_checks = 0_u32;
+        loop {
+            timer.tick().await;
+            let fault = monitor.fault().await;
+            failed_checks = if fault.is_some() { failed_checks.saturating_add(1) } else { 0 };
+            let heartbeat = Heartbeat {
+                certificate_expires_s: monitor.certificate_expires_s(),
+                certificate_fault: monitor.certificate_fault(),
+                fault: fault.filter(|_| failed_checks >= FAILED_CHECKS_MIN).map(str::to_owned),
+                ..self.description.clone()
+            };
+            self.broadcast(&Message::Heartbeat(Box::new(heartbeat))).await;
+            self.sent.notify_one();
+        }
+    }
+
+    async fn broadcast(&self, message: &Message) {
+        let servers = self.servers.borrow().clone();
+        let sends = servers.iter().map(async |server| {
+            if let Err(error) = send(server, message).await {
+                debug!(server = server.addr(), error = error.message(), "cannot report this gateway to a server");
+            }
+        });
+        join_all(sends).await;
+    }
+}
