@@ -221,12 +221,12 @@ groups:
           description: The logs of the servers have their addresses.
 
       - alert: StarCertificateExpires
-        expr: min by (cluster, server) (star_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
+        expr: min by (cluster, server, gateway) (star_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: The certificate of server {{ $labels.server }} of {{ $labels.cluster }} expires within 14 days
-          description: Replace it in the key folder. The server reloads it without a restart.
+          summary: The certificate of {{ $labels.server }}{{ $labels.gateway }} in {{ $labels.cluster }} expires within 14 days
+          description: Replace it in a server's key folder, or the files of a gateway. Both reload it without a restart.
 
       - alert: StarS3Errors
         expr: >-

@@ -41,6 +41,7 @@ pub(super) async fn get(state: &State) -> Value {
         "unserved": cluster.stars.iter().map(|star| star.id).filter(|id| !cluster.is_served(*id)).collect::<Value>(),
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
         "storage": storage.lines(),
+        "gateways": storage.gateways.lines(),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
     })

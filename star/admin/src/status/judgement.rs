@@ -8,8 +8,8 @@ use super::{ClusterStatus, security, storage::Storage};
 pub fn judge(cluster: &ClusterStatus, storage: &Storage) -> Assessment {
     let mut health = cluster.assess();
     storage.improve_advice(&mut health);
-    for advice in security::expiring_certificates(&cluster.servers) {
-        health.add(advice);
+    for problem in security::expiring_certificates(&cluster.servers).chain(storage.gateways.problems()) {
+        health.add(problem);
     }
     health
 }

@@ -9,14 +9,12 @@ use serde::Serialize;
 use star_core::{
     Clock,
     health::{Problem, ProblemKind},
-    security::SecurityStatus,
+    security::{EXPIRY_WARNING, SecurityStatus},
 };
 
 use super::ServerLine;
 use crate::format;
 
-/// Certificates that expire within this time are shown.
-const EXPIRY_WARNING_S: u64 = 30 * 24 * 3600;
 /// The most addresses in one sentence.
 const ADDRESSES_MAX: usize = 20;
 
@@ -40,12 +38,13 @@ fn machines(lines: &[ServerLine]) -> impl Iterator<Item = (&str, Option<&Securit
 
 /// Returns advice for each server whose certificate expires soon.
 pub(super) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item = Problem> {
-    let soon = 1..Clock.unix_ms() / 1000 + EXPIRY_WARNING_S;
+    let soon = 1..Clock.unix_ms() / 1000 + EXPIRY_WARNING.as_secs();
     machines(lines).filter_map(move |(name, status)| {
         let expires_s = Some(status?.certificate_expires_s).filter(|expires_s| soon.contains(expires_s))?;
         let time = format::time(expires_s * 1000);
-        let cause = format!("the certificate of {name} expires at {time}, by its own date or an intermediate's");
-        Some(Problem::new(ProblemKind::Certificate, &[name], cause, "replace server.crt in its key folder"))
+        let cause =
+            format!("the certificate of {name} expires at {time}, by its own date, an intermediate's or the CA's");
+        Some(Problem::new(ProblemKind::Certificate, &[name], cause, "replace server.crt or ca.crt in its key folder"))
     })
 }
 

@@ -19,6 +19,7 @@ use super::{
     ClusterStatus,
     capacity::{Capacity, Machine},
     full_stores,
+    gateways::Gateways,
     moves::Moves,
     newest,
     replicas::Replicas,
@@ -64,6 +65,10 @@ pub struct Storage {
     /// The latest settings of the cluster that any server has read.
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
+    /// The S3 gateways, which the same statuses list.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub gateways: Gateways,
     /// The problems and the advice that need no other cause to be ruled out.
     #[serde(skip)]
     problems: Vec<Problem>,
@@ -102,6 +107,7 @@ impl Storage {
                 }
             }
         }
+        storage.gateways = Gateways::of(cluster, texts);
         storage.waits = waits.into_values().collect();
         storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
         storage.problems.extend(storage.moves.missing_replicas());

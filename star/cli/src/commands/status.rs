@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use star::Transport;
-use star_admin::status::{LOADING, judge, next_step::name_next_steps};
+use star_admin::status::{LOADING, gateways::Gateways, judge, next_step::name_next_steps};
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -47,7 +47,7 @@ Server states:
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
 settings that differ from the cluster's, what waits for an absent server, what is left to move, the moves that do not fit,
-where each server's memory is, and the S3 buckets that are public or have a quota.
+where each server's memory is, the S3 gateways, and the buckets that are public or have a quota.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -80,6 +80,7 @@ struct Report<'a> {
     storage: &'a Storage,
     settings: Option<&'a SettingsStatus>,
     memory: &'a Memory,
+    gateways: &'a Gateways,
     buckets: Option<&'a Buckets>,
     /// Why `buckets` is `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -124,6 +125,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let memory = Memory::of(&texts);
     let print_all = || {
         print(&cluster, &health)?;
+        storage.gateways.lines().into_iter().try_for_each(output::line)?;
         storage.lines().into_iter().chain(memory.lines()).chain(bucket_lines).try_for_each(output::line)
     };
     let printed = if global.json {
@@ -135,6 +137,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
             storage: &storage,
             settings: storage.settings.as_ref(),
             memory: &memory,
+            gateways: &storage.gateways,
             buckets: buckets.as_ref().ok(),
             buckets_error: buckets.as_ref().err().map(ToString::to_string),
         })

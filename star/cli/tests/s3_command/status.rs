@@ -136,7 +136,7 @@ fn an_invalid_certificate_is_reported_and_replaces_no_valid_one() {
     assert!(gateway.log().contains("or an intermediate expires at"));
 
     for (index, [from, until, issuer_end]) in
-        [[0, yesterday, late], [soon, late, late], [0, late, yesterday]].into_iter().enumerate()
+        [[0, yesterday, late], [soon, late, late], [0, late, yesterday - DAY_S]].into_iter().enumerate()
     {
         install(from, until, issuer_end);
         wait_until("the gateway refuses it", || {

@@ -8,6 +8,7 @@ use star_core::security::{EXPIRY_WARNING, Validity};
 
 /// The dates of a chain, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(super) struct Lifetime {
     /// From the certificate and its issuer, which every client needs.
     not_before_s: u64,

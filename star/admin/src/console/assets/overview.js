@@ -17,7 +17,7 @@ import { bytes, count, duration, rate } from "./format.js";
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
  *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: Problem[], advice?: Problem[]},
- *   is_transient: boolean, plane: {backend: string, leader: string | null} | null,
+ *   gateways: string[], is_transient: boolean, plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
  * }} Overview
  */
@@ -102,6 +102,9 @@ function starCard({ id, epoch, leader, members, joining, leaving, learners }, { 
   return html("div", { class: `card star row ${isServed ? "" : "bad"}`, title: `Epoch ${epoch}` }, title, ...replicas);
 }
 
+/** @type {(word: string) => string} */
+const capitalize = (word) => word.charAt(0).toUpperCase() + word.slice(1);
+
 /** @param {Overview} overview */
 function show(overview) {
   const { health, plane } = overview;
@@ -114,7 +117,7 @@ function show(overview) {
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
-  const capitalized = overview.storage.map((line) => line.replace(/^usable/, "Usable"));
+  const capitalized = [...overview.storage, ...overview.gateways].map((line) => line.replace(/^(usable|gateway)/, capitalize));
   update(byId("storage"), ...capitalized.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
 

@@ -44,7 +44,7 @@ pub(super) fn run(global: &GlobalArgs, args: &ForgetArgs) -> CliResult {
             .into_iter()
             .filter(responds)
             .map(async |addr| heartbeats::send(&status::single_client(&addr, TIMEOUT, &credentials), &message).await);
-        join_all(sends).await.into_iter().collect()
+        join_all(sends).await.into_iter().collect::<Result<(), _>>()
     })?;
     if global.json {
         output::json_line(&json!({"forgotten": name}))?;

@@ -92,7 +92,7 @@ impl Heartbeats {
         });
         let shared = Rc::clone(&sender);
         let task = spawn_local(async move {
-            tokio::join!(Box::pin(shared.discover(seeds, &credentials)), shared.run(&monitor));
+            tokio::join!(Box::pin(shared.discover(&seeds, &credentials)), shared.run(&monitor));
         });
         timeout(WAIT_MAX, sender.sent.notified()).await.ok();
         Self { sender, task }
@@ -110,9 +110,9 @@ impl Heartbeats {
 }
 
 impl Sender {
-    async fn discover(&self, seeds: Vec<String>, credentials: &Credentials) {
+    async fn discover(&self, seeds: &[String], credentials: &Credentials) {
         loop {
-            let mut addrs = seeds.clone();
+            let mut addrs = seeds.to_vec();
             addrs.extend(self.servers.borrow().iter().map(|server| server.addr().to_owned()));
             addrs.sort();
             addrs.dedup();
