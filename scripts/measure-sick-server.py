@@ -40,6 +40,8 @@ from sick_systems import NAMES, READY_SECONDS, SERVERS, Cluster, Etcd, History, 
 
 RATIO_MAX = 2.0
 RETURN_SECONDS_MAX = 60.0
+# Above this, a server that delays writes by one pause could meet the target.
+HEALTHY_P99_MS_MAX = 150.0
 # A write fails if it is not acknowledged within the default timeout of Star's clients.
 WRITE_SECONDS = 10.0
 IN_FLIGHT_MAX = 512
@@ -97,15 +99,16 @@ class Load:
         return self.began + number / self.rate
 
     def write(self, number: int) -> None:
-        for attempt in itertools.count(number):
+        for attempt in itertools.count():
             if time.monotonic() > self.due(number) + WRITE_SECONDS:
                 return
             with contextlib.suppress(OSError):
-                self.cluster.write(self.healthy[attempt % len(self.healthy)], key(number), value(number))
+                self.cluster.write(self.healthy[(number + attempt) % len(self.healthy)], key(number), value(number))
                 self.latencies[number] = time.monotonic() - self.due(number)
                 self.newest = number
                 return
-            time.sleep(0.02)
+            # Without a backoff, the retries of an open loop would prolong an outage.
+            time.sleep(min(0.01 * 2**attempt, 1.0))
 
     def read_newest(self) -> None:
         if (number := self.newest) is not None:
@@ -209,13 +212,15 @@ def measure(cluster: Cluster, args: argparse.Namespace, result: Result) -> None:
 
     phases = [(began - args.healthy, args.healthy), (began, args.first), (began + args.first, args.later)]
     percentiles = [load.percentiles(*phase) for phase in phases]
+    if percentiles[0][1] > HEALTHY_P99_MS_MAX:
+        result.obstacle = "writes were slow before the fault, so the ratio is void. The machine may be too busy"
     ratio = percentiles[2][1] / percentiles[0][1]
     failed = load.latencies.count(math.inf)
     result.figures = [f"{p50:,.1f} / {p99:,.1f}".replace("inf", "failed") for p50, p99 in percentiles]
     result.figures += [f"{ratio:,.2f}", str(failed)]
     if history:
         describe_membership(history, sick, began, ended, result)
-        if not ratio <= RATIO_MAX:
+        if ratio > RATIO_MAX:
             result.failures.append(f"p99 is {ratio:,.2f} times the healthy one")
 
     servers = list(SERVERS) if is_back else load.healthy
@@ -241,8 +246,9 @@ def exit_once(*_: object) -> None:
 
 def run_cell(args: argparse.Namespace, cell: Cell, sender: Connection) -> None:
     """Runs in a process of its own, whose namespaces it changes."""
-    # The parent turns Ctrl-C into SIGTERM.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # Linux shares the CPU between sessions, so a busy cell delays the others less.
+    # Ctrl-C then reaches only the parent, which sends SIGTERM.
+    os.setsid()
     # A collection would pause the load. This process is short-lived.
     gc.disable()
     result = Result(cell)
