@@ -22,7 +22,7 @@ use super::{
     log_end,
     offload::{OffloadState, OffloadedConnection, ReadStreak},
     read_size::ReadSize,
-    turn::end_turn,
+    turn::{end_turn, end_turn_at},
 };
 use crate::{
     error::ErrorCode,
@@ -412,7 +412,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     /// Ends the connection so that the client can still read why: a socket closed with unread bytes is reset at once.
     async fn end(&mut self, reader: OwnedReadHalf) {
         yield_now().await;
-        end_turn(self.shared);
+        let now = self.shared.wait_for_lease().await;
+        end_turn_at(self.shared, now);
         // Nobody else need make it end.
         self.shared.with_io(|io| io.close(self.id));
         drain(reader).await;

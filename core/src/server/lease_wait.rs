@@ -4,16 +4,20 @@
 //! server. So connections are not read, and no turn ends, until the lease is back. The protocol checks the lease as always, so safety
 //! does not depend on this.
 
+use std::time::Duration;
+
 use tokio::sync::Notify;
 
 use super::Shared;
 use crate::{
+    planted::is_planted,
     protocol::{Protocol, TICK_MS},
     time::Time,
 };
 
-/// The longest wait, one second. It counts ticks, so that a further pause does not use it up.
-const TICKS_MAX: u64 = 1000 / TICK_MS;
+/// The bounds of the longest wait. The upper one is below a client's default timeout, so the client still learns the cause.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// For how many ticks something has been lapsed. `None` while it is valid.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,14 +32,16 @@ impl Lapse {
         self.0 = self.0.map(|ticks| ticks + 1);
     }
 
-    fn is_recent(self) -> bool {
-        self.0.is_some_and(|ticks| ticks < TICKS_MAX)
+    fn is_recent(self, ticks_max: u64) -> bool {
+        self.0.is_some_and(|ticks| ticks < ticks_max)
     }
 }
 
 /// Decides whether the server waits.
 #[derive(Debug, Default)]
 pub(super) struct LeaseWait {
+    /// The longest wait. It counts ticks, so that a further pause does not use it up.
+    ticks_max: u64,
     lease: Lapse,
     /// The confirmation of the client keys lapses in a pause too.
     keys: Lapse,
@@ -43,6 +49,13 @@ pub(super) struct LeaseWait {
 }
 
 impl LeaseWait {
+    /// A lease that suits the network can be acquired within one interval of its renewals.
+    pub(super) fn new(renewal_interval: Duration) -> Self {
+        let wait = renewal_interval.clamp(WAIT_MIN, WAIT_MAX);
+        let ticks_max = if is_planted("requests_are_not_held") { 0 } else { wait.as_millis() as u64 / TICK_MS };
+        Self { ticks_max, ..Self::default() }
+    }
+
     pub(super) fn on_tick(&mut self) {
         self.lease.on_tick();
         self.keys.on_tick();
@@ -53,7 +66,8 @@ impl LeaseWait {
     fn update(&mut self, lacks_lease: bool, lacks_keys: bool, ended: &Notify) -> bool {
         self.lease.update(lacks_lease);
         self.keys.update(lacks_keys);
-        let was_waiting = std::mem::replace(&mut self.is_waiting, self.lease.is_recent() || self.keys.is_recent());
+        let is_recent = self.lease.is_recent(self.ticks_max) || self.keys.is_recent(self.ticks_max);
+        let was_waiting = std::mem::replace(&mut self.is_waiting, is_recent);
         if was_waiting && !self.is_waiting {
             ended.notify_waiters();
         }
@@ -76,16 +90,30 @@ impl<P: Protocol> Shared<P> {
         }
         state.lease_wait.is_waiting
     }
+
+    /// Waits until [`Self::must_wait_for_lease`] is false, and returns the time at which it was.
+    #[inline]
+    pub(super) async fn wait_for_lease(&self) -> Time {
+        loop {
+            let now = self.clock.now();
+            if !self.must_wait_for_lease(now) {
+                return now;
+            }
+            self.lease_wait_ended.notified().await;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Returns for how many of 100 ticks the server waits.
+    const TICKS_MAX: u64 = 50;
+
+    /// Returns for how many of 1000 ticks the server waits.
     fn waiting_ticks(wait: &mut LeaseWait, lacks_lease: bool, lacks_keys: bool) -> u64 {
         let mut count = 0;
-        for _ in 0..100 {
+        for _ in 0..1000 {
             wait.update(lacks_lease, lacks_keys, &Notify::new());
             count += u64::from(wait.is_waiting);
             wait.on_tick();
@@ -95,7 +123,7 @@ mod tests {
 
     #[test]
     fn a_server_waits_once_for_each_lapse() {
-        let mut wait = LeaseWait::default();
+        let mut wait = LeaseWait::new(Duration::ZERO);
         for _ in 0..2 {
             assert_eq!(waiting_ticks(&mut wait, false, false), 0);
             assert_eq!(waiting_ticks(&mut wait, true, true), TICKS_MAX);
@@ -104,8 +132,14 @@ mod tests {
     }
 
     #[test]
+    fn a_long_lease_has_a_longer_wait() {
+        let ticks = |interval_s| waiting_ticks(&mut LeaseWait::new(Duration::from_secs(interval_s)), true, false);
+        assert_eq!([2, 60].map(ticks), [2 * TICKS_MAX, 4 * TICKS_MAX]);
+    }
+
+    #[test]
     fn keys_that_stay_unconfirmed_do_not_prevent_a_wait_for_the_lease() {
-        let mut wait = LeaseWait::default();
+        let mut wait = LeaseWait::new(Duration::ZERO);
         assert_eq!(waiting_ticks(&mut wait, false, true), TICKS_MAX);
         assert_eq!(waiting_ticks(&mut wait, true, true), TICKS_MAX);
     }

@@ -145,6 +145,7 @@ pub struct Server<P: Protocol> {
     allows_faults: bool,
     recalls_reads: bool,
     records_metrics: bool,
+    lease_renewal_interval: Duration,
     queue: mpsc::UnboundedReceiver<Command<P>>,
     handle: Handle<P>,
     supervisor: Rc<Supervisor>,
@@ -212,6 +213,7 @@ impl<P: Protocol + 'static> Server<P> {
             allows_faults: false,
             recalls_reads: false,
             records_metrics: false,
+            lease_renewal_interval: Duration::ZERO,
             queue,
             handle,
             supervisor: Rc::default(),
@@ -290,6 +292,12 @@ impl<P: Protocol + 'static> Server<P> {
         self.reporter = Some(reporter);
     }
 
+    /// Sets how often the lease is renewed. The server waits about that long for one that has lapsed.
+    #[doc(hidden)]
+    pub fn set_lease_renewal_interval(&mut self, interval: Duration) {
+        self.lease_renewal_interval = interval;
+    }
+
     /// Lets any client inject faults: cut links, or kill the process. For tests only.
     pub fn allow_faults(&mut self) {
         self.allows_faults = true;
@@ -325,7 +333,7 @@ impl<P: Protocol + 'static> Server<P> {
             reach: Reach::default(),
             pressure: CpuPressure::default(),
             ticks: timers::Ticks::default(),
-            lease_wait: LeaseWait::default(),
+            lease_wait: LeaseWait::new(self.lease_renewal_interval),
             turn_is_due: false,
             turn_must_end: false,
             later_is_due: false,

@@ -17,11 +17,7 @@ pub(super) async fn end_turns<P: Protocol + 'static>(shared: Rc<Shared<P>>) {
     let mut yield_budget = YieldBudget::default();
     loop {
         shared.turn.notified().await;
-        let mut now = shared.clock.now();
-        while shared.must_wait_for_lease(now) {
-            shared.lease_wait_ended.notified().await;
-            now = shared.clock.now();
-        }
+        let now = shared.wait_for_lease().await;
         let state = shared.state.borrow();
         let uses_ring = state.protocol.uses_ring();
         let lingers = (state.pressure.is_busy || uses_ring) && !state.turn_must_end && state.protocol.may_linger();
@@ -50,7 +46,7 @@ pub(super) fn end_turn<P: Protocol + 'static>(shared: &Rc<Shared<P>>) {
     end_turn_at(shared, shared.clock.now());
 }
 
-fn end_turn_at<P: Protocol + 'static>(shared: &Rc<Shared<P>>, now: Time) {
+pub(super) fn end_turn_at<P: Protocol + 'static>(shared: &Rc<Shared<P>>, now: Time) {
     let mut state = shared.state.borrow_mut();
     let State { protocol, local, io, turn_must_end, .. } = &mut *state;
     *turn_must_end = false;

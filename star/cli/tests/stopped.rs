@@ -103,21 +103,55 @@ fn a_server_stopped_beyond_its_lease_never_answers_stale() {
     assert!(refused_mapped > 0, "its store was read while it had no lease, or this proves nothing");
 }
 
+/// Starts the servers, with a planted bug unless that is empty.
+fn serve_with_bug(place: &Place, bug: &str) -> Cluster {
+    Cluster::serve_with(place, |_, command| _ = command.env("STAR_PLANTED_BUG", bug))
+}
+
+/// Returns one field of each entry of a list in the cluster's status.
+fn column(place: &Place, list: &str, field: &str) -> Vec<Value> {
+    place.status()[list].as_array().expect("a list").iter().map(|entry| entry[field].clone()).collect()
+}
+
 #[test]
 fn a_pause_of_the_only_server_fails_no_request() {
+    assert_eq!(refusals_during_pauses(1, ""), [] as [Value; 0]);
+}
+
+#[test]
+fn a_pause_of_the_only_server_moves_no_star_between_its_write_threads() {
+    assert_eq!(refusals_during_pauses(2, ""), [] as [Value; 0]);
+}
+
+#[test]
+fn a_server_that_does_not_hold_requests_is_found() {
+    assert!(!refusals_during_pauses(1, "requests_are_not_held").is_empty());
+}
+
+/// Pauses the only server a few times, while each of its write threads has clients. Checks that no view changes.
+fn refusals_during_pauses(writers: usize, bug: &str) -> Vec<Value> {
     const CLIENTS: usize = 4;
-    let place = Place::new(1).with_default_lease();
-    let servers = Cluster::serve(&place);
+    let place = Place::new(1).with_default_lease().with_cluster("stars = 4").with_capacity("128 MiB");
+    let place = place.with(&format!("[server]\nwriters = {writers}"));
+    let servers = serve_with_bug(&place, bug);
     let pid = servers.pid("a");
-    let addr = place.addrs[0].as_str();
+    let addrs = column(&place, "servers", "addr");
+    assert_eq!(addrs.len(), writers);
+    let epochs = column(&place, "stars", "epoch");
     let is_over = AtomicBool::new(false);
     let answered = AtomicU64::new(0);
-    // All use one key, so that some reads wait for a write when the pause begins.
-    let run_client = || {
-        let mut wire = Wire::connect(addr);
+    // The clients of a thread use one key, so that some reads wait for a write when the pause begins.
+    let set_request = |key: &str| json!({"type": "SET", "key": key, "value": "v"});
+    let connect = |client: usize| {
+        let mut wire = Wire::connect(addrs[client % writers].as_str().expect("an address"));
+        let served = (0..KEYS).map(key).find(|key| wire.ask(&set_request(key))["status"] == "OK");
+        (wire, served.expect("each thread serves a star"))
+    };
+    let connections: Vec<_> = (0..CLIENTS).map(connect).collect();
+    let run_client = |(mut wire, key): (Wire, String)| {
         let mut refusals = Vec::new();
         while !is_over.load(Relaxed) {
-            let requests = [json!({"type": "SET", "key": "k", "value": "v"}), json!({"type": "GET", "key": "k"})];
+            let requests = [set_request(&key), json!({"type": "GET", "key": key})];
             refusals.extend(requests.iter().map(|request| wire.ask(request)).filter(|answer| answer["status"] != "OK"));
             answered.fetch_add(1, Relaxed);
         }
@@ -127,8 +161,9 @@ fn a_pause_of_the_only_server_fails_no_request() {
         let before = answered.load(Relaxed);
         wait_until("the clients get answers", || answered.load(Relaxed) > before + 100);
     };
-    std::thread::scope(|scope| {
-        let clients = [(); CLIENTS].map(|()| scope.spawn(run_client));
+    let refusals = std::thread::scope(|scope| {
+        let clients: Vec<_> =
+            connections.into_iter().map(|connection| scope.spawn(|| run_client(connection))).collect();
         let pauses = scope.spawn(|| {
             for _ in 0..3 {
                 wait_for_answers();
@@ -142,10 +177,11 @@ fn a_pause_of_the_only_server_fails_no_request() {
         let outcome = pauses.join();
         is_over.store(true, Relaxed);
         outcome.expect("the server continues after each pause");
-        let refusals: Vec<Value> = clients.into_iter().flat_map(|client| client.join().expect("a client")).collect();
-        assert_eq!(refusals, [] as [Value; 0]);
+        clients.into_iter().flat_map(|client| client.join().expect("a client")).collect()
     });
     assert!(place.log("a").contains("the lease is lost"), "it lost its lease, or this proves nothing");
+    assert_eq!(column(&place, "stars", "epoch"), epochs);
+    refusals
 }
 
 /// One thread of a server, which is stopped until this is dropped.
@@ -181,14 +217,15 @@ impl Drop for StoppedThread {
 }
 
 #[test]
-fn writes_continue_without_a_server_whose_thread_hangs() {
+fn writes_continue_without_a_server_whose_thread_hangs_and_another_leads() {
     let place = Place::new(3).with_default_lease();
     let servers = Cluster::serve(&place);
-    let mut writer = Wire::connect(&place.addrs[0]);
+    let leader = place.status()["plane"]["leader"].clone();
+    let index = place.names.iter().position(|name| leader == *name).expect("the control plane has a leader");
+    let name = &place.names[index];
+    let addr = &place.addrs[index];
+    let mut writer = Wire::connect(&place.addrs[(index + 1) % 3]);
     set(&mut writer, &key(0), "0");
-    // The control plane's leader needs that thread to accept connections.
-    let (name, addr) =
-        if place.status()["plane"]["leader"] == "c" { ("b", &place.addrs[1]) } else { ("c", &place.addrs[2]) };
     wait_until("the server serves", || serves(addr));
     let mut waiting = Wire::connect(addr);
 
@@ -197,6 +234,10 @@ fn writes_continue_without_a_server_whose_thread_hangs() {
         set(&mut writer, &key(number), "1");
     }
     wait_until("its log names the cause", || place.log(name).contains("the server's thread hangs"));
+    wait_until("another server leads the control plane", || {
+        let current = &place.status()["plane"]["leader"];
+        current.is_string() && *current != leader
+    });
     waiting.send(&json!({"type": "GET", "key": key(0)})).expect("the socket takes it");
     drop(hung);
 
@@ -204,6 +245,22 @@ fn writes_continue_without_a_server_whose_thread_hangs() {
     wait_until("it serves the new values", || {
         (0..KEYS).all(|number| is_of_now(&waiting.ask(&json!({"type": "GET", "key": key(number)})), 1))
     });
+}
+
+#[test]
+fn a_hung_server_that_keeps_its_lease_is_found() {
+    /// Twice the time after which the write would succeed.
+    const WAIT: Duration = Duration::from_secs(8);
+    let place = Place::new(3).with_default_lease();
+    let servers = serve_with_bug(&place, "hung_server_keeps_lease");
+    set(&mut Wire::connect(&place.addrs[0]), &key(0), "0");
+    let _hung = StoppedThread::new(servers.pid("c"), "server-c");
+    let mut writer = Wire::try_connect(&place.addrs[0], WAIT).expect("the server listens");
+    let answer = writer.try_ask(&json!({"type": "SET", "key": key(0), "value": "1"}));
+    // An overloaded machine may still end its lease.
+    let has_lapsed = place.log("c").contains("the lease is lost") || place.log("a").contains("lease has expired");
+    assert!(has_lapsed || answer.is_none_or(|answer| answer["status"] != "OK"));
+    assert!(!place.log("c").contains("the server's thread hangs"));
 }
 
 /// Whether this server answers a read over TCP.

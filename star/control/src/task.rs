@@ -3,7 +3,15 @@
 //!
 //! Run it on a thread of its own, so that a busy server does not lose its lease.
 
-use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
@@ -101,6 +109,7 @@ pub struct AgentTask<P> {
     damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
     server_ticks: watch::Receiver<u64>,
     slow_peers: watch::Receiver<Vec<ServerId>>,
+    hang_flag: Arc<AtomicBool>,
     policy: watch::Receiver<PlacementPolicy>,
     placement: watch::Sender<PlacementStatus>,
     spaces: watch::Receiver<Option<SpaceDocument>>,
@@ -129,6 +138,7 @@ impl<P: ControlPlane> AgentTask<P> {
             damaged_copies: watch::channel(Vec::new()).1,
             server_ticks: watch::channel(0).1,
             slow_peers: watch::channel(Vec::new()).1,
+            hang_flag: Arc::default(),
             policy: watch::channel(PlacementPolicy::default()).1,
             placement: watch::Sender::default(),
             spaces: watch::channel(None).1,
@@ -179,6 +189,14 @@ impl<P: ControlPlane> AgentTask<P> {
     pub fn with_slow_peers(mut self, slow_peers: watch::Receiver<Vec<ServerId>>, allows_demotion: bool) -> Self {
         self.agent.report_peers(allows_demotion);
         self.slow_peers = slow_peers;
+        self
+    }
+
+    /// Adds a flag that is set while the ticks of [`Self::with_server_ticks`] have stopped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_hang_flag(mut self, hang_flag: Arc<AtomicBool>) -> Self {
+        self.hang_flag = hang_flag;
         self
     }
 
@@ -260,6 +278,7 @@ impl<P: ControlPlane> AgentTask<P> {
                     Effect::End(outcome) => return outcome,
                 }
             }
+            self.hang_flag.store(self.agent.server_hangs(), Relaxed);
             self.placement.send_modify(|status| {
                 self.agent.waits().clone_into(&mut status.waits);
                 status.is_spare = self.agent.is_spare();

@@ -155,6 +155,7 @@ impl Run {
         if let Some(member) = self.options.plane.member.clone() {
             server.hand_control_connections_to(Box::new(move |connection| member.adopt(connection)));
         }
+        server.set_lease_renewal_interval(self.options.lease.renew_every());
         server.enforce(Arc::clone(&self.options.company.security));
         let HostOptions { name, plane, store_path, failing, company, journal_directory, .. } = self.options;
         let Companions { listener, task } = companions;
@@ -263,6 +264,9 @@ impl Run {
             .with_damaged_copies(damaged_copies)
             .with_server_ticks(ticks)
             .with_placement(policy, placement.clone());
+        if let Some(member) = &options.plane.member {
+            agent = agent.with_hang_flag(member.hang_flag());
+        }
         let mut documents = None;
         if options.placement.is_enabled() {
             let (send_state, states) = watch::channel(None);

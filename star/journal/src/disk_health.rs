@@ -1,7 +1,10 @@
 //! Detects a degraded disk: one that is too slow or too full for the other replicas to wait for it.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{
+        AtomicBool, AtomicU64,
+        Ordering::{Acquire, Relaxed, Release},
+    },
     time::Duration,
 };
 
@@ -9,6 +12,9 @@ use star_core::Time;
 
 /// A disk is degraded if one batch takes this long. Ordinary heavy load, which all servers of a machine may share, stays below it.
 const SLOW: Duration = Duration::from_secs(1);
+
+/// The server checks the disk with each tick. After a gap this long, its process was paused, which says nothing about the disk.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The interval between probe writes to a degraded disk, which detect its recovery.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,11 +40,32 @@ pub(crate) struct DiskHealth {
     last_slow: AtomicU64,
     /// When the disk became nearly full.
     nearly_full_since: AtomicU64,
+    /// When the server last checked the disk, and when it first did so after the last pause.
+    checked_at: AtomicU64,
+    resumed_at: AtomicU64,
     /// Whether the last log line reported the disk as slow.
     is_reported: AtomicBool,
 }
 
 impl DiskHealth {
+    /// Records that the server runs, and checks the disk.
+    pub(crate) fn on_check(&self, now: Time) {
+        if self.is_paused(now) {
+            self.resumed_at.store(now.0, Relaxed);
+        }
+        self.checked_at.store(now.0, Release);
+    }
+
+    fn is_paused(&self, now: Time) -> bool {
+        let checked_at = Time(self.checked_at.load(Acquire));
+        checked_at.0 > 0 && now.since(checked_at) >= PAUSE_MIN
+    }
+
+    /// Returns whether a batch has taken too long since the last pause.
+    fn is_late(&self, begun: Time, now: Time) -> bool {
+        !self.is_paused(now) && now.since(begun.max(Time(self.resumed_at.load(Relaxed)))) >= SLOW
+    }
+
     /// Records the start of a batch.
     pub(crate) fn begin(&self, now: Time) {
         self.begun.store(now.0, Relaxed);
@@ -48,9 +75,9 @@ impl DiskHealth {
     pub(crate) fn end(&self, now: Time) -> Duration {
         let begun = Time(self.begun.swap(0, Relaxed));
         let took = now.since(begun);
-        if took >= SLOW {
+        if self.is_late(begun, now) {
             self.record_slow(begun, now);
-        } else if self.slow_since.load(Relaxed) != 0 {
+        } else if took < SLOW && self.slow_since.load(Relaxed) != 0 {
             let _ = self.fast_since.compare_exchange(0, begun.0, Relaxed, Relaxed);
             if now.since(Time(self.fast_since.load(Relaxed))).as_nanos() as u64 >= self.fast_for.load(Relaxed) {
                 self.slow_since.store(0, Relaxed);
@@ -89,7 +116,7 @@ impl DiskHealth {
     /// Returns the time at which the disk became degraded, if it is.
     pub(crate) fn since(&self, now: Time) -> Option<Time> {
         let get = |time: &AtomicU64| Some(Time(time.load(Relaxed))).filter(|time| time.0 > 0);
-        let is_late = |begun: &Time| now.since(*begun) >= SLOW;
+        let is_late = |begun: &Time| self.is_late(*begun, now);
         let all = [get(&self.slow_since), get(&self.nearly_full_since), get(&self.begun).filter(is_late)];
         all.into_iter().flatten().min()
     }
@@ -149,6 +176,23 @@ mod tests {
         health.begin(now);
         health.end(now + Duration::from_millis(1));
         assert!(health.since(now).is_none(), "that was long ago");
+    }
+
+    #[test]
+    fn a_pause_of_the_process_is_no_slow_disk() {
+        let health = DiskHealth::default();
+        let at = |ms: u64| Time(ms * 1_000_000);
+        let check = |ms| {
+            health.on_check(at(ms));
+            health.since(at(ms))
+        };
+        check(100);
+        health.begin(at(100));
+        health.end(at(2_000));
+        assert_eq!(check(2_000), None, "the journal's thread has resumed first");
+        health.begin(at(2_000));
+        assert_eq!(check(4_000), None, "the server's thread has resumed first");
+        assert_eq!([4_400, 4_800, 5_000].map(check), [None, None, Some(at(2_000))]);
     }
 
     #[test]

@@ -151,11 +151,13 @@ impl Engine {
         !self.shared.health.is_nearly_full()
     }
 
-    /// Returns the time at which the disk became too slow or too full for other servers to wait for it.
+    /// Returns the time at which the disk became too slow or too full for other servers to wait for it. Call it at least every
+    /// 250 ms: a much longer gap counts as a pause of the process, for which the disk is not blamed.
     pub fn degraded_since(&self) -> Option<Time> {
         let now = Clock.now();
         let health = &self.shared.health;
         let directory = self.shared.directory.path.display();
+        health.on_check(now);
         if let Some(is_slow) = health.take_change(now) {
             if is_slow {
                 warn!(%directory, "the journal's disk is slow: a write took a second or more. The other servers continue without this \

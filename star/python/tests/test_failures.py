@@ -152,7 +152,9 @@ def test_an_interrupted_write_releases_its_buffer() -> None:
 
 
 @pytest.mark.timed
-def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path) -> None:
+def test_a_load_after_a_restart_outlasts_a_lapse_of_the_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The server must refuse requests, as one with peers does. Otherwise the client has no need to wait.
+    monkeypatch.setenv("STAR_PLANTED_BUG", "requests_are_not_held")
     (tmp_path / "pause-warm-up").touch()
     size = 256 << 20
     settings, flags = ("control.lease_ttl_ms=1000",), ("--data", str(tmp_path / "data"))

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     future::Future,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
     thread::JoinHandle,
     time::Duration,
 };
@@ -210,6 +210,12 @@ impl RaftHost {
     /// Returns why a server of [`MemberState::Founding`] is missing, if there is more to it than that it does not run.
     pub fn obstacle(&self, server: &str) -> Option<Obstacle> {
         self.0.current.service()?.network.contacts.obstacle(server)
+    }
+
+    /// Returns the flag to set while the thread that accepts this member's connections hangs. The member then avoids leading.
+    #[doc(hidden)]
+    pub fn hang_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0.current.hangs)
     }
 
     /// Stops the member, which first hands over if it leads. Blocks until its thread has ended and its store is closed.

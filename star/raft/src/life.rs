@@ -5,7 +5,7 @@
 //! its server. The server is a client of the other members meanwhile.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, mpsc::Sender},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool, mpsc::Sender},
     thread::JoinHandle,
     time::Duration,
 };
@@ -52,6 +52,8 @@ pub(crate) struct Current {
     service: watch::Sender<Option<Arc<Service>>>,
     /// The last [`Service::id_for_calls`] of a member that has stopped.
     last_id: Mutex<Option<StoreId>>,
+    /// See [`crate::RaftHost::hang_flag`].
+    pub(crate) hangs: Arc<AtomicBool>,
 }
 
 impl Current {
@@ -225,7 +227,8 @@ impl Life {
         started: &mut Option<Sender<Result<(), StartError>>>,
     ) -> Result<End, StartError> {
         let mut durable = parts.disk.durable().clone();
-        let service = Arc::new(start_raft(&self.options, parts, Arc::clone(&self.findings)).await?);
+        let hangs = Arc::clone(&self.current.hangs);
+        let service = Arc::new(start_raft(&self.options, parts, Arc::clone(&self.findings), hangs).await?);
         // These continue during a handover.
         let mut tasks = JoinSet::new();
         tasks.spawn(ticker::run(Arc::clone(&service)));
@@ -287,7 +290,12 @@ struct Parts {
     identity: Identity,
 }
 
-async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>) -> Result<Service, StartError> {
+async fn start_raft(
+    options: &RaftOptions,
+    parts: Parts,
+    findings: Arc<Findings>,
+    hangs: Arc<AtomicBool>,
+) -> Result<Service, StartError> {
     let Parts { store, log, disk, snapshot, identity } = parts;
     let durable = disk.durable().clone();
     let network = Network {
@@ -310,7 +318,7 @@ async fn start_raft(options: &RaftOptions, parts: Parts, findings: Arc<Findings>
     let seat = Seat { raft, log: shared, durable, patience, store, plane, links: Links::default() };
     // The library publishes the stored membership when its task has started.
     seat.raft.is_initialized().await.map_err(|error| StartError::System(error.to_string()))?;
-    Ok(Service::new(seat, network, replica, options.clone(), identity, findings))
+    Ok(Service::new(seat, network, replica, options.clone(), identity, findings, hangs))
 }
 
 fn config(options: &RaftOptions, store: StoreId) -> Config {

@@ -1,6 +1,9 @@
 //! Answers calls: of clients, if this member leads, and of other members.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use openraft::{
     EntryPayload, ServerState,
@@ -112,12 +115,13 @@ impl Service {
         options: RaftOptions,
         identity: Identity,
         findings: Arc<Findings>,
+        hangs: Arc<AtomicBool>,
     ) -> Self {
         let (calls, watches) = (Semaphore::new(CALLS_MAX), Semaphore::new(WATCHES_MAX));
         let was_extended = seat.lock_log().entries.values().any(
             |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
         );
-        let election = Election::new(&options, &seat);
+        let election = Election::new(&options, &seat, hangs);
         Self {
             seat,
             network,
@@ -209,6 +213,9 @@ impl Service {
             return Reply::Unsure(format!(
                 "it grants leases of {ttl:?} only once all servers run release 0.1.2 or later"
             ));
+        }
+        if let Command::Acquire { name, holder, ttl } = &command {
+            election::on_acquire(self, name, *holder, *ttl);
         }
         let may_renew_in_memory = matches!(command, Command::Renew { .. }) && self.replica.lock().is_extended();
         if may_renew_in_memory || matches!(command, Command::Get { .. } | Command::Leases) {

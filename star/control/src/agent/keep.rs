@@ -1,17 +1,17 @@
 //! The agent's part in the lease: its requests, of which several may be under way, and what their answers mean.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
     time::Time,
 };
 
-use super::{Agent, AgentError, Answer, Bug, Call, Purpose, ServerReport, knowledge::Part};
+use super::{Agent, AgentError, Answer, Bug, Call, Purpose, ServerReport, knowledge::Part, siblings::Siblings};
 use crate::{
     document::CLUSTER_KEY,
     lease::{LeaseConfig, LeaseDue, LeaseReply, LeaseRequest, LeaseRequests, LeaseState},
-    plane::{PlaneError, Revision},
+    plane::{Lease, PlaneError, Revision},
     view::ClusterState,
 };
 
@@ -23,6 +23,7 @@ const GIVE_WAY_LEASES: u32 = 10;
 pub(super) struct Keeping {
     requests: LeaseRequests,
     reluctance: Reluctance,
+    siblings: Siblings,
     /// When the lease may need something.
     pub(super) at: Time,
     /// Whether it was ever given.
@@ -32,13 +33,22 @@ pub(super) struct Keeping {
 impl Keeping {
     pub(super) fn new(lease: LeaseConfig) -> Self {
         let requests = LeaseRequests::new(lease);
-        Self { requests, reluctance: Reluctance::default(), at: Time::ZERO, had_lease: false }
+        Self {
+            requests,
+            reluctance: Reluctance::default(),
+            siblings: Siblings::default(),
+            at: Time::ZERO,
+            had_lease: false,
+        }
     }
 }
 
 impl Agent {
     pub(super) fn keep_lease(&mut self, now: Time, report: &ServerReport) -> Result<(), AgentError> {
-        let Keeping { requests, reluctance, at, .. } = &mut self.keeping;
+        let Keeping { requests, reluctance, siblings, at, had_lease } = &mut self.keeping;
+        if *had_lease && !self.knowledge.holds_lease(now + Siblings::remaining_min(&self.config.lease)) {
+            siblings.on_lapse(now, &self.config.lease);
+        }
         requests.align(self.renewals);
         if let Some((_, state)) = self.knowledge.known()
             && (self.watchdog.withholds_lease(now, &self.config.lease, state, self.me.id)
@@ -60,6 +70,13 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Returns the servers that hold a lease, and the other write threads of this process if they are about to acquire theirs again.
+    pub(super) fn alive_with_siblings(&self, now: Time, state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
+        let mut alive = self.alive(state, leases);
+        self.keeping.siblings.add_to(&mut alive, now, state, &self.me);
+        alive
     }
 
     /// Tells the server what it may count on. Where that is nothing any more because there was no answer in time, people are
@@ -152,8 +169,6 @@ impl Reluctance {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use star_core::ids::Incarnation;
 
     use super::*;

@@ -16,6 +16,7 @@ mod peer_reports;
 mod register;
 mod renewals;
 mod settings;
+mod siblings;
 mod spaces;
 mod spare;
 mod survivor;

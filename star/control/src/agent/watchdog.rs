@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use star_core::{ids::ServerId, time::Time};
+use star_core::{ids::ServerId, planted::is_planted, time::Time};
 use tracing::{error, info};
 
 use super::Agent;
@@ -35,6 +35,11 @@ impl Agent {
     pub(crate) fn set_server_ticks(&mut self, ticks: Option<u64>) {
         self.watchdog.record_ticks(ticks);
     }
+
+    /// Returns whether the server's thread hangs, also if it delays no star.
+    pub(crate) fn server_hangs(&self) -> bool {
+        self.watchdog.hangs(&self.config.lease)
+    }
 }
 
 impl Watchdog {
@@ -45,6 +50,10 @@ impl Watchdog {
                 info!("the server's thread runs again; acquiring the lease");
             }
         }
+    }
+
+    fn hangs(&self, lease: &LeaseConfig) -> bool {
+        self.silence >= SILENCE_MIN.max(lease.ttl * SILENT_LEASES)
     }
 
     /// Returns whether the lease of server `me` must be neither renewed nor acquired.
@@ -63,8 +72,9 @@ impl Watchdog {
         self.silence += elapsed.min(lease.renew_every());
         // This holds until the next tick. With a new lease, the server would be added to its stars again.
         if !self.withholds_lease
-            && self.silence >= SILENCE_MIN.max(lease.ttl * SILENT_LEASES)
+            && self.hangs(lease)
             && delays_others(state, me)
+            && !is_planted("hung_server_keeps_lease")
         {
             self.withholds_lease = true;
             error!(

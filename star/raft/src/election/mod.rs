@@ -3,23 +3,28 @@
 
 mod campaign;
 mod leader;
+mod sickness;
 mod timer;
 
 use std::{
     convert::Infallible,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    time::Duration,
 };
 
 use openraft::{
     ServerState,
     raft::{VoteRequest, VoteResponse},
 };
-use star_control::clock::PlaneClock;
-use star_core::Time;
-use tokio::sync::Notify;
+use star_control::{clock::PlaneClock, document::CLUSTER_KEY};
+use star_core::{Incarnation, Time};
+use tokio::{sync::Notify, time::sleep};
 
-use self::timer::Timer;
 pub(crate) use self::{campaign::Grants, leader::hand_over};
+use self::{
+    sickness::{Lapses, Sickness},
+    timer::Timer,
+};
 use crate::{
     options::RaftOptions,
     rpc::{Ask, Told},
@@ -28,6 +33,9 @@ use crate::{
     ticker::TICK,
     types::{LogId, StoreId, Types, Vote},
 };
+
+/// For how many election timeouts a former leader, or a sick member, lets the others campaign.
+const ABSTAIN_TIMEOUTS: u32 = 8;
 
 /// The election state of one member.
 #[derive(Debug)]
@@ -45,17 +53,33 @@ struct State {
     /// The highest term of a candidate with a shorter log, since the last heartbeat.
     refused_term: u64,
     is_stopping: bool,
+    sickness: Sickness,
+    /// Since this member has become the leader.
+    lapses: Lapses,
+    /// When it may next give up the leadership for its sickness.
+    may_resign_at: Time,
 }
 
 impl Election {
-    pub(crate) fn new(options: &RaftOptions, seat: &Seat<Types>) -> Self {
+    pub(crate) fn new(options: &RaftOptions, seat: &Seat<Types>, hangs: Arc<AtomicBool>) -> Self {
         let timer = Timer::new(PlaneClock::now(), options, seat.store, position(seat).0.leader_id);
-        let state = State { timer, campaign: None, refused_term: 0, is_stopping: false };
+        let state = State {
+            timer,
+            campaign: None,
+            refused_term: 0,
+            is_stopping: false,
+            sickness: Sickness::new(hangs),
+            lapses: Lapses::default(),
+            may_resign_at: Time::ZERO,
+        };
         Self { state: Mutex::new(state), requested: Notify::new() }
     }
 
-    /// Starts a campaign at once. Returns false if this member is stopping.
+    /// Starts a campaign at once. Returns false if this member is stopping, or if its server hangs, which the leader cannot know.
     pub(crate) fn request_campaign(&self) -> bool {
+        if self.lock().sickness.hangs() {
+            return false;
+        }
         self.requested.notify_one();
         !self.lock().is_stopping
     }
@@ -75,9 +99,26 @@ fn position(seat: &Seat<Types>) -> (Vote, Option<LogId>) {
     (log.vote.unwrap_or_default(), log.last())
 }
 
+/// Returns whether this member's server hangs, is demoted or is reported. It also updates what is known about the others.
+fn is_sick(service: &Service) -> bool {
+    let document = service.replica.lock().document(CLUSTER_KEY).cloned();
+    let sickness = &mut service.election.lock().sickness;
+    if let Some(document) = &document {
+        sickness.update(document);
+    }
+    sickness.hangs() || sickness.is_reported(&service.options.me)
+}
+
+/// Records that a server has no lease, and requests it from this leader.
+pub(crate) fn on_acquire(service: &Service, server: &str, holder: Incarnation, ttl: Duration) {
+    if service.voters().iter().any(|voter| voter.name == server) {
+        service.election.lock().lapses.record(PlaneClock::now(), server, holder, ttl.min(service.options.ttl_max));
+    }
+}
+
 /// Runs for as long as the member does.
 pub(crate) async fn run(service: &Service) -> Infallible {
-    let Service { election, network, seat, ticker, .. } = service;
+    let Service { election, network, options, seat, ticker, .. } = service;
     let mut alarm = PlaneClock::alarm();
     loop {
         let now = PlaneClock::now();
@@ -102,10 +143,13 @@ pub(crate) async fn run(service: &Service) -> Infallible {
             continue;
         }
         let was_called = !network.contacts.called_since(Time::ZERO).is_empty();
+        let is_sick = is_sick(service);
         let due = {
-            let timer = &mut election.lock().timer;
+            let State { timer, refused_term, .. } = &mut *election.lock();
             timer.on_vote(now, own, is_synced);
-            timer.due(now, network.contacts.delay(now), was_called)
+            let due = timer.due(now, network.contacts.delay(now), was_called);
+            // After it has refused a candidate for its shorter log, it may be the only member that can win.
+            if is_sick && *refused_term == 0 { due + options.times.election_max * ABSTAIN_TIMEOUTS } else { due }
         };
         if now >= due {
             campaign::run(service, Time::ZERO).await;
@@ -122,6 +166,9 @@ pub(crate) async fn run(service: &Service) -> Infallible {
             // Heartbeats that the old leader has sent may still arrive.
             let now = PlaneClock::now();
             campaign::run(service, now + TICK + network.contacts.delay(now)).await;
+        } else if PlaneClock::now().since(due) > options.times.heartbeat {
+            // This process has stalled, so the leader's heartbeats may be waiting in its sockets.
+            sleep(options.times.heartbeat).await;
         }
     }
 }

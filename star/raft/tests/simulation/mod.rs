@@ -6,6 +6,7 @@ mod history;
 mod members;
 mod network;
 mod random;
+mod sickness;
 mod world;
 
 use std::{process::Command, time::Duration};
@@ -230,6 +231,11 @@ fn the_planted_bugs_are_found() {
             "no progress",
         ),
         ("leader_with_stuck_disk_stays", "members::servers_join_although_the_leaders_disk_is_stuck", "no progress"),
+        (
+            "leader_that_loses_leases_stays",
+            "sickness::a_leader_under_which_all_lose_their_leases_steps_down_without_a_report",
+            "no progress",
+        ),
     ] {
         let mut command = Command::new(std::env::current_exe().expect("the test program"));
         let output = command.args(["--exact", &format!("simulation::{test}")]).env("STAR_PLANTED_BUG", bug).output();

@@ -7,12 +7,15 @@ use star_control::{
     PlanConfig, ReportChannels, ServerRecord, Standing, clock::PlaneClock, document::CLUSTER_KEY,
     embedded::ClusterTimes, plan::marked,
 };
-use star_core::{Incarnation, Time};
+use star_core::{Incarnation, ServerId, Time};
 use star_raft::{Member, RaftHost, RaftOptions, SlowDisk};
 use tempfile::TempDir;
 use tokio::{
     runtime::{Builder, Runtime},
-    sync::mpsc::{UnboundedReceiver, unbounded_channel},
+    sync::{
+        mpsc::{UnboundedReceiver, unbounded_channel},
+        watch,
+    },
     task::JoinHandle,
 };
 
@@ -34,6 +37,8 @@ pub(crate) struct World {
     pub(crate) level: u32,
     /// Whether each process runs the clients of [`History`].
     pub(crate) has_clients: bool,
+    /// The servers that the others' probes show as slow. `None` if the agents report no peer.
+    pub(crate) slow_servers: Option<watch::Sender<Vec<ServerId>>>,
     incarnations: u64,
     now: Time,
 }
@@ -85,6 +90,7 @@ impl World {
             ttl,
             level: ServerRecord::LEVEL,
             has_clients: true,
+            slow_servers: None,
             incarnations: 0,
             now: Time::ZERO,
         };
@@ -159,7 +165,10 @@ impl World {
             lease: LeaseConfig { ttl: self.ttl, drift_margin: self.ttl / 10 },
         };
         let (sender, events) = unbounded_channel();
-        let agent = AgentTask::new(plane, record, config, sender, ReportChannels::silent());
+        let mut agent = AgentTask::new(plane, record, config, sender, ReportChannels::silent());
+        if let Some(slow_servers) = &self.slow_servers {
+            agent = agent.with_slow_peers(slow_servers.subscribe(), true);
+        }
         let agent = runtime.spawn(agent.run(std::future::pending()));
         drop(context);
 
@@ -167,6 +176,18 @@ impl World {
         let listener = Listener { member, incarnation: self.incarnations, host: host.clone() };
         self.network.lock().listeners.insert(machine.ip, listener);
         self.machines[member].process = Some(Process { runtime, host, agent, events, reached: self.now });
+    }
+
+    /// Makes the other agents report a server as slow.
+    pub(crate) fn report_as_slow(&self, member: usize) {
+        let slow_servers = self.slow_servers.clone().expect("the agents report peers");
+        let process = self.machines[member].process.as_ref().expect("it runs");
+        let plane = process.host.client_through(self.network.carrier(member), ClusterTimes::for_leases(self.ttl));
+        process.runtime.spawn(async move {
+            let found = plane.get(CLUSTER_KEY).await.expect("an answer").expect("a cluster document");
+            let state = ClusterState::decode(&found.value).expect("a cluster document");
+            slow_servers.send_replace(vec![state.server_named(&format!("m{member}")).expect("it has registered").id]);
+        });
     }
 
     /// Ends a process at once. Writes that its disk still delays are lost.
