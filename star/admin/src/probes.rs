@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
 use star_core::{
     Key, RequestId, Version,
+    compat::Impairment,
     message::{Condition, Request, RequestBody, ResponseBody},
     network::{NetworkError, TcpClient},
     object::SYSTEM_PREFIX,
@@ -83,6 +84,9 @@ async fn check_write_thread(client: TcpClient) -> anyhow::Result<ServerStatus> {
     let (status, text) = status::status_and_text(&client).await?;
     let result = match status.readiness_with(&text) {
         _ if status.record().is_some_and(|record| record.standing != Standing::Active) => Err(anyhow!("is drained")),
+        _ if status.record().is_some_and(ServerRecord::is_demoted) => {
+            Err(anyhow!("is demoted, because it delayed writes"))
+        }
         _ if status.journal.is_some_and(|journal| journal.is_tight) => Err(anyhow!("its disk is nearly full")),
         Readiness::Ready { .. } if is_failed_witness(&status) => Err(anyhow!("is a witness, and cannot vote")),
         Readiness::Ready { serving: 0, .. } if has_no_fault(&status) => Ok(()),
@@ -100,7 +104,8 @@ fn is_failed_witness(status: &ServerStatus) -> bool {
 
 /// Returns whether a server without stars is a witness or a spare, and has not left them because of its disk or its links.
 fn has_no_fault(status: &ServerStatus) -> bool {
-    status.record().is_some_and(|record| record.is_witness() || record.impairments().next().is_none())
+    let is_own_fault = |impairment| matches!(impairment, Impairment::Disk | Impairment::Link(_));
+    status.record().is_some_and(|record| record.is_witness() || !record.impairments().any(is_own_fault))
 }
 
 /// The write's condition never holds, so it changes no object. It still needs the leader, and the disks of all members.

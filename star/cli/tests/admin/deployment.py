@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 from pathlib import Path
@@ -116,6 +117,14 @@ class Deployment(contextlib.ExitStack):
 
     def await_ready(self, names: str) -> None:
         eventually(lambda: {request(self.admin[name], "/readyz") for name in names}, {(200, "ready\n")})
+
+    def ask(self, name: str, message: dict[str, Any]) -> bytes:
+        """Sends a request of the JSON protocol to a server, and returns the response."""
+        host, port = self.addrs[name].split(":")
+        text = json.dumps(message).encode()
+        with socket.create_connection((host, int(port)), TIMEOUT) as connection, connection.makefile("rb") as stream:
+            connection.sendall(len(text).to_bytes(8, "big") + text)
+            return stream.read(int.from_bytes(stream.read(8), "big"))
 
     def attempt(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from deployment import Deployment, eventually, metric
+from deployment import Deployment, eventually, metric, request
 from prometheus import LONG_INTERVAL_S, Prometheus
 
 ONE_SERVER = '[control]\nbootstrap_wait_ms = 0\n[journal]\nsync = "off"'
@@ -65,8 +65,9 @@ def test_a_paused_leader_of_the_control_plane(star: Deployment) -> None:
 @pytest.mark.timed
 def test_a_slow_server(star: Deployment) -> None:
     def write() -> None:
-        while not is_done.is_set():
-            star.attempt("set", "key", "value", "--connect", star.addrs["a"], "--transport=tcp")
+        # Servers probe each other only while writes flow.
+        while not is_done.wait(0.05):
+            star.ask("a", {"type": "SET", "key": "key", "value": "value"})
 
     def stall() -> None:
         while not is_done.wait(0.1):
@@ -75,7 +76,8 @@ def test_a_slow_server(star: Deployment) -> None:
             star.resume("c")
 
     star.configure("abc")
-    prometheus = Prometheus(star, LONG_INTERVAL_S)
+    # A scrape sends the slow server several requests in turn.
+    prometheus = Prometheus(star, 2 * LONG_INTERVAL_S)
     star.start("abc")
     prometheus.await_healthy()
     prometheus.await_silent("StarServerSlow c")
@@ -87,6 +89,7 @@ def test_a_slow_server(star: Deployment) -> None:
             eventually(lambda: star.attempt("status").stdout.startswith(b"Degraded: c is demoted because it is slow"))
             assert json.loads(star.run("status", "--check", "--json", code=5))["servers"][2]["state"] == "demoted"
             assert metric(star.admin["a"], "star_cluster_server_demoted", server="c") == 1
+            eventually(lambda: "is demoted" in request(star.admin["c"], "/readyz")[1])
         finally:
             is_done.set()
     for task in tasks:

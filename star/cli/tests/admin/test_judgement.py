@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from typing import Any
 
 import pytest
@@ -45,13 +44,9 @@ def test_a_full_store_is_reported_until_objects_are_deleted(
     star.await_ready("a")
     await_agreement(star, "ok", [], [])
 
-    host, port = star.addrs["a"].split(":")
     entries = [{"key": f"key-{number}", "value": "v" * value_bytes} for number in range(3000)]
-    with socket.create_connection((host, int(port))) as connection, connection.makefile("rb") as responses:
-        for start in range(0, len(entries), 50):
-            text = json.dumps({"type": "SET", "entries": entries[start : start + 50]}).encode()
-            connection.sendall(len(text).to_bytes(8, "big") + text)
-            response = responses.read(int.from_bytes(responses.read(8), "big"))
+    for start in range(0, len(entries), 50):
+        response = star.ask("a", {"type": "SET", "entries": entries[start : start + 50]})
     assert b"NO_SPACE" in response
     await_agreement(star, "degraded", ["store_full"], [])
     assert star.run("status").startswith(b"Degraded: " + cause)
