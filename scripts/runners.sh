@@ -24,6 +24,7 @@ long+=' or (package(star-control) and test(/^plan::cases::(everything_settles_fr
 long+=' or (package(star-control) and test(plan::settles::every_pair_of_views_of_three_servers))'
 long+=' or (package(star-lab) and test(/^compare::(numbers_of_servers|(link|interface)_rates|reads_at_one|systems_with_tls|quotas|a_lone)/))'
 long+=' or (package(star-lab) and test(/^chaos::.*(across_distant_sites|killed_again|two_write_threads|lost_on_redis_when_power_fails)/))'
+long+=' or (package(star-lab) and test(/^chaos_status::a_status_that_(ignores_slow|keeps)/))'
 
 # build_tests [OPTION...]
 build_tests() { RUSTC_WRAPPER="${RUSTC_WRAPPER:-$PWD/scripts/rustc-for-tests.sh}" "${CARGO:-cargo}" test "${targets[@]}" --no-run "$@"; }

@@ -57,6 +57,8 @@ chaos() {
     "$target/release/star" chaos --seconds "$(($1 * scale))" "${@:2}"
 }
 
+chaos_status() { "$cargo" build --quiet --release && "$target/release/star" chaos --status "$@"; }
+
 python_libraries() { "$cargo" build --quiet --workspace --tests && scripts/python.sh soak "$target/debug/star"; }
 
 # s3_tests ARGUMENT...: the arguments go to pytest. The gate's seeds are below 1,000.
@@ -158,6 +160,8 @@ chaos/redis chaos 60 --control redis
 chaos/memory-only chaos 60 --memory-only
 chaos/little-memory chaos 45 --servers 3 --little-memory
 chaos/members chaos 60 --tls --faults wipe,replace,resize,all
+chaos/status chaos_status --servers 3
+chaos/status-tls chaos_status --tls
 chaos/s3 chaos 45 --servers 3 --s3
 chaos/power chaos 60 --faults power
 chaos/cold-keys chaos 60 --servers 3 --set store.entries_max=128

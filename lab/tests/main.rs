@@ -2,5 +2,6 @@
 
 mod bench;
 mod chaos;
+mod chaos_status;
 mod compare;
 mod raft;

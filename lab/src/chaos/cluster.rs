@@ -12,19 +12,28 @@ use star_cli::{
     status::{ClusterStatus, ServerLine, UP},
 };
 use star_core::{
-    Clock,
+    Clock, ServerRecord,
     cluster::{ServerInfo, write_thread_name},
     config::{Backend, Config, SyncMode},
 };
 
 use super::{
-    ChaosArgs, ControlArg, disk::FullDisk, faults::Kind, power_disk::PowerDisk, redis::Redis, shared::Shared,
-    sites::Sites, snapshots::Snapshots,
+    ChaosArgs, ControlArg,
+    disk::{CONTROL_DISK_BYTES, FullDisk, JournalDisks},
+    faults::Kind,
+    power_disk::PowerDisk,
+    redis::Redis,
+    shared::Shared,
+    sites::Sites,
+    snapshots::Snapshots,
+    status::Fault,
 };
 use crate::keys;
 
 /// How long healing may take, on a loaded machine.
 const WHOLE_WITHIN: Duration = Duration::from_secs(45);
+/// The longest demotion: its backoff reaches five minutes, and begins when the symptoms have ended.
+const DEMOTED_MAX: Duration = Duration::from_secs(360);
 const LOOK_EVERY: Duration = Duration::from_millis(30);
 /// Room for what is written, and no more: every server has its store in memory.
 const STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"4 MiB\""), ("store.capacity_bytes", "\"96 MiB\"")];
@@ -33,6 +42,9 @@ const LITTLE_STORE: [(&str, &str); 2] =
     [("limits.value_bytes_max", "\"1 MiB\""), ("store.capacity_bytes", "\"12 MiB\"")];
 /// The versioned bucket of `--s3` keeps all its large objects, so this store grows on demand.
 const S3_STORE: [(&str, &str); 2] = [("limits.value_bytes_max", "\"64 MiB\""), ("store.capacity_bytes", "0")];
+/// Small values soon fill this store, because they cannot move to disk.
+const FILLABLE_STORE: [(&str, &str); 3] =
+    [("limits.value_bytes_max", "\"256 KiB\""), ("store.capacity_bytes", "\"4 MiB\""), ("store.key_index", "\"off\"")];
 
 /// The disk of the first server's part of the embedded control plane. Says why there is none.
 fn small_disk(config: &Config) -> Option<FullDisk> {
@@ -41,7 +53,7 @@ fn small_disk(config: &Config) -> Option<FullDisk> {
         return None;
     }
     let directory = config.control_directory().join(&config.cluster.name).join(&config.cluster.servers[0].name);
-    let mounted = FullDisk::mount(directory);
+    let mounted = FullDisk::mount(directory, CONTROL_DISK_BYTES);
     mounted.map_err(|why| output::note(format!("skipping the fault `disk`: cannot mount a file system: {why}"))).ok()
 }
 
@@ -55,6 +67,10 @@ pub(super) fn line_of<'a>(cluster: &'a ClusterStatus, name: &str) -> Option<&'a 
     cluster.servers.iter().find(|line| line.name == name)
 }
 
+fn has_demoted_server(cluster: &ClusterStatus) -> bool {
+    cluster.servers.iter().filter_map(|line| line.own.as_ref()?.record()).any(ServerRecord::is_demoted)
+}
+
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Cluster {
@@ -64,6 +80,8 @@ pub(super) struct Cluster {
     pub(super) disk: Option<FullDisk>,
     /// With journals and the control plane, if power is to fail.
     pub(super) power_disk: Option<PowerDisk>,
+    /// With the journals, if `--status` is to fill their disks.
+    pub(super) journal_disks: Option<JournalDisks>,
     pub(super) sites: Option<Sites>,
     pub(super) snapshots: Snapshots,
     /// Whether writes are acknowledged before they are synced.
@@ -86,6 +104,7 @@ impl Cluster {
         let faults = &args.faults;
         let sites = Sites::create(global, args)?;
         let power_disk = if faults.contains(&Kind::Power) { Some(PowerDisk::create()?) } else { None };
+        let mut journal_disks = args.fills_journal_disks().then(JournalDisks::create).transpose()?;
         let redis = match args.control {
             ControlArg::Embedded => None,
             ControlArg::Redis => Some(Redis::start(power_disk.as_ref().map(PowerDisk::path)).await?),
@@ -93,6 +112,8 @@ impl Cluster {
         let mut own = vec![("faults.allow".to_owned(), "true".to_owned())];
         let store = if args.little_memory {
             &LITTLE_STORE[..]
+        } else if args.status.contains(&Fault::Memory) {
+            &FILLABLE_STORE[..]
         } else if args.s3 {
             &S3_STORE
         } else {
@@ -109,6 +130,10 @@ impl Cluster {
                 ("journal.directory".to_owned(), quoted("journal")),
                 ("control.directory".to_owned(), quoted("control")),
             ]);
+        }
+        if let Some(disks) = &journal_disks {
+            let quoted = serde_json::Value::from(disks.path().to_string_lossy()).to_string();
+            own.push(("journal.directory".to_owned(), quoted));
         }
         if faults.iter().any(|kind| kind.stops_all()) {
             own.push(("store.keep".to_owned(), "true".to_owned()));
@@ -133,6 +158,7 @@ impl Cluster {
         let lease = Duration::from_millis(config.control.lease_ttl_ms);
         let (servers, writers) = (config.cluster.servers.clone(), config.server.writers);
         let disk = if faults.contains(&Kind::Disk) { small_disk(&config) } else { None };
+        journal_disks.iter_mut().try_for_each(|disks| disks.mount(&config.cluster))?;
         let syncs_soon = config.journal.sync == SyncMode::Soon;
         if args.s3 && syncs_soon && power_disk.is_some() {
             let error =
@@ -148,6 +174,7 @@ impl Cluster {
             redis,
             disk,
             power_disk,
+            journal_disks,
             sites,
             snapshots,
             syncs_soon,
@@ -227,34 +254,51 @@ impl Cluster {
     /// Waits until every process serves every star as a full member; the clients follow the servers. The error says who does not,
     /// after a long wait, or whose process ended although nobody ended it.
     pub(super) async fn whole(&mut self, clients: &Shared) -> Result<(), CliError> {
-        let deadline = Clock.now() + WHOLE_WITHIN * self.time_scale();
+        let begin = Clock.now();
+        let mut deadline = begin + WHOLE_WITHIN * self.time_scale();
         loop {
             let cluster = self.processes.status().await;
             let followed = clients.follow(&cluster).await;
             if self.is_whole(&cluster) {
                 return followed;
             }
-            if let Some(dead) = self.processes.states().into_iter().find(|state| state.ended.is_some()) {
-                let (name, how) = (&dead.info.name, dead.ended.as_deref().unwrap_or_default());
-                let tail = self.processes.log_tail(name);
-                let text = format!("server {name} exited unexpectedly ({how}); the end of its log:\n{tail}");
-                return Err(CliError::new(text));
+            self.check_running()?;
+            // Repeated pauses demote a server, which can rejoin only after its backoff.
+            if has_demoted_server(&cluster) && Clock.now() < begin + DEMOTED_MAX * self.time_scale() {
+                deadline = Clock.now() + WHOLE_WITHIN * self.time_scale();
             }
             if Clock.now() >= deadline {
-                return Err(self.not_whole(&cluster));
+                return Err(self.not_whole(&cluster, Clock.now().since(begin)));
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
+    }
+
+    /// Returns whether a server is demoted. That can begin some seconds after a fault, when the cluster was already whole.
+    pub(super) async fn has_demoted_server(&self) -> bool {
+        has_demoted_server(&self.processes.status().await)
+    }
+
+    /// Fails if a server's process has exited.
+    pub(super) fn check_running(&mut self) -> Result<(), CliError> {
+        let Some(dead) = self.processes.states().into_iter().find(|state| state.ended.is_some()) else { return Ok(()) };
+        let (name, how) = (&dead.info.name, dead.ended.as_deref().unwrap_or_default());
+        let tail = self.processes.log_tail(name);
+        Err(CliError::new(format!("server {name} exited unexpectedly ({how}); the end of its log:\n{tail}")))
     }
 
     fn is_whole(&self, cluster: &ClusterStatus) -> bool {
         let count = self.servers.len();
         let serves_all = cluster.servers.iter().all(|server| server.state == UP);
         let has_all = cluster.stars.iter().all(|star| star.members.len() == count && star.on_the_way() == 0);
-        serves_all && has_all && cluster.servers.len() >= count * self.writers && !cluster.stars.is_empty()
+        serves_all
+            && has_all
+            && !has_demoted_server(cluster)
+            && cluster.servers.len() >= count * self.writers
+            && !cluster.stars.is_empty()
     }
 
-    fn not_whole(&self, cluster: &ClusterStatus) -> CliError {
+    fn not_whole(&self, cluster: &ClusterStatus, waited: Duration) -> CliError {
         let servers: Vec<String> =
             cluster.servers.iter().map(|server| format!("{} {}", server.name, server.state)).collect();
         let stars: Vec<String> = cluster
@@ -267,7 +311,7 @@ impl Cluster {
                 format!("star {}: members {members}, joining {joining:?}, learners {learners:?}", star.id)
             })
             .collect();
-        let seconds = (WHOLE_WITHIN * self.time_scale()).as_secs();
+        let seconds = waited.as_secs();
         CliError::new(format!(
             "the cluster has not recovered {seconds} s after the fault ended: {}; {}",
             servers.join(", "),

@@ -249,12 +249,19 @@ impl Chaos<'_> {
     pub(super) async fn wait_until_whole(&mut self, phase: Phase, away: &[usize]) -> Result<(), CliError> {
         let begin = self.shared.now();
         self.cluster.whole(self.shared).await?;
-        let whole = self.shared.now();
+        let mut whole = self.shared.now();
         self.shared.record.borrow_mut().gaps.whole(phase, whole.since(begin));
         // The record must not be held while the clients go on.
         let silent = || self.shared.record.borrow().gaps.silent(begin);
+        let mut has_waited_again = false;
         while let Some(what) = silent() {
             if self.shared.now().since(whole) > PROGRESS_WITHIN {
+                if !has_waited_again && self.cluster.has_demoted_server().await {
+                    self.cluster.whole(self.shared).await?;
+                    whole = self.shared.now();
+                    has_waited_again = true;
+                    continue;
+                }
                 let seconds = PROGRESS_WITHIN.as_secs();
                 return Err(CliError::new(format!(
                     "{what} succeeded for {seconds} s, although the cluster reports that it has recovered"

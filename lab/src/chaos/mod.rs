@@ -19,6 +19,7 @@ mod shared;
 mod sites;
 mod snapshots;
 mod starts;
+mod status;
 mod verdict;
 
 use std::{
@@ -32,8 +33,10 @@ use std::{
 use clap::{Args, ValueEnum};
 use clients::Clients;
 use cluster::Cluster;
+use disk::JournalDisks;
 use faults::{Chaos, Kind};
-use report::ChaosReport;
+use report::{ChaosReport, Report};
+use rustix::process::Signal;
 use s3::{S3Report, S3Run};
 use serde::Serialize;
 use shared::Shared;
@@ -66,6 +69,8 @@ Examples:
   star chaos --s3                             are S3 requests through several gateways linearizable too?
   star chaos --set server.writers=2           the default faults, with two write threads per process
   star chaos --servers 3 --round-trips 20,110,250   the default faults, across three distant sites
+  star chaos --servers 3 --status             does `star status` report what clients experience?
+  star chaos --status slow,gateway            the same, with only these faults
 Clients continuously write, delete, compare-and-set and read on all servers, over TCP and from shared memory.
 Meanwhile servers are killed (one, two or all at once), paused until their lease expires, disconnected and restarted,
 and the control plane is interrupted. After each fault, the run waits until every server has recovered.
@@ -73,7 +78,10 @@ The servers keep journals, unless --memory-only is given.
 With the fault `power` the journals are on a temporary file system. All servers lose power at once, which discards
 their memory and all unsynced data. Every server must then recover every object.
 Finally the run reads every key on every server, and checks the history of all clients for linearizability.
-Exit code 1: a write was lost, a read was stale, or the cluster did not recover; the history and the logs are kept.";
+Exit code 1: a write was lost, a read was stale, or the cluster did not recover; the history and the logs are kept.
+With --status, a client uses every star and S3 gateway, and counts the copies. Each fault takes about a minute.
+Trouble is a failed request, writes that keep waiting, or a missing copy. The exit code is 1 if the status says
+\"All is well\" after 15 s of trouble, if it reports trouble 60 s after a repair, or if a fault causes no trouble.";
 
 /// About so long a fault takes, with healing and the rest after it.
 const FAULT_TAKES: Duration = Duration::from_secs(4);
@@ -120,6 +128,13 @@ pub(crate) struct ChaosArgs {
     /// Add an S3 gateway for each server, inject faults into the gateways too, and check the history of S3 clients
     #[arg(long, conflicts_with = "little_memory")]
     s3: bool,
+    /// Check `star status` instead of the history: inject each of these faults once, or all of them, and compare the status with what
+    /// a client sees
+    #[arg(
+        long, value_name = "FAULTS", value_delimiter = ',', num_args = 0..=1, default_missing_value = status::ALL_FAULTS,
+        conflicts_with_all = ["seconds", "failures", "faults", "memory_only", "little_memory", "s3", "round_trips", "busy_seconds", "history"]
+    )]
+    status: Vec<status::Fault>,
     /// Round trips in milliseconds between the servers a-b, a-c, b-c, a-d and so on. The lease is twelve times the longest, unless you
     /// set it. Needs root, /dev/net/tun and the package iproute2
     #[arg(long, value_name = "MS", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=1000))]
@@ -142,6 +157,10 @@ impl ChaosArgs {
     /// How long things are broken; an estimate where faults are counted.
     fn time(&self) -> Duration {
         self.failures.map_or(Duration::from_secs(self.seconds), |count| FAULT_TAKES * count as u32)
+    }
+
+    fn fills_journal_disks(&self) -> bool {
+        self.status.iter().any(|fault| fault.fills_disks())
     }
 }
 
@@ -166,7 +185,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
         if args.memory_only {
             return Err(CliError::usage("the fault `power` needs journals").hint("omit --memory-only"));
         }
-        power_disk::reexec_in_mount_namespace()?;
+        power_disk::reexec_in_mount_namespace(power_disk::cannot_mount)?;
+    }
+    if args.fills_journal_disks() {
+        power_disk::reexec_in_mount_namespace(JournalDisks::cannot_mount)?;
     }
     let seed = args.seed.unwrap_or_else(|| Clock.now().0 % 1_000_000);
     connection::runtime()?.block_on(async {
@@ -178,10 +200,12 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
         let work = LocalSet::new();
         let outcome = tokio::select! {
             () = signals.next() => Ok(None),
-            report = work.run_until(break_all(args, seed, config, &mut cluster)) => report.map(Some),
+            report = work.run_until(run_mode(args, seed, config, &mut cluster)) => report.map(Some),
         };
         // Its clients go before the servers do, so that these need not wait for anybody.
         drop(work);
+        // An interrupted fault may have left a server paused.
+        (0..cluster.servers.len()).for_each(|server| cluster.processes.signal(server, Signal::CONT));
         if !matches!(&outcome, Ok(None)) && !matches!(&outcome, Ok(Some(report)) if report.passed()) {
             cluster.processes.keep_logs();
         }
@@ -200,6 +224,19 @@ pub(crate) fn run(global: &GlobalArgs, args: &ChaosArgs) -> CliResult {
             }
         }
     })
+}
+
+async fn run_mode(
+    args: &ChaosArgs,
+    seed: u64,
+    config: Config,
+    cluster: &mut Cluster,
+) -> Result<Box<dyn Report>, CliError> {
+    if args.status.is_empty() {
+        Ok(Box::new(Box::pin(break_all(args, seed, config, cluster)).await?))
+    } else {
+        Ok(Box::new(Box::pin(status::run(args, seed, &config, cluster)).await?))
+    }
 }
 
 /// The work itself, from the servers' start to the verdict.
@@ -232,10 +269,20 @@ async fn break_all(
         Some(s3) => Some(s3.finish(cluster.processes.log_directory()).await?),
         None => None,
     };
-    if let Err(error) = clients::read_everything(&shared, FIRST_LAST_READER).await {
+    if let Err(error) = read_everything_at_last(cluster, &shared).await {
         shared.surprise(format!("in the final check: {}", error.message()));
     }
     judge(args, seed, cluster, &shared, s3)
+}
+
+/// Reads every object at every server. A server that the last fault has demoted gets the time to rejoin.
+async fn read_everything_at_last(cluster: &mut Cluster, shared: &Rc<Shared>) -> Result<(), CliError> {
+    let result = clients::read_everything(shared, FIRST_LAST_READER).await;
+    if result.is_ok() || !cluster.has_demoted_server().await {
+        return result;
+    }
+    cluster.whole(shared).await?;
+    clients::read_everything(shared, FIRST_LAST_READER).await
 }
 
 /// Has one fault after another; each kind once before any comes again.

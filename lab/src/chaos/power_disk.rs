@@ -31,7 +31,7 @@ const HAS_OWN_MOUNTS: &str = "CHAOS_HAS_OWN_MOUNTS";
 
 /// Re-executes this program in a new mount namespace. The kernel then unmounts the disk when the run's last process
 /// exits, even if all of them are killed.
-pub(super) fn reexec_in_mount_namespace() -> Result<(), CliError> {
+pub(super) fn reexec_in_mount_namespace(cannot_mount: fn(&str) -> CliError) -> Result<(), CliError> {
     if std::env::var_os(HAS_OWN_MOUNTS).is_some() {
         return Ok(());
     }
@@ -46,7 +46,7 @@ pub(super) fn reexec_in_mount_namespace() -> Result<(), CliError> {
     Err(cannot_mount(&error.to_string()))
 }
 
-fn cannot_mount(why: &str) -> CliError {
+pub(super) fn cannot_mount(why: &str) -> CliError {
     CliError::new(format!("cannot mount a file system for the fault `power`: {why}"))
         .hint("it needs root, loop devices, and mkfs.ext4 from the package e2fsprogs")
 }

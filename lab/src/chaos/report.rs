@@ -15,6 +15,14 @@ use super::{
     verdict::{Faults, Verdict},
 };
 
+/// The result of a run in any mode.
+pub(super) trait Report {
+    /// Whether all holds that must.
+    fn passed(&self) -> bool;
+
+    fn print(&self, json: bool) -> std::io::Result<()>;
+}
+
 /// The JSON of `star chaos --json`.
 #[derive(Debug, Serialize)]
 pub(super) struct ChaosReport {
@@ -127,12 +135,30 @@ impl ChaosReport {
         Self { passed: self.passed && s3.as_ref().is_none_or(S3Report::passed), s3, ..self }
     }
 
-    /// Whether all holds that must.
-    pub(super) fn passed(&self) -> bool {
+    fn gap_table(&self) -> comfy_table::Table {
+        let header = ["fault", "times", "write gap", "longest", "read gap", "longest", "recovery", "longest"];
+        let mut table = output::table(&header, &[1, 2, 3, 4, 5, 6, 7]);
+        for (phase, measured) in &self.measured {
+            let mut row = vec![phase.label().to_owned(), measured.write_gaps.len().to_string()];
+            for spans in [&measured.write_gaps, &measured.read_gaps, &measured.whole_after] {
+                let text = |span: Duration| output::micros(span.as_secs_f64() * 1e6);
+                match gaps::summary(spans) {
+                    Some((median, longest)) => row.extend([text(median), text(longest)]),
+                    None => row.extend(["-".to_owned(), "-".to_owned()]),
+                }
+            }
+            table.add_row(row);
+        }
+        table
+    }
+}
+
+impl Report for ChaosReport {
+    fn passed(&self) -> bool {
         self.passed
     }
 
-    pub(super) fn print(&self, json: bool) -> std::io::Result<()> {
+    fn print(&self, json: bool) -> std::io::Result<()> {
         if json {
             return output::json_line(self);
         }
@@ -190,23 +216,6 @@ impl ChaosReport {
             }
         }
         Ok(())
-    }
-
-    fn gap_table(&self) -> comfy_table::Table {
-        let header = ["fault", "times", "write gap", "longest", "read gap", "longest", "recovery", "longest"];
-        let mut table = output::table(&header, &[1, 2, 3, 4, 5, 6, 7]);
-        for (phase, measured) in &self.measured {
-            let mut row = vec![phase.label().to_owned(), measured.write_gaps.len().to_string()];
-            for spans in [&measured.write_gaps, &measured.read_gaps, &measured.whole_after] {
-                let text = |span: Duration| output::micros(span.as_secs_f64() * 1e6);
-                match gaps::summary(spans) {
-                    Some((median, longest)) => row.extend([text(median), text(longest)]),
-                    None => row.extend(["-".to_owned(), "-".to_owned()]),
-                }
-            }
-            table.add_row(row);
-        }
-        table
     }
 }
 

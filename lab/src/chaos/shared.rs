@@ -236,7 +236,7 @@ impl Shared {
 }
 
 /// So many keys of each star.
-fn keys(prefix: &str, stars: u16, count: usize) -> Vec<Vec<String>> {
+pub(super) fn keys(prefix: &str, stars: u16, count: usize) -> Vec<Vec<String>> {
     let mut keys = vec![Vec::new(); usize::from(stars)];
     let mut number = 0_u64;
     while keys.iter().any(|of_star| of_star.len() < count) {

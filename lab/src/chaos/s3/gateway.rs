@@ -65,10 +65,7 @@ impl Gateway {
                 sleep(duration).await;
                 return self.signal(Signal::CONT);
             }
-            Fault::Kill => {
-                self.check_running()?;
-                self.program.kill();
-            }
+            Fault::Kill => self.kill()?,
             Fault::Restart => {
                 self.signal(Signal::TERM)?;
                 if !matches!(timeout(STOP_WITHIN, self.program.process().wait()).await, Ok(Ok(end)) if end.success()) {
@@ -78,6 +75,12 @@ impl Gateway {
         }
         sleep(duration).await;
         self.program = Program::start(command, self.log.clone())?;
+        Ok(())
+    }
+
+    pub(super) fn kill(&mut self) -> Result<(), CliError> {
+        self.check_running()?;
+        self.program.kill();
         Ok(())
     }
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 use star_core::security::KeyRecord;
 
 #[derive(Clone)]
-pub(super) struct Http {
+pub(in crate::chaos) struct Http {
     agent: ureq::Agent,
     key: KeyRecord,
     /// The `host:port` of each gateway.
-    pub(super) hosts: Vec<String>,
+    pub(in crate::chaos) hosts: Vec<String>,
 }
 
-pub(super) struct Response {
-    pub(super) status: u16,
+pub(in crate::chaos) struct Response {
+    pub(in crate::chaos) status: u16,
     pub(super) etag: String,
     pub(super) body: Vec<u8>,
 }
@@ -24,7 +24,7 @@ impl Http {
         Self { agent: config.timeout_global(Some(timeout)).build().into(), key, hosts }
     }
 
-    pub(super) fn send(
+    pub(in crate::chaos) fn send(
         &self,
         gateway: usize,
         method: &str,

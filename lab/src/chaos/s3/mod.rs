@@ -3,6 +3,7 @@
 mod body;
 mod check;
 mod gateway;
+mod gateways;
 mod history;
 mod http;
 mod recorder;
@@ -16,29 +17,23 @@ use std::{
     time::Duration,
 };
 
-use star_cli::{error::CliError, names, processes::Processes};
-use star_core::security::{KeyRecord, Rights};
+use star_cli::{error::CliError, processes::Processes};
 use star_history::random::Random;
 use tokio::task::{JoinSet, spawn_blocking};
 
-pub(super) use self::report::S3Report;
 use self::{
-    gateway::{Fault, Gateway},
-    http::Http,
+    gateway::Fault,
     workload::{CLIENTS, Workload},
 };
+pub(super) use self::{gateways::Gateways, http::Http, report::S3Report};
 use super::faults::{Chaos, Kind};
 
 /// Longer than a pause, so that the responses of a resumed gateway are checked.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A new server takes the first free port, which must not be that of a killed gateway.
-const PORTS_SKIPPED: usize = 64;
 
 /// The gateways and their clients. Dropping this ends both.
 pub(super) struct S3Run {
-    gateways: Vec<Gateway>,
-    key: KeyRecord,
-    http: Http,
+    gateways: Gateways,
     workload: Arc<Workload>,
     clients: JoinSet<()>,
     random: Random,
@@ -48,14 +43,8 @@ pub(super) struct S3Run {
 impl S3Run {
     /// Starts the gateways and the clients, for a run of about this duration.
     pub(super) async fn start(servers: &Processes, duration: Duration, seed: u64) -> Result<Self, CliError> {
-        let key = KeyRecord::generate("chaos", Rights::default())?;
-        let ports = names::free_ports(PORTS_SKIPPED + servers.addrs().len())?;
-        let hosts: Vec<_> = ports[PORTS_SKIPPED..].iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let start = |index| Gateway::start(servers, index, gateway::command(servers, index, &hosts[index], &key)?);
         let mut run = Self {
-            gateways: (0..hosts.len()).map(start).collect::<Result<_, _>>()?,
-            http: Http::new(hosts, key.clone(), REQUEST_TIMEOUT),
-            key,
+            gateways: Gateways::start(servers, REQUEST_TIMEOUT)?,
             workload: Arc::new(Workload::new(duration)),
             clients: JoinSet::new(),
             random: Random::new(seed).fork(),
@@ -64,7 +53,7 @@ impl S3Run {
         run.on_thread(Workload::prepare).await?;
         for client in 0..CLIENTS as usize {
             let workload = Arc::clone(&run.workload);
-            let http = run.http.clone();
+            let http = run.gateways.http.clone();
             let random = run.random.fork();
             run.clients.spawn_blocking(move || workload.run_client(&http, client, random));
         }
@@ -81,10 +70,11 @@ impl S3Run {
             _ => Fault::Kill,
         };
         *self.faults.entry(fault).or_default() += 1;
-        let index = self.random.below(self.gateways.len() as u64) as usize;
-        let command = gateway::command(&chaos.cluster.processes, index, &self.http.hosts[index], &self.key)?;
+        let Gateways { processes, key, http } = &mut self.gateways;
+        let index = self.random.below(processes.len() as u64) as usize;
+        let command = gateway::command(&chaos.cluster.processes, index, &http.hosts[index], key)?;
         let duration = Duration::from_millis(self.random.between(200, 2500));
-        let (gateway, servers) = tokio::join!(self.gateways[index].inject(fault, duration, command), chaos.have(kind));
+        let (gateway, servers) = tokio::join!(processes[index].inject(fault, duration, command), chaos.have(kind));
         servers.and(gateway)
     }
 
@@ -102,9 +92,9 @@ impl S3Run {
     /// Runs blocking requests. A gateway that has exited is reported in place of their error.
     async fn on_thread(&mut self, work: fn(&Workload, &Http) -> Result<(), CliError>) -> Result<(), CliError> {
         let workload = Arc::clone(&self.workload);
-        let http = self.http.clone();
+        let http = self.gateways.http.clone();
         let result = spawn_blocking(move || work(&workload, &http)).await?;
-        self.gateways.iter_mut().try_for_each(Gateway::check_running)?;
+        self.gateways.check_running()?;
         result
     }
 }

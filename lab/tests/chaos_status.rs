@@ -1,0 +1,60 @@
+//! `star chaos --status`: the status reports what clients experience, and a status that does not is found.
+
+use serde_json::Value;
+use star_test_support::{Place, Run, star};
+
+/// Runs `star chaos --status` on three servers, with a bug planted in every process.
+fn run(args: &[&str], bug: Option<&str>) -> Value {
+    let place = Place::new(1);
+    let mut command = star(place.path(), &[&["chaos", "--json", "--servers", "3", "--status"], args].concat());
+    // The logs of a run that failed stay there.
+    command.env("TMPDIR", place.path()).envs(bug.map(|bug| ("STAR_PLANTED_BUG", bug)));
+    let report = Run::of(&command.output().expect("the program runs")).expect(i32::from(bug.is_some())).json();
+    assert_eq!(report["passed"], bug.is_none(), "{report:#}");
+    report
+}
+
+fn assert_found(bug: &str, args: &[&str], kind: &str, text: &str) {
+    let report = run(args, Some(bug));
+    let finding = &report["findings"][0];
+    assert_eq!(finding["kind"], kind, "{report:#}");
+    assert!(finding["text"].as_str().is_some_and(|all| all.contains(text)), "{report:#}");
+}
+
+#[test]
+fn the_status_is_true_with_a_slow_server_and_with_full_memory() {
+    let report = run(&["slow,memory"], None);
+    let faults = report["faults"].as_array().expect("faults");
+    assert_eq!(faults.len(), 2, "{report:#}");
+    for fault in faults {
+        assert!(fault["due_checks"].as_u64() > Some(0) && fault["well_after_ms"].is_u64(), "{report:#}");
+    }
+}
+
+#[test]
+fn a_status_that_ignores_gateways_is_found() {
+    assert_found("status-ignores-gateways", &["gateway"], "missed_trouble", "at gateway");
+}
+
+#[test]
+fn a_status_that_ignores_slow_servers_is_found() {
+    // Without a demotion no copy is missing, so only the latency shows the trouble.
+    let args = ["slow", "--set", "replication.demote_slow_servers=false"];
+    assert_found("status-ignores-slow-servers", &args, "missed_trouble", "All is well");
+}
+
+#[test]
+fn a_status_that_ignores_full_stores_is_found() {
+    assert_found("status-ignores-full-stores", &["memory"], "missed_trouble", "All is well");
+}
+
+#[test]
+fn a_status_that_keeps_reporting_full_stores_is_found() {
+    assert_found("status-keeps-full-stores", &["memory"], "not_well_after_repair", "memory");
+}
+
+#[test]
+fn the_status_mode_refuses_the_flags_of_other_modes() {
+    let refused = Place::new(1).run(&["chaos", "--status", "--faults", "kill"]).expect(2);
+    assert!(refused.stderr.contains("cannot be used with"), "{refused:#?}");
+}
