@@ -16,9 +16,9 @@ use crate::chaos::disk::FullDisk;
 const PAUSED: Duration = Duration::from_millis(300);
 const RUNNING: Duration = Duration::from_millis(200);
 /// How many objects are written or deleted at once.
-const BATCH: usize = 32;
+const BATCH: usize = 256;
 const FILL_TIMEOUT: Duration = Duration::from_secs(20);
-const REFILL_AFTER: Duration = Duration::from_millis(500);
+const REFILL_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
