@@ -67,7 +67,9 @@ fn read_mapped(reader: &Reader, version: &[u64], round: usize) -> usize {
 #[test]
 fn a_server_stopped_beyond_its_lease_never_answers_stale() {
     let place = Place::new(3).with_default_lease();
-    let servers = Cluster::serve(&place);
+    // After the third pause it would stay out for half a minute.
+    let servers =
+        Cluster::serve_with(&place, |_, serve| _ = serve.args(["--set", "replication.demote_slow_servers=false"]));
     let (mut writer, stopped) = (Wire::connect(&place.addrs[0]), servers.pid("c"));
     let mut versions: Vec<u64> = (0..KEYS).map(|number| set(&mut writer, &key(number), "0")).collect();
     let reader = Reader::open(place.path().join("stores/test/c")).expect("the mapped store of server c");
