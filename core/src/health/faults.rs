@@ -181,7 +181,8 @@ fn disk(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Problem
         let cause = format!("the journal of {name} is damaged");
         Some(Problem::new(ProblemKind::Disk, &[name], cause, repair_action(cluster, name, own)))
     } else if journal.is_tight {
-        Some(Problem { detail, ..problem("is nearly full", "delete objects, or other files on that disk") })
+        let what = if is_member { "is nearly full, so its stars refuse writes" } else { "is nearly full" };
+        Some(Problem { detail, ..problem(what, "delete objects, or other files on that disk") })
     } else if journal.is_slow {
         Some(problem("is slow", "check its kernel log"))
     } else if cluster.state?.is_ailing(record?.id) && !record?.is_demoted() {

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use star_core::Time;
+use star_core::{
+    Time,
+    compat::Marker::{ClockSkew, ShortLease},
+};
 
 use crate::{network::LIMIT_MAX, types::StoreId};
 
@@ -191,7 +194,7 @@ impl Contacts {
         let of_lease = farthest.map(|(round_trip, server)| {
             let wanted_ms = (round_trip * LEASE_ROUND_TRIPS).as_millis().next_multiple_of(LEASE_STEP_MS);
             format!(
-                "the lease of {} ms is too short for the round trip of {} ms to {server}: set [control] lease_ttl_ms to \
+                "the lease of {} ms {ShortLease} of {} ms to {server}: set [control] lease_ttl_ms to \
                  {wanted_ms} at all servers",
                 lease.as_millis(),
                 round_trip.as_millis()
@@ -203,7 +206,7 @@ impl Contacts {
         let of_clock = of_clock.map(|(server, Skew { ahead_ms, .. })| {
             let direction = if *ahead_ms > 0 { "ahead of" } else { "behind" };
             format!(
-                "its clock is {} s {direction} that of {server}, which affects expiry, certificates and S3 signatures: \
+                "{ClockSkew}{} s {direction} that of {server}, which affects expiry, certificates and S3 signatures: \
                  synchronize the clocks, as with NTP",
                 (ahead_ms.unsigned_abs() + 500) / 1000
             )

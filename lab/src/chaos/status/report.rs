@@ -37,8 +37,14 @@ pub(in crate::chaos) struct StatusReport {
 }
 
 impl StatusReport {
-    pub(super) fn new(args: &ChaosArgs, seed: u64, seen: &Observations, error: Option<CliError>, logs: &Path) -> Self {
-        let Verdict { mut findings, faults } = Verdict::of(seen);
+    pub(super) fn new(
+        args: &ChaosArgs,
+        seed: u64,
+        observed: &Observations,
+        error: Option<CliError>,
+        logs: &Path,
+    ) -> Self {
+        let Verdict { mut findings, faults } = Verdict::of(observed);
         findings.extend(error.map(|error| Finding { kind: FindingKind::Error, text: error.message() }));
         let passed = findings.is_empty();
         Self {
@@ -47,7 +53,7 @@ impl StatusReport {
             control: args.control,
             tls: args.tls,
             seed,
-            checks: seen.checks.len(),
+            checks: observed.checks.len(),
             acknowledged: seen.writes.len(),
             healthy_write_us: seen.healthy_latency().as_micros() as u64,
             faults,

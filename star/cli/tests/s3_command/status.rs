@@ -25,9 +25,9 @@ fn await_states(place: &Place, level: &str, expected: &[&str]) -> Value {
     wait_until(&format!("the cluster is {level}, with the gateways {expected:?}"), || {
         status = place.run(&["status", "--json"]).json();
         let gateways = status["gateways"].as_array().into_iter().flatten();
-        let mut states: Vec<_> = gateways.map(|gateway| gateway["state"].as_str().unwrap()).collect();
-        states.sort_unstable();
-        states == expected && status["health"]["level"] == level
+        let mut listed: Vec<_> = gateways.map(|gateway| gateway["state"].as_str().unwrap()).collect();
+        listed.sort_unstable();
+        listed == expected && status["health"]["level"] == level
     });
     status
 }

@@ -7,7 +7,13 @@ use std::{
     time::Duration,
 };
 
-use star_core::{compat::Feature, ids::ServerId, protocol::Effects, store::Store, time::Time};
+use star_core::{
+    compat::{Feature, Marker},
+    ids::ServerId,
+    protocol::Effects,
+    store::Store,
+    time::Time,
+};
 
 use super::ObjectBug;
 use crate::{
@@ -83,7 +89,8 @@ impl WallClock {
         let seconds = (median.unsigned_abs() + 500) / 1000;
         (median.unsigned_abs() > SKEW_MAX_MS).then(|| {
             format!(
-                "its clock is {seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP"
+                "{}{seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP",
+                Marker::ClockSkew
             )
         })
     }
