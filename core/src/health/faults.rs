@@ -51,7 +51,9 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
     // A problem above explains a server's lost lease, broken link or stalled join. Detect other problems after this loop.
     for (name, own) in &cluster.answers {
         let is_explained = is_named(problems, name) || is_named(problems, cluster.machine(name));
-        if !is_explained {
+        // A drained server may even be down.
+        let is_needless = cluster.record(name).is_some_and(|record| cluster.is_drained(record)) && !is_voter(name);
+        if !is_explained && (!is_needless || cluster.has_lease(name)) {
             problems
                 .extend(lease(cluster, name).or_else(|| link(cluster, name)).or_else(|| progress(cluster, name, own)));
         }
@@ -221,7 +223,9 @@ fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
         .find_map(|other| cluster.plane(other)?.leader.as_ref());
     let action = match (note, leader) {
         (Some(note), Some(leader)) if Marker::NoResponse.is_in(note) && leader != cluster.machine(name) => {
-            format!("check DNS and the firewall between it and the control plane's leader {leader} ({note})")
+            format!(
+                "check DNS and the firewall between it and the control plane's leader {leader}, and whether it is overloaded ({note})"
+            )
         }
         _ => note.unwrap_or("wait, and if this lasts, check its network to the control plane").to_owned(),
     };

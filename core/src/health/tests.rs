@@ -178,6 +178,12 @@ fn a_healthy_cluster_says_what_may_fail() {
             "3 servers are up, and any 1 of them may fail; d is drained",
         ),
         (
+            four().standing(3, Standing::Draining).no_lease("d"),
+            1,
+            None,
+            "3 servers are up, and any 1 of them may fail; d is drained",
+        ),
+        (
             without_c().standing(2, Standing::Draining),
             1,
             None,

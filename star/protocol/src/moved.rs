@@ -173,6 +173,9 @@ impl<S: Store> StarNode<S> {
             let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
             let reason = match obstacle.or_else(|| one.moved.unconfirmed(&facts, policy)) {
                 _ if one.moved.is_removing() => "they are being removed".to_owned(),
+                Some(_) if cluster.is_demoted(self.config.me) => {
+                    "it is demoted, and keeps them for its return".to_owned()
+                }
                 Some(obstacle) => obstacle.describe(cluster),
                 None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
             };

@@ -121,7 +121,9 @@ impl Probes {
     }
 
     pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply) {
-        if let Some(incarnation) = self.peers.get(&from).filter(|_| !reply.is_copying) {
+        if reply.is_copying {
+            self.delays.excuse(from);
+        } else if let Some(incarnation) = self.peers.get(&from) {
             let round_trip = now.since(Time(reply.sent_ns));
             let sync_wait = Duration::from_micros(reply.sync_wait_us);
             self.delays.record(

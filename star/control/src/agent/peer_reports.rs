@@ -1,6 +1,7 @@
 //! Decides which peers this server reports as slow or flapping, and for how long. The planner demotes by these reports.
 //!
-//! A report outlasts its symptom by a time that doubles with each relapse, so a server does not leave and rejoin at the pace of its fault.
+//! A report about a demoted server outlasts its symptom by a time that doubles with each relapse. So that server does not leave and rejoin
+//! at the pace of its fault. Any other report ends with its symptom, because the status takes it for a delay of writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,10 +26,10 @@ const LOSSES: usize = 3;
 const LOSS_WINDOW: Duration = Duration::from_mins(1);
 /// For how long it flaps after the last loss. Late probes are remembered equally long.
 const FLAPS_FOR: Duration = Duration::from_secs(20);
-/// For how long a first report outlasts its symptom.
+/// For how long a first demotion outlasts its symptom.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_mins(5);
-/// Earlier reports are forgotten after this long without a symptom.
+/// Earlier demotions are forgotten after this long without a symptom.
 const FORGET_AFTER: Duration = Duration::from_mins(10);
 
 /// What the agent has seen of one incarnation of a peer.
@@ -42,8 +43,10 @@ struct Peer {
     returns: VecDeque<Time>,
     reported: Option<Symptom>,
     symptom_at: Time,
-    /// That of the latest report; zero if there was none lately.
+    /// That of the latest demotion; zero if there was none lately.
     backoff: Duration,
+    /// Whether the peer was demoted during the current report.
+    was_demoted: bool,
 }
 
 impl Peer {
@@ -65,16 +68,21 @@ impl Peer {
         self.returns.len() == LOSSES && last.since(*first) <= LOSS_WINDOW && now.since(*last) < FLAPS_FOR
     }
 
-    fn update_report(&mut self, now: Time, symptom: Option<Symptom>, bug: Option<DemotionBug>) {
+    fn update_report(&mut self, now: Time, symptom: Option<Symptom>, is_demoted: bool, bug: Option<DemotionBug>) {
         let well_for = now.since(self.symptom_at);
-        if symptom.is_some() {
-            if self.reported.is_none() {
-                let previous = if well_for < FORGET_AFTER { self.backoff } else { Duration::ZERO };
-                self.backoff = (2 * previous).clamp(BACKOFF_MIN, BACKOFF_MAX);
-                self.reported = symptom;
+        if self.reported.is_none() {
+            self.reported = symptom;
+            self.was_demoted = false;
+            if well_for >= FORGET_AFTER {
+                self.backoff = Duration::ZERO;
             }
+        }
+        if is_demoted && self.reported.is_some() && !std::mem::replace(&mut self.was_demoted, true) {
+            self.backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        }
+        if symptom.is_some() {
             self.symptom_at = now;
-        } else if well_for >= self.backoff && bug != Some(DemotionBug::NeverReadmitted) {
+        } else if (!is_demoted || well_for >= self.backoff) && bug != Some(DemotionBug::NeverReadmitted) {
             self.reported = None;
         }
     }
@@ -156,7 +164,7 @@ impl PeerReports {
             let is_slow = self.slow.contains(&server.id) && self.bug != Some(DemotionBug::SlowPeerIgnored);
             let symptom = if flaps { Some(Symptom::Flapping) } else { is_slow.then_some(Symptom::Slow) };
             let before = peer.reported;
-            peer.update_report(now, symptom, self.bug);
+            peer.update_report(now, symptom, server.is_demoted(), self.bug);
             log_report(&server.name, before, peer.reported);
             reports.extend(peer.reported.map(|symptom| Impairment::Peer(server.id, symptom)));
         }
@@ -209,6 +217,7 @@ mod tests {
                 let record = ServerRecord { name: name.into(), level: ServerRecord::LEVEL, ..ServerRecord::default() };
                 state = registered(&state, &record, &BTreeSet::new()).0;
             }
+            state.servers[2].set_demoted(true);
             let reports = PeerReports { allows_demotion: Some(true), ..PeerReports::default() };
             let mut observer = Self { reports, state, now: Time::ZERO };
             observer.wait(5);
@@ -237,6 +246,17 @@ mod tests {
             1 + observer.wait(then_well_for)
         };
         assert_eq!([400, 400, 400, 400, 400, 400, 700, 400].map(&mut relapse), [10, 20, 40, 80, 160, 300, 300, 10]);
+    }
+
+    #[test]
+    fn a_report_about_a_member_ends_with_its_symptom() {
+        let mut observer = Observer::new();
+        observer.reports.slow = vec![SICK];
+        assert_eq!(observer.wait(1), 1);
+        observer.reports.slow.clear();
+        assert_eq!(observer.wait(1), 1);
+        observer.state.servers[2].set_demoted(false);
+        assert_eq!(observer.wait(100), 0, "other reporters had a shorter backoff");
     }
 
     #[test]

@@ -99,6 +99,8 @@ struct Peer {
     incarnation: Incarnation,
     series: Series,
     is_slow: bool,
+    /// Whether it has copied stars in the current interval.
+    is_excused: bool,
 }
 
 /// The recent delays of a server's peers, and of itself.
@@ -112,6 +114,11 @@ pub(super) struct Delays {
 impl Delays {
     pub(super) fn record(&mut self, peer: ServerId, incarnation: Incarnation, sample: Sample) {
         self.peers.entry(peer).or_insert_with(|| Peer { incarnation, ..Peer::default() }).series.record(sample);
+    }
+
+    /// Records a reply that says nothing about the peer's speed. An interval with only such replies leaves the verdict as it is.
+    pub(super) fn excuse(&mut self, peer: ServerId) {
+        self.peers.entry(peer).and_modify(|peer| peer.is_excused = true);
     }
 
     /// Records how late this server's own thread and disk were.
@@ -135,7 +142,11 @@ impl Delays {
         }
         self.interval_began = now;
         self.own.end_interval();
-        self.peers.values_mut().for_each(|peer| peer.series.end_interval());
+        for peer in self.peers.values_mut() {
+            if !std::mem::take(&mut peer.is_excused) || !peer.series.current.is_empty() {
+                peer.series.end_interval();
+            }
+        }
         let tails: BTreeMap<ServerId, Duration> =
             self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.series.tail()?))).collect();
         self.peers.retain(|id, _| tails.contains_key(id));
@@ -206,6 +217,21 @@ mod tests {
         for (pause, period) in [(100, 200), (200, 1_000), (700, 5_000), (3_000, 4_000)] {
             let first = slow_seconds(FAST, &[FAST, &paused(pause, period)])[1].first().copied();
             assert!(first.is_some_and(|second| second <= 20), "{pause} ms of {period}: {first:?}");
+        }
+    }
+
+    #[test]
+    fn a_copy_does_not_end_a_verdict_and_silence_does() {
+        let mut delays = Delays::default();
+        let late = Sample { round_trip: INTERVAL, sync_wait: INTERVAL, is_behind_values: false };
+        for number in 1..=60 {
+            match number {
+                ..=10 => (0..20).for_each(|_| delays.record(ServerId(1), Incarnation(1), late)),
+                11..=40 => delays.excuse(ServerId(1)),
+                _ => {}
+            }
+            delays.on_tick(Time::ZERO + INTERVAL * number, |one, other| one == other);
+            assert_eq!(delays.slow_peers().count(), usize::from((4..49).contains(&number)), "{number}");
         }
     }
 

@@ -104,8 +104,11 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     if no_copy && cluster_settings::replicas(&plane, &state, config).await?.is_some() {
         wait_until_known(config, &state, name, *duration).await;
     }
-    let what =
-        if *end { "not in maintenance".to_owned() } else { format!("in maintenance until {}", deadline(*duration)) };
+    let what = if *end {
+        "no longer in maintenance".to_owned()
+    } else {
+        format!("in maintenance until {}", deadline(*duration))
+    };
     let line = json!({ "status": "OK", "server": name, "until_ms": until_ms, "no_copy": no_copy });
     output::result(global, &line, format!("server {name} is {what}"))?;
     if no_copy {
