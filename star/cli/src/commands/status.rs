@@ -54,7 +54,7 @@ Exit code without it: 1 if no server answers or a star has lost all its members,
 /// Shown for a server that responds without a version. Later releases report theirs.
 const UNREPORTED_VERSION: &str = "<= 0.1.1";
 
-/// A longer next step or note is printed only once, however many problems or servers share it.
+/// A longer next step is printed only once, however many problems share it.
 const REPEATED_BYTES_MAX: usize = 120;
 
 #[derive(Debug, Args)]
@@ -228,12 +228,7 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
         .servers
         .iter()
         .filter_map(|server| Some((&server.name, server.note.as_ref().or(server.error.as_ref())?)));
-    let mut first_with_note = BTreeMap::new();
-    for (name, note) in noted {
-        let first = *first_with_note.entry(note).or_insert(name);
-        let is_repeated = first != name && note.len() > REPEATED_BYTES_MAX;
-        output::line(if is_repeated { format!("{name}: as for {first}") } else { format!("{name}: {note}") })?;
-    }
+    noted.into_iter().try_for_each(|(name, note)| output::line(format!("{name}: {note}")))?;
     Health::of(cluster).lines().into_iter().try_for_each(output::line)
 }
 
