@@ -181,7 +181,7 @@ fn a_healthy_cluster_says_what_may_fail() {
             four().standing(3, Standing::Draining).no_lease("d"),
             1,
             None,
-            "3 servers are up, and any 1 of them may fail; d is drained",
+            "4 servers are up, and any 1 of them may fail; d is drained",
         ),
         (
             without_c().standing(2, Standing::Draining),
