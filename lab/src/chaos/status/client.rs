@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use star::{Condition, StarClient, Transport};
+use star::{StarClient, Transport};
 use star_cli::{connection, error::CliError, status::ClusterStatus};
 use star_core::{Clock, Time, Version, config::Config};
 use tokio::{
@@ -20,11 +20,9 @@ pub(super) const VALUE: &[u8] = &[b'v'; 900];
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL_MAX: Duration = Duration::from_millis(50);
 const GATEWAY_INTERVAL: Duration = Duration::from_millis(250);
-const CREATE_INTERVAL: Duration = Duration::from_millis(250);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const GATEWAYS_READY_WITHIN: Duration = Duration::from_secs(45);
-const NEW_KEY: &str = "probe-new";
 const BUCKET: &str = "/probes";
 
 pub(super) struct Client {
@@ -65,7 +63,6 @@ impl Client {
     pub(super) fn start(self: &Rc<Self>, status: Command) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(Rc::clone(self).use_stars());
-        tasks.spawn_local(Rc::clone(self).create_objects());
         for gateway in 0..self.http.hosts.len() {
             tasks.spawn_local(Rc::clone(self).use_gateway(gateway));
         }
@@ -115,19 +112,6 @@ impl Client {
         let replicas = self.readers.len();
         if copies < replicas {
             self.record(Symptom::MissingCopy, begin, format!("star {star} has {copies} of {replicas} copies"));
-        }
-    }
-
-    /// Creates an object and deletes it, again and again. A full store still accepts most overwrites, because they free as much as they take.
-    async fn create_objects(self: Rc<Self>) {
-        loop {
-            let begin = Clock.now();
-            let created = self.writer.set(NEW_KEY, VALUE).await.map(drop);
-            let deleted = self.writer.delete(NEW_KEY, Condition::Always).await.map(drop);
-            if let Err(error) = created.and(deleted) {
-                self.record(Symptom::FailedRequest, begin, format!("a write of a new object: {error}"));
-            }
-            sleep(CREATE_INTERVAL).await;
         }
     }
 
@@ -182,7 +166,7 @@ impl Client {
         }
     }
 
-    fn record(&self, symptom: Symptom, begin: Time, text: String) {
+    pub(super) fn record(&self, symptom: Symptom, begin: Time, text: String) {
         self.observations.borrow_mut().troubles.push(Trouble { symptom, begin, end: Clock.now(), text });
     }
 }

@@ -7,9 +7,16 @@ use rustix::process::Signal;
 use serde::Serialize;
 use star::{ClientError, Condition, StarClient, Transport};
 use star_cli::{connection, error::CliError, processes::Processes};
+use star_core::Clock;
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Run, client::VALUE, stopped_thread::StoppedThread, wait_until_judged};
+use super::{
+    Run,
+    client::{Client, VALUE},
+    stopped_thread::StoppedThread,
+    verdict::Symptom,
+    wait_until_judged,
+};
 use crate::chaos::disk::FullDisk;
 
 /// A slow server is paused for this long, and then runs for `RUNNING`.
@@ -18,7 +25,9 @@ const RUNNING: Duration = Duration::from_millis(200);
 /// How many objects are written or deleted at once.
 const BATCH: usize = 256;
 const FILL_TIMEOUT: Duration = Duration::from_secs(20);
-const REFILL_AFTER: Duration = Duration::from_secs(2);
+/// A full store frees a little now and then. That space must be taken again at once, or the refusals would have gaps.
+const REFILL_AFTER: Duration = Duration::from_millis(200);
+const REFILL_BATCH: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -96,7 +105,7 @@ impl Run<'_> {
                 let mut count = 0;
                 tokio::select! {
                     () = judged => {}
-                    () = keep_memory_full(&client, &mut count) => {}
+                    () = keep_memory_full(&client, &self.client, &mut count) => {}
                 }
                 Ok(free_memory(&client, count).await?)
             }
@@ -125,16 +134,20 @@ fn filling_key(number: usize) -> String {
     format!("filling/{number}")
 }
 
-/// Writes new objects without end, and counts the attempts. A refusal does not prove that all space is taken.
-async fn keep_memory_full(client: &StarClient, count: &mut usize) {
+/// Writes new objects without end, and counts the attempts. `observer` records the refusals, which are failed requests too.
+async fn keep_memory_full(client: &StarClient, observer: &Client, count: &mut usize) {
+    let mut batch = BATCH;
     loop {
+        let begin = Clock.now();
         let mut writes = JoinSet::new();
-        for key in (*count..*count + BATCH).map(filling_key) {
+        for key in (*count..*count + batch).map(filling_key) {
             let client = client.clone();
             writes.spawn_local(async move { client.set(&key, VALUE).await });
         }
-        *count += BATCH;
-        if writes.join_all().await.iter().any(Result::is_err) {
+        *count += batch;
+        if let Some(error) = writes.join_all().await.into_iter().find_map(Result::err) {
+            observer.record(Symptom::FailedRequest, begin, format!("a write of a new object: {error}"));
+            batch = REFILL_BATCH;
             sleep(REFILL_AFTER).await;
         }
     }
