@@ -179,6 +179,12 @@ pub trait Effects<M> {
         self.broadcast(to, message);
     }
 
+    /// Sends a small message that does not wait behind the others. It may overtake any message, also another of its kind.
+    #[doc(hidden)]
+    fn send_out_of_band(&mut self, to: ServerId, message: &M) {
+        self.send(to, message);
+    }
+
     /// Answers a client; `value` is the answer's tail (see [`crate::message::Response`]).
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]);
 

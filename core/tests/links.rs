@@ -22,12 +22,14 @@ use star_core::{
     protocol::{Effects, Input, Protocol},
     server::{Handle, Hello, Limits, Peer, Server, bind},
 };
-use star_test_support::time_limit;
+use star_test_support::{time_limit, wait_until};
 use tokio::{runtime, task::LocalSet};
 
 const LOW: ServerId = ServerId(0);
 const HIGH: ServerId = ServerId(1);
 const MIB: usize = 1 << 20;
+/// Messages from this number on are sent out of band.
+const OUT_OF_BAND: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
 struct Numbered(u64, Bytes);
@@ -65,6 +67,9 @@ impl Protocol for Relay {
 
     fn step<E: Effects<Numbered>>(&mut self, _: Time, input: Input<Numbered, Numbered>, effects: &mut E) {
         let event = match input {
+            Input::Control(message) if message.0 >= OUT_OF_BAND => {
+                return effects.send_out_of_band(self.other, &message);
+            }
             Input::Control(message) => return effects.send(self.other, &message),
             Input::Request { token, .. } => return effects.reply(token, &ResponseBody::Done, &vec![0; 64 * MIB]),
             Input::Tick => return,
@@ -319,4 +324,42 @@ fn the_last_messages_of_a_stopping_server_arrive_although_its_peer_keeps_sending
     assert!(server.events.recv_timeout(Duration::from_millis(30)).is_err());
     shared.send(0);
     assert_eq!(std::iter::from_fn(|| shared.message()).collect::<Vec<_>>(), [0, 1, 2, 3]);
+}
+
+#[test]
+fn out_of_band_messages_overtake_a_full_link_on_a_connection_that_ends_with_it() {
+    let (server, listener, link, _) = dialed();
+    server.send(0..16, MIB);
+    listener.set_nonblocking(true).unwrap();
+    let second_connection = || {
+        let mut accepted = None;
+        wait_until("the server dials again", || {
+            server.send(OUT_OF_BAND..OUT_OF_BAND + 1, 0);
+            accepted = listener.accept().ok();
+            accepted.is_some()
+        });
+        let mut second = FakePeer::new(accepted.unwrap().0);
+        assert_eq!(second.next(FrameKind::Hello).unwrap().0, u64::MAX);
+        server.send(OUT_OF_BAND + 1..OUT_OF_BAND + 2, 0);
+        assert!(std::iter::from_fn(|| second.message()).any(|number| number == OUT_OF_BAND + 1));
+        second
+    };
+    drop(second_connection());
+    let mut second = second_connection();
+    drop(link);
+    server.expect_events([Event::Down]);
+    assert_eq!(second.message(), None);
+}
+
+#[test]
+fn an_out_of_band_connection_delivers_messages_and_is_no_greeting() {
+    let (server, _listener, mut link, ticket) = dialed();
+    let mut second = server.connect();
+    second.send_hello(u64::MAX);
+    second.send(7);
+    server.expect_events([Event::Message(7)]);
+    server.send(0..1, 0);
+    assert_eq!(link.message(), Some(0));
+    assert_eq!(link.next(FrameKind::Hello).unwrap().0, ticket);
+    assert!(second.is_silent());
 }

@@ -17,7 +17,11 @@ use tracing::info;
 
 use self::backpressure::Backpressure;
 pub(super) use self::backpressure::SHORT_FRAME_BYTES_MAX;
-use super::{Limits, TcpInfo, links::Link, offload::OffloadShared};
+use super::{
+    Limits, TcpInfo,
+    links::{Link, OUT_OF_BAND_TICKET},
+    offload::OffloadShared,
+};
 use crate::outbox::Outbox;
 use crate::{
     collections::{Map, Set},
@@ -389,11 +393,13 @@ impl Io {
         self.count_unread(id);
     }
 
-    /// Closes the connection of a link, or both of them while it moves.
+    /// Closes all connections of a link.
     pub(super) fn drop_link(&mut self, to: ServerId) {
         self.links.remove(&to);
         for id in self.ids() {
-            if self.get(id).and_then(|connection| connection.link.as_ref()).is_some_and(|link| link.to == to) {
+            if let Some(link) = self.get(id).and_then(|connection| connection.link.clone()).filter(|link| link.to == to)
+            {
+                link.out_of_band.close(self);
                 self.close(id);
             }
         }
@@ -401,7 +407,9 @@ impl Io {
 
     /// Tells the link to a server of that server's greeting.
     pub(super) fn greeted(&mut self, by: ServerId, ticket: u64, on: ConnectionId) {
-        if let Some(link) = self.link(by).and_then(|id| self.get(id)?.link.as_ref()) {
+        if ticket != OUT_OF_BAND_TICKET
+            && let Some(link) = self.link(by).and_then(|id| self.get(id)?.link.as_ref())
+        {
             link.greeting.set(Some((ticket, on)));
             link.news.notify_one();
         }

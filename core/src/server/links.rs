@@ -6,12 +6,16 @@
 //!
 //! No message overtakes another. A second ticket follows the last message on the old connection, and new messages wait until that is back.
 
+mod out_of_band;
+
 use std::{cell::Cell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
 
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::{net::TcpStream, sync::Notify, task::JoinHandle, time::timeout};
 use tracing::{debug, info, warn};
 
+pub(super) use self::out_of_band::OUT_OF_BAND_TICKET;
+use self::out_of_band::{OutOfBand, dial_on_demand};
 use super::{ConnectionId, Hello, Io, Peer, Shared, connection};
 use crate::{
     ids::ServerId,
@@ -48,6 +52,7 @@ pub(super) struct Link {
     pub(super) greeting: Cell<Option<(u64, ConnectionId)>>,
     /// While the link moves: the connection at which its messages wait.
     moves_to: Cell<Option<ConnectionId>>,
+    pub(super) out_of_band: OutOfBand,
 }
 
 /// The links of a running server.
@@ -146,7 +151,13 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     let mut hello = Vec::new();
     to_postcard(&Hello { to: server, ..ours.clone() }, &mut hello);
     let greet = |id, ticket| shared.with_io(|io| io.send_frame(id, FrameKind::Hello, ticket, &hello));
-    let link = Rc::new(Link { to: server, news: Notify::new(), greeting: Cell::new(None), moves_to: Cell::new(None) });
+    let link = Rc::new(Link {
+        to: server,
+        news: Notify::new(),
+        greeting: Cell::new(None),
+        moves_to: Cell::new(None),
+        out_of_band: OutOfBand::default(),
+    });
     let is_mover = ours.server > server;
     // The time differs from that of any earlier link.
     let mut ticket = if is_mover { shared.clock.now().0 } else { NO_TICKET };
@@ -160,10 +171,12 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
     info!(%server, addr, "linked");
     shared.step(Input::LinkUp(server));
     let is_whole = |id| is_open(shared, id) && link.moves_to.get().is_none_or(|new| is_open(shared, new));
+    let mut out_of_band = pin!(dial_on_demand(shared, &link, addr, &hello));
     while is_whole(id) {
         let Some((heard, on)) = link.greeting.take().filter(|(_, on)| *on != id) else {
             tokio::select! {
                 () = link.news.notified() => {}
+                never = &mut out_of_band => match never {},
                 // A server that hears nothing then knows that something is wrong.
                 () = shared.each_second.notified() => greet(id, ticket),
             }
@@ -192,7 +205,10 @@ async fn serve_link<P: Protocol + 'static>(shared: &Rc<Shared<P>>, server: Serve
         }
     }
     info!(%server, addr, "the link is broken");
-    shared.with_io(|io| io.drop_link(server));
+    shared.with_io(|io| {
+        io.drop_link(server);
+        link.out_of_band.close(io);
+    });
     shared.step(Input::LinkDown(server));
 }
 

@@ -244,6 +244,15 @@ impl<M: Wire> Effects<M> for Io {
         self.queue_message(to, message, Self::defer_flush);
     }
 
+    fn send_out_of_band(&mut self, to: ServerId, message: &M) {
+        let Some(id) = self.out_of_band_connection(to) else { return };
+        let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { return };
+        frame::encode_head(FrameKind::Peer, 0, message, message.tail().len(), connection.outbox.open());
+        connection.outbox.push(message.tail());
+        self.mark_dirty(id);
+        self.check_link(to, id);
+    }
+
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]) {
         if matches!(body, ResponseBody::Status(_) | ResponseBody::Notices { .. } | ResponseBody::Conflict { .. })
             && let Some(adjusted) = self.adjust_response(token, body)
