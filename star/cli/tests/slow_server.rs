@@ -147,6 +147,27 @@ fn a_slow_server_is_demoted_until_it_has_recovered() {
 }
 
 #[test]
+fn large_writes_do_not_hide_a_slow_server() {
+    let place = Place::new(3).with_capacity("512 MiB");
+    let file = place.path().join("large");
+    std::fs::write(&file, vec![7; 24 << 20]).expect("a file");
+    let source = format!("@{}", file.display());
+    let mut scenario = Scenario::start(&place);
+    let addr = scenario.servers.addrs[scenario.healthy].clone();
+    thread::scope(|scope| {
+        let (_sender, channel) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while channel.try_recv() == Err(TryRecvError::Empty) {
+                let run =
+                    place.run(&["put", "large", &source, "--transport", "tcp", "--connect", &addr, "--timeout", "60s"]);
+                assert_eq!(run.code, Some(0), "{}", run.stderr);
+            }
+        });
+        scenario.while_slow(|scenario| scenario.wait_for_row("it is demoted", is_demoted));
+    });
+}
+
+#[test]
 fn a_demoted_server_is_readmitted_when_another_dies() {
     Scenario::start(&Place::new(3)).while_slow(|scenario| {
         scenario.wait_for_row("it is demoted", is_demoted);

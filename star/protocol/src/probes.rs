@@ -2,6 +2,8 @@
 //!
 //! Acks cannot show who is late. On a ring one slow server delays them all, and with summaries only the origin sees them. A demoted
 //! server sends none. So each server probes its peers directly, but only while writes flow or while it reports one of them.
+//!
+//! Probes travel out of band. Behind large values they would measure who sends the most, and not who is sick.
 
 mod delays;
 
@@ -36,9 +38,9 @@ const PAUSE_MS: Range<u64> = 50..130;
 const PROBE_AFTER_WRITES: Duration = Duration::from_secs(3);
 /// The most probes that wait for a sync. Further ones get no reply.
 const WAITING_MAX: usize = 4096;
-/// A server that sends or receives this much of a copy in one interval is late for a good reason. Demoting it would end the copy.
+/// A server that sends or receives this much of a copy in one interval has a busy disk for a good reason. Demoting it would end the copy.
 const COPY_BYTES_MIN: usize = 1 << 20;
-/// With this much of values in flight, a probe may wait behind them for several round trips.
+/// With this much of values in flight, a probe may wait behind them in the network's queues.
 const BULK_BYTES_MIN: u64 = 1 << 20;
 /// A part of a copy counts as at least this large, because its keys are work too.
 const PART_BYTES_MIN: usize = 16 << 10;
@@ -50,6 +52,8 @@ pub(crate) struct ProbeReply {
     sent_ns: u64,
     /// For how long the reply has waited for the journal.
     sync_wait_us: u64,
+    /// For how long the replier's thread has just stood still.
+    stall_us: u64,
     is_copying: bool,
 }
 
@@ -59,6 +63,7 @@ struct Waiting {
     from: ServerId,
     sent: Time,
     arrived: Time,
+    stall: Duration,
     batch: u64,
 }
 
@@ -80,6 +85,9 @@ pub(crate) struct Probes {
     ticked_at: Option<Time>,
     /// The most that a tick was late since the last probe.
     tick_delay: Duration,
+    /// The longest recent delay of a tick, and until when replies report it.
+    stall: Duration,
+    stall_until: Time,
     waiting: VecDeque<Waiting>,
     /// Since when bytes of copies are counted, and their number.
     copied: (Time, usize),
@@ -121,23 +129,34 @@ impl Probes {
     }
 
     pub(crate) fn on_reply(&mut self, now: Time, from: ServerId, reply: &ProbeReply) {
-        if reply.is_copying {
-            self.delays.excuse(from);
-        } else if let Some(incarnation) = self.peers.get(&from) {
-            let round_trip = now.since(Time(reply.sent_ns));
-            let sync_wait = Duration::from_micros(reply.sync_wait_us);
-            self.delays.record(
-                from,
-                *incarnation,
-                Sample { round_trip, sync_wait, is_behind_values: now < self.bulk_until },
-            );
+        if let Some(incarnation) = self.peers.get(&from) {
+            let sample = Sample {
+                round_trip: now.since(Time(reply.sent_ns)),
+                sync_wait: Duration::from_micros(reply.sync_wait_us),
+                stall: Duration::from_micros(reply.stall_us),
+                is_behind_values: now < self.bulk_until,
+                is_copying: reply.is_copying,
+            };
+            self.delays.record(from, *incarnation, sample);
         }
+    }
+
+    /// Records by how much the next tick is late, and returns the longest delay that a probe may just have met.
+    fn record_stall(&mut self, now: Time) -> Duration {
+        let late = self.ticked_at.map_or(Duration::ZERO, |at| now.since(at + Duration::from_millis(TICK_MS)));
+        self.tick_delay = self.tick_delay.max(late);
+        if late >= self.stall || now >= self.stall_until {
+            self.stall = late;
+            self.stall_until = now + Duration::from_millis(PAUSE_MS.start);
+        }
+        self.stall
     }
 
     /// Keeps a probe until the journal has synced `batch`.
     fn enqueue(&mut self, now: Time, from: ServerId, sent: Time, batch: u64) {
         if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back(Waiting { from, sent, arrived: now, batch });
+            let stall = self.record_stall(now);
+            self.waiting.push_back(Waiting { from, sent, arrived: now, stall, batch });
         }
     }
 
@@ -147,9 +166,8 @@ impl Probes {
             self.runs_until = now + PROBE_AFTER_WRITES;
         }
         let are_running = self.are_running(now);
-        let previous = std::mem::replace(&mut self.ticked_at, are_running.then_some(now));
-        let late = previous.map_or(Duration::ZERO, |at| now.since(at + Duration::from_millis(TICK_MS)));
-        self.tick_delay = self.tick_delay.max(late);
+        self.record_stall(now);
+        self.ticked_at = are_running.then_some(now);
         are_running && now >= self.next_at
     }
 }
@@ -190,7 +208,7 @@ impl<S: Store> StarNode<S> {
             self.shared.probes.bulk_until = now + INTERVAL;
         }
         if let Some(probe) = self.carry(&Extension::Probe { sent_ns: now.0 }) {
-            self.shared.probes.peers.keys().for_each(|peer| effects.send(*peer, &probe));
+            self.shared.probes.peers.keys().for_each(|peer| effects.send_out_of_band(*peer, &probe));
         }
         // This server probes itself too, so that a load on all servers is not blamed on its only peer.
         let probes = &mut self.shared.probes;
@@ -218,17 +236,19 @@ impl<S: Store> StarNode<S> {
         let now = self.shared.now;
         let synced = if self.config.is_durable { self.store.synced_journal() } else { u64::MAX };
         while let Some(probe) = self.shared.probes.waiting.pop_front_if(|probe| probe.batch <= synced) {
+            let sync_wait = now.since(probe.arrived);
             if probe.from == self.config.me {
-                self.shared.probes.delays.record_own(now.since(probe.sent));
+                self.shared.probes.delays.record_own(now.since(probe.sent), sync_wait);
                 continue;
             }
             let reply = ProbeReply {
                 sent_ns: probe.sent.0,
-                sync_wait_us: now.since(probe.arrived).as_micros() as u64,
+                sync_wait_us: sync_wait.as_micros() as u64,
+                stall_us: probe.stall.as_micros() as u64,
                 is_copying: now < self.shared.probes.copies_until,
             };
             if let Some(message) = self.carry(&Extension::ProbeReply(reply)) {
-                effects.send(probe.from, &message);
+                effects.send_out_of_band(probe.from, &message);
             }
         }
     }
@@ -264,6 +284,18 @@ mod tests {
         assert!(probes.on_tick(at(6_000), 1, true), "a write that cannot commit");
         probes.reports_peer = true;
         assert!(probes.on_tick(at(60_000), 1, false));
+    }
+
+    #[test]
+    fn probes_that_waited_for_the_thread_report_its_stall_before_and_after_the_late_tick() {
+        let mut probes = probes();
+        probes.on_tick(at(1_000), 1, false);
+        let stall = Duration::from_millis(300 - TICK_MS);
+        assert_eq!(probes.record_stall(at(1_300)), stall);
+        probes.on_tick(at(1_300), 1, false);
+        assert_eq!(probes.record_stall(at(1_301)), stall);
+        (1..=5).for_each(|tick| _ = probes.on_tick(at(1_300 + tick * TICK_MS), 1, false));
+        assert_eq!(probes.record_stall(at(1_301 + 5 * TICK_MS)), Duration::ZERO);
     }
 
     #[test]
