@@ -1,12 +1,13 @@
 //! Tells the servers that this gateway runs, so that `star status` lists it.
 
-use std::{cell::RefCell, fs, net::SocketAddr, process, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, fs, net::SocketAddr, process, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use star_core::{
-    ClusterState,
+    ClusterState, ErrorCode,
     compat::Feature,
+    error::Failure,
     gateways::{HEARTBEAT_EVERY, Heartbeat, Message},
     message::{Response, ResponseBody, Wire, frame::FrameKind},
     network::TcpClient,
@@ -18,7 +19,7 @@ use tokio::{
     task::{JoinHandle, spawn_local},
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::S3Args;
 use crate::{error::CliError, status};
@@ -56,10 +57,33 @@ pub(super) fn receivers(state: &ClusterState) -> Vec<String> {
 
 /// Sends a message to one server.
 pub(super) async fn send(server: &TcpClient, message: &Message) -> Result<(), CliError> {
+    exchange(server, message).await?.map_or(Ok(()), |refusal| Err(CliError::new(refusal.message)))
+}
+
+/// Sends a message to one server, and returns its refusal, if any.
+async fn exchange(server: &TcpClient, message: &Message) -> Result<Option<Failure>, CliError> {
     let (_, header, tail) = server.exchange(FrameKind::Local, &message.encode(), Bytes::new()).await?;
     match Response::decode(&header, tail).map_err(CliError::new)?.body {
-        ResponseBody::Error(failure) => Err(CliError::new(failure.message)),
-        _ => Ok(()),
+        ResponseBody::Error(failure) => Ok(Some(failure)),
+        _ => Ok(None),
+    }
+}
+
+/// Why each server, by its address, has refused the last message.
+#[derive(Default)]
+struct Refusals(BTreeMap<String, String>);
+
+impl Refusals {
+    /// Records a server's response. Returns the cause of a refusal if it has changed, so that it needs a warning.
+    fn record(&mut self, addr: &str, refusal: Option<Failure>) -> Option<String> {
+        // A server that was downgraded since the last discovery cannot tell that the message is from a gateway.
+        let is_older = |one: &Failure| one.code == ErrorCode::BadRequest && !one.message.contains("gateway");
+        let Some(cause) = refusal.filter(|one| !is_older(one)).map(|one| one.message) else {
+            self.0.remove(addr);
+            return None;
+        };
+        let before = self.0.insert(addr.to_owned(), cause.clone());
+        (before.as_ref() != Some(&cause)).then_some(cause)
     }
 }
 
@@ -72,6 +96,7 @@ pub(super) struct Heartbeats {
 struct Sender {
     description: Heartbeat,
     servers: RefCell<Vec<Rc<TcpClient>>>,
+    refusals: RefCell<Refusals>,
     discovered: Notify,
     sent: Notify,
 }
@@ -87,6 +112,7 @@ impl Heartbeats {
         let sender = Rc::new(Sender {
             description,
             servers: RefCell::default(),
+            refusals: RefCell::default(),
             discovered: Notify::new(),
             sent: Notify::new(),
         });
@@ -156,10 +182,45 @@ impl Sender {
     async fn broadcast(&self, message: &Message) {
         let servers = self.servers.borrow().clone();
         let sends = servers.iter().map(async |server| {
-            if let Err(error) = send(server, message).await {
-                debug!(server = server.addr(), error = error.message(), "cannot report this gateway to a server");
+            match exchange(server, message).await {
+                Ok(refusal) => self.warn_of_new_refusal(server.addr(), refusal),
+                // The status reports a server that is down.
+                Err(error) => {
+                    debug!(server = server.addr(), error = error.message(), "cannot report this gateway to a server");
+                }
             }
         });
         join_all(sends).await;
+    }
+
+    fn warn_of_new_refusal(&self, server: &str, refusal: Option<Failure>) {
+        if let Some(cause) = self.refusals.borrow_mut().record(server, refusal) {
+            warn!(server, %cause, "a server refuses this gateway's heartbeats, so `star status` may not list it");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_reported_once_for_each_change_of_its_cause() {
+        let full = Some((ErrorCode::Overloaded, "too many gateways"));
+        let too_long = Some((ErrorCode::BadRequest, "a gateway's message is too long"));
+        let older = Some((ErrorCode::BadRequest, "unknown variant"));
+        let mut refusals = Refusals::default();
+        for (addr, response, is_reported) in [
+            ("a", full, true),
+            ("a", full, false),
+            ("b", full, true),
+            ("a", too_long, true),
+            ("a", None, false),
+            ("a", too_long, true),
+            ("c", older, false),
+        ] {
+            let refusal = response.map(|(code, text)| Failure { code, message: text.to_owned() });
+            assert_eq!(refusals.record(addr, refusal).is_some(), is_reported, "{addr}: {response:?}");
+        }
     }
 }
