@@ -33,8 +33,7 @@ struct State {
 impl Registry {
     /// Reads the file. An unreadable one counts as empty, because running gateways report again within seconds.
     pub fn load(file: Option<PathBuf>) -> Self {
-        let read = |path: &PathBuf| serde_json::from_slice(&fs::read(path).ok()?).ok();
-        let saved: Vec<Heartbeat> = file.as_ref().and_then(read).unwrap_or_default();
+        let saved = file.as_deref().map(read_or_set_aside).unwrap_or_default();
         let table = Table::load(saved.clone(), Clock.now());
         Self { file, state: Mutex::new(State { table, saved, is_saving: false }) }
     }
@@ -89,7 +88,47 @@ impl Registry {
     }
 }
 
+/// Renames a file that cannot be read, because the next change of the list would overwrite it.
+fn read_or_set_aside(path: &Path) -> Vec<Heartbeat> {
+    read(path).unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            warn!(path = %path.display(), %error, "cannot read the list of gateways, so one that is down may not be reported");
+            let aside = path.with_extension("gateways-unreadable");
+            match fs::rename(path, &aside) {
+                Ok(()) => warn!(path = %aside.display(), "kept the unreadable list of gateways under this name"),
+                Err(error) => warn!(%error, "cannot rename the unreadable list of gateways, so it may be overwritten"),
+            }
+        }
+        Vec::new()
+    })
+}
+
+fn read(path: &Path) -> io::Result<Vec<Heartbeat>> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
 fn write(path: &Path, heartbeats: &[Heartbeat]) -> io::Result<()> {
     path.parent().into_iter().try_for_each(fs::create_dir_all)?;
     durable_file::replace(path, &path.with_extension("gateways-new"), &serde_json::to_vec(heartbeats)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unreadable_file_is_set_aside() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.gateways");
+        let aside = directory.path().join("a.gateways-unreadable");
+        assert_eq!(read_or_set_aside(&path).len(), 0);
+        write(&path, &[Heartbeat::default()]).unwrap();
+        assert_eq!(read_or_set_aside(&path), [Heartbeat::default()]);
+        assert!(path.exists() && !aside.exists());
+
+        fs::write(&path, "[{").unwrap();
+        assert_eq!(read_or_set_aside(&path).len(), 0);
+        assert!(!path.exists());
+        assert_eq!(fs::read_to_string(&aside).unwrap(), "[{");
+    }
 }
