@@ -101,13 +101,13 @@ fn delaying(
             let symptom = if reports.is_flapping { "keeps losing its lease" } else { "is slow" };
             let verb = plural(reporters.len(), "reports", "report");
             let cause = format!("writes wait for {name}, which {symptom}, as {} {verb}", list(&reporters));
-            let action = format!("{WHAT_TO_CHECK}. {}", why_not_demoted(cluster, name, reports, &reporters));
+            let action = format!("{WHAT_TO_CHECK}. {}", describe_demotion(cluster, name, reports, &reporters));
             Some(Problem::new(ProblemKind::Slow, &[name], cause, action))
         }
     }
 }
 
-fn why_not_demoted(cluster: &Cluster<'_>, name: &str, reports: &Reports<'_>, reporters: &[&str]) -> String {
+fn describe_demotion(cluster: &Cluster<'_>, name: &str, reports: &Reports<'_>, reporters: &[&str]) -> String {
     let is_in = |view: &&View| cluster.records().any(|one| one.machine_name() == name && view.is_member(one.id));
     let replicas_left = |view: &View| cluster.replicas(view).iter().filter(|one| one.machine_name() != name).count();
     let drain = format!("`star server drain {name}` takes it out of its stars");
@@ -117,10 +117,32 @@ fn why_not_demoted(cluster: &Cluster<'_>, name: &str, reports: &Reports<'_>, rep
         format!("[replication] demote_slow_servers is false. {drain}")
     } else if !cluster.state.is_some_and(|state| state.supports(Feature::Demotion)) {
         format!("some servers run an older release. {drain}")
+    } else if is_demotion_due(cluster, name, reports) {
+        return "It is about to be demoted".to_owned();
     } else if let [only] = reporters {
-        format!("only {only} reports it. The link between the two may be the cause")
+        format!("only {only} reports it so far. If no other peer does, the link between the two may be the cause")
     } else {
         format!("that needs a majority of its peers to report it, and a majority of the replicas to remain. {drain}")
     };
     format!("It is not demoted, because {why}")
+}
+
+/// Returns whether the planner's conditions for a demotion hold. It takes every server for a replica, so it may miss one that is due.
+fn is_demotion_due(cluster: &Cluster<'_>, name: &str, reports: &Reports<'_>) -> bool {
+    let Some(state) = cluster.state else { return false };
+    let is_majority = |view: &View| {
+        let mut peers = cluster.replicas(view);
+        peers.retain(|peer| peer.machine_name() != name && !peer.is_demoted());
+        let count = peers.iter().filter(|peer| reports.reporters.contains(peer.machine_name())).count();
+        count > 1 && 2 * count > peers.len()
+    };
+    let active = || state.data_servers().filter(|record| record.standing.is_active());
+    let is_reported = active()
+        .filter(|thread| thread.machine_name() == name)
+        .any(|thread| cluster.views().iter().any(|view| view.is_member(thread.id) && is_majority(view)));
+    let machines: BTreeSet<&str> = active().map(ServerRecord::machine_name).collect();
+    let is_healthy =
+        |other: &&ServerRecord| other.machine_name() != name && cluster.is_alive(other) && state.is_active(other.id);
+    let healthy: BTreeSet<&str> = active().filter(is_healthy).map(ServerRecord::machine_name).collect();
+    is_reported && 2 * healthy.len() > machines.len()
 }

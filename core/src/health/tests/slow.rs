@@ -42,16 +42,11 @@ fn kinds(health: &Assessment) -> Vec<ProblemKind> {
 #[test]
 fn a_reported_server_is_named_with_the_reason_why_it_is_not_demoted() {
     let reported = || three().report("a b", "c", Slow);
-    let threads = cluster("a a.1 b b.1 c c.1", "a b c", &["a b c", "a.1 b.1 c.1"]);
     let by_both = "which is slow, as a and b report";
     let table = [
-        (reported(), by_both, "that needs a majority"),
-        (reported().report("c", "a", Slow), by_both, "that needs a majority"),
-        (reported().down("c"), by_both, "that needs a majority"),
-        (threads.report("a.1 b.1", "c.1", Slow), by_both, "that needs a majority"),
         (reported().impair("a", Impairment::DemotionOff), by_both, "[replication] demote_slow_servers is false"),
         (reported().state(|state| state.servers[2].level = 4), by_both, "some servers run an older release"),
-        (three().report("a", "c", Slow), "which is slow, as a reports", "only a reports it"),
+        (three().report("a", "c", Slow), "which is slow, as a reports", "only a reports it so far. If no other"),
         (
             cluster("a c", "a", &["a c"]).report("a", "c", Flapping).no_lease("c"),
             "which keeps losing its lease, as a reports",
@@ -66,6 +61,30 @@ fn a_reported_server_is_named_with_the_reason_why_it_is_not_demoted() {
         );
         assert!(health.summary.contains(&format!("It is not demoted, because {why}")), "{health:?}");
         assert_eq!(kinds(&health), [ProblemKind::Slow], "{health:?}");
+    }
+}
+
+#[test]
+fn a_server_that_all_peers_report_is_about_to_be_demoted() {
+    let reported = || three().report("a b", "c", Slow);
+    let threads = cluster("a a.1 b b.1 c c.1", "a b c", &["a b c", "a.1 b.1 c.1"]);
+    for case in
+        [reported(), reported().report("c", "a", Slow), reported().down("c"), threads.report("a.1 b.1", "c.1", Slow)]
+    {
+        let health = case.assess_with_timeouts();
+        let start = "Degraded: writes wait for c, which is slow, as a and b report; check its";
+        assert!(health.summary.starts_with(start), "{health:?}");
+        assert!(health.summary.contains("It is about to be demoted"), "{health:?}");
+        assert_eq!(kinds(&health), [ProblemKind::Slow], "{health:?}");
+    }
+}
+
+#[test]
+fn no_demotion_is_announced_without_both_majorities() {
+    let five = |members: &str| cluster("a b c d e", "a b c d e", &[members]).report("a b", "c", Slow);
+    for case in [five("a b c d e"), five("a b c").down("d e")] {
+        let health = case.assess();
+        assert!(health.summary.contains("It is not demoted, because that needs a majority"), "{health:?}");
     }
 }
 
