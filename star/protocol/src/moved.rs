@@ -10,7 +10,9 @@ mod progress;
 
 use std::time::Duration;
 
-use star_core::{ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store, time::Time};
+use star_core::{
+    ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store, time::Time, view::Standing,
+};
 
 pub use self::bug::DropBug;
 use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};
@@ -168,12 +170,16 @@ impl<S: Store> StarNode<S> {
             return Vec::new();
         };
         let own_join = self.own_join();
+        let is_drained = cluster.server(self.config.me).is_some_and(|me| me.standing == Standing::Draining);
         let describe = |one: &Replica| {
             let facts = self.facts(one);
             let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
             let reason = match obstacle.or_else(|| one.moved.unconfirmed(&facts, policy)) {
                 _ if one.moved.is_removing() => "they are being removed".to_owned(),
-                Some(_) if cluster.is_demoted(self.config.me) => {
+                Some(Obstacle::UnknownReplicas) if is_drained => {
+                    "a drained server keeps them while the cluster has no fixed number of replicas".to_owned()
+                }
+                Some(_) if !is_drained && cluster.is_demoted(self.config.me) => {
                     "it is demoted, and keeps them for its return".to_owned()
                 }
                 Some(obstacle) => obstacle.describe(cluster),

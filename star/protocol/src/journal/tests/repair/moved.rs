@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use star_core::message::from_postcard;
+use star_core::{message::from_postcard, view::Standing};
 
 use super::*;
 use crate::{DropBug, DropPolicy, compat::EXTENSION_CARRIER as CARRIER, extension::Extension, moved::CopyState};
@@ -118,6 +118,15 @@ fn replicas_are_called_too_few_only_if_their_number_is_known() {
     assert!(c.node.moved_stars()[0].reason.contains("fewer replicas"));
     c.node.config.drop_policy = Some(DropPolicy::new(None));
     assert!(c.node.moved_stars()[0].reason.contains("has not adopted"));
+}
+
+#[test]
+fn a_drained_server_names_the_drain_as_the_reason_for_its_objects() {
+    let mut c = member(3, None);
+    c.turn(vec![state(1, 2, [&[0, 1], &[], &[]], |cluster| cluster.servers[2].standing = Standing::Draining)]);
+    assert!(c.node.moved_stars()[0].reason.contains("fewer replicas"));
+    c.node.config.drop_policy = Some(DropPolicy::new(None));
+    assert!(c.node.moved_stars()[0].reason.starts_with("a drained server keeps them"));
 }
 
 #[test]
