@@ -40,6 +40,9 @@ pub struct StorageStatus {
 pub struct KeyIndexStatus {
     /// Whether keys move to disk when memory is short.
     pub is_enabled: bool,
+    /// Whether the server's own settings keep it off, so that `star index on` has no effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_off_by_setting: bool,
     /// The number of keys in memory, including those of chunks.
     pub resident_keys: u64,
     /// The number of keys that are only on disk.

@@ -177,6 +177,12 @@ pub trait Store {
         true
     }
 
+    /// Returns whether the store has an entry for a new key, beside the reserve.
+    #[doc(hidden)]
+    fn has_free_entry(&self) -> bool {
+        true
+    }
+
     /// Returns whether the reserves of memory and disk can take a placed value of this size.
     fn has_reserve_for(&self, _value_bytes: usize) -> bool {
         true

@@ -19,7 +19,7 @@ use super::{
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
     sessions::Standing,
-    space::{Allowance, free_memory_advice},
+    space::{Allowance, free_entries_advice, free_memory_advice},
 };
 
 /// What a server knows of a write when a copy of it arrives.
@@ -399,13 +399,17 @@ fn place(
         Err(_) if let Some(refusal) = crate::cold_keys::retry_after_flush(cx.store, value.len()) => Err(refusal),
         Err(full) => {
             cx.shared.counters.no_space += 1;
-            let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
-            let text = format!(
-                "the write was not applied: the memory of server {} is full{disk}: {full}. {}",
-                cx.config.name,
-                free_memory_advice(cx.store)
-            );
-            Err(ResponseBody::error(ErrorCode::NoSpace, text))
+            let name = &cx.config.name;
+            let why = if full.free_bytes > full.wanted_bytes && !cx.store.has_free_entry() {
+                format!(
+                    "the store of server {name} has no entries left for new keys. {}",
+                    free_entries_advice(cx.store)
+                )
+            } else {
+                let disk = if cx.store.has_disk_room() { "" } else { ", and so is its journal disk" };
+                format!("the memory of server {name} is full{disk}: {full}. {}", free_memory_advice(cx.store))
+            };
+            Err(ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}")))
         }
     }
 }

@@ -45,11 +45,18 @@ pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns what to do about [`ErrorCode::NoSpace`], if memory is full.
 pub(crate) fn free_memory_advice(store: &impl Store) -> String {
     let advice = "or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
-    let could_use_index = store.storage().is_some_and(|storage| !storage.key_index.is_enabled);
-    format!(
-        "{DeleteObjects}, {advice}{}",
-        if could_use_index { ". `star index on` lets keys move to disk" } else { "" }
-    )
+    format!("{DeleteObjects}, {advice}{}", key_index_advice(store))
+}
+
+/// Returns what to do about [`ErrorCode::NoSpace`], if the store has no entry for a new key.
+pub(crate) fn free_entries_advice(store: &impl Store) -> String {
+    format!("{DeleteObjects}, or raise [store] entries_max{}", key_index_advice(store))
+}
+
+fn key_index_advice(store: &impl Store) -> &'static str {
+    let index = store.storage().map(|storage| storage.key_index);
+    let could_use_index = index.is_some_and(|index| !index.is_enabled && !index.is_off_by_setting);
+    if could_use_index { ". `star index on` lets keys move to disk" } else { "" }
 }
 
 /// What one replica knows of the space in its star.
@@ -261,7 +268,10 @@ impl Replica {
         } else if self.leader_acks && !cx.supports(leader, Feature::SpaceInquiry) {
             format!("the leader's memory or journal disk is nearly full. {DeleteObjects}; `star status` shows which")
         } else {
-            format!("the memory of a replica of star {star} is full. {}", free_memory_advice(cx.store))
+            format!(
+                "the memory of a replica of star {star} is full, or it has reached [store] entries_max. {}",
+                free_memory_advice(cx.store)
+            )
         };
         ResponseBody::error(ErrorCode::NoSpace, format!("the write was not applied: {why}"))
     }

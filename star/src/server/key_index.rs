@@ -30,6 +30,9 @@ impl IndexSwitch {
     /// Applies a server's setting. Returns the switch if the server has a journal, which may have an index whatever the setting is.
     pub(super) fn configure(node: &Node, mode: KeyIndexMode) -> Option<Self> {
         let flag = Self::configure_flag(node, mode);
+        if flag.is_none() && !node.store().key_index_switch().load(Relaxed) {
+            node.store().mark_key_index_off_by_setting();
+        }
         node.config().is_durable.then(|| Self { flag, compaction_request: node.store().key_index_compaction_request() })
     }
 

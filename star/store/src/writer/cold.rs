@@ -46,6 +46,8 @@ pub(crate) struct ColdKeys {
     star_count: u16,
     /// Whether a star may get an index.
     pub(super) is_enabled: Arc<AtomicBool>,
+    /// Whether the server's own settings keep `is_enabled` false.
+    pub(super) is_off_by_setting: Cell<bool>,
     /// The stars that have an index, or whose first flush is in flight.
     pub(super) stars: BTreeMap<StarId, StarIndex>,
     /// Counts the flushes. A read of an index is tagged with it.
@@ -212,6 +214,7 @@ impl ColdKeys {
     pub(super) fn status(&self, resident_keys: u64, lacks_space: impl Fn(StarId) -> bool) -> KeyIndexStatus {
         let mut status = KeyIndexStatus::default();
         status.is_enabled = self.is_enabled.load(Relaxed);
+        status.is_off_by_setting = self.is_off_by_setting.get();
         status.resident_keys = resident_keys;
         status.cold_keys = self.count();
         status.bytes = self.trees().map(|tree| tree.bytes()).sum();

@@ -22,6 +22,12 @@ impl MappedStore {
         Arc::clone(&self.cold.is_enabled)
     }
 
+    /// Records that the server's own settings keep the key index off, so that nothing advises `star index on`.
+    #[doc(hidden)]
+    pub fn mark_key_index_off_by_setting(&self) {
+        self.cold.is_off_by_setting.set(true);
+    }
+
     /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
     /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
     pub fn rejected_indexes(&self) -> BTreeSet<StarId> {

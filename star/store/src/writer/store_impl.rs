@@ -170,6 +170,10 @@ impl Store for MappedStore {
         self.leaves_free(self.memory_reserve()) || self.leaves_enough_for_few_objects()
     }
 
+    fn has_free_entry(&self) -> bool {
+        self.index.has_room_for_key(self.placed) || self.index.can_grow()
+    }
+
     fn has_reserve_for(&self, value_bytes: usize) -> bool {
         self.reserves_take(value_bytes)
     }
