@@ -1,7 +1,9 @@
 //! A server that stood still longer than its lease: what it says when it goes on must be of now.
 
+#[path = "../../../lab/src/chaos/status/stopped_thread.rs"]
+mod stopped_thread;
+
 use std::{
-    fs,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
@@ -10,6 +12,8 @@ use serde_json::{Value, json};
 use star_core::{Clock, Key, Version};
 use star_objstore::{Answer, Reader, Reason};
 use star_test_support::{Cluster, Place, Signal, Wire, pause, signal, wait_until};
+
+use self::stopped_thread::StoppedThread;
 
 /// The objects that change while the server stands still.
 const KEYS: usize = 16;
@@ -186,38 +190,6 @@ fn refusals_during_pauses(writers: usize, bug: &str) -> Vec<Value> {
     refusals
 }
 
-/// One thread of a server, which is stopped until this is dropped.
-struct StoppedThread(libc::pid_t);
-
-impl StoppedThread {
-    fn new(pid: u32, name: &str) -> Self {
-        let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the server runs").flatten();
-        let task = tasks.find(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|own| own.trim() == name));
-        let thread = Self(task.expect("the thread").file_name().to_string_lossy().parse().expect("its id"));
-        let no_data = std::ptr::null_mut::<libc::c_void>();
-        #[allow(unsafe_code, reason = "only a debugger can stop one thread")]
-        // SAFETY: these calls get no pointer to any memory.
-        let is_stopped = unsafe {
-            libc::ptrace(libc::PTRACE_SEIZE, thread.0, no_data, no_data) == 0
-                && libc::ptrace(libc::PTRACE_INTERRUPT, thread.0, no_data, no_data) == 0
-                && libc::waitpid(thread.0, std::ptr::null_mut(), libc::__WALL) == thread.0
-        };
-        assert!(is_stopped, "this test needs ptrace: {}", std::io::Error::last_os_error());
-        thread
-    }
-}
-
-impl Drop for StoppedThread {
-    fn drop(&mut self) {
-        let no_data = std::ptr::null_mut::<libc::c_void>();
-        #[allow(unsafe_code, reason = "only a debugger can stop one thread")]
-        // SAFETY: this call gets no pointer to any memory.
-        unsafe {
-            libc::ptrace(libc::PTRACE_DETACH, self.0, no_data, no_data);
-        }
-    }
-}
-
 #[test]
 fn writes_continue_without_a_server_whose_thread_hangs_and_another_leads() {
     let place = Place::new(3).with_default_lease();
@@ -231,7 +203,7 @@ fn writes_continue_without_a_server_whose_thread_hangs_and_another_leads() {
     wait_until("the server serves", || serves(addr));
     let mut waiting = Wire::connect(addr);
 
-    let hung = StoppedThread::new(servers.pid(name), &format!("server-{name}"));
+    let hung = StoppedThread::new(servers.pid(name), &format!("server-{name}")).expect("the thread stops");
     for number in 0..KEYS {
         set(&mut writer, &key(number), "1");
     }
@@ -256,7 +228,7 @@ fn a_hung_server_that_keeps_its_lease_is_found() {
     let place = Place::new(3).with_default_lease();
     let servers = serve_with_bug(&place, "hung_server_keeps_lease");
     set(&mut Wire::connect(&place.addrs[0]), &key(0), "0");
-    let _hung = StoppedThread::new(servers.pid("c"), "server-c");
+    let _hung = StoppedThread::new(servers.pid("c"), "server-c").expect("the thread stops");
     let mut writer = Wire::try_connect(&place.addrs[0], WAIT).expect("the server listens");
     let answer = writer.try_ask(&json!({"type": "SET", "key": key(0), "value": "1"}));
     // An overloaded machine may still end its lease.
