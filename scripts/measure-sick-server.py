@@ -10,6 +10,11 @@
     disk     its file system is frozen for 600 ms of each second
     hang     Star's request thread is stopped; etcd has no such thread, so its whole process is stopped
 
+With --large, a client at each healthy server of Star also puts objects of 40 MiB in all phases, with a pause of a
+second. A large put can delay small writes as much as a fault does. So the ratio, and the limit on the healthy p99, use
+only the writes that were due between large puts. Further targets apply even if the ratio is void: the sick server is
+out within 30 s, it stays out during the fault, and large puts succeed in each phase.
+
 DESIGN/benchmarks/sick-server.md has the method. The exit code is 1 if Star misses a target or a value is wrong, and
 otherwise 2 if something could not be measured.
 """
@@ -28,20 +33,24 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from large_puts import LargePuts
 from namespaces import repeating
 from sick_faults import FAULTS
-from sick_systems import NAMES, READY_SECONDS, SERVERS, Cluster, Etcd, History, Star, wait_until
+from sick_systems import NAMES, READY_SECONDS, SERVERS, Cluster, Etcd, History, Standing, Star, wait_until
 
 RATIO_MAX = 2.0
+OUT_SECONDS_MAX = 30.0
 RETURN_SECONDS_MAX = 60.0
 # Above this, a server that delays writes by one pause could meet the target.
 HEALTHY_P99_MS_MAX = 150.0
+# Fewer writes have no p99.
+SAMPLES_MIN = 100
 # A write fails if it is not acknowledged within the default timeout of Star's clients.
 WRITE_SECONDS = 10.0
 IN_FLIGHT_MAX = 512
@@ -49,6 +58,7 @@ IN_FLIGHT_MAX = 512
 MARGIN_SECONDS = 5.0
 LATENCY_COLUMNS = ["Healthy", "First {first:g} s", "After {first:g} s", "p99 ratio", "Failed writes"]
 MEMBER_COLUMNS = ["Demoted after", "Readmitted", "Member again after"]
+LARGE_COLUMNS = ["Out after", *LATENCY_COLUMNS[:3], "Whole run", "p99 between puts: healthy / later"]
 CHECK_COLUMNS = ["Evidence of the fault", "Reads at the sick server", "Writes read back", "Leader at the fault's end"]
 
 
@@ -65,9 +75,10 @@ class Cell:
 @dataclass
 class Result:
     cell: Cell
-    # The texts for the columns of the two tables.
+    # The texts for the columns of the tables.
     figures: list[str] = field(default_factory=list)
     checks: list[str] = field(default_factory=list)
+    large: list[str] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     # Why the cell has no valid figures.
     obstacle: str | None = None
@@ -79,6 +90,12 @@ def key(number: int) -> str:
 
 def value(number: int) -> str:
     return f"{number:010}" * 10
+
+
+def percentiles_ms(latencies: list[float]) -> tuple[float, float]:
+    """Returns p50 and p99."""
+    times = sorted(latencies)
+    return 1000 * times[len(times) // 2], 1000 * times[math.ceil(0.99 * len(times)) - 1]
 
 
 class Load:
@@ -129,10 +146,10 @@ class Load:
         with ThreadPoolExecutor(IN_FLIGHT_MAX) as pool, repeating(schedule), repeating(self.read_newest, 0.2):
             yield
 
-    def percentiles(self, start: float, seconds: float) -> tuple[float, float]:
-        """Returns p50 and p99 in ms, of the writes that were due in a period."""
-        times = sorted(one for number, one in enumerate(self.latencies) if start <= self.due(number) < start + seconds)
-        return 1000 * times[len(times) // 2], 1000 * times[math.ceil(0.99 * len(times)) - 1]
+    def sample(self, start: float, seconds: float, is_wanted: Callable[[float], bool] = lambda _: True) -> list[float]:
+        """Returns the latencies of the writes that were due in a period, at a time that `is_wanted` accepts."""
+        writes = ((self.due(number), latency) for number, latency in enumerate(self.latencies))
+        return [latency for due, latency in writes if start <= due < start + seconds and is_wanted(due)]
 
     def count_wrong(self, server: int) -> int:
         """Reads all acknowledged writes at a server, and returns how many are missing or different."""
@@ -174,6 +191,32 @@ def describe_membership(history: History, sick: int, began: float, ended: float,
             result.failures.append(f"the healthy server {NAMES[other]} was demoted")
 
 
+def check_exclusion(history: History, sick: int, began: float, ended: float, result: Result) -> None:
+    """Checks that the sick server is out in time, and stays out."""
+    is_ever_demoted = any(began <= at < ended for at in history.times(sick, lambda standing: standing.is_demoted))
+
+    def is_excluded(standing: Standing) -> bool:
+        # A server that hangs may only lose its lease. Any other may lose and regain it before its demotion.
+        return standing.is_out and (standing.is_demoted or not is_ever_demoted)
+
+    out = min((at for at in history.times(sick, is_excluded) if began <= at < ended), default=math.inf)
+    result.large.append(f"{out - began:.0f} s" if out < math.inf else "never")
+    if min(out, ended) - began > OUT_SECONDS_MAX:
+        result.failures.append(f"it was not out within {OUT_SECONDS_MAX:g} s")
+    elif out == math.inf:
+        result.obstacle = result.obstacle or f"it was not out yet, but the fault lasted less than {OUT_SECONDS_MAX:g} s"
+    if any(out < at < ended for at in history.times(sick, lambda standing: not is_excluded(standing))):
+        result.failures.append("it was readmitted during the fault")
+
+
+def describe_large_puts(puts: LargePuts, phases: list[tuple[float, float]], result: Result) -> None:
+    counts = [puts.count(*phase) for phase in phases]
+    result.large += [f"{succeeded} / {failed}" for succeeded, failed in [*counts, puts.count()]]
+    for name, (succeeded, _) in zip(["healthy", "first", "later"], counts):
+        if not succeeded:
+            result.failures.append(f"no large put succeeded in the {name} phase")
+
+
 def measure(cluster: Cluster, args: argparse.Namespace, result: Result) -> None:
     cell = result.cell
     began = math.inf
@@ -189,7 +232,12 @@ def measure(cluster: Cluster, args: argparse.Namespace, result: Result) -> None:
     sick = leader if cell.role == "leader" else (leader + 1) % len(NAMES)
     load = Load(cluster, sick, args.rate)
     history = History(cluster, load.healthy, report) if isinstance(cluster, Star) else None
-    with load.running(), repeating(history.poll, 0.25) if history else contextlib.nullcontext():
+    puts = LargePuts(cluster, load.healthy, report) if args.large and isinstance(cluster, Star) else None
+    with load.running(), contextlib.ExitStack() as stack:
+        if history:
+            stack.enter_context(repeating(history.poll, 0.25))
+        if puts:
+            stack.enter_context(puts.running())
         report(f"{NAMES[leader]} leads, and {NAMES[sick]} will be sick")
         time.sleep(MARGIN_SECONDS + args.healthy)
         if (cluster.leader(load.healthy[0]) == sick) != (cell.role == "leader"):
@@ -211,15 +259,25 @@ def measure(cluster: Cluster, args: argparse.Namespace, result: Result) -> None:
         history.poll()
 
     phases = [(began - args.healthy, args.healthy), (began, args.first), (began + args.first, args.later)]
-    percentiles = [load.percentiles(*phase) for phase in phases]
-    if percentiles[0][1] > HEALTHY_P99_MS_MAX:
+    percentiles = [percentiles_ms(load.sample(*phase)) for phase in phases]
+    p99s = [p99 for _, p99 in percentiles]
+    if puts:
+        samples = [load.sample(*phase, puts.is_idle) for phase in phases]
+        p99s = [percentiles_ms(sample)[1] if len(sample) >= SAMPLES_MIN else math.nan for sample in samples]
+        if math.isnan(p99s[0]) or math.isnan(p99s[2]):
+            result.obstacle = "too few writes were due between large puts, so the ratio is void"
+    if p99s[0] > HEALTHY_P99_MS_MAX:
         result.obstacle = "writes were slow before the fault, so the ratio is void. The machine may be too busy"
-    ratio = percentiles[2][1] / percentiles[0][1]
+    ratio = p99s[2] / p99s[0]
     failed = load.latencies.count(math.inf)
     result.figures = [f"{p50:,.1f} / {p99:,.1f}".replace("inf", "failed") for p50, p99 in percentiles]
     result.figures += [f"{ratio:,.2f}", str(failed)]
     if history:
         describe_membership(history, sick, began, ended, result)
+        if puts:
+            check_exclusion(history, sick, began, ended, result)
+            describe_large_puts(puts, phases, result)
+            result.large.append(f"{p99s[0]:,.1f} / {p99s[2]:,.1f} ms")
         if ratio > RATIO_MAX:
             result.failures.append(f"p99 is {ratio:,.2f} times the healthy one")
 
@@ -310,6 +368,7 @@ def main() -> None:
     parser.add_argument("--etcd", default="etcd", help="the program `etcd`")
     for name, choices in {"systems": ["star", "etcd"], "roles": ["follower", "leader"], "faults": [*FAULTS]}.items():
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
+    parser.add_argument("--large", action="store_true", help="also put objects of 40 MiB into Star")
     parser.add_argument("--jobs", type=positive, default=5, help="how many cells run at once")
     parser.add_argument("--rate", type=positive, default=100, help="writes per second")
     parser.add_argument("--healthy", type=positive, default=30, help="seconds before the fault")
@@ -330,6 +389,10 @@ def main() -> None:
     columns = [column.format(first=args.first) for column in LATENCY_COLUMNS] + MEMBER_COLUMNS
     print_table(columns, [(result.cell, result.figures) for result in results])
     print_table(CHECK_COLUMNS, [(result.cell, result.checks) for result in results])
+    if args.large:
+        print("Large puts that ended in each phase, as succeeded / failed:\n")
+        columns = [column.format(first=args.first) for column in LARGE_COLUMNS]
+        print_table(columns, [(result.cell, result.large) for result in results if result.cell.system == "star"])
     for result in results:
         for failure in result.failures:
             print(f"error: {result.cell}: {failure}")

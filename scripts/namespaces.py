@@ -86,16 +86,28 @@ class Network:
         sh("ip", "addr", "add", "10.77.0.100/24", "dev", "br0")
         self.pids: list[str] = []
         for number in range(count):
-            idle = child("unshare", "-n", "sh", "-c", "echo up; exec sleep infinity", stdout=subprocess.PIPE)
-            holder = stack.enter_context(idle)
-            assert holder.stdout
-            holder.stdout.readline()
-            self.pids.append(str(holder.pid))
-            sh("ip", "link", "add", f"v{number}", "type", "veth", "peer", "name", "eth0", "netns", self.pids[number])
-            sh("ip", "link", "set", f"v{number}", "master", "br0", "up")
+            self.pids.append(self.add_namespace(stack, f"v{number}"))
             self.inside(number, "ip", "link", "set", "lo", "up")
             self.inside(number, "ip", "link", "set", "eth0", "address", mac(number), "up")
             self.inside(number, "ip", "addr", "add", f"{addr(number)}/24", "dev", "eth0")
+
+    def add_namespace(self, stack: contextlib.ExitStack, device: str) -> str:
+        """Joins the `eth0` of a new namespace to the bridge, and returns the id of the process that holds it."""
+        idle = child("unshare", "-n", "sh", "-c", "echo up; exec sleep infinity", stdout=subprocess.PIPE)
+        holder = stack.enter_context(idle)
+        assert holder.stdout
+        holder.stdout.readline()
+        sh("ip", "link", "add", device, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
+        sh("ip", "link", "set", device, "master", "br0", "up")
+        return str(holder.pid)
+
+    def add_client(self, stack: contextlib.ExitStack, client: int, server: int) -> list[str]:
+        """Returns the prefix of a command that runs in a new namespace, which has a route to only one server."""
+        prefix = ["nsenter", "-t", self.add_namespace(stack, f"client{client}"), "-n"]
+        sh(*prefix, "ip", "link", "set", "eth0", "up")
+        sh(*prefix, "ip", "addr", "add", f"10.77.0.{101 + client}/32", "dev", "eth0")
+        sh(*prefix, "ip", "route", "add", f"{addr(server)}/32", "dev", "eth0")
+        return prefix
 
     def launcher(self, number: int) -> list[str]:
         """Returns the prefix of a command that runs in a server's namespace."""

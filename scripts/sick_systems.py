@@ -41,6 +41,11 @@ def wait_until(condition: Callable[[], object], seconds: float) -> bool:
     return False
 
 
+def clean_environment() -> dict[str, str]:
+    """Returns the environment without the caller's settings for Star and etcd."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("STAR_", "ETCD_"))}
+
+
 class Cluster(abc.ABC):
     """Three servers, which end with the stack. A request that is refused or gets no response raises an `OSError`."""
 
@@ -70,11 +75,10 @@ class Cluster(abc.ABC):
             self.stack.callback(sh, "umount", "--lazy", str(self.data(number)))
 
     def start(self) -> None:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("STAR_", "ETCD_"))}
         for number in SERVERS:
             words = [*self.network.launcher(number), self.program, *self.arguments(number)]
             with open(self.logs / f"{NAMES[number]}.log", "wb") as log:
-                process = child(*words, cwd=self.directory, env=environment, stdout=log, stderr=log)
+                process = child(*words, cwd=self.directory, env=clean_environment(), stdout=log, stderr=log)
                 self.pids.append(self.stack.enter_context(process).pid)
         if not wait_until(lambda: all(map(self.serves, SERVERS)), READY_SECONDS):
             last_lines = (self.logs / "a.log").read_text().splitlines()[-1:]
