@@ -8,6 +8,7 @@ use crate::{
     args::GlobalArgs,
     commands::{
         backup::BackupArgs,
+        cache::CacheArgs,
         check::CheckArgs,
         completions::CompletionsArgs,
         config::ConfigArgs,
@@ -116,6 +117,8 @@ pub(crate) enum Command {
     Sync(SyncArgs),
     /// Print changes as they happen
     Watch(WatchArgs),
+    /// Show or clear this machine's cache of objects
+    Cache(CacheArgs),
     /// Store models, and load them into Triton
     Model(ModelArgs),
     /// Show the state of the servers and the stars (shards)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star::{ClientError, Options, StarClient, Transport};
+use star::{Cache, ClientError, Options, StarClient, Transport};
 use star_core::{config::Config, network::ClientOptions};
 use tokio::runtime::Runtime;
 
@@ -42,6 +42,15 @@ pub(crate) async fn transfer_client(global: &GlobalArgs, args: &ConnectArgs) -> 
     connect(global, args, without_frame_limit).await
 }
 
+/// Like [`transfer_client`], but reads use `cache`.
+pub(crate) async fn caching_client(
+    global: &GlobalArgs,
+    args: &ConnectArgs,
+    cache: Option<Cache>,
+) -> Result<StarClient, CliError> {
+    connect(global, args, |options| Options { cache, ..without_frame_limit(options) }).await
+}
+
 /// Lifts the limit on messages that follows from this program's own `[limits] value_bytes_max`.
 pub(crate) fn without_frame_limit(mut options: Options) -> Options {
     options.network.frame_bytes_max = Options::default().network.frame_bytes_max;
@@ -51,7 +60,7 @@ pub(crate) fn without_frame_limit(mut options: Options) -> Options {
 async fn connect(
     global: &GlobalArgs,
     args: &ConnectArgs,
-    adjust: fn(Options) -> Options,
+    adjust: impl FnOnce(Options) -> Options,
 ) -> Result<StarClient, CliError> {
     let config = settings::load(global)?;
     let addrs: Vec<String> = servers(&global.connect, &config).into_iter().map(|(_, addr)| addr).collect();

@@ -10,8 +10,15 @@ mod upload;
 
 use std::{io, time::Duration};
 
+use star::{Cache, StarClient};
+
 pub(crate) use self::{attributes::AttributeArgs, download::Download, input::Input, upload::Upload};
-use crate::{connection, error::CliResult};
+use crate::{
+    args::{ConnectArgs, GlobalArgs},
+    connection,
+    error::{CliError, CliResult, Exit},
+    output,
+};
 
 /// Transfers of more bytes than this show progress and handle signals.
 pub(crate) const LONG_BYTES: u64 = 4 << 20;
@@ -25,6 +32,27 @@ pub(crate) fn run(command: impl Future<Output = CliResult>) -> CliResult {
     let result = runtime.block_on(command);
     runtime.shutdown_timeout(THREADS_END_WITHIN);
     result
+}
+
+/// Like [`run`], but connects first. With `uses_cache`, the client reads through the default cache.
+pub(crate) fn run_connected(
+    global: &GlobalArgs,
+    args: &ConnectArgs,
+    uses_cache: bool,
+    command: impl AsyncFnOnce(StarClient) -> CliResult,
+) -> CliResult {
+    let cache = uses_cache.then(default_cache).transpose()?;
+    let result = run(async { command(connection::caching_client(global, args, cache.clone()).await?).await });
+    // Client commands have no log.
+    if let Some(warning) = cache.as_ref().and_then(Cache::take_warning) {
+        output::note(format!("warning: {warning}"));
+    }
+    result
+}
+
+/// Returns the cache that the environment selects.
+pub(crate) fn default_cache() -> Result<Cache, CliError> {
+    Cache::from_environment().map_err(|error| CliError::from(error).exit(Exit::Usage))
 }
 
 /// Runs blocking I/O on another thread.

@@ -29,6 +29,7 @@ fn commands_without_a_running_cluster_refuse_connect() {
         &["store", "stat"],
         &["check", "history.jsonl"],
         &["config"],
+        &["cache"],
         &["completions", "bash"],
         &["model", "unload", "m"],
     ] {

@@ -25,7 +25,6 @@ use self::{
 };
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    connection,
     error::{CliError, CliResult},
     interrupt::Interrupt,
     transfer::{self, AttributeArgs},
@@ -104,6 +103,9 @@ struct CommonArgs {
     /// The most files to copy at once; fewer if they are large
     #[arg(short, long, value_name = "COUNT", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
+    /// Read through this machine's cache, which fetches a large object only once; see `star cache`
+    #[arg(long)]
+    cache: bool,
     #[command(flatten)]
     attributes: AttributeArgs,
     #[command(flatten)]
@@ -146,8 +148,10 @@ fn run(
         let text = format!("--ttl, --content-type and --attribute apply only to copies to {SCHEME}");
         return Err(CliError::usage(text).hint("omit them"));
     }
-    transfer::run(async {
-        let client = connection::transfer_client(global, &args.connect).await?;
+    if args.cache && !matches!(direction, Direction::Download { .. }) {
+        return Err(CliError::usage(format!("--cache applies only to copies from {SCHEME}")).hint("omit it"));
+    }
+    transfer::run_connected(global, &args.connect, args.cache, async |client| {
         let interrupt = Interrupt::on_signals()?;
         let progress = value::stream_progress(None, "copying");
         let report = Report::new(global.json, args, progress.clone());

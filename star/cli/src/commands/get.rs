@@ -15,7 +15,6 @@ use star_core::config::units::parse_size;
 
 use crate::{
     args::{ConnectArgs, GlobalArgs},
-    connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
     output,
@@ -48,6 +47,9 @@ pub(crate) struct GetArgs {
     /// Print the version instead of the value; -o still writes the value
     #[arg(long)]
     version: bool,
+    /// Read through this machine's cache, which fetches a large object only once; see `star cache`
+    #[arg(long)]
+    cache: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -69,8 +71,7 @@ fn parse_range(text: &str) -> Result<ByteRange, String> {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &GetArgs) -> CliResult {
-    transfer::run(async {
-        let client = connection::transfer_client(global, &args.connect).await?;
+    transfer::run_connected(global, &args.connect, args.cache, async |client| {
         let version = if args.version && args.output.is_none() {
             version(&client, &args.key).await?
         } else {

@@ -1,6 +1,7 @@
 //! One module for each command.
 
 pub(crate) mod backup;
+pub(crate) mod cache;
 pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod config;
@@ -57,6 +58,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Cp(args) => copy::cp(&global, &args),
         Command::Sync(args) => copy::sync(&global, &args),
         Command::Watch(args) => watch::run(&global, &args),
+        Command::Cache(args) => cache::run(&global, &args),
         Command::Model(args) => model::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),
         Command::Store(args) => store::run(&global, &args),
@@ -89,6 +91,7 @@ fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
         Command::Serve(_) => Some(("serve", "finds its cluster through the configuration")),
         Command::Index(_) => Some(("index", "finds its cluster through the configuration")),
         Command::Store(_) => Some(("store", "reads only local files")),
+        Command::Cache(_) => Some(("cache", "uses only local files")),
         Command::Check(_) => Some(("check", "reads only local files")),
         Command::Config(_) => Some(("config", "reads only local files")),
         Command::Completions(_) => Some(("completions", "only prints a script")),
