@@ -3,6 +3,7 @@
 mod backup;
 mod backup_damage;
 mod backup_objects;
+mod cache_histories;
 mod catch_up;
 mod client;
 mod cluster_settings;
