@@ -48,4 +48,7 @@ mod manual {
 
     #[doc = include_str!("../../docs/use/objects.md")]
     struct ObjectsPage;
+
+    #[doc = include_str!("../../docs/use/cache.md")]
+    struct CachePage;
 }

@@ -63,6 +63,7 @@ pub fn shell_command(directory: &Path, script: &str) -> Command {
     let path = format!("{}:{}", programs.display(), env::var("PATH").expect("PATH is set"));
     let mut shell = Command::new("sh");
     shell.args(["-c", script]).current_dir(directory).env_clear().env("PATH", path).env("TEST_STAR_SYSTEM_CONFIG", "");
+    shell.env("STAR_CACHE_DIR", directory.join("cache"));
     shell
 }
 

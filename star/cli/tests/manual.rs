@@ -53,6 +53,11 @@ fn the_command_line_examples_work() {
 }
 
 #[test]
+fn the_cache_examples_work() {
+    run_examples("docs/use/cache.md");
+}
+
+#[test]
 fn the_files_examples_work() {
     run_examples("docs/use/files.md");
 }

@@ -16,7 +16,7 @@ PAGE = Path(os.environ.get("STAR_EXAMPLES", Path(__file__).parents[3] / "docs" /
 LARGE_LIBRARIES = {"dask", "torch", "transformers", "zarr"}
 EXAMPLES = [
     (f"{page.stem} {number}", program)
-    for page in sorted(PAGE.parent.glob("python*.md"))
+    for page in [*sorted(PAGE.parent.glob("python*.md")), PAGE.with_name("cache.md")]
     for number, program in enumerate(re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL))
 ]
 README = (PAGE.parents[2] / "README.md").read_text().partition("\n## Models\n")[2]
@@ -51,7 +51,7 @@ def test_example(cluster: Cluster, tmp_path: Path, program: str) -> None:
     is_test = "def test_" in program
     command = [sys.executable, *(["-m", "pytest"] if is_test else []), file.name]
     # PyTorch's ranks would listen on the machine's public address.
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "STAR_CACHE_DIR": str(tmp_path / "cache")}
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment, timeout=TIMEOUT)
     assert done.returncode == 0, done.stdout + done.stderr
     wanted = re.findall(r"  # prints (.+)$", program, re.MULTILINE)
