@@ -52,6 +52,8 @@ pub mod session;
 #[cfg(feature = "server")]
 pub mod signals;
 #[doc(hidden)]
+pub mod size;
+#[doc(hidden)]
 pub mod space;
 pub mod status;
 pub mod storage;

@@ -29,10 +29,10 @@ pub use damaged_snapshots::add_damaged_snapshots;
 pub use server::{ServerOptions, StarServer, StartError, control_plane};
 pub use star_client as client;
 pub use star_client::{
-    Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Capacity, CasOutcome, ClientError,
-    ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure, ListEntry, Listing,
-    NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page, Room, Spool,
-    SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
+    Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Cache, CacheError, CacheUsage, Capacity,
+    CasOutcome, ClientError, ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure,
+    ListEntry, Listing, NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page,
+    Room, Spool, SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
 };
 pub use star_host::ControlOptions;
 pub use star_protocol as protocol;

@@ -27,14 +27,18 @@ const LOADS_MAX: usize = 3;
 impl StarClient {
     /// Pins an object that the mapped store could not serve at once, or else downloads it.
     pub(super) async fn get_ref_or_await_local(&self, key: KeyRef<'_>) -> Result<Option<ObjectRef>, ClientError> {
-        let mut loads_left = LOADS_MAX;
-        let mut local = self.pin_or_load(key, &mut loads_left).await;
-        if matches!(local, LocalRead::Pending) {
-            local = self.await_local(key, &mut loads_left).await?;
-        }
-        match local {
+        match self.pin_or_await_local(key).await? {
             LocalRead::Ready(answer) => Ok(answer),
             _ => Ok(self.get_from_server(key.to_key()).await?.map(ObjectRef::from)),
+        }
+    }
+
+    /// Pins an object, after a brief wait if the local server is about to have it.
+    pub(super) async fn pin_or_await_local(&self, key: KeyRef<'_>) -> Result<LocalRead, ClientError> {
+        let mut loads_left = LOADS_MAX;
+        match self.pin_or_load(key, &mut loads_left).await {
+            LocalRead::Pending => self.await_local(key, &mut loads_left).await,
+            local => Ok(local),
         }
     }
 

@@ -5,7 +5,7 @@
 //! [`star_core`], so a program needs no dependency on it.
 //!
 //! If a server runs on the same machine, a client reads from that server's *mapped store*, a file in shared memory, without a system
-//! call. Writes and all other reads use TCP.
+//! call. Writes and all other reads use TCP. On other machines, processes can share large objects through a [`Cache`].
 //!
 //! ```no_run
 //! use star_client::{BlockingClient, Options};
@@ -22,6 +22,7 @@ mod await_local;
 mod blocked;
 mod blocking;
 mod bulk;
+mod cache;
 mod compat;
 mod directory;
 mod ears;
@@ -53,6 +54,9 @@ use std::{
 
 pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
 use bytes::Bytes;
+pub use cache::{Cache, CacheError, CacheUsage};
+#[doc(hidden)]
+pub use cache::{CachedFile, Folder, FolderFile, Sha256, SharedObject};
 pub use error::ClientError;
 pub use list::{Listing, Page};
 use mapped::MappedRead;
@@ -329,6 +333,13 @@ impl StarClient {
     }
 
     async fn get_from_server(&self, key: Key) -> Result<Option<Object>, ClientError> {
+        match &self.inner.options.cache {
+            Some(cache) => Ok(Box::pin(self.get_through(cache, key, None)).await?.map(|(object, _)| object)),
+            None => self.get_copy_from_server(key).await,
+        }
+    }
+
+    async fn get_copy_from_server(&self, key: Key) -> Result<Option<Object>, ClientError> {
         match self.get_unless_large(key.clone()).await {
             Err(error) if error.has_code(ErrorCode::TooLarge) => Box::pin(self.get_in_chunks(&key)).await,
             response => object(response?),

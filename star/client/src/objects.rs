@@ -1,5 +1,6 @@
 //! Objects of any size, with attributes and expiry: the calls of [`StarClient`]. `DESIGN/objects.md` describes the protocol.
 
+mod colocate;
 mod fence;
 mod hold;
 mod no_space;
@@ -33,7 +34,7 @@ pub use self::{
 use crate::{CasOutcome, ClientError, Object, StarClient, compat::explain_old_server, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
-const READ_ATTEMPTS: usize = 8;
+pub(crate) const READ_ATTEMPTS: usize = 8;
 
 /// Chunks are whole memory pages on any machine, so that readers can map them side by side.
 const PAGE_BYTES_MAX: usize = 64 << 10;
@@ -181,9 +182,16 @@ impl StarClient {
 
     /// Returns a reader of a range of `key`'s object, such as `..` or `0..4096`; `None` if the key has no object.
     ///
-    /// All bytes are of the version that is the latest during this call.
+    /// All bytes are of the version that is the latest during this call. With a [`Cache`](crate::Cache), it first fetches a whole object.
     pub async fn reader(&self, key: &str, range: impl Into<ByteRange>) -> Result<Option<ObjectReader>, ClientError> {
-        ObjectReader::open(self, Key::new(key), range.into(), None).await
+        let range = range.into();
+        if let Some(cache) = &self.inner.options.cache
+            && range.within(u64::MAX) == (0..u64::MAX)
+            && !self.inner.servers.is_serving_locally(KeyRef::new(key))
+        {
+            return Box::pin(self.reader_through(cache, Key::new(key))).await;
+        }
+        ObjectReader::open(self, Key::new(key), range, None).await
     }
 
     /// Like [`Self::reader`], but [`ObjectReader::next_bytes`] returns bytes that are pinned in a local mapped store where possible.
@@ -323,6 +331,6 @@ impl StarClient {
     }
 }
 
-fn replaced(key: &Key) -> ClientError {
+pub(crate) fn replaced(key: &Key) -> ClientError {
     ClientError::refused(ErrorCode::Replaced, format!("{key:?} was replaced or deleted during the read. Read it again"))
 }

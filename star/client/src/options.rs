@@ -6,7 +6,7 @@ use star_core::{ErrorCode, network::ClientOptions, security::Credentials};
 
 #[cfg(doc)]
 use crate::BlockingClient;
-use crate::{ClientError, StarClient};
+use crate::{Cache, ClientError, StarClient};
 
 /// No server takes more: one and a half times the most that `[limits] value_bytes_max` can be.
 const FRAME_BYTES_MAX: u64 = 3 << 30;
@@ -28,6 +28,8 @@ pub struct Options {
     ///
     /// A client can pin 896 different objects at a time, and gets copies beyond that. Use 4096 if it holds many small objects for a long time.
     pub in_place_from_bytes: usize,
+    /// The cache for whole objects of over 64 KiB that no mapped store serves. The default is none.
+    pub cache: Option<Cache>,
 }
 
 impl Default for Options {
@@ -39,6 +41,7 @@ impl Default for Options {
             transport: Transport::Auto,
             only_given: false,
             in_place_from_bytes: 0,
+            cache: None,
         }
     }
 }

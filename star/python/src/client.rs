@@ -14,10 +14,11 @@ use pyo3::{
     prelude::*,
     types::{PyDict, PyMapping},
 };
-use star_client::{ClientError, Credentials, ObjectRef, Options, StarClient, Transport};
-use star_core::{Version, network::address, object::ByteRange};
+use star_client::{ClientError, Credentials, ObjectRef, Options, SharedObject, StarClient, Transport, WriteOptions};
+use star_core::{Version, message::Condition, network::address, object::ByteRange};
 
 use crate::{
+    cache::{Cache, Found, parse_digest},
     closed::{ClosedFlag, closed_error},
     completions::Completions,
     connection::Connection,
@@ -45,6 +46,7 @@ pub(crate) struct Client {
     /// `None` once closed. It is locked only while the GIL is held, so a fork never finds it locked.
     inner: Mutex<Option<Arc<Connection>>>,
     closed: ClosedFlag,
+    cache: Option<star_client::Cache>,
     /// With this, operations return a number at once, and deliver their results there.
     completions: Option<Py<Completions>>,
 }
@@ -55,10 +57,14 @@ pub(crate) fn parse_address(text: &str) -> PyResult<String> {
 }
 
 /// Waits until the key has an object.
-async fn await_object(client: &StarClient, key: &str) -> Result<ObjectRef, ClientError> {
+async fn await_object(
+    client: &StarClient,
+    key: &str,
+    cache: Option<&star_client::Cache>,
+) -> Result<SharedObject, ClientError> {
     let mut changes = client.subscribe(key).await?;
     loop {
-        if let Some(object) = client.get_ref(key).await? {
+        if let Some(object) = client.get_shared(key, cache, None).await? {
             return Ok(object);
         }
         while matches!(changes.next().await?, star_client::Event::Changed(notice) if notice.key != key) {}
@@ -118,13 +124,14 @@ impl Client {
 #[pymethods]
 impl Client {
     #[new]
-    #[pyo3(signature = (addresses, timeout, transport, key_file=None))]
+    #[pyo3(signature = (addresses, timeout, transport, key_file=None, cache=None))]
     fn new(
         py: Python<'_>,
         addresses: &Bound<'_, PyAny>,
         timeout: f64,
         transport: &str,
         key_file: Option<PathBuf>,
+        cache: Option<&Cache>,
     ) -> PyResult<Self> {
         let addresses: Vec<_> =
             strings(addresses)?.into_iter().map(|text| parse_address(&text)).collect::<PyResult<_>>()?;
@@ -140,7 +147,7 @@ impl Client {
         // The Python side applies `STAR_KEY_FILE`.
         options.network.credentials = key_file.map_or_else(Credentials::none, Credentials::key_file);
         let inner = Mutex::new(Some(Arc::new(Connection::new(py, addresses, options)?)));
-        Ok(Self { inner, closed: ClosedFlag::default(), completions: None })
+        Ok(Self { inner, closed: ClosedFlag::default(), cache: cache.map(|cache| cache.0.clone()), completions: None })
     }
 
     /// Returns a client with the same connections whose operations do not block, and the source of their results.
@@ -148,7 +155,15 @@ impl Client {
         let client = self.open(py)?;
         let completions = Py::new(py, py.detach(|| Completions::new(Arc::clone(&client)))?)?;
         let inner = Mutex::new(Some(client));
-        Ok((Self { inner, closed: self.closed.child(), completions: Some(completions.clone_ref(py)) }, completions))
+        Ok((
+            Self {
+                inner,
+                closed: self.closed.child(),
+                cache: self.cache.clone(),
+                completions: Some(completions.clone_ref(py)),
+            },
+            completions,
+        ))
     }
 
     /// Returns the addresses of the servers that the client knows by now.
@@ -184,18 +199,57 @@ impl Client {
         let key = key.to_owned();
         let timeout = wait.map(timeout).transpose()?;
         let closed = self.closed.clone();
+        let cache = self.cache.clone();
         let found = self.run(py, async move |client| {
             let found = closed.interrupt(async {
-                match (client.get_ref(&key).await?, timeout) {
-                    (None, Some(timeout)) => {
-                        tokio::time::timeout(timeout, await_object(&client, &key)).await.ok().transpose()
-                    }
+                match (client.get_shared(&key, cache.as_ref(), None).await?, timeout) {
+                    (None, Some(timeout)) => tokio::time::timeout(timeout, await_object(&client, &key, cache.as_ref()))
+                        .await
+                        .ok()
+                        .transpose(),
                     (found, _) => Ok(found),
                 }
             });
-            Ok(found.await??.map(Object::from))
+            Ok(found.await??.map(|object| Found::new(object, cache)))
         })?;
         Ok(default.filter(|_| found.is_none(py)).unwrap_or(found))
+    }
+
+    /// Returns a file of a revision: from a local server, or else through `cache`, or else as a copy.
+    fn _get_file(
+        &self,
+        py: Python<'_>,
+        key: String,
+        cache: Option<&Cache>,
+        sha256: Option<&str>,
+    ) -> PyResult<Py<PyAny>> {
+        let digest = sha256.map(parse_digest).transpose()?;
+        let cache = cache.map(|cache| cache.0.clone());
+        let closed = self.closed.clone();
+        self.run(py, async move |client| {
+            let found = closed.interrupt(client.get_shared(&key, cache.as_ref(), digest)).await??;
+            Ok(found.map(|object| Found::new(object, cache)))
+        })
+    }
+
+    /// Returns a folder name that puts the first files into the stars of their existing keys, and the number of those files.
+    #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a list to a vector")]
+    fn _colocating_name(
+        &self,
+        py: Python<'_>,
+        prefix: &str,
+        files: Vec<(String, String)>,
+    ) -> PyResult<(String, usize)> {
+        wait(py, &*self.open(py)?, async |client| client.colocating_name(prefix, &files))
+    }
+
+    /// Writes `target` with the bytes of a version of `source`. In the same star, the two share their chunks.
+    fn _share_chunks(&self, py: Python<'_>, source: String, version: u64, target: String) -> PyResult<Py<PyAny>> {
+        self.run(py, async move |client| {
+            let staged = client.concatenate(&target, &[(source, Version(version))]).await?;
+            staged.commit(&target, WriteOptions::default(), Condition::Always).await?;
+            Ok(None::<()>)
+        })
     }
 
     /// Reads without waiting. Returns `(True, object or None)`, or `(False, None)` if only a server can serve the read.

@@ -4,7 +4,7 @@
 use std::ffi::c_int;
 
 use pyo3::{exceptions::PyMemoryError, ffi, prelude::*};
-use star_client::ObjectRef;
+use star_client::{CachedFile, ObjectRef};
 
 use crate::object::fill_buffer_view;
 
@@ -30,6 +30,7 @@ impl Drop for ReleaseInherited {
 
 enum Owner {
     Mapped(#[expect(dead_code, reason = "it holds the mapping")] star_objstore::Draft),
+    Cached(#[expect(dead_code, reason = "it holds the mapping")] star_objstore::PrivateFileMapping),
     Copied(#[expect(dead_code, reason = "it holds the memory")] Vec<u8>),
 }
 
@@ -39,7 +40,7 @@ unsafe impl Send for Draft {}
 unsafe impl Sync for Draft {}
 
 impl Draft {
-    pub(crate) fn new(object: &ObjectRef) -> PyResult<Self> {
+    pub(crate) fn new(object: &ObjectRef, file: Option<&CachedFile>) -> PyResult<Self> {
         let bytes = object.len();
         let (start, owner) = if let ObjectRef::InPlace(object) = object
             && let Some(pin) = object.again()
@@ -47,6 +48,8 @@ impl Draft {
             && let Ok(mut draft) = star_objstore::Draft::new(pin)
         {
             (draft.as_mut_ptr(), Owner::Mapped(draft))
+        } else if let Some(Ok(mut mapping)) = file.map(CachedFile::map_privately) {
+            (mapping.as_mut_ptr(), Owner::Cached(mapping))
         } else {
             let mut copy = Vec::new();
             copy.try_reserve_exact(bytes).map_err(|_| PyMemoryError::new_err(format!("cannot copy {bytes} bytes")))?;

@@ -13,7 +13,7 @@ use pyo3::{
     prelude::*,
     types::{PyBytes, PyTuple},
 };
-use star_client::{Object as CopiedObject, ObjectRef};
+use star_client::{CachedFile, Object as CopiedObject, ObjectRef, SharedObject};
 use star_core::{Version, store::Encoding};
 use star_objstore::{OwnerProcess, let_go};
 
@@ -23,18 +23,30 @@ use crate::{draft::Draft, value::Part};
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Object {
     object: Option<ObjectRef>,
+    /// The cached file that `object` maps, if any.
+    file: Option<CachedFile>,
     process: OwnerProcess,
+}
+
+impl From<SharedObject> for Object {
+    fn from(shared: SharedObject) -> Self {
+        Self { object: Some(shared.object), file: shared.file, process: OwnerProcess::current() }
+    }
 }
 
 impl From<ObjectRef> for Object {
     #[inline]
     fn from(object: ObjectRef) -> Self {
-        Self { object: Some(object), process: OwnerProcess::current() }
+        Self { object: Some(object), file: None, process: OwnerProcess::current() }
     }
 }
 
 impl Object {
-    fn object(&self) -> &ObjectRef {
+    pub(crate) fn file(&self) -> Option<&CachedFile> {
+        self.file.as_ref()
+    }
+
+    pub(crate) fn object(&self) -> &ObjectRef {
         self.object.as_ref().expect("only `drop` clears the object")
     }
 }
@@ -65,15 +77,21 @@ impl Object {
         self.object().version().0
     }
 
-    /// Whether the bytes are in shared memory, and not a private copy.
+    /// Whether the bytes are in shared memory or in a cache, and not a private copy.
     #[getter]
     fn in_place(&self) -> bool {
-        matches!(self.object(), ObjectRef::InPlace(_))
+        matches!(self.object(), ObjectRef::InPlace(_)) || self.cached()
+    }
+
+    /// Whether the bytes are those of a file in a cache.
+    #[getter]
+    fn cached(&self) -> bool {
+        self.file.is_some()
     }
 
     /// Returns a writable, copy-on-write view of the bytes that is private to this process.
     fn draft(slf: &Bound<'_, Self>) -> PyResult<Draft> {
-        Draft::new(slf.get().object())
+        Draft::new(slf.get().object(), slf.get().file())
     }
 
     fn __len__(&self) -> usize {

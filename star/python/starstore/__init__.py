@@ -9,7 +9,7 @@ b'hello'
 
 from __future__ import annotations
 
-from ._native import Draft, Event, Object, ObjectInfo, Room, Watch, Writer
+from ._native import Cache, Draft, Event, Object, ObjectInfo, Room, Watch, Writer
 from .client import Client, connect
 from .errors import (
     AccessDeniedError,
@@ -28,6 +28,7 @@ from .server import PrivateStore, serve
 
 __all__ = [
     "AccessDeniedError",
+    "Cache",
     "Client",
     "ConflictError",
     "DamagedError",

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
+from os import PathLike
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeAlias, TypeVar, Unpack, final, overload
 
@@ -17,7 +19,17 @@ _Value: TypeAlias = Buffer | NDArray[Any]
 class Client:
     """The native base class of `starstore.Client`. Use `starstore.connect` to create a client."""
 
-    def __new__(cls, addresses: list[str], timeout: float, transport: str, key_file: str | None = None) -> Self: ...
+    def __new__(
+        cls,
+        addresses: list[str],
+        timeout: float,
+        transport: str,
+        key_file: str | None = None,
+        cache: Cache | None = None,
+    ) -> Self: ...
+    def _get_file(self, key: str, cache: Cache | None, sha256: str | None) -> Object | None: ...
+    def _colocating_name(self, prefix: str, files: list[tuple[str, str]]) -> tuple[str, int]: ...
+    def _share_chunks(self, source: str, version: int, target: str) -> None: ...
     @overload
     def get(self, key: str, *, wait: float | None = None) -> Object | None:
         """Returns the latest object of `key`, or `default`. With `wait`, it waits that many seconds for one."""
@@ -93,7 +105,10 @@ class Object:
         """The object's version. It increases with every write of the key."""
     @property
     def in_place(self) -> bool:
-        """Whether the bytes are in shared memory, and not a private copy."""
+        """Whether the bytes are in shared memory or in a cache, and not a private copy."""
+    @property
+    def cached(self) -> bool:
+        """Whether the bytes are those of a file in a cache."""
     def draft(self) -> Draft:
         """Returns a writable, copy-on-write view of the bytes that is private to this process."""
     def __len__(self) -> int: ...
@@ -212,3 +227,31 @@ def unload_model(client: Client, name: str, triton: str) -> None: ...
 def infer(
     client: Client, name: str, triton: str, files: list[tuple[str, bytes]], keys: list[tuple[str, str]]
 ) -> list[tuple[str, bytes]]: ...
+
+@final
+class Cache:
+    """A directory in which the processes of a user share copies of large objects. Pass it to `connect`.
+
+    `directory` is by default `STAR_CACHE_DIR`, or `~/.cache/star`. `size` is the limit, such as `"20 GiB"`. It is by
+    default `STAR_CACHE_SIZE`, or half of the available space.
+    """
+
+    def __new__(cls, directory: str | PathLike[str] | None = None, size: int | str | None = None) -> Cache: ...
+    @property
+    def directory(self) -> Path:
+        """The cache's directory."""
+    def usage(self) -> dict[str, int]:
+        """Returns `files`, `bytes`, `files_in_use`, `bytes_in_use` and `bytes_max`."""
+    def clear(self) -> dict[str, int]:
+        """Removes all files that are not in use, and returns the usage that remains."""
+    def _folder(self, files: list[tuple[str, Object]]) -> Folder: ...
+    def __getnewargs__(self) -> tuple[Path, int | None]: ...
+
+@final
+class Folder:
+    """A folder in a cache, which stays while this object lives."""
+
+    @property
+    def path(self) -> str: ...
+    def fileno(self) -> int:
+        """Returns a descriptor that keeps the folder for a process that inherits it."""

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from . import _native, arrays, objects
 from .aio_watch import AsyncWatch, Subscription, subscribe
-from .client import Client, Transport
+from .client import CacheOption, Client, Transport
 from .client import connect as connect_blocking
 from .event_loop import Operations
 from .options import WriteOptions
@@ -193,8 +193,11 @@ async def connect(
     timeout: float = 10.0,
     transport: Transport = "auto",
     key_file: str | os.PathLike[str] | None = None,
+    cache: CacheOption = None,
 ) -> AsyncClient:
     """Connects to the cluster of the servers at `addresses`. The arguments are those of `starstore.connect`."""
     return AsyncClient(
-        await asyncio.to_thread(connect_blocking, *addresses, timeout=timeout, transport=transport, key_file=key_file)
+        await asyncio.to_thread(
+            connect_blocking, *addresses, timeout=timeout, transport=transport, key_file=key_file, cache=cache
+        )
     )

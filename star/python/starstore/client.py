@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 Transport = Literal["auto", "tcp", "shm"]
+CacheOption = bool | str | os.PathLike[str] | _native.Cache | None
 
 
 class Client(_native.Client):
@@ -30,6 +31,8 @@ class Client(_native.Client):
 
     _arguments: tuple[tuple[str, ...], float, Transport]
     _key_file: str | None
+    #: `None` leaves the choice to `huggingface`.
+    _cache: _native.Cache | Literal[False] | None
 
     def __new__(
         cls,
@@ -37,9 +40,12 @@ class Client(_native.Client):
         timeout: float = 10.0,
         transport: Transport = "auto",
         key_file: str | None = None,
+        cache: CacheOption = None,
     ) -> Self:
         key_file = os.path.abspath(key_file) if key_file else None
-        self = super().__new__(cls, list(addresses), timeout, transport, key_file)
+        chosen = _as_cache(cache)
+        self = super().__new__(cls, list(addresses), timeout, transport, key_file, chosen or None)
+        self._cache = chosen
         self._arguments = (addresses or tuple(self._addresses()), timeout, transport)
         self._key_file = key_file
         return self
@@ -49,6 +55,8 @@ class Client(_native.Client):
         # The given servers may be down by the time that the copy connects.
         arguments = (tuple(dict.fromkeys([*given, *self._addresses()])), timeout, transport)
         # A pickle has the key file's path, never its secret.
+        if self._cache is not None:
+            return type(self), (*arguments, self._key_file, self._cache)
         return type(self), (*arguments, self._key_file) if self._key_file else arguments
 
     def __enter__(self) -> Self:
@@ -92,7 +100,8 @@ class Client(_native.Client):
         else:
             reason = (
                 "it cannot be pinned in a local store. That needs a server on this machine, its user or "
-                '[store] group = "pin", space in its store, and at most 255 clients that read in place'
+                '[store] group = "pin", space in its store, and at most 255 clients that read in place. '
+                "Without a server, connect(cache=True) shares objects of over 64 KiB"
             )
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
@@ -133,11 +142,22 @@ class Client(_native.Client):
         return objects.read(self[key], key, writable=writable)
 
 
+def _as_cache(cache: CacheOption) -> _native.Cache | Literal[False] | None:
+    if cache is True:
+        return _native.Cache()
+    if cache is None or cache is False or isinstance(cache, _native.Cache):
+        return cache
+    if isinstance(cache, str | os.PathLike):
+        return _native.Cache(cache)
+    raise TypeError(f"cache must be True, False, a directory or a Cache, not {type(cache).__name__}")
+
+
 def connect(
     *addresses: str,
     timeout: float = 10.0,
     transport: Transport = "auto",
     key_file: str | os.PathLike[str] | None = None,
+    cache: CacheOption = None,
 ) -> Client:
     """Connects to the cluster of the servers at `addresses` (`host:port`, by default `127.0.0.1:7000`).
 
@@ -147,6 +167,9 @@ def connect(
 
     `key_file` is a file from `star keys add`, by default `STAR_KEY_FILE`; `""` means none. With one, the connections
     use TLS, and the default addresses are those in the file.
+
+    `cache` is `True`, a directory or a `Cache`. The processes of a machine without a server then share one copy of each
+    large object. By default only `starstore.huggingface` uses a cache, and with `False` nothing does.
     """
     path = os.path.expanduser(os.environ.get("STAR_KEY_FILE", "") if key_file is None else key_file)
-    return Client(addresses or (() if path else ("127.0.0.1:7000",)), timeout, transport, path)
+    return Client(addresses or (() if path else ("127.0.0.1:7000",)), timeout, transport, path, cache)

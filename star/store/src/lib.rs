@@ -19,6 +19,7 @@ mod copy_on_write;
 mod descriptor;
 mod error;
 mod file;
+mod file_mapping;
 mod forks;
 mod header;
 mod index;
@@ -60,6 +61,8 @@ mod words;
 mod writer;
 
 pub use error::{AtPath, OpenError};
+#[doc(hidden)]
+pub use file_mapping::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
 #[doc(hidden)]
 pub use forks::Birthplace;
 pub use forks::OwnerProcess;

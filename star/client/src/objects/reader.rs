@@ -71,7 +71,7 @@ pub struct ObjectReader {
 }
 
 impl ObjectReader {
-    pub(super) async fn open(
+    pub(crate) async fn open(
         client: &StarClient,
         key: Key,
         range: ByteRange,
@@ -122,6 +122,18 @@ impl ObjectReader {
             reader.is_in_place = reader.hold.is_some();
         }
         Ok(reader)
+    }
+
+    /// Returns a reader of a whole object whose head was read already.
+    pub(crate) fn of_runs(client: &StarClient, key: Key, info: ObjectInfo, runs: Vec<Run>) -> Self {
+        Self::new(client, key, (..).into(), (info, runs, Bytes::new()))
+    }
+
+    /// Returns a reader of a whole object whose bytes need no share of the memory budget.
+    pub(crate) fn of_bytes(client: &StarClient, key: Key, info: ObjectInfo, bytes: Bytes) -> Self {
+        let mut reader = Self::new(client, key, (..).into(), (info, Vec::new(), bytes));
+        reader.has_unreserved_value = false;
+        reader
     }
 
     fn new(

@@ -1,0 +1,131 @@
+//! The name of a cached file, and its mapping.
+
+use std::{
+    fs::{File, FileTimes, Metadata},
+    io,
+    ops::Deref,
+    os::unix::fs::MetadataExt,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use ring::digest::{SHA256, digest};
+use rustix::process::geteuid;
+use star_core::{Clock, hex::hex};
+use star_objstore::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
+
+use super::directory::{Directory, is_acquired, unless_missing};
+
+/// A SHA-256 digest.
+pub type Sha256 = [u8; 32];
+
+pub(super) fn sha256(bytes: &[u8]) -> Sha256 {
+    digest(&SHA256, bytes).as_ref().try_into().expect("a digest has 32 bytes")
+}
+
+/// Identifies the bytes of a cached file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    digest: Sha256,
+    /// Whether `digest` is that of the bytes, and not of an object's description.
+    is_by_content: bool,
+    pub(super) size: u64,
+}
+
+impl Entry {
+    pub(super) fn by_content(digest: Sha256, size: u64) -> Self {
+        Self { digest, is_by_content: true, size }
+    }
+
+    /// `description` must differ for any two objects with different bytes.
+    pub(super) fn by_description(description: &[u8], size: u64) -> Self {
+        Self { digest: sha256(description), is_by_content: false, size }
+    }
+
+    /// Returns the digest that the bytes must have, if it is known.
+    pub(super) fn content_digest(&self) -> Option<Sha256> {
+        self.is_by_content.then_some(self.digest)
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("{}-{}", if self.is_by_content { "sha256" } else { "object" }, hex(&self.digest))
+    }
+
+    /// Returns the modification time of the complete file, which any write would change.
+    ///
+    /// It depends on the name, because tools such as `rsync` take files of equal size and time for equal.
+    pub(super) fn modified(&self) -> SystemTime {
+        let offset = u32::from_le_bytes(*self.digest.first_chunk().expect("a digest has 32 bytes")) >> 3;
+        UNIX_EPOCH + Duration::from_secs(1_000_000_000 + u64::from(offset))
+    }
+
+    /// Returns whether a file is this entry, complete and unchanged.
+    pub(super) fn matches(&self, found: &Metadata) -> bool {
+        found.is_file()
+            && found.uid() == geteuid().as_raw()
+            && found.len() == self.size
+            && found.modified().is_ok_and(|time| time == self.modified())
+    }
+
+    pub(super) fn path(&self, directory: &Directory) -> PathBuf {
+        directory.objects().join(self.name())
+    }
+
+    /// Maps the file, and records its use. Returns `None` if it is missing, has changed, or is being evicted.
+    pub(super) fn open(&self, directory: &Directory) -> io::Result<Option<CachedFile>> {
+        let path = self.path(directory);
+        let Some(file) = unless_missing(File::open(&path))? else { return Ok(None) };
+        if !self.matches(&file.metadata()?) || !is_acquired(file.try_lock_shared())? {
+            return Ok(None);
+        }
+        // Without this, as on a file system that has become read-only, the file is only evicted too early.
+        let _ = file.set_times(FileTimes::new().set_accessed(wall_time()));
+        // The mapping keeps the open file, and so its lock. That holds in forked children too, and takes no descriptor.
+        Ok(Some(CachedFile(Arc::new(Mapped { bytes: map_immutable(&file)?, entry: *self, path }))))
+    }
+}
+
+pub(super) fn wall_time() -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(Clock.unix_ms())
+}
+
+/// A mapped file of a cache. It is not evicted while a clone exists.
+#[derive(Clone, Debug)]
+pub struct CachedFile(Arc<Mapped>);
+
+#[derive(Debug)]
+struct Mapped {
+    bytes: FileMapping,
+    entry: Entry,
+    path: PathBuf,
+}
+
+impl CachedFile {
+    pub(super) fn entry(&self) -> Entry {
+        self.0.entry
+    }
+
+    /// Maps the file again, copy-on-write. It fails if somebody has removed the file.
+    pub fn map_privately(&self) -> io::Result<PrivateFileMapping> {
+        let file = File::open(&self.0.path)?;
+        if !self.0.entry.matches(&file.metadata()?) || !is_acquired(file.try_lock_shared())? {
+            return Err(io::Error::other("the cached file has changed"));
+        }
+        map_immutable_privately(&file)
+    }
+}
+
+impl Deref for CachedFile {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0.bytes
+    }
+}
+
+impl AsRef<[u8]> for CachedFile {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}

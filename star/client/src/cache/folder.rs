@@ -1,0 +1,209 @@
+//! Read-only folders of hard links to cached files, for programs that need a path.
+
+use std::{
+    fs::{self, DirEntry, File, FileTimes, Permissions},
+    io,
+    os::{
+        fd::{AsRawFd, RawFd},
+        unix::fs::{MetadataExt, PermissionsExt},
+    },
+    path::{Component, Path, PathBuf},
+};
+
+use star_core::{collections::Set, hex::hex, object::CHUNK_BYTES};
+use star_objstore::{FileMapping, map_immutable};
+
+use super::{
+    Cache, CacheError,
+    directory::{Directory, Locked, is_in_use, pause, unless_missing},
+    download::{Claim, POLL_INTERVAL, STALL_MIN},
+    entry::{CachedFile, Entry, sha256, wall_time},
+};
+
+/// So many folders stay after their last use, for paths that a program has saved.
+const UNUSED_FOLDERS_MAX: usize = 64;
+/// The two entries of a folder: the file that its users lock, and the tree of links.
+const LOCK: &str = "lock";
+const FILES: &str = "files";
+
+/// One file of a future [`Folder`].
+#[derive(Debug)]
+pub struct FolderFile<'a> {
+    /// Its path in the folder.
+    pub path: &'a str,
+    /// Its contents.
+    pub bytes: &'a [u8],
+    /// The cached file that has these bytes, if there is one.
+    pub cached: Option<&'a CachedFile>,
+}
+
+/// A folder in a cache. It is neither evicted nor cleared while this value exists, in any process.
+#[derive(Debug)]
+pub struct Folder {
+    path: PathBuf,
+    /// `None` only while it is dropped.
+    lock: Option<File>,
+    /// The device and inode of `lock`.
+    identity: (u64, u64),
+    /// Keeps the lock if the program closes its descriptors.
+    _mapping: FileMapping,
+}
+
+impl Folder {
+    /// Returns the folder's path, which is the same for equal contents.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns a descriptor that protects the folder while another process has inherited it; `None` if the program has closed it.
+    pub fn descriptor(&self) -> Option<RawFd> {
+        let is_own = |lock: &&File| lock.metadata().is_ok_and(|found| (found.dev(), found.ino()) == self.identity);
+        self.lock.as_ref().filter(is_own).map(File::as_raw_fd)
+    }
+
+    fn open(root: &Path) -> io::Result<Self> {
+        let lock = File::open(root.join(LOCK))?;
+        lock.lock_shared()?;
+        lock.set_times(FileTimes::new().set_accessed(wall_time()))?;
+        let found = lock.metadata()?;
+        let identity = (found.dev(), found.ino());
+        Ok(Self { path: root.join(FILES), identity, _mapping: map_immutable(&lock)?, lock: Some(lock) })
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if self.descriptor().is_none() {
+            // Its number may name another file by now.
+            std::mem::forget(self.lock.take());
+        }
+    }
+}
+
+impl Cache {
+    /// Returns a folder with these files. It blocks while it writes those that the cache lacks.
+    #[doc(hidden)]
+    pub fn folder(&self, files: &[FolderFile<'_>]) -> Result<Folder, CacheError> {
+        self.with_directory(|directory| {
+            // The mappings keep the files until they are linked.
+            let mut stored = Vec::new();
+            for file in files {
+                stored.push((relative_path(file.path)?, self.store(directory, file)?));
+            }
+            stored.sort_by_key(|(path, _)| *path);
+            let links: Vec<(&Path, Entry)> = stored.iter().map(|(path, file)| (*path, file.entry())).collect();
+            let listing: Vec<_> = links.iter().map(|(path, entry)| (path, entry.name())).collect();
+            let root = directory.folders().join(hex(&sha256(&serde_json::to_vec(&listing)?)[..16]));
+            let locked = directory.lock()?;
+            // A kill or a power cut can leave any part of a folder.
+            let is_linked = |(path, entry): &(&Path, Entry)| {
+                fs::symlink_metadata(root.join(FILES).join(path)).is_ok_and(|found| entry.matches(&found))
+            };
+            if !root.join(LOCK).exists() || !links.iter().all(is_linked) {
+                remove_unused(&locked, UNUSED_FOLDERS_MAX)?;
+                build(&locked, &root, &links)?;
+            }
+            Folder::open(&root)
+        })
+    }
+
+    /// Returns the cached file with these bytes, which it writes if necessary.
+    fn store(&self, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
+        let by_content = || Entry::by_content(sha256(file.bytes), file.bytes.len() as u64);
+        let entry = file.cached.map_or_else(by_content, CachedFile::entry);
+        if let Some(found) = entry.open(directory)? {
+            return Ok(found);
+        }
+        // Its file may have been overwritten, so a description no longer identifies the bytes.
+        let entry = if entry.content_digest().is_some() { entry } else { by_content() };
+        loop {
+            match self.claim(entry, STALL_MIN)? {
+                Claim::Complete(found) => return Ok(found),
+                Claim::Busy => pause(POLL_INTERVAL),
+                Claim::Granted(mut download) => {
+                    file.bytes.chunks(CHUNK_BYTES).try_for_each(|part| download.write(part))?;
+                    let changed = || io::Error::other(format!("somebody has changed its copy of {:?}", file.path));
+                    return download.finish()?.ok_or_else(changed);
+                }
+            }
+        }
+    }
+}
+
+fn relative_path(text: &str) -> io::Result<&Path> {
+    let path = Path::new(text);
+    if text.is_empty() || !path.components().all(|part| matches!(part, Component::Normal(_))) {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{text:?} is no path below a folder")));
+    }
+    Ok(path)
+}
+
+/// Creates a folder, or repairs one. Its intact links and its lock stay, because another process may be using them.
+fn build(locked: &Locked<'_>, root: &Path, links: &[(&Path, Entry)]) -> io::Result<()> {
+    let top = root.join(FILES);
+    fs::create_dir_all(&top)?;
+    set_directory_modes(&top, 0o700)?;
+    for (path, entry) in links {
+        let link = top.join(path);
+        if !fs::symlink_metadata(&link).is_ok_and(|found| entry.matches(&found)) {
+            link.parent().into_iter().try_for_each(fs::create_dir_all)?;
+            unless_missing(fs::remove_file(&link))?;
+            fs::hard_link(entry.path(locked), link)?;
+        }
+    }
+    set_directory_modes(&top, 0o500)?;
+    File::options().append(true).create(true).open(root.join(LOCK)).map(drop)
+}
+
+/// Calls `visit` for everything below a directory, for a directory before its contents. It follows no link.
+fn walk(directory: &Path, visit: &mut impl FnMut(&DirEntry) -> io::Result<()>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        visit(&entry)?;
+        if entry.file_type()?.is_dir() {
+            walk(&entry.path(), visit)?;
+        }
+    }
+    Ok(())
+}
+
+fn set_directory_modes(top: &Path, mode: u32) -> io::Result<()> {
+    let set = |path: &Path| fs::set_permissions(path, Permissions::from_mode(mode));
+    set(top)?;
+    walk(top, &mut |entry| if entry.file_type()?.is_dir() { set(&entry.path()) } else { Ok(()) })
+}
+
+/// Returns the folders that are in use, or those that are not.
+fn folders(locked: &Locked<'_>, in_use: bool) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(locked.folders())? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() && is_in_use(&entry.path().join(LOCK))? == in_use {
+            found.push(entry.path());
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the inodes of the files of all folders in use.
+pub(super) fn inodes_in_use(locked: &Locked<'_>) -> io::Result<Set<u64>> {
+    let mut inodes = Set::default();
+    for root in folders(locked, true)? {
+        walk(&root, &mut |entry| {
+            inodes.extend(unless_missing(entry.metadata())?.map(|found| found.ino()));
+            Ok(())
+        })?;
+    }
+    Ok(inodes)
+}
+
+/// Removes the folders that are not in use, except for the `kept` last used ones.
+pub(super) fn remove_unused(locked: &Locked<'_>, kept: usize) -> io::Result<()> {
+    let mut unused = folders(locked, false)?;
+    unused.sort_by_cached_key(|root| fs::metadata(root.join(LOCK)).and_then(|found| found.accessed()).ok());
+    for root in unused.iter().rev().skip(kept) {
+        set_directory_modes(root, 0o700)?;
+        fs::remove_dir_all(root)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,229 @@
+//! Reads through a cache: asks a server for the object's head, and maps the file that the head identifies.
+
+use std::io;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use star_core::{
+    ErrorCode, Key, KeyRef,
+    message::{ObjectResponse, ReadPart},
+    object::{ObjectInfo, Run},
+    planted::is_planted,
+};
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::{
+    Cache,
+    directory::Directory,
+    download::{Claim, Download, POLL_INTERVAL, STALL_MIN},
+    entry::{CachedFile, Entry, Sha256},
+};
+use crate::{
+    ClientError, Object, ObjectReader, ObjectRef, StarClient,
+    mapped::LocalRead,
+    objects::{READ_ATTEMPTS, replaced},
+};
+
+/// Objects up to this size come with their head, and are not cached.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+/// The result of [`StarClient::get_shared`].
+#[derive(Debug)]
+pub struct SharedObject {
+    /// The object.
+    pub object: ObjectRef,
+    /// The file that `object` maps, if it is from a cache.
+    pub file: Option<CachedFile>,
+}
+
+/// What a server has said about an object.
+struct Head {
+    info: ObjectInfo,
+    runs: Vec<Run>,
+    /// The beginning of an object without chunks.
+    first_bytes: Bytes,
+}
+
+/// A whole object.
+#[derive(Clone)]
+struct Found {
+    info: ObjectInfo,
+    bytes: Bytes,
+    file: Option<CachedFile>,
+}
+
+enum Failure {
+    Read(ClientError),
+    Cache(io::Error),
+    /// Nothing tells this object from another with its key and version.
+    NoIdentity,
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        Self::Read(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Cache(error)
+    }
+}
+
+impl StarClient {
+    /// Like [`Self::get_ref`], with another cache than that of the options.
+    ///
+    /// With the `digest` of the object's bytes, the cache needs only one copy for all keys, and a download is verified.
+    #[doc(hidden)]
+    pub async fn get_shared(
+        &self,
+        key: &str,
+        cache: Option<&Cache>,
+        digest: Option<Sha256>,
+    ) -> Result<Option<SharedObject>, ClientError> {
+        let uncached = |object| SharedObject { object, file: None };
+        if let Some(found) = self.try_get_ref(key) {
+            return Ok(found.map(uncached));
+        }
+        if let LocalRead::Ready(found) = self.pin_or_await_local(KeyRef::new(key)).await? {
+            return Ok(found.map(uncached));
+        }
+        let Some(cache) = cache else {
+            return Ok(self.get_copy_from_server(Key::new(key)).await?.map(|object| uncached(object.into())));
+        };
+        let found = Box::pin(self.get_through(cache, Key::new(key), digest)).await?;
+        Ok(found.map(|(object, file)| SharedObject { object: object.into(), file }))
+    }
+
+    /// Returns an object, and the cached file that it maps, if any.
+    pub(crate) async fn get_through(
+        &self,
+        cache: &Cache,
+        key: Key,
+        digest: Option<Sha256>,
+    ) -> Result<Option<(Object, Option<CachedFile>)>, ClientError> {
+        match self.read_through(cache, &key, digest).await {
+            Ok(found) => Ok(found.map(|Found { info, bytes, file }| {
+                (Object { value: bytes.into(), version: info.version, encoding: info.encoding }, file)
+            })),
+            Err(failure) => {
+                tolerate(cache, failure)?;
+                Ok(self.get_copy_from_server(key).await?.map(|object| (object, None)))
+            }
+        }
+    }
+
+    /// Returns a reader of a whole object.
+    pub(crate) async fn reader_through(&self, cache: &Cache, key: Key) -> Result<Option<ObjectReader>, ClientError> {
+        match self.read_through(cache, &key, None).await {
+            Ok(found) => Ok(found.map(|found| ObjectReader::of_bytes(self, key, found.info, found.bytes))),
+            Err(failure) => {
+                tolerate(cache, failure)?;
+                ObjectReader::open(self, key, (..).into(), None).await
+            }
+        }
+    }
+
+    async fn read_through(&self, cache: &Cache, key: &Key, digest: Option<Sha256>) -> Result<Option<Found>, Failure> {
+        static PLANTED_RESULTS: Mutex<Vec<(Key, Found)>> = Mutex::new(Vec::new());
+        let skips_server = is_planted("cache-skips-server");
+        if skips_server && let Some((_, found)) = PLANTED_RESULTS.lock().iter().find(|(other, _)| other == key) {
+            return Ok(Some(found.clone()));
+        }
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.read_current(cache, key, digest).await {
+                Err(Failure::Read(error)) if error.has_code(ErrorCode::Replaced) && attempts < READ_ATTEMPTS => {}
+                Ok(Some(found)) if skips_server => {
+                    PLANTED_RESULTS.lock().push((key.clone(), found.clone()));
+                    return Ok(Some(found));
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// The read of the head is the linearization point. It also checks the key's rights.
+    async fn read_current(&self, cache: &Cache, key: &Key, digest: Option<Sha256>) -> Result<Option<Found>, Failure> {
+        let wanted_bytes = if digest.is_some() { 0 } else { SMALL_BYTES_MAX };
+        let head = match self.read_object(key, ReadPart::BytesOrRuns((..wanted_bytes).into()), None).await? {
+            None => return Ok(None),
+            Some((ObjectResponse::Bytes(info, _), bytes)) if digest.is_none() && bytes.len() as u64 == info.size => {
+                return Ok(Some(Found { info, bytes, file: None }));
+            }
+            Some((ObjectResponse::Bytes(info, _), first_bytes)) => Head { info, runs: Vec::new(), first_bytes },
+            Some((ObjectResponse::Runs(info, runs), _)) => Head { info, runs, first_bytes: Bytes::new() },
+            Some((other, _)) => return Err(ClientError::unexpected(other).into()),
+        };
+        let entry = match digest {
+            Some(digest) => Entry::by_content(digest, head.info.size),
+            None => self.identify(key, &head).ok_or(Failure::NoIdentity)?,
+        };
+        let file = match entry.open(&Directory::below(&cache.directory)) {
+            Ok(Some(file)) => file,
+            // The checks of a claim name the cause of an error better.
+            Ok(None) | Err(_) => self.fetch(cache, key, &head, entry).await?,
+        };
+        Ok(Some(Found { info: head.info, bytes: Bytes::from_owner(file.clone()), file: Some(file) }))
+    }
+
+    /// Key and version are not enough, because versions restart after a loss and in a new cluster.
+    fn identify(&self, key: &Key, head: &Head) -> Option<Entry> {
+        let directory = self.inner.servers.directory();
+        let cluster = &directory.cluster.as_ref()?.cluster;
+        let description = if head.runs.is_empty() {
+            let beginning = xxhash_rust::xxh3::xxh3_64(&head.first_bytes);
+            let ObjectInfo { version, size, modified_ms, .. } = head.info;
+            serde_json::to_vec(&(cluster, key.as_str(), version, size, modified_ms?, beginning))
+        } else {
+            // Runs have random ids, and never change within a star.
+            serde_json::to_vec(&(cluster, key.star(self.star_count().ok()?), &head.runs))
+        };
+        Some(Entry::by_description(&description.ok()?, head.info.size))
+    }
+
+    /// Downloads the file, or waits for the process that does.
+    async fn fetch(&self, cache: &Cache, key: &Key, head: &Head, entry: Entry) -> Result<CachedFile, Failure> {
+        let stall = self.inner.options.give_up_after.max(STALL_MIN);
+        loop {
+            let cache = cache.clone();
+            match blocking(move || cache.claim(entry, stall)).await? {
+                Claim::Complete(file) => return Ok(file),
+                Claim::Busy => sleep(POLL_INTERVAL).await,
+                Claim::Granted(download) => return self.download(key, head, download).await,
+            }
+        }
+    }
+
+    async fn download(&self, key: &Key, head: &Head, mut download: Box<Download>) -> Result<CachedFile, Failure> {
+        let mut reader = if head.runs.is_empty() {
+            let reader = ObjectReader::open(self, key.clone(), (..).into(), Some(head.info.version)).await?;
+            reader.filter(|reader| *reader.info() == head.info).ok_or_else(|| replaced(key))?
+        } else {
+            ObjectReader::of_runs(self, key.clone(), head.info.clone(), head.runs.clone())
+        };
+        while let Some(bytes) = reader.next_bytes().await? {
+            download = blocking(move || download.write(&bytes).map(|()| download)).await?;
+        }
+        blocking(move || download.finish()).await?.ok_or_else(|| {
+            let text = format!("{key:?} does not have the bytes that its revision records. Push it again");
+            ClientError::refused(ErrorCode::Damaged, text).into()
+        })
+    }
+}
+
+/// Returns the error of a read that has failed. After any other failure, the caller reads without the cache.
+fn tolerate(cache: &Cache, failure: Failure) -> Result<(), ClientError> {
+    match failure {
+        Failure::Read(error) => return Err(error),
+        Failure::Cache(cause) => cache.warn_once(cause),
+        Failure::NoIdentity => {}
+    }
+    Ok(())
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    spawn_blocking(work).await.map_err(io::Error::other)?
+}

@@ -1,0 +1,137 @@
+//! The native parts of `starstore.Cache`, and the result of a read that may have used it.
+
+use std::{collections::BTreeMap, ffi::CString, io, path::PathBuf};
+
+use pyo3::{
+    exceptions::{PyRuntimeWarning, PyValueError},
+    prelude::*,
+};
+use star_client::{CacheError, CacheUsage, FolderFile, Sha256, SharedObject};
+use star_core::size::parse_size;
+
+use crate::object::Object;
+
+/// A directory in which the processes of a user share copies of large objects.
+#[pyclass(frozen, module = "starstore")]
+pub(crate) struct Cache(pub(crate) star_client::Cache);
+
+fn raise(error: &CacheError) -> PyErr {
+    match error {
+        CacheError::Unusable { cause, .. } => io::Error::new(cause.kind(), error.to_string()).into(),
+        _ => PyValueError::new_err(error.to_string()),
+    }
+}
+
+fn fields(usage: Result<CacheUsage, CacheError>) -> PyResult<BTreeMap<&'static str, u64>> {
+    let usage = usage.map_err(|error| raise(&error))?;
+    Ok(BTreeMap::from([
+        ("files", usage.files),
+        ("bytes", usage.bytes),
+        ("files_in_use", usage.files_in_use),
+        ("bytes_in_use", usage.bytes_in_use),
+        ("bytes_max", usage.bytes_max),
+    ]))
+}
+
+#[pymethods]
+impl Cache {
+    #[new]
+    #[pyo3(signature = (directory=None, size=None))]
+    fn new(directory: Option<PathBuf>, size: Option<&Bound<'_, PyAny>>) -> PyResult<Self> {
+        if directory.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
+            return Err(PyValueError::new_err(
+                "the cache's directory is empty: name one, or pass None for the default",
+            ));
+        }
+        let bytes_max = match size {
+            Some(size) => Some(parse_size(&size.str()?.to_cow()?).map_err(PyValueError::new_err)?),
+            None => star_client::Cache::from_environment().map_err(|error| raise(&error))?.bytes_max(),
+        };
+        let cache = star_client::Cache::in_directory(directory.unwrap_or_else(star_client::Cache::default_directory));
+        Ok(Self(bytes_max.into_iter().fold(cache, star_client::Cache::with_bytes_max)))
+    }
+
+    /// The cache's directory.
+    #[getter]
+    fn directory(&self) -> PathBuf {
+        self.0.directory().to_owned()
+    }
+
+    /// Returns the numbers of files and bytes, how many of them are in use, and the size limit.
+    fn usage(&self, py: Python<'_>) -> PyResult<BTreeMap<&'static str, u64>> {
+        fields(py.detach(|| self.0.usage()))
+    }
+
+    /// Removes all files that are not in use, and returns the usage that remains.
+    fn clear(&self, py: Python<'_>) -> PyResult<BTreeMap<&'static str, u64>> {
+        fields(py.detach(|| self.0.clear()))
+    }
+
+    /// Returns a read-only folder with these objects at these paths.
+    #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a list to a vector")]
+    fn _folder(&self, py: Python<'_>, files: Vec<(String, Py<Object>)>) -> PyResult<Folder> {
+        let files: Vec<FolderFile<'_>> = files
+            .iter()
+            .map(|(path, object)| FolderFile { path, bytes: object.get().object(), cached: object.get().file() })
+            .collect();
+        py.detach(|| self.0.folder(&files)).map(Folder).map_err(|error| raise(&error))
+    }
+
+    fn __getnewargs__(&self) -> (PathBuf, Option<u64>) {
+        (self.directory(), self.0.bytes_max())
+    }
+
+    fn __repr__(&self) -> String {
+        format!("<starstore.Cache in {}>", self.0.directory().display())
+    }
+}
+
+/// A folder in a cache, which stays while this object lives.
+#[pyclass(frozen, module = "starstore._native")]
+pub(crate) struct Folder(star_client::Folder);
+
+#[pymethods]
+impl Folder {
+    #[getter]
+    fn path(&self) -> &std::ffi::OsStr {
+        self.0.path().as_os_str()
+    }
+
+    /// Returns a descriptor that keeps the folder for a process that inherits it.
+    fn fileno(&self) -> PyResult<i32> {
+        self.0.descriptor().ok_or_else(|| PyValueError::new_err("the program has closed the folder's descriptor"))
+    }
+}
+
+/// An object whose conversion to Python first warns if the cache could not be used.
+pub(crate) struct Found {
+    object: SharedObject,
+    cache: Option<star_client::Cache>,
+}
+
+impl Found {
+    pub(crate) fn new(object: SharedObject, cache: Option<star_client::Cache>) -> Self {
+        Self { object, cache }
+    }
+}
+
+impl<'py> IntoPyObject<'py> for Found {
+    type Target = Object;
+    type Output = Bound<'py, Object>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        if let Some(text) = self.cache.as_ref().and_then(star_client::Cache::take_warning) {
+            PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(text.replace('\0', ""))?, 1)?;
+        }
+        Bound::new(py, Object::from(self.object))
+    }
+}
+
+/// Converts 64 hexadecimal digits.
+pub(crate) fn parse_digest(text: &str) -> PyResult<Sha256> {
+    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+    let digest = bytes.and_then(|bytes| bytes.try_into().ok());
+    digest.ok_or_else(|| PyValueError::new_err(format!("{text:?} is no SHA-256 digest")))
+}
