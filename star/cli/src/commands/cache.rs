@@ -5,7 +5,7 @@ use serde::Serialize;
 use star::CacheUsage;
 use star_admin::format::counted;
 
-use crate::{args::GlobalArgs, connection, error::CliResult, output, transfer};
+use crate::{args::GlobalArgs, error::CliResult, output, transfer};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,7 +44,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &CacheArgs) -> CliResult {
     let cache = transfer::default_cache()?;
     let usage = match args.action {
         Action::Show => cache.usage()?,
-        Action::Clear => connection::runtime()?.block_on(cache.clear())?,
+        Action::Clear => cache.clear()?,
     };
     let directory = cache.directory().to_string_lossy();
     let name = output::printable(&directory);
