@@ -138,7 +138,7 @@ case "${1:-}" in
         run_suites "${@:2}"
         ;;
     soak)
-        libraries+=(torch transformers peft zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
+        libraries+=(torch transformers peft sentence-transformers sentencepiece datasets zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
         environment="$target/python-test/soak-environment"
         suites=(star/python/tests star/s3/tests/test_pytorch_clients.py)
         selection=soak

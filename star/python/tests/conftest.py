@@ -80,6 +80,15 @@ def mapped_file(address: int) -> tuple[int, int] | None:
     return None
 
 
+@pytest.fixture(autouse=True)
+def cache_directory(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The default cache of each test, which must not be this user's."""
+    with tempfile.TemporaryDirectory() as directory:
+        monkeypatch.setenv("STAR_CACHE_DIR", directory)
+        monkeypatch.delenv("STAR_CACHE_SIZE", raising=False)
+        yield Path(directory)
+
+
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
     """Three servers that all tests share. Each test has keys of its own."""

@@ -67,7 +67,7 @@ class Server:
         with urllib.request.urlopen(self.metrics_url) as response:
             text = response.read().decode()
         totals: Counter[str] = Counter()
-        for name, op, number in re.findall(r'^star_(requests|sent_bytes)_total{.*op="(\w+)".*} (\d+)', text, re.M):
+        for name, op, number in re.findall(r'^star_(requests|\w+_bytes)_total{.*op="(\w+)".*} (\d+)', text, re.M):
             # Monitoring itself causes these two.
             if op not in ("status", "list"):
                 totals[name] += int(number)

@@ -113,7 +113,7 @@ def test_a_new_revision_replaces_the_old_one(store: starstore.Client, name: str,
     assert huggingface.push(store, name, save(tmp_path, 1)) == first_id and uploads(store, name) == [first.prefix]
     assert first.is_current()
     huggingface.push(store, f"{name}/nested", tmp_path)
-    assert huggingface.push(store, name, save(tmp_path, 2)) != first_id
+    assert huggingface.push(store, name, save(tmp_path, 2), keep=1) != first_id
     second = huggingface.get(store, name)
     assert (number_of(first), number_of(second), uploads(store, name)) == (1, 2, [second.prefix])
     assert not first.is_current()
@@ -129,7 +129,7 @@ def test_readers_get_whole_revisions_during_pushes(
     cluster: Cluster, name: str, tmp_path: Path, transport: Transport
 ) -> None:
     store, reader = cluster.connect(), starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport=transport)
-    huggingface.push(store, name, save(tmp_path, 0))
+    huggingface.push(store, name, save(tmp_path, 0), keep=1)
     with ThreadPoolExecutor(1) as thread:
         pushes = thread.submit(lambda: [huggingface.push(store, name, save(tmp_path, one)) for one in range(1, 21)])
         seen = []
@@ -145,21 +145,20 @@ def test_a_read_starts_again_if_files_change_during_it(
 ) -> None:
     def write(number: int) -> None:
         if is_pushed:
-            huggingface.push(store, name, save(tmp_path, number))
+            huggingface.push(store, name, save(tmp_path, number), keep=1)
         else:
             store.set_many({f"{name}/{file.name}": file.read_bytes() for file in save(tmp_path, number).iterdir()})
 
-    method = "get" if is_pushed else "__getitem__"
-    original = getattr(starstore.Client, method)
+    original = starstore.Client._get_file
 
-    def interrupt(self: starstore.Client, key: str) -> object:
+    def interrupt(self: starstore.Client, key: str, *others: Any) -> object:  # noqa: ANN401
         if key.endswith(SHARDS[1]):
-            monkeypatch.undo()
+            monkeypatch.setattr(starstore.Client, "_get_file", original)
             write(2)
-        return original(self, key)
+        return original(self, key, *others)
 
     write(1)
-    monkeypatch.setattr(starstore.Client, method, interrupt, raising=False)
+    monkeypatch.setattr(starstore.Client, "_get_file", interrupt)
     assert number_of(huggingface.get(store, name)) == 2
 
 
@@ -228,7 +227,7 @@ huggingface.push(starstore.connect({cluster.addresses[0]!r}, timeout={TIMEOUT}),
 """
     assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT).returncode == -signal.SIGKILL
     assert number_of(huggingface.get(store, name)) == 1 and len(uploads(store, name)) == 2
-    huggingface.push(store, name, save(tmp_path, 3))
+    huggingface.push(store, name, save(tmp_path, 3), keep=1)
     assert number_of(huggingface.get(store, name)) == 3 and len(uploads(store, name)) == 1
 
 
@@ -326,6 +325,7 @@ def test_a_damaged_model_is_refused_and_a_push_repairs_it(store: starstore.Clien
         b"",
         b'{"format": 2}',
         b'{"format": 3}',
+        b'{"format": 4}',
         bytes(store[key]).replace(b'"config.json', b'"../config.json'),
     ):
         store[key] = bad

@@ -107,10 +107,10 @@ def before_the_lock(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object
     """Runs `action` once, when the next push has chosen its source."""
     original = write._store
 
-    def interrupt(store: starstore.Client, name: str, files: Source, before: Manifest | None) -> bool:
+    def interrupt(store: starstore.Client, name: str, files: Source, before: Manifest | None, keep: int | None) -> bool:
         monkeypatch.setattr(write, "_store", original)
         action()
-        return original(store, name, files, before)
+        return original(store, name, files, before, keep)
 
     monkeypatch.setattr(write, "_store", interrupt)
 
@@ -230,6 +230,16 @@ def test_a_slow_push_does_not_replace_a_newer_one(
     hub.broken = "/" if is_down else None
     if has_planted_bug:
         conditional = write._store
-        monkeypatch.setattr(write, "_store", lambda *all: conditional(all[0], all[1], all[2], None))
+        monkeypatch.setattr(write, "_store", lambda *all: conditional(all[0], all[1], all[2], None, all[4]))
     before_the_lock(monkeypatch, overtake)
     assert huggingface.push(store, name) == huggingface.get(store, name).id == (OLD if has_planted_bug else NEW)
+
+
+def test_an_adapter_from_the_hub_is_stored_whole(store: starstore.Client, hub: Hub, name: str, tmp_path: Path) -> None:
+    files = {"adapter_config.json": b"{}", "adapter_model.safetensors": weights(1), "a/notes.md": b"text"}
+    hub.commits[OLD] = add(tmp_path / "adapter", files | {".gitattributes": b""})
+    assert huggingface.push(store, name) == OLD and dict(huggingface.get(store, name).files) == files
+    hub.broken = "/"
+    with pytest.warns(RuntimeWarning, match="from the hub's cache"):
+        assert huggingface.push(store, f"{name}-offline", name) == OLD
+    assert dict(huggingface.get(store, f"{name}-offline").files) == files

@@ -20,6 +20,11 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
         yield started
 
 
+@pytest.fixture(autouse=True)
+def temporary_cache(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STAR_CACHE_DIR", str(tmp_path_factory.mktemp("cache")))
+
+
 def run_example(gateway: Gateway, title: str) -> None:
     """Runs the Python block of a section with the variables of its shell block, and checks what it prints."""
     section = PAGE.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]

@@ -9,7 +9,8 @@ import uuid
 from pathlib import Path
 
 from ..errors import ModelError
-from .selection import CONFIG, is_safe_path
+from .plain import PIPELINE
+from .selection import ADAPTER_CONFIG, CONFIG, is_safe_path
 from .sources import Folder, Source, read_file
 
 COMMIT = re.compile(r"[0-9a-f]{40}")
@@ -29,14 +30,17 @@ class HubUnavailableError(ModelError):
 class Hub(Source):
     """One commit of a repository on the hub. A file is downloaded into the hub's cache when it is first read."""
 
-    def __init__(self, repository: str, commit: str, sizes: dict[str, int], token: str | bool | None) -> None:
+    def __init__(
+        self, repository: str, commit: str, sizes: dict[str, int], token: str | bool | None, all_files: bool
+    ) -> None:
+        self.all_files = all_files
         self.repository = repository
         self.origin = f"{repository!r} on the hub"
         self.id = commit
         self.sizes = sizes
         self._token = token
         self._downloads: dict[str, Path] = {}
-        self.selection = self._select()
+        self.selection = self._select(self._is_plain())
 
     def read(self, path: str, start: int, length: int) -> bytes:
         """Returns a range of a file."""
@@ -51,7 +55,8 @@ class Hub(Source):
         is_downloaded = self._downloads.keys() >= set(self.selection.paths)
         if not is_downloaded or self.id.startswith(revision) or not is_safe_path(revision):
             return
-        repository = self._download(CONFIG).parents[2]
+        path = self.selection.paths[0]
+        repository = self._download(path).parents[2 + path.count("/")]
         reference, temporary = repository / "refs" / revision, repository / f".{uuid.uuid4().hex}"
         try:
             reference.parent.mkdir(parents=True, exist_ok=True)
@@ -81,7 +86,7 @@ class Hub(Source):
         return self._downloads[path]
 
 
-def open_hub(repository: str, revision: str | None, token: str | bool | None) -> Hub:
+def open_hub(repository: str, revision: str | None, token: str | bool | None, all_files: bool) -> Hub:
     """Asks the hub which commit a revision is now."""
     try:
         from huggingface_hub import HfApi, errors
@@ -101,17 +106,18 @@ def open_hub(repository: str, revision: str | None, token: str | bool | None) ->
         raise HubUnavailableError(
             f"{repository!r} is not a folder, and the request to the hub failed: {error}"
         ) from error
-    return Hub(repository, info.sha, {file.rfilename: file.size or 0 for file in info.siblings}, token)
+    return Hub(repository, info.sha, {file.rfilename: file.size or 0 for file in info.siblings}, token, all_files)
 
 
-def open_cache(repository: str, revision: str | None) -> Source | None:
+def open_cache(repository: str, revision: str | None, all_files: bool) -> Source | None:
     """Opens the files that this machine has downloaded. They may be only some, and those of a branch may be old."""
     from huggingface_hub import try_to_load_from_cache
 
-    cached = try_to_load_from_cache(repository, CONFIG, revision=revision)
-    if not isinstance(cached, str):
+    found = (try_to_load_from_cache(repository, path, revision=revision) for path in (CONFIG, ADAPTER_CONFIG, PIPELINE))
+    cached = next((one for one in found if isinstance(one, str)), None)
+    if cached is None:
         return None
     snapshot = Path(cached).parent
-    files = Folder(snapshot, known_id=snapshot.name)
+    files = Folder(snapshot, all_files, known_id=snapshot.name)
     files.repository = repository
     return files

@@ -1,7 +1,8 @@
 """The keys of a stored model, and the manifest that names its current revision.
 
-    NAME/.revisions/manifest        JSON: the current revision, and the upload that may replace it
-    NAME/.revisions/lock            exists while a push runs
+    NAME/.revisions/manifest        JSON: the current revision, and the change that may replace it
+    NAME/.revisions/history         JSON: the kept revisions; see `history.py`
+    NAME/.revisions/lock            exists while a push or a rollback runs
     NAME/.revisions/UPLOAD/PATH     the files of one push; they never change
 
 `DESIGN/decisions/0053-a-manifest-names-a-models-revision.md` has the rules.
@@ -12,15 +13,20 @@ from __future__ import annotations
 import json
 import os
 import re
-from typing import NamedTuple
+import uuid
+from typing import Any, NamedTuple
 
 from ..client import Client
 from ..errors import FormatError
 from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_safe_path
 
-#: Format 2 has the fields of format 1. It marks a revision with an adapter, which release 0.2.0 would ignore.
-FORMAT = 2
-UPLOAD_ID = re.compile(r"[0-9a-f]{32}")
+#: All formats have the same fields. Release 0.2.0 refuses 2, a model with an adapter, and 3, a plain folder.
+FORMAT = 3
+#: The uploads of release 0.2.0 lack the `r`. That release deletes no others.
+UPLOAD_ID = re.compile(r"r?[0-9a-f]{32}")
+SHA256 = re.compile(r"[0-9a-f]{64}")
+#: The end of the year 9999, and of `datetime`.
+TIME_MAX = 253_402_300_799
 
 
 class Published(NamedTuple):
@@ -30,10 +36,27 @@ class Published(NamedTuple):
     upload: str
     #: The size of each file, by its path.
     sizes: dict[str, int]
-    #: The paths of the safetensors files.
+    #: The paths of a model's safetensors files. A plain folder has none.
     weights: list[str]
     #: The model's name on the hub, if it came from there.
     repository: str | None = None
+    #: When it was pushed, in seconds since 1970.
+    time: float | None = None
+    #: The SHA-256 of each stored file.
+    digests: dict[str, str] = {}
+    #: A hash of the source of each rewritten file, so that the next push does not hash an unchanged one twice.
+    origins: dict[str, str] = {}
+    #: `UPLOAD/PATH` for each file that an earlier upload holds. Only a plain folder has any.
+    reused: dict[str, str] = {}
+
+    @property
+    def can_be_kept(self) -> bool:
+        """Whether its files outlast a push of release 0.2.0."""
+        return self.upload.startswith("r")
+
+    def location(self, path: str) -> str:
+        """Returns the key of a file, without `NAME/.revisions/`."""
+        return self.reused.get(path) or f"{self.upload}/{path}"
 
     @property
     def contents(self) -> tuple[str, frozenset[str]]:
@@ -45,9 +68,14 @@ class Manifest(NamedTuple):
     """The state of one model. `version` is that of its key, and 0 if the key has no object."""
 
     current: Published | None = None
-    #: The only upload that can still become current.
+    #: The only change that can still commit. For release 0.2.0, that is its upload.
     pending: str | None = None
     version: int = 0
+
+    @property
+    def upload(self) -> str | None:
+        """What identifies the current revision, also after release 0.2.0 has dropped some of its fields."""
+        return self.current.upload if self.current else None
 
 
 def checked_name(store: Client, name: str | os.PathLike[str]) -> str:
@@ -67,30 +95,79 @@ def key_of(name: str, *parts: str) -> str:
     return "/".join([name, ".revisions", *parts])
 
 
-def read(store: Client, name: str) -> Manifest:
-    """Reads a model's manifest. Raises `FormatError` for one that this release does not understand."""
-    key = key_of(name, "manifest")
+def new_upload() -> str:
+    """Returns a random name for an upload or a change."""
+    return f"r{uuid.uuid4().hex}"
+
+
+def read_json(store: Client, key: str, newest_format: int) -> tuple[Any, int]:
+    """Returns a key's JSON value, or `None`, and its version. Raises `FormatError` for a later format."""
     found = store.get(key)
     if found is None:
-        return Manifest()
+        return None, 0
     try:
         fields = json.loads(bytes(found))
     except (ValueError, RecursionError):
         fields = None
     match fields:
-        case {"format": int(number)} if number > FORMAT:
+        case {"format": int(number)} if number > newest_format:
             raise FormatError(f"{key!r} has format {number}, which a later release wrote: upgrade starstore")
-        case {"format": 1 | 2, "current": None, "pending": str() | None as pending}:
-            return Manifest(None, pending, found.version)
-        case {
-            "format": 1 | 2,
-            "current": {"id": str(revision), "upload": str(upload), "sizes": dict(sizes), "weights": list(weights)},
-            "pending": str() | None as pending,
-        } if all(map(is_safe_path, sizes)) and all(isinstance(path, str) and path in sizes for path in weights):
-            repository = fields["current"].get("repository")
-            current = Published(revision, upload, sizes, weights, repository if isinstance(repository, str) else None)
-            return Manifest(current, pending, found.version)
+    return fields, found.version
+
+
+def write_json(store: Client, key: str, fields: dict[str, Any], version: int) -> int:
+    """Writes a key on the condition that it has `version`, and returns its new version."""
+    return store.set(key, json.dumps(fields).encode(), if_version=version or None, if_absent=not version)
+
+
+def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
+    """Returns a revision from its JSON value, or `None` if that is not valid. Unknown fields are ignored."""
+    match fields:
+        case {"id": str(), "upload": str(), "sizes": dict(sizes), "weights": list(weights)} if sizes:
+            found = Published(**{field: fields[field] for field in Published._fields if field in fields})
+            texts = (found.digests, found.origins, found.reused)
+            is_valid = (
+                all(is_safe_path(path) and isinstance(size, int) for path, size in sizes.items())
+                and all(isinstance(path, str) and path in sizes for path in weights)
+                and isinstance(found.repository, str | None)
+                and (found.time is None or (isinstance(found.time, int | float) and 0 <= found.time <= TIME_MAX))
+                and all(isinstance(one, dict) and all(isinstance(text, str) for text in one.values()) for one in texts)
+                and all(map(SHA256.fullmatch, found.digests.values()))
+            )
+            return found if is_valid else None
+    return None
+
+
+def read(store: Client, name: str) -> Manifest:
+    """Reads a model's manifest. Raises `FormatError` for one that this release does not understand."""
+    key = key_of(name, "manifest")
+    fields, version = read_json(store, key, FORMAT)
+    if not version:
+        return Manifest()
+    match fields:
+        case {"format": 1 | 2 | 3, "current": current, "pending": str() | None as pending}:
+            if (parsed := parse_revision(current)) or current is None:
+                return Manifest(parsed, pending, version)
     raise FormatError(f"{key!r} is not the manifest of a model: delete that key, and push the model again")
+
+
+class Poller:
+    """Reads a manifest repeatedly, and transfers it only if it has changed. That of a large folder has megabytes."""
+
+    def __init__(self, store: Client, name: str) -> None:
+        self._store = store
+        self._name = name
+        self._last: tuple[object, Manifest] = (None, Manifest())
+
+    def read(self) -> Manifest:
+        """Returns the latest manifest."""
+        entry = self._store.stat(key_of(self._name, "manifest"))
+        # A cluster that was created again can have the same version.
+        stamp = entry and (entry.version, entry.modified)
+        last = self._last
+        if stamp != last[0]:
+            last = self._last = (stamp, read(self._store, self._name) if entry else Manifest())
+        return last[1]
 
 
 def replace(store: Client, name: str, old: Manifest, current: Published | None, pending: str | None) -> Manifest:
@@ -99,19 +176,13 @@ def replace(store: Client, name: str, old: Manifest, current: Published | None, 
     if current is None and pending is None:
         store.delete(key, if_version=old.version)
         return Manifest()
-    number = 2 if current and {ADAPTER_CONFIG, ADAPTER_WEIGHTS} <= current.sizes.keys() else 1
-    value = json.dumps({"format": number, "current": current and current._asdict(), "pending": pending}).encode()
-    version = store.set(key, value, if_version=old.version or None, if_absent=not old.version)
-    return Manifest(current, pending, version)
+    fields = {"format": _format_of(current), "current": current and current._asdict(), "pending": pending}
+    return Manifest(current, pending, write_json(store, key, fields, old.version))
 
 
-def delete_unused_uploads(store: Client, name: str) -> None:
-    """Deletes the files of replaced revisions, and of pushes that did not finish."""
-    # The listing comes first. An upload is pending before it has files, so one that the manifest lacks later is over.
-    folders = [entry.key for entry in store.scan(key_of(name, ""), "/") if entry.is_prefix]
-    manifest = read(store, name)
-    in_use = (manifest.pending, manifest.current and manifest.current.upload)
-    for folder in folders:
-        upload = folder.split("/")[-2]
-        if UPLOAD_ID.fullmatch(upload) and upload not in in_use:
-            store.delete_prefix(folder)
+def _format_of(current: Published | None) -> int:
+    if current is None:
+        return 1
+    if not current.weights:
+        return 3
+    return 2 if {ADAPTER_CONFIG, ADAPTER_WEIGHTS} <= current.sizes.keys() else 1

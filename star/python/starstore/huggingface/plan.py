@@ -33,13 +33,16 @@ def plan_files(files: Source) -> dict[str, Plan]:
     """Returns the plan of each file. Raises `ModelError` for a file that could not be loaded."""
     for path in files.selection.paths:
         is_loaded = LOADED_FILE.search(path) or WEIGHT_FILE.search(path)
-        if is_loaded and files.read(path, 0, len(LFS_POINTER)) == LFS_POINTER:
+        is_checked = is_loaded if files.selection.weights else not files.all_files
+        if is_checked and files.read(path, 0, len(LFS_POINTER)) == LFS_POINTER:
             raise ModelError(f"{path} of {files.origin} is only a pointer of Git LFS: run `git lfs pull`")
+    plans = {path: Plan(b"", [(0, files.size(path))]) for path in files.selection.others}
+    if not files.selection.weights:
+        return plans
     for path in filter(JSON_FILE.fullmatch, files.selection.others):
         read_json(files.origin, path, files.read_whole)
     if ADAPTER_WEIGHTS in files.selection.others and not read_header(files, ADAPTER_WEIGHTS)[0]:
         raise ModelError(f"{ADAPTER_WEIGHTS} of {files.origin} holds no tensor: save the adapter again")
-    plans = {path: Plan(b"", [(0, files.size(path))]) for path in files.selection.others}
     file_of: dict[str, str] = {}
     tied_names: set[str] = set()
     for path in files.selection.weights:

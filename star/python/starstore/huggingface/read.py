@@ -1,4 +1,4 @@
-"""Finds the current revision of a model: `get`, `load` and `follow`."""
+"""Finds the revisions of a name: `get`, `load`, `follow` and `revisions`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..errors import ModelError, UnavailableError
-from . import manifest
+from ..errors import DamagedError, FormatError, ModelError, ReplacedError, UnavailableError
+from . import history, manifest
 from .caller import warn
-from .manifest import Published, checked_name, key_of
+from .folders import cache_of, fetch
+from .manifest import Poller, Published, checked_name, key_of
+from .progress import progress
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, CONFIG, WEIGHT_FILE, select
+from .upload import time_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -22,23 +27,49 @@ if TYPE_CHECKING:
     from .._native import Object, ObjectInfo
     from ..client import Client
 
-#: How often `follow` reads the manifest. On a server's machine, that needs no request.
+#: How often `follow` checks the manifest's version.
 POLL_SECONDS = 0.25
 
 _log = logging.getLogger("starstore")
 
 
-def get(store: Client, name: str | os.PathLike[str]) -> Revision:
-    """Returns the current revision of a model that `push` stored, or else the model in the keys below `name/`.
+class RevisionInfo(NamedTuple):
+    """The description of a kept revision."""
 
-    Raises `KeyError` if there is neither, and `ModelError` if files are missing.
+    id: str
+    #: When it was pushed, in UTC.
+    time: datetime | None
+    #: The size of all its files, including those that it shares with other revisions.
+    bytes: int
+    is_current: bool
+
+
+def get(store: Client, name: str | os.PathLike[str], revision: str | None = None) -> Revision:
+    """Returns the current revision that `push` stored, or else the model in the keys below `name/`.
+
+    `revision` chooses a kept one by its id, or the beginning of that. Files that the local server lacks are fetched
+    into this machine's cache. Raises `KeyError` if there is no such revision, and `ModelError` if files are missing.
     """
     name = checked_name(store, name)
     while True:
-        current = manifest.read(store, name).current
-        revision = _read_folder(store, name) if current is None else _read_published(store, name, current)
-        if revision is not None:
-            return revision
+        if revision is None:
+            chosen = manifest.read(store, name).current
+        else:
+            chosen = history.read_state(store, name).find(name, revision)
+        found = _read_folder(store, name) if chosen is None else _read_published(store, name, chosen)
+        if found is not None:
+            return found
+
+
+def revisions(store: Client, name: str | os.PathLike[str]) -> list[RevisionInfo]:
+    """Describes the kept revisions: the current one, and then the others by when they were last current."""
+    name = checked_name(store, name)
+    found: list[RevisionInfo] = []
+    for one in history.read_state(store, name).kept:
+        seconds = time_of(store, name, one)
+        pushed = None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+        found.append(RevisionInfo(one.id, pushed, sum(one.sizes.values()), is_current=not found))
+    return found
 
 
 def load(
@@ -63,11 +94,12 @@ def follow(store: Client, name: str | os.PathLike[str]) -> Iterator[Revision]:
 
 def _follow(store: Client, name: str) -> Iterator[Revision]:
     last = None
+    poller = Poller(store, name)
     while not store._is_closed():
         # The generator must not reference a revision while it waits, which would keep its space in use.
         found: list[Revision] = []
         try:
-            found = _read_newer(store, name, last)
+            found = _read_newer(store, name, poller, last)
         except UnavailableError as error:
             _log.warning("cannot check for a new revision of %r, and will try again: %s", name, error)
         except ValueError:
@@ -80,8 +112,8 @@ def _follow(store: Client, name: str) -> Iterator[Revision]:
             time.sleep(POLL_SECONDS)
 
 
-def _read_newer(store: Client, name: str, last: tuple[str, frozenset[str]] | None) -> list[Revision]:
-    found = manifest.read(store, name)
+def _read_newer(store: Client, name: str, poller: Poller, last: tuple[str, frozenset[str]] | None) -> list[Revision]:
+    found = poller.read()
     if not found.version and last is None and weights_in_folder(store, name):
         raise ModelError(
             f"{name!r} is a folder of separate files, which are replaced one by one, so it cannot be followed. "
@@ -98,28 +130,49 @@ def weights_in_folder(store: Client, name: str) -> list[ObjectInfo]:
     return [entry for entry in store.scan(f"{name}/", "/") if WEIGHT_FILE.search(entry.key)]
 
 
-def _read_published(store: Client, name: str, current: Published) -> Revision | None:
-    """Returns `None` if the revision was replaced meanwhile."""
-    prefix = key_of(name, current.upload, "")
-    files: dict[str, Object] = {}
-    for path, size in current.sizes.items():
-        file = store.get(prefix + path)
-        if file is None or len(file) != size:
-            if manifest.read(store, name).current != current:
+def _fetch(store: Client, name: str, keys: dict[str, str], total: int, digests: dict[str, str]) -> dict[str, Object]:
+    """Returns the objects of `keys` by their paths, up to the first one that is missing."""
+    cache = cache_of(store)
+    files = {}
+    with progress(f"Fetching {name}", total) as advance, suppress(ReplacedError):
+        for path, key in keys.items():
+            if (file := fetch(store, key, cache, digests.get(path))) is None:
+                break
+            files[path] = file
+            advance(len(file))
+    return files
+
+
+def _read_published(store: Client, name: str, chosen: Published) -> Revision | None:
+    """Returns `None` if the revision was deleted meanwhile."""
+    if chosen.can_be_kept and not chosen.digests:
+        with suppress(FormatError):
+            chosen = history.read(store, name).complete(chosen)
+    keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
+    try:
+        files = _fetch(store, name, keys, sum(chosen.sizes.values()), chosen.digests)
+    except DamagedError as error:
+        error.add_note(f"A push checks only sizes: first delete the damaged key, or all revisions of {name!r}.")
+        raise
+    for path, size in chosen.sizes.items():
+        if path not in files or len(files[path]) != size:
+            if all(one.upload != chosen.upload for one in history.read_state(store, name).kept):
                 return None
-            raise ModelError(f"{prefix + path!r} was deleted or overwritten, so {name!r} is incomplete: push it again")
-        files[path] = file
+            raise ModelError(f"{keys[path]!r} was deleted or overwritten, so {name!r} is incomplete: push it again")
     if copied := weights_in_folder(store, name):
         warn(
             f"copied files such as {copied[0].key!r} are ignored, because {name!r} has a pushed revision: "
             "delete them, or call starstore.huggingface.delete() to load them instead"
         )
 
-    def is_current() -> bool:
-        latest = manifest.read(store, name).current
-        return latest is not None and latest.contents == current.contents
+    poller = Poller(store, name)
 
-    return Revision(name, current.id, prefix, files, current.weights, is_current, current.repository)
+    def is_current() -> bool:
+        latest = poller.read().current
+        return latest is not None and latest.contents == chosen.contents
+
+    prefix = key_of(name, chosen.upload, "")
+    return Revision(name, chosen.id, prefix, files, chosen.weights, is_current, chosen.repository, cache_of(store))
 
 
 def _list_folder(store: Client, name: str) -> dict[str, tuple[int, int]]:
@@ -135,14 +188,15 @@ def _read_folder(store: Client, name: str) -> Revision | None:
     """Reads files that other tools have copied. Returns `None` if any was written meanwhile."""
     listing = _list_folder(store, name)
     if not listing:
-        error = KeyError(name)
-        error.add_note("The store has no such model: push it, or copy its files to the keys below that name.")
-        raise error
+        raise history.not_found(name, f"The store has no model {name!r}: push it, or copy its files below that name.")
     sizes = {path: size for path, (_, size) in listing.items()}
     try:
         selection = select(repr(name), sizes, lambda path: bytes(store[f"{name}/{path}"]))
-        files = {path: store[f"{name}/{path}"] for path in selection.paths}
     except KeyError:
+        return None
+    keys = {path: f"{name}/{path}" for path in selection.paths}
+    files = _fetch(store, name, keys, sum(sizes[path] for path in keys), {})
+    if len(files) < len(keys):
         return None
 
     def is_current() -> bool:
@@ -156,4 +210,4 @@ def _read_folder(store: Client, name: str) -> Revision | None:
     # Versions alone could be those of another cluster.
     times = [(one.key, one.version, one.modified) for one in (store.stat(f"{name}/{path}") for path in files) if one]
     revision_id = hashlib.sha256(repr((times, [listing[path] for path in files])).encode()).hexdigest()[:40]
-    return Revision(name, revision_id, f"{name}/", files, selection.weights, is_current)
+    return Revision(name, revision_id, f"{name}/", files, selection.weights, is_current, cache=cache_of(store))

@@ -6,7 +6,7 @@ import json
 import logging
 import posixpath
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from ..errors import ModelError
@@ -49,7 +49,7 @@ _log = logging.getLogger("starstore")
 class Selection(NamedTuple):
     """The paths of a model's files, relative to its folder."""
 
-    #: The safetensors files of the model itself.
+    #: The safetensors files of the model itself. A plain folder has none.
     weights: list[str]
     #: The rest, which includes adapters and the weights of further modules.
     others: list[str]
@@ -71,32 +71,39 @@ def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) 
     Warns of each file that it leaves out, unless the model cannot need it.
     """
     sizes = {path: size for path, size in sizes.items() if is_safe_path(path)}
-    if CONFIG not in sizes:
-        below = sorted(path.partition("/")[0] for path in sizes if path.partition("/")[2] == CONFIG)
+    first, weights = select_weights(origin, sizes, read)
+    required = {first, CONFIG} | ({ADAPTER_WEIGHTS} if ADAPTER_CONFIG in sizes else set())
+    others = select_others(origin, sizes, required | set(weights), read_module_folders(origin, sizes, read))
+    return Selection(weights, sorted(others - set(weights)))
+
+
+def select_weights(origin: str, paths: Collection[str], read: Callable[[str], bytes]) -> tuple[str, list[str]]:
+    """Returns the file of weights or the index that transformers opens first, and the files of the main weights."""
+    if CONFIG not in paths:
+        below = sorted(path.partition("/")[0] for path in paths if path.partition("/")[2] == CONFIG)
         hint = f"name a subfolder, such as {below[0]!r}" if below else "use a folder that save_pretrained() wrote"
-        if ADAPTER_CONFIG in sizes:
+        if ADAPTER_CONFIG in paths:
             hint = "save the adapter's base model into the same folder"
+            hint = hint if ADAPTER_WEIGHTS in paths else f"as an adapter, it lacks {ADAPTER_WEIGHTS}"
         raise ModelError(f"{origin} is not a transformers model, because it has no {CONFIG}: {hint}")
-    first = read_json(origin, CONFIG, read).get("transformers_weights") or (WEIGHTS if WEIGHTS in sizes else INDEX)
-    if not isinstance(first, str) or first not in sizes:
+    first = read_json(origin, CONFIG, read).get("transformers_weights") or (WEIGHTS if WEIGHTS in paths else INDEX)
+    if not isinstance(first, str) or first not in paths:
         raise ModelError(
             f"{origin} has neither {WEIGHTS} nor {INDEX}. If it is still being copied, try again. If its weights "
             "have another format, load it with transformers once, and convert it with save_pretrained()"
         )
-    if first == WEIGHTS and INDEX in sizes:
+    if first == WEIGHTS and INDEX in paths:
         warn(f"{origin} has {WEIGHTS}, so {INDEX} and its files are ignored: if those are newer, delete {WEIGHTS}")
     is_index = first.endswith(".index.json")
     weights = read_index(origin, first, read) if is_index else [first]
-    if missing := [path for path in weights if path not in sizes]:
+    if missing := [path for path in weights if path not in paths]:
         raise ModelError(f"{origin} is incomplete: it lacks {missing[0]!r}, which {first} names. Copy it again")
-    if ADAPTER_CONFIG in sizes and ADAPTER_WEIGHTS not in sizes:
+    if ADAPTER_CONFIG in paths and ADAPTER_WEIGHTS not in paths:
         raise ModelError(
             f"{origin} has {ADAPTER_CONFIG}, but no {ADAPTER_WEIGHTS}. If it is still being copied, try again. "
             f"Otherwise save the adapter with save_pretrained(), or delete {ADAPTER_CONFIG} to do without it"
         )
-    required = {first, CONFIG} | ({ADAPTER_WEIGHTS} if ADAPTER_CONFIG in sizes else set())
-    others = select_others(origin, sizes, required | set(weights), read_module_folders(origin, sizes, read))
-    return Selection(weights, sorted(others - set(weights)))
+    return first, weights
 
 
 def select_others(origin: str, sizes: Mapping[str, int], required: set[str], modules: tuple[str, ...]) -> set[str]:
@@ -131,7 +138,7 @@ def select_others(origin: str, sizes: Mapping[str, int], required: set[str], mod
     if left_out := candidates - stored:
         warn(
             f"{origin} has files that are left out, because they are large, deep in subfolders or of an unknown type: "
-            f"{list_paths(left_out)}. If the model needs them, store them separately"
+            f"{list_paths(left_out)}. If the model needs them, push it with all_files=True"
         )
     return required | stored
 

@@ -6,17 +6,21 @@ import errno
 import hashlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from ..errors import ModelError
 from .caller import warn
+from .plain import is_plain, select_all
 from .revision import Revision
-from .selection import ADAPTER_CONFIG, CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
+from .selection import ADAPTER_CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
+
+HASH_THREADS = 4
 
 
 class Source(ABC):
-    """The files of one revision of a model."""
+    """The files of one revision of a model, or of a plain folder."""
 
     #: Names the source in messages.
     origin: str
@@ -26,6 +30,10 @@ class Source(ABC):
     repository: str | None = None
     sizes: dict[str, int]
     selection: Selection
+    #: Whether the caller has asked for a plain folder.
+    all_files: bool
+    #: The SHA-256 of the files for which it is known.
+    digests: dict[str, str] = {}
 
     @abstractmethod
     def read(self, path: str, start: int, length: int) -> bytes | memoryview:
@@ -42,8 +50,25 @@ class Source(ABC):
         """Returns all bytes of a file."""
         return bytes(self.read(path, 0, self.size(path)))
 
-    def _select(self) -> Selection:
-        return select(self.origin, self.sizes, self.read_whole)
+    def _is_plain(self) -> bool:
+        return self.all_files or is_plain(self.origin, self.sizes, self.read_whole)
+
+    def _select(self, as_plain: bool) -> Selection:
+        if as_plain:
+            return select_all(self.origin, self.sizes)
+        try:
+            return select(self.origin, self.sizes, self.read_whole)
+        except ModelError as error:
+            # A subclass is an outage of the hub.
+            if type(error) is ModelError:
+                error.add_note("To store all files as they are, without these checks, push with all_files=True.")
+            raise
+
+
+def in_parallel(digest: Callable[[str], str], paths: list[str]) -> dict[str, str]:
+    """Returns the digest of each file. Hashing releases the GIL."""
+    with ThreadPoolExecutor(HASH_THREADS) as threads:
+        return dict(zip(paths, threads.map(digest, paths), strict=True))
 
 
 def read_file(path: Path, start: int, length: int) -> bytes:
@@ -53,8 +78,11 @@ def read_file(path: Path, start: int, length: int) -> bytes:
         return file.read(length)
 
 
-def list_files(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yields the files and broken links below a folder, without hidden ones. It follows links, but no cycle."""
+def list_files(folder: Path, unreadable: list[Path], above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yields the files and broken links below a folder, without hidden ones. It follows links, but no cycle.
+
+    It adds the subfolders that this user may not read to `unreadable`.
+    """
     real = folder.resolve()
     try:
         entries = [] if real in above else [path for path in folder.iterdir() if not path.name.startswith(".")]
@@ -62,26 +90,40 @@ def list_files(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
         if not above:
             raise
         entries = []
-        if not UNUSED_FOLDER.fullmatch(folder.name):
-            warn(f"the folder {str(folder)!r} is left out, because this user may not read it")
+        unreadable.append(folder)
     for path in entries:
         if path.is_dir():
-            yield from list_files(path, (*above, real))
-        elif path.is_file() or (not path.exists() and (LOADED_FILE.search(path.name) or WEIGHT_FILE.search(path.name))):
+            yield from list_files(path, unreadable, (*above, real))
+        elif path.is_file() or not path.exists():
             yield path
 
 
 class Folder(Source):
     """A local folder. Its id is a hash of the chosen files."""
 
-    def __init__(self, folder: Path, known_id: str | None = None) -> None:
+    def __init__(self, folder: Path, all_files: bool, known_id: str | None = None) -> None:
         self.folder = folder
+        self.all_files = all_files
         self.origin = f"the folder {str(folder)!r}"
-        self._states = {path.relative_to(folder).as_posix(): self._state(path) for path in list_files(folder)}
+        unreadable: list[Path] = []
+        self._states = {
+            path.relative_to(folder).as_posix(): self._state(path) for path in list_files(folder, unreadable)
+        }
         self.sizes = {path: state[0] if state else 0 for path, state in self._states.items()}
         self._check_links([path for path in self.sizes if "/" not in path and LOADED_FILE.search(path)])
-        self.selection = self._select()
+        as_plain = self._is_plain()
+        for subfolder in unreadable:
+            if as_plain:
+                raise ModelError(f"this user may not read the folder {str(subfolder)!r}: allow that, or move it")
+            if not UNUSED_FOLDER.fullmatch(subfolder.name):
+                warn(f"the folder {str(subfolder)!r} is left out, because this user may not read it")
+        for path, state in self._states.items():
+            if not (as_plain or state or LOADED_FILE.search(path) or WEIGHT_FILE.search(path)):
+                del self.sizes[path]
+        self.selection = self._select(as_plain)
         self._check_links(self.selection.paths)
+        if bad := [path for path in self.selection.paths if path.encode(errors="replace").decode() != path]:
+            raise ModelError(f"the name of {os.fsencode(bad[0])!r} in {self.origin} is not UTF-8: rename the file")
         self.id = known_id or self._hash()
 
     def _check_links(self, paths: list[str]) -> None:
@@ -99,11 +141,16 @@ class Folder(Source):
             return ()
         return found.st_size, found.st_ino, found.st_mtime_ns
 
+    def _digest(self, path: str) -> str:
+        with (self.folder / path).open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+
     def _hash(self) -> str:
-        state = hashlib.sha256()
-        for path in self.selection.paths:
-            with (self.folder / path).open("rb") as file:
-                state.update(os.fsencode(path) + b"\0" + hashlib.file_digest(file, "sha256").digest())
+        self.digests = in_parallel(self._digest, self.selection.paths)
+        # The same files are stored with other bytes as a model.
+        state = hashlib.sha256(b"" if self.selection.weights else b"\0")
+        for path, digest in self.digests.items():
+            state.update(os.fsencode(path) + b"\0" + bytes.fromhex(digest))
         return state.hexdigest()[:40]
 
     def read(self, path: str, start: int, length: int) -> bytes:
@@ -120,27 +167,28 @@ class Folder(Source):
 class Stored(Source):
     """A revision that `get` has returned."""
 
-    def __init__(self, revision: Revision) -> None:
+    def __init__(self, revision: Revision, all_files: bool) -> None:
         self.files = revision.files
+        self.all_files = all_files
         self.origin = repr(revision.name)
         self.id = revision.id
         self.repository = revision._repository
         self.sizes = {path: len(file) for path, file in self.files.items()}
-        self.selection = self._select()
+        self.selection = self._select(all_files or not revision._weights)
 
     def read(self, path: str, start: int, length: int) -> memoryview:
         """Returns a range of a file."""
         return memoryview(self.files[path])[start : start + length]
 
 
-def open_local(source: str | os.PathLike[str] | Revision, revision: str | None) -> Source | None:
+def open_local(source: str | os.PathLike[str] | Revision, revision: str | None, all_files: bool) -> Source | None:
     """Opens a source, or returns `None` for a name on the hub. As in transformers, a folder comes first."""
     if not isinstance(source, str | os.PathLike | Revision):
         raise TypeError(f"cannot push a {type(source).__name__}: call its save_pretrained(folder), and push the folder")
     if isinstance(source, Revision) or (folder := Path(source).expanduser()).is_dir():
         if revision is not None:
             raise ValueError("revision names a branch, tag or commit on the hub: omit it for other sources")
-        return Stored(source) if isinstance(source, Revision) else Folder(folder)
+        return Stored(source, all_files) if isinstance(source, Revision) else Folder(folder, all_files)
     if not isinstance(source, str) or folder.exists() or source.startswith((".", "/", "~")) or source.count("/") > 1:
-        raise ModelError(f"{os.fspath(source)!r} is not a folder: name the one that holds {CONFIG} and the weights")
+        raise ModelError(f"{os.fspath(source)!r} is not a folder: name the one that holds the files")
     return None

@@ -1,32 +1,36 @@
-"""Stores and deletes models: `push` and `delete`."""
+"""Changes the revisions of a name: `push`, `rollback` and `delete`."""
 
 from __future__ import annotations
 
-import logging
 import os
-import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from ..errors import ConflictError, ModelError, StarError
+from ..errors import ModelError, StoreFullError
 from . import manifest
 from .caller import warn
+from .change import conflict, delete_all, make_current
+from .history import State, not_found, read_state
 from .hub import COMMIT, Hub, HubUnavailableError, open_cache, open_hub
 from .lock import locked
 from .manifest import Manifest, Published, checked_name, key_of
+from .plain import has_model
 from .plan import Plan, plan_files
 from .read import get, weights_in_folder
-from .selection import DOCUMENTATION
+from .selection import CONFIG, DOCUMENTATION
 from .sources import Folder, Source, open_local
+from .upload import copy_current, is_intact, publish
 
 if TYPE_CHECKING:
     from ..client import Client
     from .revision import Revision
 
-BLOCK_BYTES = 4 << 20
 
-_log = logging.getLogger("starstore")
+class Request(NamedTuple):
+    """The arguments of a push that apply to each source that it tries."""
+
+    revision: str | None
+    keep: int | None
+    all_files: bool
 
 
 def push(
@@ -36,42 +40,60 @@ def push(
     *,
     revision: str | None = None,
     token: str | bool | None = None,
+    keep: int | None = None,
+    all_files: bool = False,
 ) -> str:
-    """Stores a model as the current revision of `name`, in one atomic step. Returns the revision's id.
+    """Stores a model or another folder as the current revision of `name`, in one atomic step. Returns its id.
 
     `source` is a name on the hub, a folder, or a `Revision`; by default it is `name`. `revision` and `token` are for
     the hub. If the store has these files already, nothing is written. Readers never get a part of a revision.
 
+    `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 2.
+    A folder that is no transformers model is stored whole. `all_files` forces that, and lets it replace a model.
+
     Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id.
     """
     name = checked_name(store, name)
+    if keep is not None and (type(keep) is not int or keep < 1):
+        raise ValueError(f"keep counts the current revision too, so it must be an integer of at least 1, not {keep!r}")
     source = name if source is None else source
-    if (local := open_local(source, revision)) is not None:
+    if (local := open_local(source, revision, all_files)) is not None:
         if isinstance(local, Folder) and isinstance(source, str):
             _warn_if_shadowed(store, name, source)
-        _store(store, name, local, None)
+        _store(store, name, local, None, keep)
         return local.id
+    request = Request(revision, keep, all_files)
     while True:
         # The hub is asked after this read, so its answer is not older than this revision.
         before = manifest.read(store, name)
         try:
-            stored_id = _push_from_hub(store, name, open_hub(str(source), revision, token), revision, before)
+            stored_id = _push_from_hub(store, name, open_hub(str(source), revision, token, all_files), request, before)
         except HubUnavailableError as outage:
-            stored_id = _push_without_hub(store, name, str(source), revision, before, outage)
+            stored_id = _push_without_hub(store, name, str(source), request, before, outage)
         if stored_id is not None:
             return stored_id
 
 
-def delete(store: Client, name: str | os.PathLike[str]) -> bool:
-    """Deletes a model that `push` stored, and returns whether there was one. Loaded models stay valid."""
+def rollback(store: Client, name: str | os.PathLike[str], revision: str | None = None) -> str:
+    """Makes a kept revision current, by default the one that was current before. Returns its id.
+
+    `revision` is an id from `revisions`, or its beginning. Raises `KeyError` if no such revision is kept.
+    """
     name = checked_name(store, name)
-    while True:
-        old = manifest.read(store, name)
-        with suppress(ConflictError):
-            if old.version:
-                manifest.replace(store, name, old, None, None)
-            manifest.delete_unused_uploads(store, name)
-            return old.current is not None
+    with locked(store, key_of(name, "lock")):
+        state = read_state(store, name)
+        if revision is None and len(state.kept) < 2:
+            raise not_found(name, f"{name!r} keeps no earlier revision: push that revision again.")
+        target = state.kept[1] if revision is None else state.find(name, revision)
+        if not is_intact(store, name, target):
+            raise ModelError(f"files of revision {target.id} of {name!r} were deleted or overwritten: push it again")
+        make_current(store, name, _preserve_current(store, name, state, target.id, state.keep), target, state.keep)
+    return target.id
+
+
+def delete(store: Client, name: str | os.PathLike[str]) -> bool:
+    """Deletes all revisions that `push` stored, and returns whether there was one. Loaded models stay valid."""
+    return delete_all(store, checked_name(store, name))
 
 
 def _warn_if_shadowed(store: Client, name: str, folder: str) -> None:
@@ -83,46 +105,47 @@ def _warn_if_shadowed(store: Client, name: str, folder: str) -> None:
         )
 
 
-def _push_from_hub(store: Client, name: str, files: Hub, revision: str | None, before: Manifest) -> str | None:
+def _push_from_hub(store: Client, name: str, files: Hub, request: Request, before: Manifest) -> str | None:
     """Returns the commit, or `None` if another push came first, which may have had a newer one."""
-    if not _store(store, name, files, before):
+    if not _store(store, name, files, before, request.keep):
         return None
-    files.record_in_cache(revision or "main")
+    files.record_in_cache(request.revision or "main")
     return files.id
 
 
 def _push_without_hub(
-    store: Client, name: str, repository: str, revision: str | None, before: Manifest, outage: HubUnavailableError
+    store: Client, name: str, repository: str, request: Request, before: Manifest, outage: HubUnavailableError
 ) -> str | None:
     """Returns the id of the revision that the store then has, or `None` if another push came first."""
-    current = manifest.read(store, name).current
-    if current != before.current:
+    if manifest.read(store, name).upload != before.upload:
         return None
+    current = before.current
+    revision = request.revision
     commit = revision if revision and COMMIT.fullmatch(revision) else None
     if current is None and commit is None and weights_in_folder(store, name):
         warn(f"{name!r} keeps its copied files, which may be out of date. {outage}")
         return get(store, name).id
     if current is not None and commit in (None, current.id):
-        if _is_intact(store, name, current):
+        if is_intact(store, name, current):
             if commit is None:
                 warn(
                     f"{name!r} keeps its revision {current.id}, which may be out of date. To replace it without "
                     f"the hub, push a folder, or pass a commit as revision. {outage}"
                 )
             return current.id
-        if manifest.read(store, name).current != current:
+        if manifest.read(store, name).upload != before.upload:
             return None
         # Files of the revision were deleted. Only the same commit may repair it.
         revision = current.id
     try:
-        files = open_cache(repository, revision)
+        files = open_cache(repository, revision, request.all_files)
     except ModelError as error:
         raise ModelError(f"{outage}\nThe hub's cache does not have the whole model either.") from error
     if files is None or (outage.file and outage.file[0] == files.id and outage.file[1] not in files.sizes):
         raise ModelError(str(outage)) from outage.__cause__
     if current is not None and (missing := _needed_files(current) - files.sizes.keys()):
         raise ModelError(f"{name!r} was not replaced, because the hub's cache lacks its {min(missing)!r}. {outage}")
-    if not _store(store, name, files, before):
+    if not _store(store, name, files, before, request.keep):
         return None
     warn(f"{name!r} was stored from the hub's cache, which may be out of date or lack files, as {files.id}. {outage}")
     return files.id
@@ -135,83 +158,99 @@ def _needed_files(current: Published) -> set[str]:
     return {path for path in paths if "/" in path or path not in optional}
 
 
-def _store(store: Client, name: str, files: Source, before: Manifest | None) -> bool:
+def _store(store: Client, name: str, files: Source, before: Manifest | None, keep: int | None) -> bool:
     """Makes `files` current. Returns `False` instead if another revision has replaced that of `before`."""
-    if _is_stored(store, name, files):
+    state = read_state(store, name)
+    _check_replacement(store, name, state, files)
+    stored = _find_stored(store, name, state, files)
+    if _is_done(state, stored, keep):
         return True
     # This also downloads the weights, which may take long, and needs no lock.
-    plans = plan_files(files)
+    plans = None if stored else plan_files(files)
     with locked(store, key_of(name, "lock")):
-        if not _is_stored(store, name, files):
-            old = manifest.read(store, name)
-            if before is not None and old.current != before.current:
-                return False
-            _publish(store, name, files, plans, old)
+        state = read_state(store, name)
+        stored = _find_stored(store, name, state, files)
+        if _is_done(state, stored, keep):
+            return True
+        if before is not None and state.manifest.upload != before.upload:
+            return False
+        _check_replacement(store, name, state, files)
+        keep = keep or state.keep
+        state = _preserve_current(store, name, state, files.id, keep)
+        if stored:
+            make_current(store, name, state, stored, keep)
+        else:
+            _publish(store, name, state, files, plans or plan_files(files), keep)
     return True
 
 
-def _is_stored(store: Client, name: str, files: Source) -> bool:
-    current = manifest.read(store, name).current
-    # Without the hub, an earlier push may have found only some files of this commit in the cache.
-    if current is None or current.id != files.id or not current.sizes.keys() >= set(files.selection.paths):
-        return False
-    return _is_intact(store, name, current)
-
-
-def _is_intact(store: Client, name: str, current: Published) -> bool:
-    prefix = key_of(name, current.upload, "")
-    return current.sizes == {entry.key.removeprefix(prefix): entry.size for entry in store.scan(prefix)}
-
-
-def _publish(store: Client, name: str, files: Source, plans: dict[str, Plan], old: Manifest) -> None:
-    upload = uuid.uuid4().hex
-    sizes = {path: plan.size for path, plan in plans.items()}
-    try:
-        begun = manifest.replace(store, name, old, old.current, upload)
-        # This frees the space of a push that was killed.
-        manifest.delete_unused_uploads(store, name)
-        with _progress(name, sum(sizes.values())) as advance:
-            for path, plan in plans.items():
-                _upload(store, key_of(name, upload, path), files, path, plan, advance)
-        files.check_unchanged()
-        published = Published(files.id, upload, sizes, files.selection.weights, files.repository)
-        manifest.replace(store, name, begun, published, None)
-    except ConflictError as error:
-        error.add_note(f"Another process pushed or deleted {name!r} during this push, which stored nothing.")
-        raise
-    finally:
-        _clean_up(store, name, upload)
-
-
-def _upload(store: Client, key: str, files: Source, path: str, plan: Plan, advance: Callable[[int], object]) -> None:
-    with store.writer(key) as writer:
-        advance(writer.write(plan.header))
-        for start, length in plan.ranges:
-            for at in range(start, start + length, BLOCK_BYTES):
-                wanted = min(BLOCK_BYTES, start + length - at)
-                if writer.write(files.read(path, at, wanted)) != wanted:
-                    raise ModelError(f"{path} of {files.origin} changed during the push: push it again")
-                advance(wanted)
-
-
-def _clean_up(store: Client, name: str, upload: str) -> None:
-    """Deletes the replaced revision, or this upload if it failed. Only the manifest can tell which it is."""
-    try:
-        found = manifest.read(store, name)
-        if found.pending == upload:
-            manifest.replace(store, name, found, found.current, None)
-        manifest.delete_unused_uploads(store, name)
-    except (StarError, ValueError) as error:
-        _log.warning("unused files of %r stay until its next revision is pushed: %s", name, error)
-
-
-@contextmanager
-def _progress(name: str, total: int) -> Iterator[Callable[[int], object]]:
-    """Shows a progress bar on a terminal or in a notebook, if tqdm is installed."""
-    try:
-        from tqdm.auto import tqdm
-    except ImportError:
-        yield lambda _: None
+def _check_replacement(store: Client, name: str, state: State, files: Source) -> None:
+    """Raises `ModelError` if a plain folder would replace a model, which is usually a wrong path."""
+    if files.selection.weights or files.all_files or has_model(files.sizes):
         return
-    with tqdm(desc=f"Storing {name}", total=total, unit="B", unit_scale=True, delay=1, disable=None) as bar:
-        yield bar.update
+    if current := state.current:
+        is_model = bool(current.weights) or has_model(current.sizes)
+    else:
+        is_model = f"{name}/{CONFIG}" in store and bool(weights_in_folder(store, name))
+    if is_model:
+        raise ModelError(
+            f"{name!r} is a transformers model, but {files.origin} is not: check the source, or choose another name. "
+            "To replace the model with these files, push with all_files=True"
+        )
+
+
+def _find_stored(store: Client, name: str, state: State, files: Source) -> Published | None:
+    """Returns the kept revision that has these files."""
+    found = next((one for one in state.kept if one.id == files.id), None)
+    if found is None or bool(found.weights) != bool(files.selection.weights):
+        return None
+    # Without the hub, an earlier push may have found only some files of this commit in the cache.
+    return found if found.sizes.keys() >= set(files.selection.paths) and is_intact(store, name, found) else None
+
+
+def _is_done(state: State, stored: Published | None, keep: int | None) -> bool:
+    """Returns whether a push of the revision `stored` would change nothing."""
+    if stored is None or stored.upload != state.manifest.upload:
+        return False
+    # A push that ended right after its commit has not updated the history.
+    is_recorded = state.history.pending is None or state.history.pending.upload != stored.upload
+    return is_recorded and (keep is None or (keep == state.keep and len(state.kept) <= keep))
+
+
+def _preserve_current(store: Client, name: str, state: State, successor: str, keep: int) -> State:
+    """Copies a revision of release 0.2.0 that must outlast its replacement. Returns the state after that."""
+    if keep == 1 or state.current is None or state.current.can_be_kept or state.current.id == successor:
+        return state
+    try:
+        copy_current(store, name, state)
+    except StoreFullError as error:
+        raise StoreFullError(
+            f"{error}\nTo keep the current revision of {name!r}, which release 0.2.0 has pushed, the store needs "
+            "space for a copy of it. To do without a rollback, push with keep=1"
+        ) from error
+    return _read_again(store, name, state)
+
+
+def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
+    """Stores a new revision. With `keep=1`, the earlier revisions are deleted first if their space is needed."""
+    try:
+        return publish(store, name, state, files, plans, keep)
+    except StoreFullError as error:
+        if len(state.kept) < 2:
+            raise
+        if keep > 1:
+            raise StoreFullError(
+                f"{error}\n{name!r} keeps {len(state.kept)} revisions until the new one is complete. "
+                "To delete all but the current one first, push with keep=1"
+            ) from error
+    state = _read_again(store, name, state)
+    make_current(store, name, state, state.kept[0], keep)
+    return publish(store, name, _read_again(store, name, state), files, plans, keep)
+
+
+def _read_again(store: Client, name: str, old: State) -> State:
+    """Returns the state between two changes of one call. Raises `ConflictError` if another revision is current."""
+    state = read_state(store, name)
+    if not state.current or not old.current or state.current.contents != old.current.contents:
+        raise conflict(name, state)
+    return state

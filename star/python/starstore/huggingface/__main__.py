@@ -1,0 +1,146 @@
+"""The command line: `python -m starstore.huggingface`. Its flags and exit codes are those of the program `star`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import signal
+import sys
+import warnings
+from typing import Any
+
+from ..client import Client, connect
+from ..errors import ConflictError, StarError
+from . import delete, push, revisions, rollback
+from .history import not_found
+from .run import run
+
+EPILOG = """\
+examples:
+  %(prog)s push team/encoder ./trained --keep 3
+  %(prog)s list team/encoder
+  %(prog)s rollback team/encoder
+  %(prog)s run team/encoder -- vllm serve {}
+
+exit codes:
+  0 success   1 error   2 invalid usage   3 name or revision not found   4 concurrent change   130 interrupted
+  `run` exits with the code of its command, or with 128 plus the signal that ended it"""
+SECONDS = {"ms": 0.001, "s": 1, None: 1, "m": 60, "min": 60, "h": 3600}
+
+
+def seconds(text: str) -> float:
+    """Parses a time such as `10s`."""
+    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?(ms|s|m|min|h)?", text)
+    if found is None:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a time, such as 10s or 500ms")
+    return float(found[1]) * SECONDS[found[2]]
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """Returns the parser of all arguments before `--`."""
+    # Without defaults, a subcommand does not overwrite the flags that come before it.
+    common = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
+    add = common.add_argument
+    add(
+        "--connect",
+        metavar="HOST:PORT,...",
+        help="addresses of the cluster [default: the key file's, or 127.0.0.1:7000]",
+    )
+    add("--key-file", metavar="FILE", help="the client's key file [default: $STAR_KEY_FILE]")
+    add("--timeout", metavar="TIME", type=seconds, help="how long to retry before failing [default: 10s]")
+    add("--transport", choices=["auto", "tcp", "shm"], help="how to read objects [default: auto]")
+    add("--json", action="store_true", help="print JSON, one value per line")
+    parser = argparse.ArgumentParser(
+        "python -m starstore.huggingface",
+        description="Store revisions of a model or of any folder, and run programs on them.",
+        epilog=EPILOG,
+        parents=[common],
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    actions = parser.add_subparsers(dest="action", required=True)
+
+    def action(name: str, summary: str, usage: str | None = None) -> argparse.ArgumentParser:
+        added = actions.add_parser(name, help=summary, description=summary, usage=usage, parents=[common])
+        added.add_argument("name", metavar="NAME", help="the key prefix, such as team/encoder")
+        return added
+
+    add = action("push", "store a new current revision, and print its id").add_argument
+    add("source", metavar="SOURCE", nargs="?", help="a folder, or a name on the hub [default: NAME]")
+    add("--keep", metavar="COUNT", type=int, help="how many revisions stay [default: as last stated, or 2]")
+    add("--all-files", action="store_true", help="store the folder whole, also if it is or replaces a model")
+    add("--revision", help="a branch, tag or commit on the hub")
+    action("list", "list the kept revisions, the current one first")
+    add = action("rollback", "make a kept revision current, and print its id").add_argument
+    add("revision", metavar="REVISION", nargs="?", help="an id, or its beginning [default: the previous revision]")
+    action("delete", "delete all revisions")
+    summary = "run a command on a revision's folder, whose path replaces {} and is in $STAR_REVISION_PATH"
+    add = action("run", summary, "%(prog)s [options] NAME -- COMMAND ...").add_argument
+    add("--revision", help="an id, or its beginning [default: the current revision]")
+    return parser
+
+
+def execute(store: Client, options: argparse.Namespace) -> None:
+    """Runs a subcommand other than `run`."""
+
+    def show(text: str, fields: dict[str, Any]) -> None:
+        print(json.dumps({"name": options.name} | fields) if "json" in options else text)
+
+    name = options.name
+    if options.action == "push":
+        pushed = push(
+            store, name, options.source, revision=options.revision, keep=options.keep, all_files=options.all_files
+        )
+        show(pushed, {"id": pushed})
+    elif options.action == "rollback":
+        current = rollback(store, name, options.revision)
+        show(current, {"id": current})
+    elif options.action == "delete" and delete(store, name):
+        show(f"deleted {name}", {"deleted": True})
+    elif options.action == "list" and (kept := revisions(store, name)):
+        for one in kept:
+            time = one.time and one.time.strftime("%Y-%m-%dT%H:%M:%SZ")
+            line = f"{one.id}  {time or '-':20}  {one.bytes:15,} bytes{'  current' if one.is_current else ''}"
+            show(line, one._asdict() | {"time": time})
+    else:
+        raise not_found(name, f"{name!r} has no pushed revision.")
+
+
+def report(error: Exception) -> int:
+    """Prints an error, and returns its exit code."""
+    notes = getattr(error, "__notes__", [])
+    lines = notes if isinstance(error, KeyError) and notes else [str(error), *notes]
+    print("error:", "\n".join(lines).replace("all_files=True", "--all-files"), file=sys.stderr)
+    if isinstance(error, KeyError):
+        return 3
+    if isinstance(error, ConflictError):
+        return 4
+    return 2 if isinstance(error, ValueError) and not isinstance(error, StarError) else 1
+
+
+def main(arguments: list[str]) -> int:
+    """Runs the command line, and returns its exit code."""
+    parser = make_parser()
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    options = parser.parse_args(arguments[:end])
+    command = arguments[end + 1 :]
+    if (options.action == "run") != bool(command):
+        parser.error("`run` needs a command after --, and only `run` takes one")
+    warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"
+    # An interrupted push deletes its files, and releases its lock.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    settings = {key: getattr(options, key) for key in ("key_file", "timeout", "transport") if key in options}
+    try:
+        store = connect(*filter(None, getattr(options, "connect", "").split(",")), **settings)
+        if command:
+            return run(store, options.name, options.revision, command)
+        execute(store, options)
+    except (StarError, OSError, KeyError, ValueError, ImportError) as error:
+        return report(error)
+    except KeyboardInterrupt:
+        return 130
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

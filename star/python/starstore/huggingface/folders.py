@@ -1,0 +1,137 @@
+"""Gives stored files a path: a folder in this machine's cache, or else a temporary one."""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import os
+import shutil
+import tempfile
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from .._native import Cache
+from .caller import warn
+
+if TYPE_CHECKING:
+    from .._native import Object
+    from ..client import Client
+
+#: The variables that determine the default cache.
+VARIABLES = ("STAR_CACHE_DIR", "STAR_CACHE_SIZE", "XDG_CACHE_HOME", "HOME")
+TEMPORARY_PREFIX = "starstore-revision-"
+#: A larger file is a private copy only if the cache has failed, and its read has then given the warning.
+COPIED_BYTES_MAX = 4 << 10
+#: The same limit for a file without a digest.
+UNCACHED_BYTES_MAX = 64 << 10
+
+#: The directories of the caches whose failure this process has reported.
+_warned: set[str] = set()
+
+
+class Folder(Protocol):
+    """A read-only folder. It stays while this object lives, or while a process has inherited its descriptor."""
+
+    @property
+    def path(self) -> str:
+        """The absolute path."""
+
+    def fileno(self) -> int:
+        """Returns the descriptor."""
+
+
+def cache_of(store: Client) -> Cache | None:
+    """Returns the cache for a client's revisions, or `None` if it is off."""
+    if store._cache is None:
+        return _default_cache(tuple(map(os.environ.get, VARIABLES)))
+    return None if store._cache is False else store._cache
+
+
+@functools.cache
+def _default_cache(_environment: tuple[str | None, ...]) -> Cache | None:
+    """Returns the same object for the same environment, because each one warns once."""
+    try:
+        return Cache()
+    except ValueError as error:
+        warn(f"the cache is not used, so each process has its own copy of a revision: {error}")
+        return None
+
+
+def fetch(store: Client, key: str, cache: Cache | None, digest: str | None) -> Object | None:
+    """Returns a file from the local server, or else from the cache, or else as a copy."""
+    file = store._get_file(key, cache, digest)
+    if cache is not None and file is not None and not file.in_place:
+        size_max = COPIED_BYTES_MAX if digest else UNCACHED_BYTES_MAX
+        if len(file) > size_max:
+            _warned.add(str(cache.directory))
+    return file
+
+
+def make_folder(cache: Cache | None, files: Mapping[str, Object]) -> Folder:
+    """Returns a folder with these files."""
+    if cache is not None:
+        try:
+            return cache._folder(list(files.items()))
+        except OSError as error:
+            if str(cache.directory) not in _warned:
+                _warned.add(str(cache.directory))
+                warn(f"this process copies the files of revisions into temporary folders, because it {error}")
+    return TemporaryFolder(files)
+
+
+def keep_alive(folder: Folder, user: object) -> None:
+    """Keeps a folder as long as `user`. An attribute would become a part of its pickle, and of its hash in datasets."""
+    with suppress(TypeError):
+        weakref.finalize(user, lambda _: None, folder).atexit = False
+
+
+def write_files(folder: Path, files: Mapping[str, Object]) -> None:
+    """Writes files by their relative paths, in their order."""
+    for path, file in files.items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_bytes(memoryview(file))
+
+
+class TemporaryFolder:
+    """A private folder. Forked children share its lock, and the last process that releases the lock deletes it."""
+
+    def __init__(self, files: Mapping[str, Object]) -> None:
+        # A killed process leaves its folder. An empty one may be so new that it is not locked yet.
+        for abandoned in Path(tempfile.gettempdir()).glob(f"{TEMPORARY_PREFIX}*"):
+            with suppress(OSError):
+                if abandoned.lstat().st_uid == os.geteuid() and any(abandoned.iterdir()):
+                    _delete_unless_locked(str(abandoned))
+        self.path = tempfile.mkdtemp(prefix=TEMPORARY_PREFIX)
+        self._descriptor = os.open(self.path, os.O_RDONLY)
+        release = weakref.finalize(self, _release, self.path, self._descriptor)
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_SH)
+            write_files(Path(self.path), files)
+            for path in files:
+                Path(self.path, path).chmod(0o400)
+        except BaseException:
+            release()
+            raise
+
+    def fileno(self) -> int:
+        """Returns the descriptor that holds the lock."""
+        return self._descriptor
+
+
+def _release(path: str, descriptor: int) -> None:
+    with suppress(OSError):
+        os.close(descriptor)
+        _delete_unless_locked(path)
+
+
+def _delete_unless_locked(path: str) -> None:
+    """Raises `BlockingIOError` if a process uses the folder."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(path)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,157 @@
+"""Writes the files of a new revision, without sending those that a kept revision has."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from ..errors import ConflictError, ModelError, ReplacedError, TooLargeError
+from . import manifest
+from .change import make_current
+from .manifest import Published, key_of
+from .progress import progress
+from .sources import in_parallel
+
+if TYPE_CHECKING:
+    from .._native import ObjectInfo
+    from ..client import Client
+    from .history import State
+    from .plan import Plan
+    from .sources import Source
+
+BLOCK_BYTES = 4 << 20
+#: Only a larger object has chunks, which a second key can share.
+CHUNK_BYTES = 4 << 20
+
+
+def stored_files(store: Client, name: str, revision: Published) -> dict[str, ObjectInfo]:
+    """Returns the files of a revision that exist with their recorded sizes, by their paths."""
+    uploads = {revision.location(path).partition("/")[0] for path in revision.sizes}
+    listed = {entry.key: entry for upload in uploads for entry in store.scan(key_of(name, upload, ""))}
+    found = {path: listed.get(key_of(name, revision.location(path))) for path in revision.sizes}
+    return {path: entry for path, entry in found.items() if entry and entry.size == revision.sizes[path]}
+
+
+def is_intact(store: Client, name: str, revision: Published) -> bool:
+    """Returns whether all files of a revision exist."""
+    return len(stored_files(store, name, revision)) == len(revision.sizes)
+
+
+def publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
+    """Stores `files` as a new revision, and makes it current."""
+    reusable = [one for one in state.kept if one.can_be_kept]
+    origins = _origins(files, plans)
+    digests = _digests(files, plans, origins, reusable)
+    by_digest = {
+        one.digests.get(path): entry
+        for one in reversed(reusable)
+        for path, entry in stored_files(store, name, one).items()
+    }
+    unchanged = {path: by_digest[digest] for path, digest in digests.items() if digest in by_digest}
+    if files.selection.weights:
+        # Release 0.2.0 reads all files below one upload.
+        upload, shared = _choose_upload(store, name, unchanged)
+        reused = {}
+    else:
+        upload = manifest.new_upload()
+        shared = {}
+        reused = {path: entry.key.removeprefix(key_of(name, "")) for path, entry in unchanged.items()}
+
+    def write_files() -> None:
+        missing = {path: plan for path, plan in plans.items() if path not in reused}
+        for path, entry in shared.items():
+            with suppress(ReplacedError):
+                store._share_chunks(entry.key, entry.version, key_of(name, upload, path))
+                del missing[path]
+        with progress(f"Storing {name}", sum(plan.size for plan in missing.values())) as advance:
+            for path, plan in missing.items():
+                try:
+                    with store.writer(key_of(name, upload, path)) as writer:
+                        for block in _blocks(files, path, plan):
+                            advance(writer.write(block))
+                except TooLargeError as error:
+                    raise TooLargeError(f"cannot store {path!r} of {files.origin}: {error}") from error
+        files.check_unchanged()
+
+    sizes = {path: plan.size for path, plan in plans.items()}
+    revision = Published(
+        files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, origins, reused
+    )
+    make_current(store, name, state, revision, keep, write_files)
+
+
+def copy_current(store: Client, name: str, state: State) -> None:
+    """Moves the current revision, if it is intact, into an upload that release 0.2.0 never deletes."""
+    assert state.current is not None
+    entries = stored_files(store, name, state.current)
+    if len(entries) != len(state.current.sizes):
+        return
+    upload, _ = _choose_upload(store, name, entries)
+
+    def write_files() -> None:
+        for path, entry in entries.items():
+            try:
+                store._share_chunks(entry.key, entry.version, key_of(name, upload, path))
+            except ReplacedError as error:
+                raise ConflictError(entry.key, 0) from error
+
+    revision = state.current._replace(upload=upload, time=time_of(store, name, state.current))
+    make_current(store, name, state, revision, None, write_files)
+
+
+def time_of(store: Client, name: str, revision: Published) -> float | None:
+    """Returns the time of a revision's push. Release 0.2.0 has not recorded it, but its files have one."""
+    if revision.time is not None:
+        return revision.time
+    entry = store.stat(key_of(name, revision.location(min(revision.sizes))))
+    return entry.modified.timestamp() if entry and entry.modified else None
+
+
+def _choose_upload(store: Client, name: str, existing: dict[str, ObjectInfo]) -> tuple[str, dict[str, ObjectInfo]]:
+    """Returns a new upload, and those of the existing files whose chunks its keys can share."""
+    large = sorted(
+        (path for path in existing if existing[path].size > CHUNK_BYTES), key=lambda one: -existing[one].size
+    )
+    if not large:
+        return manifest.new_upload(), {}
+    upload, count = store._colocating_name(key_of(name, ""), [(existing[path].key, path) for path in large])
+    return upload, {path: existing[path] for path in large[:count]}
+
+
+def _origins(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
+    """Returns a hash of the source and the new header for each rewritten file. They determine the stored bytes."""
+    return {
+        path: hashlib.sha256(plan.header + files.digests[path].encode()).hexdigest()
+        for path, plan in plans.items()
+        if plan.header and path in files.digests
+    }
+
+
+def _digests(files: Source, plans: dict[str, Plan], origins: dict[str, str], kept: list[Published]) -> dict[str, str]:
+    """Returns the SHA-256 of each file as it is stored. It reads only files whose digests are not known."""
+    by_origin = {origin: one.digests.get(path) for one in kept for path, origin in one.origins.items()}
+
+    def digest(path: str) -> str:
+        if known := by_origin.get(origins.get(path, "")) if plans[path].header else files.digests.get(path):
+            return known
+        state = hashlib.sha256()
+        for block in _blocks(files, path, plans[path]):
+            state.update(block)
+        return state.hexdigest()
+
+    return in_parallel(digest, list(plans))
+
+
+def _blocks(files: Source, path: str, plan: Plan) -> Iterator[bytes | memoryview]:
+    """Yields the bytes of a file as it is stored."""
+    yield plan.header
+    for start, length in plan.ranges:
+        for at in range(start, start + length, BLOCK_BYTES):
+            wanted = min(BLOCK_BYTES, start + length - at)
+            block = files.read(path, at, wanted)
+            if len(block) != wanted:
+                raise ModelError(f"{path} of {files.origin} changed during the push: push it again")
+            yield block
