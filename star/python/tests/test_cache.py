@@ -11,10 +11,12 @@ import signal
 import stat
 import subprocess
 import sys
+import time
 import urllib.request
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -32,7 +34,8 @@ import starstore.aio
 MIB = 1 << 20
 #: Larger objects have chunks.
 CHUNKS = "limits.value_bytes_max=1MiB"
-SIZES = [pytest.param(MIB // 2, id="one value"), pytest.param(3 * MIB + 5, id="chunks")]
+#: The head of an object without chunks includes this many of its bytes.
+HEAD_BYTES = 64 << 10
 #: Connects, waits for the end of stdin, reads a key twice, and describes the results.
 READER = """
 import json, sys, warnings, zlib
@@ -128,14 +131,16 @@ def files(directory: Path) -> list[Path]:
     return list(directory.glob("*"))
 
 
-@pytest.mark.parametrize("size", SIZES)
-def test_a_repeated_read_takes_one_request_and_sees_every_change(server: Server, own: Path, size: int) -> None:
+@pytest.mark.parametrize(("size", "sent_bytes"), [(MIB, HEAD_BYTES), (3 * MIB + 5, 0)], ids=["one value", "chunks"])
+def test_a_repeated_read_takes_one_request_and_sees_every_change(
+    server: Server, own: Path, size: int, sent_bytes: int
+) -> None:
     store = server.connect()
     value = server.write("changing", size)
     assert store["changing"] == value
     with server.traffic() as traffic:
         found = store["changing"]
-    assert traffic["requests"] == 1 and traffic["sent_bytes"] < 1024
+    assert traffic["requests"] == 1 and traffic["sent_bytes"] == sent_bytes
     assert found == value and found.cached and found.in_place
     [entry] = files(own / "objects")
     assert mapped_file(np.frombuffer(found, np.uint8).ctypes.data) == (entry.stat().st_ino, 0)
@@ -148,8 +153,35 @@ def test_a_repeated_read_takes_one_request_and_sees_every_change(server: Server,
     assert store["changing"] == value
 
 
+def test_overwrites_never_fail_the_read_of_an_object_without_chunks(server: Server) -> None:
+    store = server.connect()
+    server.writer["busy"] = bytes(100_000)
+    with ThreadPoolExecutor() as pool:
+        reads = pool.submit(lambda: all(len(set(bytes(store["busy"]))) == 1 for _ in range(30)))
+
+        def overwrite(byte: bytes) -> None:
+            while not reads.done():
+                server.writer["busy"] = byte * 100_000
+
+        list(pool.map(overwrite, [b"a", b"b"]))
+    assert reads.result()
+
+
+def test_a_file_that_is_mapped_during_a_clear_stays_in_the_cache(server: Server) -> None:
+    store = server.connect()
+    cache = starstore.Cache()
+    values = {key: server.write(key, 70_000) for key in (f"many/{number}" for number in range(60))}
+    assert all(store[key].cached for key in values)
+    with ThreadPoolExecutor() as pool:
+        cleared = pool.submit(cache.clear)
+        held = {key: store[key] for key in values}
+        cleared.result()
+    assert all(held[key] == value for key, value in values.items())
+    assert cache.usage()["files_in_use"] == len(held)
+
+
 def test_small_objects_and_a_local_store_bypass_the_cache(server: Server) -> None:
-    value = server.write("small", 64 << 10)
+    value = server.write("small", HEAD_BYTES)
     found = server.connect()["small"]
     assert found == value and not found.cached
     server.write("local", MIB)
@@ -209,6 +241,8 @@ def test_the_least_recently_used_object_is_evicted_first(server: Server, own: Pa
     store = server.connect(starstore.Cache(size=3 * MIB))
     values = {key: server.write(key, MIB) for key in "abcde"}
     for key, expected in zip("abcadceb", ["a", "ab", "abc", "abc", "acd", "acd", "cde", "bce"], strict=True):
+        # File times are only as fine as the kernel's tick.
+        time.sleep(0.02)
         assert store[key] == values[key]
         assert [path.stat().st_size for path in own.glob("*/*")] == [MIB] * len(expected)
         # A plain read of the file would count as a use.
@@ -406,7 +440,7 @@ def test_the_command_line_shares_shows_and_clears_the_cache(
     server: Server, own: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     value = server.write("command/a", 2 * MIB)
-    other = server.write("command/b", MIB)
+    other = server.write("command/b", 3 * MIB)
     assert server.star("get", "command/a").stdout == value
     with server.traffic() as traffic:
         held = server.connect()["command/a"]
@@ -415,7 +449,7 @@ def test_the_command_line_shares_shows_and_clears_the_cache(
     assert len(other) <= traffic["sent_bytes"] < len(other) + 4096
     assert [(tmp_path / "copy" / name).read_bytes() for name in "ab"] == [value, other]
 
-    usage = {"files": 2, "bytes": 3 * MIB, "files_in_use": 1, "bytes_in_use": 2 * MIB, "bytes_max": 64 * MIB}
+    usage = {"files": 2, "bytes": 5 * MIB, "files_in_use": 1, "bytes_in_use": 2 * MIB, "bytes_max": 64 * MIB}
     assert json.loads(star_cache("--json")) == {"status": "OK", "directory": str(own.parent), **usage}
     assert "2 files" in star_cache("show")
     assert "except for what is in use: 1 file" in star_cache("clear") and held == value
