@@ -34,7 +34,7 @@ pub use self::{
 use crate::{CasOutcome, ClientError, Object, StarClient, compat::explain_old_server, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
-pub(crate) const READ_ATTEMPTS: usize = 8;
+const READ_ATTEMPTS: usize = 8;
 
 /// Chunks are whole memory pages on any machine, so that readers can map them side by side.
 const PAGE_BYTES_MAX: usize = 64 << 10;

@@ -40,6 +40,7 @@ impl Directory {
     pub(super) fn create(cache: &Path) -> io::Result<Self> {
         let directory = Self::below(cache);
         let create = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
+        fs::create_dir_all(cache)?;
         create(&directory.0)?;
         let found = fs::symlink_metadata(&directory.0)?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() {
@@ -143,6 +144,16 @@ pub(super) fn is_in_use(path: &Path) -> io::Result<bool> {
     let is_unused = is_acquired(file.try_lock())?;
     file.unlock()?;
     Ok(!is_unused)
+}
+
+/// Removes a file unless a process holds a lock on it. Returns whether it is gone.
+pub(super) fn remove_if_unused(path: &Path) -> io::Result<bool> {
+    let Some(file) = unless_missing(File::open(path))? else { return Ok(true) };
+    let is_unused = is_acquired(file.try_lock())?;
+    if is_unused {
+        unless_missing(fs::remove_file(path))?;
+    }
+    Ok(is_unused)
 }
 
 /// Turns the error of a missing file into `None`.

@@ -1,11 +1,11 @@
 //! The name of a cached file, and its mapping.
 
 use std::{
-    fs::{File, FileTimes, Metadata},
+    fs::{self, File, FileTimes, Metadata},
     io,
     ops::Deref,
     os::unix::fs::MetadataExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -49,7 +49,7 @@ impl Entry {
     }
 
     pub(super) fn name(&self) -> String {
-        format!("{}-{}", if self.is_by_content { "sha256" } else { "object" }, hex(&self.digest))
+        format!("{}-{}-{}", if self.is_by_content { "sha256" } else { "object" }, hex(&self.digest), self.size)
     }
 
     /// Returns the modification time of the complete file, which any write would change.
@@ -72,11 +72,20 @@ impl Entry {
         directory.objects().join(self.name())
     }
 
+    /// Takes a shared lock, and returns whether the file is this entry. An eviction may have removed it just before.
+    fn is_locked_as(&self, file: &File, path: &Path) -> io::Result<bool> {
+        if !is_acquired(file.try_lock_shared())? {
+            return Ok(false);
+        }
+        let found = file.metadata()?;
+        Ok(self.matches(&found) && unless_missing(fs::metadata(path))?.is_some_and(|named| named.ino() == found.ino()))
+    }
+
     /// Maps the file, and records its use. Returns `None` if it is missing, has changed, or is being evicted.
     pub(super) fn open(&self, directory: &Directory) -> io::Result<Option<CachedFile>> {
         let path = self.path(directory);
         let Some(file) = unless_missing(File::open(&path))? else { return Ok(None) };
-        if !self.matches(&file.metadata()?) || !is_acquired(file.try_lock_shared())? {
+        if !self.is_locked_as(&file, &path)? {
             return Ok(None);
         }
         // Without this, as on a file system that has become read-only, the file is only evicted too early.
@@ -109,7 +118,7 @@ impl CachedFile {
     /// Maps the file again, copy-on-write. It fails if somebody has removed the file.
     pub fn map_privately(&self) -> io::Result<PrivateFileMapping> {
         let file = File::open(&self.0.path)?;
-        if !self.0.entry.matches(&file.metadata()?) || !is_acquired(file.try_lock_shared())? {
+        if !self.0.entry.is_locked_as(&file, &self.0.path)? {
             return Err(io::Error::other("the cached file has changed"));
         }
         map_immutable_privately(&file)

@@ -11,7 +11,7 @@ use star_core::collections::Set;
 
 use super::{
     CacheUsage,
-    directory::{Locked, is_in_use, unless_missing},
+    directory::{Locked, is_in_use, remove_if_unused, unless_missing},
     folder,
 };
 
@@ -72,7 +72,7 @@ fn limit(locked: &Locked<'_>, used_bytes: u64, bytes_max: Option<u64>) -> io::Re
     Ok(bytes_max.unwrap_or(space / 2).min(space - space / 20))
 }
 
-/// Makes space for a new file. If that is impossible, it fails and evicts nothing.
+/// Makes space for a new file. If that is impossible, it fails without evicting in vain.
 pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) -> io::Result<()> {
     let bytes = occupied(size);
     if let Some(used) = locked.used_bytes().filter(|_| bytes < LIST_FROM_BYTES)
@@ -82,9 +82,7 @@ pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) ->
         return locked.set_used_bytes(used + bytes);
     }
     for download in list(&locked.downloads())? {
-        if !is_in_use(&download.path)? {
-            unless_missing(fs::remove_file(download.path))?;
-        }
+        remove_if_unused(&download.path)?;
     }
     let files = list_all(locked)?;
     let mut used = total(&files);
@@ -92,9 +90,12 @@ pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) ->
     if used + bytes > limit {
         let mut candidates = unused(locked, files)?;
         let in_use = used - total(&candidates);
-        if in_use + bytes > limit {
+        let full = |in_use: u64| {
             let text = format!("{size} bytes do not fit, because it may hold {limit} bytes, and {in_use} are in use");
-            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+            Err(io::Error::new(io::ErrorKind::StorageFull, text))
+        };
+        if in_use + bytes > limit {
+            return full(in_use);
         }
         // Their links would keep the space. They are quick to make again.
         folder::remove_unused(locked, 0)?;
@@ -106,8 +107,13 @@ pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) ->
             if used + bytes <= target {
                 break;
             }
-            unless_missing(fs::remove_file(file.path))?;
-            used -= file.bytes;
+            // A reader may have mapped it since the listing.
+            if remove_if_unused(&file.path)? {
+                used -= file.bytes;
+            }
+        }
+        if used + bytes > limit {
+            return full(used);
         }
     }
     locked.set_used_bytes(used + bytes)
@@ -117,7 +123,7 @@ pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) ->
 pub(super) fn clear(locked: &Locked<'_>) -> io::Result<()> {
     folder::remove_unused(locked, 0)?;
     for file in unused(locked, list_all(locked)?)? {
-        unless_missing(fs::remove_file(file.path))?;
+        remove_if_unused(&file.path)?;
     }
     locked.set_used_bytes(total(&list_all(locked)?))
 }

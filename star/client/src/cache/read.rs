@@ -18,14 +18,13 @@ use super::{
     download::{Claim, Download, POLL_INTERVAL, STALL_MIN},
     entry::{CachedFile, Entry, Sha256},
 };
-use crate::{
-    ClientError, Object, ObjectReader, ObjectRef, StarClient,
-    mapped::LocalRead,
-    objects::{READ_ATTEMPTS, replaced},
-};
+use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, mapped::LocalRead, objects::replaced};
 
 /// Objects up to this size come with their head, and are not cached.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+/// How often a download starts, if the object is replaced each time. One that changes so often gains nothing from a cache.
+const DOWNLOAD_ATTEMPTS: usize = 2;
 
 /// The result of [`StarClient::get_shared`].
 #[derive(Debug)]
@@ -55,8 +54,6 @@ struct Found {
 enum Failure {
     Read(ClientError),
     Cache(io::Error),
-    /// Nothing tells this object from another with its key and version.
-    NoIdentity,
 }
 
 impl From<ClientError> for Failure {
@@ -135,7 +132,7 @@ impl StarClient {
         loop {
             attempts += 1;
             match self.read_current(cache, key, digest).await {
-                Err(Failure::Read(error)) if error.has_code(ErrorCode::Replaced) && attempts < READ_ATTEMPTS => {}
+                Err(Failure::Read(error)) if error.has_code(ErrorCode::Replaced) && attempts < DOWNLOAD_ATTEMPTS => {}
                 Ok(Some(found)) if skips_server => {
                     PLANTED_RESULTS.lock().push((key.clone(), found.clone()));
                     return Ok(Some(found));
@@ -159,7 +156,7 @@ impl StarClient {
         };
         let entry = match digest {
             Some(digest) => Entry::by_content(digest, head.info.size),
-            None => self.identify(key, &head).ok_or(Failure::NoIdentity)?,
+            None => self.identify(key, &head)?,
         };
         let file = match entry.open(&Directory::below(&cache.directory)) {
             Ok(Some(file)) => file,
@@ -169,19 +166,19 @@ impl StarClient {
         Ok(Some(Found { info: head.info, bytes: Bytes::from_owner(file.clone()), file: Some(file) }))
     }
 
-    /// Key and version are not enough, because versions restart after a loss and in a new cluster.
-    fn identify(&self, key: &Key, head: &Head) -> Option<Entry> {
+    /// Key and version are not enough, because versions restart after a loss and in a new cluster. Runs are not enough either, because a
+    /// client may use an upload's id again.
+    fn identify(&self, key: &Key, head: &Head) -> io::Result<Entry> {
+        let ObjectInfo { version, size, modified_ms, .. } = head.info;
         let directory = self.inner.servers.directory();
-        let cluster = &directory.cluster.as_ref()?.cluster;
-        let description = if head.runs.is_empty() {
-            let beginning = xxhash_rust::xxh3::xxh3_64(&head.first_bytes);
-            let ObjectInfo { version, size, modified_ms, .. } = head.info;
-            serde_json::to_vec(&(cluster, key.as_str(), version, size, modified_ms?, beginning))
-        } else {
-            // Runs have random ids, and never change within a star.
-            serde_json::to_vec(&(cluster, key.star(self.star_count().ok()?), &head.runs))
-        };
-        Some(Entry::by_description(&description.ok()?, head.info.size))
+        let cluster = directory.cluster.as_ref().map(|state| &state.cluster);
+        if head.runs.is_empty() && modified_ms.is_none() {
+            let text = format!("{key:?} is from a release before 0.2.0, so nothing identifies it: write it again");
+            return Err(io::Error::other(text));
+        }
+        let beginning = xxhash_rust::xxh3::xxh3_64(&head.first_bytes);
+        let description = (cluster, key.as_str(), version, size, modified_ms, &head.runs, beginning);
+        Ok(Entry::by_description(&serde_json::to_vec(&description)?, size))
     }
 
     /// Downloads the file, or waits for the process that does.
@@ -217,9 +214,10 @@ impl StarClient {
 /// Returns the error of a read that has failed. After any other failure, the caller reads without the cache.
 fn tolerate(cache: &Cache, failure: Failure) -> Result<(), ClientError> {
     match failure {
+        // An object without chunks takes two requests here. Without the cache it takes one, which no overwrite can disturb.
+        Failure::Read(error) if error.has_code(ErrorCode::Replaced) => {}
         Failure::Read(error) => return Err(error),
         Failure::Cache(cause) => cache.warn_once(cause),
-        Failure::NoIdentity => {}
     }
     Ok(())
 }

@@ -146,7 +146,7 @@ impl StarClient {
         pages.filter(|()| has_rest).map(|()| run)
     }
 
-    pub(crate) fn star_count(&self) -> Result<u16, ClientError> {
+    pub(super) fn star_count(&self) -> Result<u16, ClientError> {
         let stars = u16::try_from(self.inner.servers.directory().stars().count()).ok().filter(|stars| *stars > 0);
         stars.ok_or_else(|| ClientError::refused(ErrorCode::NotServing, "the cluster has no view yet"))
     }
