@@ -7,8 +7,9 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use star::{BlockingClient, Condition, Options, WriteOptions};
 use star_core::{Clock, ClusterState, compat::Symptom};
-use star_test_support::{Cluster, Place, Signal, Wire, pause, signal, wait_until};
+use star_test_support::{Cluster, Place, Signal, Wire, pause, signal, time_limit, wait_until};
 
 use crate::stopped::{is_of_now, set};
 
@@ -209,4 +210,31 @@ fn a_server_that_keeps_losing_its_lease_stays_out() {
     });
     assert_eq!(scenario.symptoms(), [Symptom::Flapping; 2]);
     scenario.assert_row_stays(is_demoted);
+}
+
+#[test]
+fn large_writes_do_not_wait_for_a_stopped_server_on_their_machine() {
+    let place = Place::new(3).with_lease(Duration::from_secs(2));
+    let servers = Cluster::serve(&place);
+    // With these timeouts, any request to the stopped server would outlast the test.
+    let mut options = Options { give_up_after: 10 * time_limit(), ..Options::default() };
+    options.network.request_timeout = options.give_up_after;
+    let client = BlockingClient::connect(&place.addrs[1..], options.clone()).expect("a client");
+    assert!(client.create("large", 1 << 20).expect("a room").is_in_place());
+    // A client maps the store of the first server in the cluster's document.
+    let first =
+        Wire::connect(&place.addrs[0]).ask(&json!({"type": "STATUS"}))["server"]["cluster"]["servers"][0].take();
+    let stopped = place.names.iter().position(|name| first["name"] == *name).expect("a server");
+    servers.signal(&place.names[stopped], Signal::STOP);
+    let healthy = (stopped + 1) % 3;
+    let scenario = Scenario { servers, healthy, sick: stopped };
+    scenario.wait_for_row("it has lost its lease and its stars", |row| row["lease"] == false && row["views"] == 0);
+
+    let client = BlockingClient::connect(&place.addrs[healthy..=healthy], options).expect("a client");
+    let writer = thread::spawn(move || {
+        assert!(!client.create("large", 1 << 20).expect("a room").is_in_place());
+        client.put("large", vec![7; 9 << 20], WriteOptions::default(), Condition::Always).expect("a write");
+    });
+    wait_until("the writes end", || writer.is_finished());
+    writer.join().expect("they succeed");
 }

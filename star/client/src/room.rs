@@ -60,10 +60,16 @@ impl StarClient {
         Ok(Room { client: self.clone(), key, value })
     }
 
+    /// Returns the server on this machine and its store, unless that shows that it takes no writes. It may then be too sick to say so.
+    fn local_origin(&self, key: &Key) -> Option<(Arc<Server>, String)> {
+        let servers = &self.inner.servers;
+        servers.of_this_machine(Some(key.into())).filter(|_| !servers.is_out_of_service(key.into()))
+    }
+
     /// `None`: not here, or not now.
     async fn create_in_place(&self, key: &Key, value_bytes: u64) -> Result<Option<Value>, ClientError> {
         let fits = value_bytes >= ROOM_BYTES_MIN && self.fits_one_value(value_bytes as usize);
-        let Some((server, path)) = self.inner.servers.of_this_machine(Some(key.into())).filter(|_| fits) else {
+        let Some((server, path)) = self.local_origin(key).filter(|_| fits) else {
             return Ok(None);
         };
         // A store that may only be read, or is being replaced, or has as many producers as it can have.
@@ -88,8 +94,7 @@ impl StarClient {
     /// Writes a chunk through the mapped store of a server on this machine. After `None`, send it over TCP: a chunk is stored only once.
     pub(crate) async fn put_chunk_in_place(&self, chunk: &ChunkId, value: &[u8]) -> Option<()> {
         let (servers, value_bytes) = (&self.inner.servers, value.len() as u64);
-        let (server, path) =
-            servers.of_this_machine(Some((&chunk.key).into())).filter(|_| value_bytes >= ROOM_BYTES_MIN)?;
+        let (server, path) = self.local_origin(&chunk.key).filter(|_| value_bytes >= ROOM_BYTES_MIN)?;
         let (claim, timeout) = (Claim::take(&path).ok()?, self.inner.options.give_up_after);
         let create = Local::CreateChunk { chunk: chunk.clone(), value_bytes, lock: claim.lock() };
         let Ok(ResponseBody::Room(place)) = servers.ask_local(&server, &create, timeout).await else { return None };

@@ -413,6 +413,11 @@ impl Servers {
         self.mapped.check_serving(key).is_ok()
     }
 
+    /// Returns whether the local server has no lease, or has left the key's star. A store that was replaced says nothing about that.
+    pub(super) fn is_out_of_service(&self, key: KeyRef<'_>) -> bool {
+        matches!(self.mapped.check_serving(key), Err(Reason::NoLease | Reason::NotServing))
+    }
+
     /// Opens the new store of a restarted server now, instead of within a second.
     pub(super) async fn reopen_if_replaced(&self, key: KeyRef<'_>) {
         let Err(reason @ (Reason::Moved | Reason::NoLease)) = self.mapped.check_serving(key) else { return };
