@@ -108,25 +108,32 @@ class Simulation:
         actors: list[Actor] = []
         try:
             while changes or actors:
-                if changes and (not actors or (len(actors) < 3 and self.random.random() < 0.3)):
-                    actors.append(self.new_actor())
+                if changes and (not actors or (len(actors) < 3 and self.random.random() < 0.7)):
+                    actor = self.new_actor()
+                    actors.append(actor)
                     changes -= 1
-                actor = self.random.choice(actors)
-                # Long turns let a whole change run while another one is suspended.
-                for _ in range(self.random.choice([1, 2, 5, 10, 40])):
-                    if (call := actor.next_call) is None:
-                        assert actor.error is None, repr(actor.error)
-                        actors.remove(actor)
-                        break
-                    faults = [None, "kill", "lost request", "lost response"]
-                    actor.step(self.random.choices(faults, [50 if call in WRITES else 400, 1, 1, 1])[0])
-                    if call in WRITES:
-                        self.check_kept()
+                else:
+                    actor = self.random.choice(actors)
+                self.take_turn(actor)
+                if actor.next_call is None:
+                    assert actor.error is None, repr(actor.error)
+                    actors.remove(actor)
         finally:
             for actor in actors:
                 if actor.next_call:
                     actor.step("kill")
         self.check_end()
+
+    def take_turn(self, actor: Actor) -> None:
+        """Runs a change to its end, or until it is suspended. Most races need one whole change within another."""
+        suspension = self.random.choice([0, 0.15])
+        while (call := actor.next_call) is not None:
+            faults = [None, "kill", "lost request", "lost response"]
+            actor.step(self.random.choices(faults, [50 if call in WRITES else 400, 1, 1, 1])[0])
+            if call in WRITES:
+                self.check_kept()
+            if self.random.random() < (suspension if actor.next_call in WRITES | {"page"} else suspension / 8):
+                return
 
     def check_kept(self) -> None:
         for one in history.read_state(self.store, self.name).kept:
