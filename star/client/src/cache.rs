@@ -167,8 +167,8 @@ impl Cache {
         CacheError::Unusable { directory: self.directory.clone(), cause }
     }
 
-    fn warn_once(&self, cause: io::Error) {
-        let text = format!("this process reads private copies, because it {}", self.unusable(cause));
+    fn warn_once(&self, error: &CacheError) {
+        let text = format!("this process makes private copies, because it {error}");
         if self.warning.text.set(text.clone()).is_ok() {
             tracing::warn!("{text}");
         }

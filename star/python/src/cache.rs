@@ -22,6 +22,11 @@ fn raise(error: &CacheError) -> PyErr {
     }
 }
 
+fn warn_if_unusable(py: Python<'_>, cache: &star_client::Cache) -> PyResult<()> {
+    let Some(text) = cache.take_warning() else { return Ok(()) };
+    PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(text.replace('\0', ""))?, 1)
+}
+
 fn fields(usage: Result<CacheUsage, CacheError>) -> PyResult<BTreeMap<&'static str, u64>> {
     let usage = usage.map_err(|error| raise(&error))?;
     Ok(BTreeMap::from([
@@ -74,7 +79,9 @@ impl Cache {
             .iter()
             .map(|(path, object)| FolderFile { path, bytes: object.get().object(), cached: object.get().file() })
             .collect();
-        py.detach(|| self.0.folder(&files)).map(Folder).map_err(|error| raise(&error))
+        let folder = py.detach(|| self.0.folder(&files));
+        warn_if_unusable(py, &self.0)?;
+        folder.map(Folder).map_err(|error| raise(&error))
     }
 
     fn __getnewargs__(&self) -> (PathBuf, Option<u64>) {
@@ -121,9 +128,7 @@ impl<'py> IntoPyObject<'py> for Found {
     type Error = PyErr;
 
     fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
-        if let Some(text) = self.cache.as_ref().and_then(star_client::Cache::take_warning) {
-            PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(text.replace('\0', ""))?, 1)?;
-        }
+        self.cache.iter().try_for_each(|cache| warn_if_unusable(py, cache))?;
         Bound::new(py, Object::from(self.object))
     }
 }

@@ -161,16 +161,18 @@ def test_an_unchanged_manifest_is_not_transferred_again(server: Server, name: st
     assert traffic["requests"] == 2 and traffic["sent_bytes"] < 1024
 
 
-def test_a_full_store_names_keep(tmp_path: Path) -> None:
+def test_only_a_stated_keep_fails_a_push_into_a_full_store(tmp_path: Path) -> None:
     with running(1, "store.capacity_bytes=64MiB", "limits.value_bytes_max=1MiB") as cluster:
         store = cluster.connect()
         for number in (1, 2):
             huggingface.push(store, "model", save(tmp_path, number, count=7 * MIB // 4))
         with pytest.raises(starstore.StoreFullError, match="keeps 2 revisions.*keep=1"):
-            huggingface.push(store, "model", save(tmp_path, 3, count=7 * MIB // 4))
+            huggingface.push(store, "model", save(tmp_path, 3, count=7 * MIB // 4), keep=2)
         assert kept(store, "model") == [2, 1]
-        huggingface.push(store, "model", tmp_path, keep=1)
-        assert kept(store, "model") == [3]
+        huggingface.push(store, "model", tmp_path)
+        assert kept(store, "model") == [3, 2]
+        huggingface.push(store, "model", save(tmp_path, 4, count=7 * MIB // 4), keep=1)
+        assert kept(store, "model") == [4]
 
 
 def test_release_0_2_reads_the_current_revision_and_deletes_no_kept_one(

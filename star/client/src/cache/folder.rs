@@ -105,6 +105,7 @@ impl Cache {
             }
             Folder::open(&root)
         })
+        .inspect_err(|error| self.warn_once(error))
     }
 
     /// Returns the cached file with these bytes, which it writes if necessary.

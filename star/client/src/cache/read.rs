@@ -217,7 +217,7 @@ fn tolerate(cache: &Cache, failure: Failure) -> Result<(), ClientError> {
         // An object without chunks takes two requests here. Without the cache it takes one, which no overwrite can disturb.
         Failure::Read(error) if error.has_code(ErrorCode::Replaced) => {}
         Failure::Read(error) => return Err(error),
-        Failure::Cache(cause) => cache.warn_once(cause),
+        Failure::Cache(cause) => cache.warn_once(&cache.unusable(cause)),
     }
     Ok(())
 }

@@ -23,13 +23,6 @@ if TYPE_CHECKING:
 #: The variables that determine the default cache.
 VARIABLES = ("STAR_CACHE_DIR", "STAR_CACHE_SIZE", "XDG_CACHE_HOME", "HOME")
 TEMPORARY_PREFIX = "starstore-revision-"
-#: A larger file is a private copy only if the cache has failed, and its read has then given the warning.
-COPIED_BYTES_MAX = 4 << 10
-#: The same limit for a file without a digest.
-UNCACHED_BYTES_MAX = 64 << 10
-
-#: The directories of the caches whose failure this process has reported.
-_warned: set[str] = set()
 
 
 class Folder(Protocol):
@@ -60,25 +53,12 @@ def _default_cache(_environment: tuple[str | None, ...]) -> Cache | None:
         return None
 
 
-def fetch(store: Client, key: str, cache: Cache | None, digest: str | None) -> Object | None:
-    """Returns a file from the local server, or else from the cache, or else as a copy."""
-    file = store._get_file(key, cache, digest)
-    if cache is not None and file is not None and not file.in_place:
-        size_max = COPIED_BYTES_MAX if digest else UNCACHED_BYTES_MAX
-        if len(file) > size_max:
-            _warned.add(str(cache.directory))
-    return file
-
-
 def make_folder(cache: Cache | None, files: Mapping[str, Object]) -> Folder:
     """Returns a folder with these files."""
     if cache is not None:
-        try:
+        # The cache gives the warning.
+        with suppress(OSError):
             return cache._folder(list(files.items()))
-        except OSError as error:
-            if str(cache.directory) not in _warned:
-                _warned.add(str(cache.directory))
-                warn(f"this process copies the files of revisions into temporary folders, because it {error}")
     return TemporaryFolder(files)
 
 

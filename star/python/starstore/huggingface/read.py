@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from ..errors import DamagedError, FormatError, ModelError, ReplacedError, UnavailableError
 from . import history, manifest
 from .caller import warn
-from .folders import cache_of, fetch
+from .folders import cache_of
 from .manifest import Poller, Published, checked_name, key_of
 from .progress import progress
 from .revision import Revision
@@ -136,7 +136,7 @@ def _fetch(store: Client, name: str, keys: dict[str, str], total: int, digests: 
     files = {}
     with progress(f"Fetching {name}", total) as advance, suppress(ReplacedError):
         for path, key in keys.items():
-            if (file := fetch(store, key, cache, digests.get(path))) is None:
+            if (file := store._get_file(key, cache, digests.get(path))) is None:
                 break
             files[path] = file
             advance(len(file))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -9,7 +10,7 @@ from ..errors import ModelError, StoreFullError
 from . import manifest
 from .caller import warn
 from .change import conflict, delete_all, make_current
-from .history import State, not_found, read_state
+from .history import DEFAULT_KEEP, State, not_found, read_state
 from .hub import COMMIT, Hub, HubUnavailableError, open_cache, open_hub
 from .lock import locked
 from .manifest import Manifest, Published, checked_name, key_of
@@ -23,6 +24,8 @@ from .upload import copy_current, is_intact, publish
 if TYPE_CHECKING:
     from ..client import Client
     from .revision import Revision
+
+_log = logging.getLogger("starstore")
 
 
 class Request(NamedTuple):
@@ -175,10 +178,9 @@ def _store(store: Client, name: str, files: Source, before: Manifest | None, kee
         if before is not None and state.manifest.upload != before.upload:
             return False
         _check_replacement(store, name, state, files)
-        keep = keep or state.keep
-        state = _preserve_current(store, name, state, files.id, keep)
+        state = _preserve_current(store, name, state, files.id, keep or state.keep)
         if stored:
-            make_current(store, name, state, stored, keep)
+            make_current(store, name, state, stored, keep or state.keep)
         else:
             _publish(store, name, state, files, plans or plan_files(files), keep)
     return True
@@ -231,20 +233,27 @@ def _preserve_current(store: Client, name: str, state: State, successor: str, ke
     return _read_again(store, name, state)
 
 
-def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
-    """Stores a new revision. With `keep=1`, the earlier revisions are deleted first if their space is needed."""
+def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], stated: int | None) -> None:
+    """Stores a new revision. With `keep=1` or the default, earlier ones are deleted first if the store is full."""
+    keep = stated or state.keep
     try:
         return publish(store, name, state, files, plans, keep)
     except StoreFullError as error:
         if len(state.kept) < 2:
             raise
-        if keep > 1:
+        # Programs for release 0.2.0 state nothing, and their stores need only hold two revisions.
+        if keep > 1 and (stated or keep != DEFAULT_KEEP):
             raise StoreFullError(
                 f"{error}\n{name!r} keeps {len(state.kept)} revisions until the new one is complete. "
                 "To delete all but the current one first, push with keep=1"
             ) from error
+    if keep > 1:
+        _log.warning("the store is full, so revision %s of %r is deleted before the push", state.kept[1].id, name)
     state = _read_again(store, name, state)
-    make_current(store, name, state, state.kept[0], keep)
+    make_current(store, name, state, state.kept[0], 1)
+    if keep > 1:
+        state = _read_again(store, name, state)
+        make_current(store, name, state, state.kept[0], keep)
     return publish(store, name, _read_again(store, name, state), files, plans, keep)
 
 
