@@ -42,7 +42,19 @@ from pathlib import Path
 from large_puts import LargePuts
 from namespaces import repeating
 from sick_faults import FAULTS
-from sick_systems import NAMES, READY_SECONDS, SERVERS, Cluster, Etcd, History, Standing, Star, wait_until
+from sick_systems import (
+    NAMES,
+    READY_SECONDS,
+    SERVERS,
+    Cluster,
+    Etcd,
+    History,
+    Standing,
+    Star,
+    exit_once,
+    positive,
+    wait_until,
+)
 
 RATIO_MAX = 2.0
 OUT_SECONDS_MAX = 30.0
@@ -296,12 +308,6 @@ def measure(cluster: Cluster, args: argparse.Namespace, result: Result) -> None:
     report(" | ".join(result.figures))
 
 
-def exit_once(*_: object) -> None:
-    """Unwinds the stack, and lets no further signal interrupt the cleanup."""
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    sys.exit(128 + signal.SIGTERM)
-
-
 def run_cell(args: argparse.Namespace, cell: Cell, sender: Connection) -> None:
     """Runs in a process of its own, whose namespaces it changes."""
     # Linux shares the CPU between sessions, so a busy cell delays the others less.
@@ -354,12 +360,6 @@ def print_table(columns: list[str], rows: list[tuple[Cell, list[str]]]) -> None:
         padded = (texts or ["not measured"]) + ["–"] * len(columns)
         lines.append([cell.fault, cell.system.replace("star", "Star"), cell.role, *padded[: len(columns)]])
     print("".join(f"| {' | '.join(line)} |\n" for line in lines))
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return int(text)
 
 
 def main() -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import abc
+import argparse
 import base64
 import contextlib
 import http.client
 import json
 import os
 import shutil
+import signal
 import socket
 import struct
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -39,6 +42,18 @@ def wait_until(condition: Callable[[], object], seconds: float) -> bool:
                 return True
         time.sleep(0.2)
     return False
+
+
+def exit_once(*_: object) -> None:
+    """Unwinds the stack, and lets no further signal interrupt the cleanup."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    sys.exit(128 + signal.SIGTERM)
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
 
 
 def clean_environment() -> dict[str, str]:
@@ -138,10 +153,10 @@ class Star(Cluster):
     settings: Sequence[str] = ()
 
     def start(self) -> None:
-        stores = tempfile.mkdtemp(prefix="star-sick-", dir="/dev/shm")
-        self.stack.callback(shutil.rmtree, stores)
+        self.stores = tempfile.mkdtemp(prefix="star-sick-", dir="/dev/shm")
+        self.stack.callback(shutil.rmtree, self.stores)
         servers = ", ".join(f'{{ name = "{NAMES[number]}", addr = "{addr(number)}:{PORT}" }}' for number in SERVERS)
-        lines = [f"cluster.servers = [{servers}]", f'store.directory = "{stores}"', *self.settings]
+        lines = [f"cluster.servers = [{servers}]", f'store.directory = "{self.stores}"', *self.settings]
         (self.directory / "config.toml").write_text("\n".join(lines) + "\n")
         super().start()
 

@@ -109,6 +109,14 @@ growth_test() {
     "$cargo" build --quiet --workspace --tests && scripts/measure-growth.py "$target/debug/star" ${PEER:+--peer "$PEER"}
 }
 
+# It compares latencies, so it takes the optimized program and package.
+fleet_test() {
+    local environment="$target/fleet-environment"
+    scripts/need.sh ip && "$cargo" build --quiet --release || return
+    python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
+    "$environment/bin/python" scripts/measure-fleet.py "$target/release/star"
+}
+
 alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
@@ -193,6 +201,7 @@ network/alerts alert_tests
 network/restarts measured_tests rolling_restarts
 network/overload measured_tests beside_busy_processes
 network/resize measured_tests growing_and_shrinking
+network/fleet fleet_test
 python python_libraries
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
