@@ -23,9 +23,9 @@ use star_core::size::parse_size;
 
 use self::directory::Directory;
 pub use self::{
-    entry::{CachedFile, Sha256},
+    entry::CachedFile,
     folder::{Folder, FolderFile},
-    read::SharedObject,
+    read::{ContentLabel, SharedObject},
 };
 
 const DIRECTORY_VARIABLE: &str = "STAR_CACHE_DIR";

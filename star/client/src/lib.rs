@@ -56,7 +56,7 @@ pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
 use bytes::Bytes;
 pub use cache::{Cache, CacheError, CacheUsage};
 #[doc(hidden)]
-pub use cache::{CachedFile, Folder, FolderFile, Sha256, SharedObject};
+pub use cache::{CachedFile, ContentLabel, Folder, FolderFile, SharedObject};
 pub use error::ClientError;
 pub use list::{Listing, Page};
 use mapped::MappedRead;

@@ -6,7 +6,7 @@ use pyo3::{
     exceptions::{PyRuntimeWarning, PyValueError},
     prelude::*,
 };
-use star_client::{CacheError, CacheUsage, FolderFile, Sha256, SharedObject};
+use star_client::{CacheError, CacheUsage, FolderFile, SharedObject};
 use star_core::size::parse_size;
 
 use crate::object::Object;
@@ -131,12 +131,4 @@ impl<'py> IntoPyObject<'py> for Found {
         self.cache.iter().try_for_each(|cache| warn_if_unusable(py, cache))?;
         Bound::new(py, Object::from(self.object))
     }
-}
-
-/// Converts 64 hexadecimal digits.
-pub(crate) fn parse_digest(text: &str) -> PyResult<Sha256> {
-    let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-    let digest = bytes.and_then(|bytes| bytes.try_into().ok());
-    digest.ok_or_else(|| PyValueError::new_err(format!("{text:?} is no SHA-256 digest")))
 }

@@ -14,11 +14,11 @@ use pyo3::{
     prelude::*,
     types::{PyDict, PyMapping},
 };
-use star_client::{ClientError, Credentials, ObjectRef, Options, SharedObject, StarClient, Transport, WriteOptions};
-use star_core::{Version, message::Condition, network::address, object::ByteRange};
+use star_client::{ClientError, ContentLabel, Credentials, ObjectRef, Options, SharedObject, StarClient, Transport};
+use star_core::{Version, network::address, object::ByteRange};
 
 use crate::{
-    cache::{Cache, Found, parse_digest},
+    cache::{Cache, Found},
     closed::{ClosedFlag, closed_error},
     completions::Completions,
     connection::Connection,
@@ -221,13 +221,13 @@ impl Client {
         py: Python<'_>,
         key: String,
         cache: Option<&Cache>,
-        sha256: Option<&str>,
+        label: Option<(String, String, String)>,
     ) -> PyResult<Py<PyAny>> {
-        let digest = sha256.map(parse_digest).transpose()?;
+        let label = label.map(|(scope, attribute, value)| ContentLabel { scope, attribute, value });
         let cache = cache.map(|cache| cache.0.clone());
         let closed = self.closed.clone();
         self.run(py, async move |client| {
-            let found = closed.interrupt(client.get_shared(&key, cache.as_ref(), digest)).await??;
+            let found = closed.interrupt(client.get_shared(&key, cache.as_ref(), label.as_ref())).await??;
             Ok(found.map(|object| Found::new(object, cache)))
         })
     }
@@ -244,11 +244,19 @@ impl Client {
     }
 
     /// Writes `target` with the bytes of a version of `source`. In the same star, the two share their chunks.
-    fn _share_chunks(&self, py: Python<'_>, source: String, version: u64, target: String) -> PyResult<Py<PyAny>> {
+    #[pyo3(signature = (source, version, target, **options))]
+    fn _share_chunks(
+        &self,
+        py: Python<'_>,
+        source: String,
+        version: u64,
+        target: String,
+        options: Option<&Bound<'_, PyDict>>,
+    ) -> PyResult<Py<PyAny>> {
+        let (options, condition) = write_options(options)?;
         self.run(py, async move |client| {
             let staged = client.concatenate(&target, &[(source, Version(version))]).await?;
-            staged.commit(&target, WriteOptions::default(), Condition::Always).await?;
-            Ok(None::<()>)
+            Ok(written_version(&target, staged.commit(&target, options, condition).await?)?)
         })
     }
 

@@ -269,3 +269,13 @@ def test_a_plain_folder_replaces_a_model_only_on_request(
     (other / "link").symlink_to("gone")
     with pytest.raises(starstore.ModelError, match="link to nothing"):
         huggingface.push(store, name, other)
+
+
+def test_an_overwritten_file_is_not_cached_under_its_digest(server: Server, name: str, tmp_path: Path) -> None:
+    worker = server.connect(starstore.Cache(tmp_path / "cache"))
+    folder = add(tmp_path / "folder", {"data": b"right"})
+    huggingface.push(worker, name, folder)
+    worker[next(key for key in worker.keys(name) if key.endswith("/data"))] = b"wrong"
+    assert huggingface.get(worker, name).files["data"].cached
+    huggingface.push(worker, name, folder)
+    assert bytes(huggingface.get(worker, name).files["data"]) == b"right"

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use ring::digest::{Context, SHA256};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
@@ -84,14 +83,12 @@ pub(super) struct Download {
     file: File,
     entry: Entry,
     written_bytes: u64,
-    hasher: Option<Context>,
 }
 
 impl Download {
     fn create(directory: Directory, path: PathBuf, entry: Entry) -> io::Result<Self> {
         let file = File::options().write(true).create_new(true).mode(0o400).open(&path)?;
-        let hasher = entry.content_digest().map(|_| Context::new(&SHA256));
-        let download = Self { directory, path: Some(path), file, entry, written_bytes: 0, hasher };
+        let download = Self { directory, path: Some(path), file, entry, written_bytes: 0 };
         download.file.lock()?;
         // Evictions count it by its length.
         download.file.set_len(entry.size)?;
@@ -108,9 +105,6 @@ impl Download {
     }
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if let Some(hasher) = &mut self.hasher {
-            hasher.update(bytes);
-        }
         self.file.write_all(bytes)?;
         let before = self.written_bytes;
         self.written_bytes += bytes.len() as u64;
@@ -120,17 +114,16 @@ impl Download {
         Ok(())
     }
 
-    /// Publishes and maps the file. Returns `None` if its bytes are not those of its entry.
-    pub(super) fn finish(mut self) -> io::Result<Option<CachedFile>> {
-        let digest = self.hasher.take().and_then(|hasher| hasher.finish().as_ref().try_into().ok());
-        if self.written_bytes != self.entry.size || digest != self.entry.content_digest() {
-            return Ok(None);
+    /// Publishes and maps the file.
+    pub(super) fn finish(mut self) -> io::Result<CachedFile> {
+        if self.written_bytes != self.entry.size {
+            return Err(io::Error::other("a download has ended early"));
         }
         // The time marks the file as complete. It follows the sync, so a power cut leaves no marked file with missing bytes.
         self.file.sync_data()?;
         let locked = self.directory.lock()?;
         if let Some(file) = self.entry.open(&locked)? {
-            return Ok(Some(file));
+            return Ok(file);
         }
         self.file.set_times(FileTimes::new().set_modified(self.entry.modified()))?;
         if let Some(path) = &self.path {
@@ -139,7 +132,7 @@ impl Download {
         self.path = None;
         self.file.unlock()?;
         let file = self.entry.open(&locked)?;
-        file.map(Some).ok_or_else(|| io::Error::other("its file system does not keep the owner or the times of files"))
+        file.ok_or_else(|| io::Error::other("its file system does not keep the owner or the times of files"))
     }
 }
 

@@ -12,13 +12,13 @@ use std::{
 
 use ring::digest::{SHA256, digest};
 use rustix::process::geteuid;
+use serde::Serialize;
 use star_core::{Clock, hex::hex};
 use star_objstore::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
 
 use super::directory::{Directory, is_acquired, unless_missing};
 
-/// A SHA-256 digest.
-pub type Sha256 = [u8; 32];
+type Sha256 = [u8; 32];
 
 pub(super) fn sha256(bytes: &[u8]) -> Sha256 {
     digest(&SHA256, bytes).as_ref().try_into().expect("a digest has 32 bytes")
@@ -27,29 +27,24 @@ pub(super) fn sha256(bytes: &[u8]) -> Sha256 {
 /// Identifies the bytes of a cached file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
+    /// What `digest` is the hash of.
+    kind: &'static str,
     digest: Sha256,
-    /// Whether `digest` is that of the bytes, and not of an object's description.
-    is_by_content: bool,
     pub(super) size: u64,
 }
 
 impl Entry {
-    pub(super) fn by_content(digest: Sha256, size: u64) -> Self {
-        Self { digest, is_by_content: true, size }
+    pub(super) fn by_content(bytes: &[u8]) -> Self {
+        Self { kind: "bytes", digest: sha256(bytes), size: bytes.len() as u64 }
     }
 
     /// `description` must differ for any two objects with different bytes.
-    pub(super) fn by_description(description: &[u8], size: u64) -> Self {
-        Self { digest: sha256(description), is_by_content: false, size }
-    }
-
-    /// Returns the digest that the bytes must have, if it is known.
-    pub(super) fn content_digest(&self) -> Option<Sha256> {
-        self.is_by_content.then_some(self.digest)
+    pub(super) fn by_description(description: &impl Serialize, size: u64) -> io::Result<Self> {
+        Ok(Self { kind: "object", digest: sha256(&serde_json::to_vec(&(description, size))?), size })
     }
 
     pub(super) fn name(&self) -> String {
-        format!("{}-{}-{}", if self.is_by_content { "sha256" } else { "object" }, hex(&self.digest), self.size)
+        format!("{}-{}", self.kind, hex(&self.digest))
     }
 
     /// Returns the modification time of the complete file, which any write would change.

@@ -110,21 +110,20 @@ impl Cache {
 
     /// Returns the cached file with these bytes, which it writes if necessary.
     fn store(&self, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
-        let by_content = || Entry::by_content(sha256(file.bytes), file.bytes.len() as u64);
+        let by_content = || Entry::by_content(file.bytes);
         let entry = file.cached.map_or_else(by_content, CachedFile::entry);
         if let Some(found) = entry.open(directory)? {
             return Ok(found);
         }
         // Its file may have been overwritten, so a description no longer identifies the bytes.
-        let entry = if entry.content_digest().is_some() { entry } else { by_content() };
+        let entry = if file.cached.is_some() { by_content() } else { entry };
         loop {
             match self.claim(entry, STALL_MIN)? {
                 Claim::Complete(found) => return Ok(found),
                 Claim::Busy => pause(POLL_INTERVAL),
                 Claim::Granted(mut download) => {
                     file.bytes.chunks(CHUNK_BYTES).try_for_each(|part| download.write(part))?;
-                    let changed = || io::Error::other(format!("somebody has changed its copy of {:?}", file.path));
-                    return download.finish()?.ok_or_else(changed);
+                    return download.finish();
                 }
             }
         }

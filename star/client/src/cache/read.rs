@@ -16,7 +16,7 @@ use super::{
     Cache,
     directory::Directory,
     download::{Claim, Download, POLL_INTERVAL, STALL_MIN},
-    entry::{CachedFile, Entry, Sha256},
+    entry::{CachedFile, Entry},
 };
 use crate::{ClientError, Object, ObjectReader, ObjectRef, StarClient, mapped::LocalRead, objects::replaced};
 
@@ -33,6 +33,17 @@ pub struct SharedObject {
     pub object: ObjectRef,
     /// The file that `object` maps, if it is from a cache.
     pub file: Option<CachedFile>,
+}
+
+/// User metadata that identifies an object's bytes, such as their digest. Objects with the same label share one cached file.
+#[derive(Debug)]
+pub struct ContentLabel {
+    /// Labels count only within a scope, whose objects have the same writers. So no writer can pass its bytes off as another's.
+    pub scope: String,
+    /// The name of the metadata entry.
+    pub attribute: String,
+    /// Its expected value.
+    pub value: String,
 }
 
 /// What a server has said about an object.
@@ -69,15 +80,13 @@ impl From<io::Error> for Failure {
 }
 
 impl StarClient {
-    /// Like [`Self::get_ref`], with another cache than that of the options.
-    ///
-    /// With the `digest` of the object's bytes, the cache needs only one copy for all keys, and a download is verified.
+    /// Like [`Self::get_ref`], with another cache than that of the options. With a `label`, it caches objects of any size.
     #[doc(hidden)]
     pub async fn get_shared(
         &self,
         key: &str,
         cache: Option<&Cache>,
-        digest: Option<Sha256>,
+        label: Option<&ContentLabel>,
     ) -> Result<Option<SharedObject>, ClientError> {
         let uncached = |object| SharedObject { object, file: None };
         if let Some(found) = self.try_get_ref(key) {
@@ -89,7 +98,7 @@ impl StarClient {
         let Some(cache) = cache else {
             return Ok(self.get_copy_from_server(Key::new(key)).await?.map(|object| uncached(object.into())));
         };
-        let found = Box::pin(self.get_through(cache, Key::new(key), digest)).await?;
+        let found = Box::pin(self.get_through(cache, Key::new(key), label)).await?;
         Ok(found.map(|(object, file)| SharedObject { object: object.into(), file }))
     }
 
@@ -98,9 +107,9 @@ impl StarClient {
         &self,
         cache: &Cache,
         key: Key,
-        digest: Option<Sha256>,
+        label: Option<&ContentLabel>,
     ) -> Result<Option<(Object, Option<CachedFile>)>, ClientError> {
-        match self.read_through(cache, &key, digest).await {
+        match self.read_through(cache, &key, label).await {
             Ok(found) => Ok(found.map(|Found { info, bytes, file }| {
                 (Object { value: bytes.into(), version: info.version, encoding: info.encoding }, file)
             })),
@@ -122,7 +131,12 @@ impl StarClient {
         }
     }
 
-    async fn read_through(&self, cache: &Cache, key: &Key, digest: Option<Sha256>) -> Result<Option<Found>, Failure> {
+    async fn read_through(
+        &self,
+        cache: &Cache,
+        key: &Key,
+        label: Option<&ContentLabel>,
+    ) -> Result<Option<Found>, Failure> {
         static PLANTED_RESULTS: Mutex<Vec<(Key, Found)>> = Mutex::new(Vec::new());
         let skips_server = is_planted("cache-skips-server");
         if skips_server && let Some((_, found)) = PLANTED_RESULTS.lock().iter().find(|(other, _)| other == key) {
@@ -131,7 +145,7 @@ impl StarClient {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.read_current(cache, key, digest).await {
+            match self.read_current(cache, key, label).await {
                 Err(Failure::Read(error)) if error.has_code(ErrorCode::Replaced) && attempts < DOWNLOAD_ATTEMPTS => {}
                 Ok(Some(found)) if skips_server => {
                     PLANTED_RESULTS.lock().push((key.clone(), found.clone()));
@@ -143,21 +157,23 @@ impl StarClient {
     }
 
     /// The read of the head is the linearization point. It also checks the key's rights.
-    async fn read_current(&self, cache: &Cache, key: &Key, digest: Option<Sha256>) -> Result<Option<Found>, Failure> {
-        let wanted_bytes = if digest.is_some() { 0 } else { SMALL_BYTES_MAX };
+    async fn read_current(
+        &self,
+        cache: &Cache,
+        key: &Key,
+        label: Option<&ContentLabel>,
+    ) -> Result<Option<Found>, Failure> {
+        let wanted_bytes = if label.is_some() { 0 } else { SMALL_BYTES_MAX };
         let head = match self.read_object(key, ReadPart::BytesOrRuns((..wanted_bytes).into()), None).await? {
             None => return Ok(None),
-            Some((ObjectResponse::Bytes(info, _), bytes)) if digest.is_none() && bytes.len() as u64 == info.size => {
+            Some((ObjectResponse::Bytes(info, _), bytes)) if label.is_none() && bytes.len() as u64 == info.size => {
                 return Ok(Some(Found { info, bytes, file: None }));
             }
             Some((ObjectResponse::Bytes(info, _), first_bytes)) => Head { info, runs: Vec::new(), first_bytes },
             Some((ObjectResponse::Runs(info, runs), _)) => Head { info, runs, first_bytes: Bytes::new() },
             Some((other, _)) => return Err(ClientError::unexpected(other).into()),
         };
-        let entry = match digest {
-            Some(digest) => Entry::by_content(digest, head.info.size),
-            None => self.identify(key, &head)?,
-        };
+        let entry = self.identify(key, &head, label)?;
         let file = match entry.open(&Directory::below(&cache.directory)) {
             Ok(Some(file)) => file,
             // The checks of a claim name the cause of an error better.
@@ -168,17 +184,22 @@ impl StarClient {
 
     /// Key and version are not enough, because versions restart after a loss and in a new cluster. Runs are not enough either, because a
     /// client may use an upload's id again.
-    fn identify(&self, key: &Key, head: &Head) -> io::Result<Entry> {
+    fn identify(&self, key: &Key, head: &Head, label: Option<&ContentLabel>) -> io::Result<Entry> {
         let ObjectInfo { version, size, modified_ms, .. } = head.info;
         let directory = self.inner.servers.directory();
         let cluster = directory.cluster.as_ref().map(|state| &state.cluster);
+        // An object that something else has overwritten lacks the label.
+        if let Some(ContentLabel { scope, attribute, value }) = label
+            && head.info.attributes.metadata.get(attribute) == Some(value)
+        {
+            return Entry::by_description(&(cluster, scope, value), size);
+        }
         if head.runs.is_empty() && modified_ms.is_none() {
             let text = format!("{key:?} is from a release before 0.2.0, so nothing identifies it: write it again");
             return Err(io::Error::other(text));
         }
         let beginning = xxhash_rust::xxh3::xxh3_64(&head.first_bytes);
-        let description = (cluster, key.as_str(), version, size, modified_ms, &head.runs, beginning);
-        Ok(Entry::by_description(&serde_json::to_vec(&description)?, size))
+        Entry::by_description(&(cluster, key.as_str(), version, modified_ms, &head.runs, beginning), size)
     }
 
     /// Downloads the file, or waits for the process that does.
@@ -204,10 +225,7 @@ impl StarClient {
         while let Some(bytes) = reader.next_bytes().await? {
             download = blocking(move || download.write(&bytes).map(|()| download)).await?;
         }
-        blocking(move || download.finish()).await?.ok_or_else(|| {
-            let text = format!("{key:?} does not have the bytes that its revision records. Push it again");
-            ClientError::refused(ErrorCode::Damaged, text).into()
-        })
+        Ok(blocking(move || download.finish()).await?)
     }
 }
 

@@ -66,6 +66,8 @@ pub struct ObjectReader {
     hold: Option<Hold>,
     /// Whether chunks are pinned instead of copied.
     is_in_place: bool,
+    /// Whether reads in flight finish even if the window shrinks.
+    keeps_reads: bool,
     /// The first error. Later chunks must not follow a missing one.
     failure: Option<ClientError>,
 }
@@ -124,9 +126,11 @@ impl ObjectReader {
         Ok(reader)
     }
 
-    /// Returns a reader of a whole object whose head was read already.
+    /// Returns a reader of a whole object whose head was read already. It transfers nothing twice, however slow its caller is.
     pub(crate) fn of_runs(client: &StarClient, key: Key, info: ObjectInfo, runs: Vec<Run>) -> Self {
-        Self::new(client, key, (..).into(), (info, runs, Bytes::new()))
+        let mut reader = Self::new(client, key, (..).into(), (info, runs, Bytes::new()));
+        reader.keeps_reads = true;
+        reader
     }
 
     /// Returns a reader of a whole object whose bytes need no share of the memory budget.
@@ -162,6 +166,7 @@ impl ObjectReader {
             forwarded: None,
             hold,
             is_in_place: false,
+            keeps_reads: false,
             failure: None,
         }
     }
@@ -286,7 +291,7 @@ impl ObjectReader {
     /// Requests the next piece, shortened to the window. It reads ahead only whole chunks that fit beside it.
     fn request_pieces(&mut self) {
         let window_bytes = self.window.adapt(Clock.now(), self.left_bytes);
-        let mut requested_bytes = self.cancel_reads(window_bytes);
+        let mut requested_bytes = self.cancel_reads(if self.keeps_reads { usize::MAX } else { window_bytes });
         while self.in_flight.len() < PIECES_IN_FLIGHT
             && let Some(mut piece) = self.unrequested.pop_front().or_else(|| self.chunks.next().map(Piece::Chunk))
         {

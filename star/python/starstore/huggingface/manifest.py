@@ -24,6 +24,7 @@ from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_safe_path
 FORMAT = 3
 #: The uploads of release 0.2.0 lack the `r`. That release deletes no others.
 UPLOAD_ID = re.compile(r"r?[0-9a-f]{32}")
+DIGEST = "starstore-digest"
 SHA256 = re.compile(r"[0-9a-f]{64}")
 #: The end of the year 9999, and of `datetime`.
 TIME_MAX = 253_402_300_799
@@ -42,10 +43,8 @@ class Published(NamedTuple):
     repository: str | None = None
     #: When it was pushed, in seconds since 1970.
     time: float | None = None
-    #: The SHA-256 of each stored file.
+    #: A SHA-256 that determines each stored file. Its object has it too, as the metadata `DIGEST`.
     digests: dict[str, str] = {}
-    #: A hash of the source of each rewritten file, so that the next push does not hash an unchanged one twice.
-    origins: dict[str, str] = {}
     #: `UPLOAD/PATH` for each file that an earlier upload holds. Only a plain folder has any.
     reused: dict[str, str] = {}
 
@@ -125,7 +124,7 @@ def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
     match fields:
         case {"id": str(), "upload": str(), "sizes": dict(sizes), "weights": list(weights)} if sizes:
             found = Published(**{field: fields[field] for field in Published._fields if field in fields})
-            texts = (found.digests, found.origins, found.reused)
+            texts = (found.digests, found.reused)
             is_valid = (
                 all(is_safe_path(path) and isinstance(size, int) for path, size in sizes.items())
                 and all(isinstance(path, str) and path in sizes for path in weights)

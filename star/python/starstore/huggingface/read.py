@@ -11,7 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..errors import DamagedError, FormatError, ModelError, ReplacedError, UnavailableError
+from ..errors import FormatError, ModelError, ReplacedError, UnavailableError
 from . import history, manifest
 from .caller import warn
 from .folders import cache_of
@@ -136,7 +136,8 @@ def _fetch(store: Client, name: str, keys: dict[str, str], total: int, digests: 
     files = {}
     with progress(f"Fetching {name}", total) as advance, suppress(ReplacedError):
         for path, key in keys.items():
-            if (file := store._get_file(key, cache, digests.get(path))) is None:
+            label = (name, manifest.DIGEST, digests[path]) if path in digests else None
+            if (file := store._get_file(key, cache, label)) is None:
                 break
             files[path] = file
             advance(len(file))
@@ -149,11 +150,7 @@ def _read_published(store: Client, name: str, chosen: Published) -> Revision | N
         with suppress(FormatError):
             chosen = history.read(store, name).complete(chosen)
     keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
-    try:
-        files = _fetch(store, name, keys, sum(chosen.sizes.values()), chosen.digests)
-    except DamagedError as error:
-        error.add_note(f"A push checks only sizes: first delete the damaged key, or all revisions of {name!r}.")
-        raise
+    files = _fetch(store, name, keys, sum(chosen.sizes.values()), chosen.digests)
     for path, size in chosen.sizes.items():
         if path not in files or len(files[path]) != size:
             if all(one.upload != chosen.upload for one in history.read_state(store, name).kept):

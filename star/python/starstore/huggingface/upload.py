@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from ..errors import ConflictError, ModelError, ReplacedError, TooLargeError
 from . import manifest
 from .change import make_current
-from .manifest import Published, key_of
+from .manifest import DIGEST, Published, key_of
 from .progress import progress
 from .sources import in_parallel
 
@@ -28,11 +28,15 @@ CHUNK_BYTES = 4 << 20
 
 
 def stored_files(store: Client, name: str, revision: Published) -> dict[str, ObjectInfo]:
-    """Returns the files of a revision that exist with their recorded sizes, by their paths."""
+    """Returns the files of a revision that exist with their recorded sizes and digests, by their paths."""
     uploads = {revision.location(path).partition("/")[0] for path in revision.sizes}
     listed = {entry.key: entry for upload in uploads for entry in store.scan(key_of(name, upload, ""))}
     found = {path: listed.get(key_of(name, revision.location(path))) for path in revision.sizes}
-    return {path: entry for path, entry in found.items() if entry and entry.size == revision.sizes[path]}
+    sized = {path: entry for path, entry in found.items() if entry and entry.size == revision.sizes[path]}
+    digests = revision.digests
+    return {
+        path: entry for path, entry in sized.items() if not digests or entry.metadata.get(DIGEST) == digests.get(path)
+    }
 
 
 def is_intact(store: Client, name: str, revision: Published) -> bool:
@@ -43,8 +47,7 @@ def is_intact(store: Client, name: str, revision: Published) -> bool:
 def publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
     """Stores `files` as a new revision, and makes it current."""
     reusable = [one for one in state.kept if one.can_be_kept]
-    origins = _origins(files, plans)
-    digests = _digests(files, plans, origins, reusable)
+    digests = _digests(files, plans)
     by_digest = {
         one.digests.get(path): entry
         for one in reversed(reusable)
@@ -64,12 +67,12 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
         missing = {path: plan for path, plan in plans.items() if path not in reused}
         for path, entry in shared.items():
             with suppress(ReplacedError):
-                store._share_chunks(entry.key, entry.version, key_of(name, upload, path))
+                store._share_chunks(entry.key, entry.version, key_of(name, upload, path), metadata=entry.metadata)
                 del missing[path]
         with progress(f"Storing {name}", sum(plan.size for plan in missing.values())) as advance:
             for path, plan in missing.items():
                 try:
-                    with store.writer(key_of(name, upload, path)) as writer:
+                    with store.writer(key_of(name, upload, path), metadata={DIGEST: digests[path]}) as writer:
                         for block in _blocks(files, path, plan):
                             advance(writer.write(block))
                 except TooLargeError as error:
@@ -78,7 +81,7 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
 
     sizes = {path: plan.size for path, plan in plans.items()}
     revision = Published(
-        files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, origins, reused
+        files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, reused
     )
     make_current(store, name, state, revision, keep, write_files)
 
@@ -121,22 +124,13 @@ def _choose_upload(store: Client, name: str, existing: dict[str, ObjectInfo]) ->
     return upload, {path: existing[path] for path in large[:count]}
 
 
-def _origins(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
-    """Returns a hash of the source and the new header for each rewritten file. They determine the stored bytes."""
-    return {
-        path: hashlib.sha256(plan.header + files.digests[path].encode()).hexdigest()
-        for path, plan in plans.items()
-        if plan.header and path in files.digests
-    }
-
-
-def _digests(files: Source, plans: dict[str, Plan], origins: dict[str, str], kept: list[Published]) -> dict[str, str]:
-    """Returns the SHA-256 of each file as it is stored. It reads only files whose digests are not known."""
-    by_origin = {origin: one.digests.get(path) for one in kept for path, origin in one.origins.items()}
+def _digests(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
+    """Returns a SHA-256 that determines each file as it is stored. It reads only files whose digests are not known."""
 
     def digest(path: str) -> str:
-        if known := by_origin.get(origins.get(path, "")) if plans[path].header else files.digests.get(path):
-            return known
+        if known := files.digests.get(path):
+            # A rewritten file follows from its source and its new header.
+            return hashlib.sha256(plans[path].header + known.encode()).hexdigest()
         state = hashlib.sha256()
         for block in _blocks(files, path, plans[path]):
             state.update(block)
