@@ -134,7 +134,8 @@ def _digests(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
         state = hashlib.sha256()
         for block in _blocks(files, path, plans[path]):
             state.update(block)
-        return state.hexdigest()
+        # As above. Otherwise a file that holds only another's checksum would get that file's digest.
+        return hashlib.sha256(state.hexdigest().encode()).hexdigest()
 
     return in_parallel(digest, list(plans))
 
