@@ -22,7 +22,7 @@ use crate::{draft::Draft, value::Part};
 /// The read-only bytes and the version of an object. Later writes of the key do not change it.
 #[pyclass(frozen, module = "starstore")]
 pub(crate) struct Object {
-    object: Option<ObjectRef>,
+    found: Option<ObjectRef>,
     /// The cached file that `object` maps, if any.
     file: Option<CachedFile>,
     process: OwnerProcess,
@@ -30,14 +30,14 @@ pub(crate) struct Object {
 
 impl From<SharedObject> for Object {
     fn from(shared: SharedObject) -> Self {
-        Self { object: Some(shared.object), file: shared.file, process: OwnerProcess::current() }
+        Self { found: Some(shared.object), file: shared.file, process: OwnerProcess::current() }
     }
 }
 
 impl From<ObjectRef> for Object {
     #[inline]
     fn from(object: ObjectRef) -> Self {
-        Self { object: Some(object), file: None, process: OwnerProcess::current() }
+        Self { found: Some(object), file: None, process: OwnerProcess::current() }
     }
 }
 
@@ -47,7 +47,7 @@ impl Object {
     }
 
     pub(crate) fn object(&self) -> &ObjectRef {
-        self.object.as_ref().expect("only `drop` clears the object")
+        self.found.as_ref().expect("only `drop` clears the object")
     }
 }
 
@@ -55,7 +55,7 @@ impl Drop for Object {
     fn drop(&mut self) {
         if !self.process.is_current() {
             // A forked child releases its inherited pins only on request.
-            self.object = None;
+            self.found = None;
             let_go();
         }
     }
