@@ -7,6 +7,7 @@ mod download;
 mod entry;
 mod eviction;
 mod folder;
+mod held_file;
 mod read;
 
 use std::{

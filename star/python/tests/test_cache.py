@@ -462,3 +462,19 @@ def test_the_command_line_shares_shows_and_clears_the_cache(
     monkeypatch.setenv("STAR_CACHE_SIZE", "much")
     refused = subprocess.run([STAR, "cache"], capture_output=True, text=True)
     assert refused.returncode == 2 and "STAR_CACHE_SIZE" in refused.stderr
+
+
+def test_a_mapped_file_is_in_use_on_overlayfs(server: Server, tmp_path: Path) -> None:
+    server.write("overlay", 3 * MIB)
+    mount = """mount -t tmpfs none "$0" && cd "$0" && mkdir lower upper work cache &&
+        mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work none cache && exec "$@" """
+    program = f"""
+import starstore
+cache = starstore.Cache("cache")
+held = starstore.connect({server.address!r}, transport="tcp", cache=cache, timeout={TIMEOUT})["overlay"]
+assert held.cached and cache.clear()["files_in_use"] == 1
+del held
+assert cache.clear()["files"] == 0
+"""
+    command = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, str(tmp_path), sys.executable, "-c", program]
+    subprocess.run(command, check=True, timeout=TIMEOUT)

@@ -113,7 +113,7 @@ def test_a_new_revision_replaces_the_old_one(store: starstore.Client, name: str,
     assert huggingface.push(store, name, save(tmp_path, 1)) == first_id and uploads(store, name) == [first.prefix]
     assert first.is_current()
     huggingface.push(store, f"{name}/nested", tmp_path)
-    assert huggingface.push(store, name, save(tmp_path, 2), keep=1) != first_id
+    assert huggingface.push(store, name, save(tmp_path, 2)) != first_id
     second = huggingface.get(store, name)
     assert (number_of(first), number_of(second), uploads(store, name)) == (1, 2, [second.prefix])
     assert not first.is_current()
@@ -129,7 +129,7 @@ def test_readers_get_whole_revisions_during_pushes(
     cluster: Cluster, name: str, tmp_path: Path, transport: Transport
 ) -> None:
     store, reader = cluster.connect(), starstore.connect(*cluster.addresses, timeout=TIMEOUT, transport=transport)
-    huggingface.push(store, name, save(tmp_path, 0), keep=1)
+    huggingface.push(store, name, save(tmp_path, 0))
     with ThreadPoolExecutor(1) as thread:
         pushes = thread.submit(lambda: [huggingface.push(store, name, save(tmp_path, one)) for one in range(1, 21)])
         seen = []
@@ -145,7 +145,7 @@ def test_a_read_starts_again_if_files_change_during_it(
 ) -> None:
     def write(number: int) -> None:
         if is_pushed:
-            huggingface.push(store, name, save(tmp_path, number), keep=1)
+            huggingface.push(store, name, save(tmp_path, number))
         else:
             store.set_many({f"{name}/{file.name}": file.read_bytes() for file in save(tmp_path, number).iterdir()})
 
@@ -227,7 +227,7 @@ huggingface.push(starstore.connect({cluster.addresses[0]!r}, timeout={TIMEOUT}),
 """
     assert subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT).returncode == -signal.SIGKILL
     assert number_of(huggingface.get(store, name)) == 1 and len(uploads(store, name)) == 2
-    huggingface.push(store, name, save(tmp_path, 3), keep=1)
+    huggingface.push(store, name, save(tmp_path, 3))
     assert number_of(huggingface.get(store, name)) == 3 and len(uploads(store, name)) == 1
 
 

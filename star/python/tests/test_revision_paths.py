@@ -56,8 +56,10 @@ def test_only_a_worker_without_the_files_caches_them(
     assert (small / "config.json").exists() and starstore.Cache().usage()["bytes"] < MIB
     fetched = huggingface.get(remote, name)
     assert all(fetched.files[shard].cached and not local.files[shard].cached for shard in SHARDS)
-    assert fetched.path == local.path and Path(fetched.path).name == small.name == f"starstore_{fetched.id}"
-    assert starstore.Cache().usage()["bytes"] < 4 * MIB
+    assert fetched.path == huggingface.get(remote, name).path and starstore.Cache().usage()["bytes"] < 4 * MIB
+    assert local.path == huggingface.get(store, name).path
+    assert all(Path(fetched.path, path).read_bytes() == Path(local.path, path).read_bytes() for path in local.files)
+    assert Path(fetched.path).name == small.name == f"starstore_{fetched.id}"
 
 
 @pytest.mark.parametrize("has_cache", [True, False])

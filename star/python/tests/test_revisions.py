@@ -70,7 +70,7 @@ def kept(store: starstore.Client, name: str) -> list[int]:
 def test_the_stated_number_of_revisions_stays(store: starstore.Client, name: str, tmp_path: Path) -> None:
     assert huggingface.revisions(store, name) == []
     steps = [(1, None), (2, None), (3, None), (4, 3), (5, None), (3, None), (3, 2), (6, None), (6, 1)]
-    results = [[1], [2, 1], [3, 2], [4, 3, 2], [5, 4, 3], [3, 5, 4], [3, 5], [6, 3], [6]]
+    results = [[1], [2], [3], [4, 3], [5, 4, 3], [3, 5, 4], [3, 5], [6, 3], [6]]
     for (number, keep), expected in zip(steps, results, strict=True):
         huggingface.push(store, name, save(tmp_path, number), keep=keep)
         assert kept(store, name) == expected and len(uploads(store, name)) == len(expected)
@@ -114,7 +114,7 @@ def test_an_ambiguous_id_is_refused(
     ids = iter(["abc1", "abc2"])
     monkeypatch.setattr("starstore.huggingface.sources.Folder._hash", lambda _: next(ids))
     for number in (1, 2):
-        huggingface.push(store, name, save(tmp_path, number))
+        huggingface.push(store, name, save(tmp_path, number), keep=2)
     with pytest.raises(ValueError, match="abc2 and abc1"):
         huggingface.rollback(store, name, "abc")
 
@@ -137,7 +137,7 @@ def test_unchanged_files_are_neither_sent_nor_fetched_again(
         if changed:
             change(changed)
         with server.traffic() as traffic:
-            huggingface.push(worker, name, tmp_path, all_files=all_files)
+            huggingface.push(worker, name, tmp_path, all_files=all_files, keep=2)
         assert count * size < traffic["received_bytes"] < count * size + (64 << 10)
         with server.traffic() as traffic:
             revision = huggingface.get(worker, name)
@@ -161,18 +161,24 @@ def test_an_unchanged_manifest_is_not_transferred_again(server: Server, name: st
     assert traffic["requests"] == 2 and traffic["sent_bytes"] < 1024
 
 
-def test_only_a_stated_keep_fails_a_push_into_a_full_store(tmp_path: Path) -> None:
+def test_a_full_store_names_keep(tmp_path: Path) -> None:
     with running(1, "store.capacity_bytes=64MiB", "limits.value_bytes_max=1MiB") as cluster:
         store = cluster.connect()
         for number in (1, 2):
-            huggingface.push(store, "model", save(tmp_path, number, count=7 * MIB // 4))
+            huggingface.push(store, "model", save(tmp_path, number, count=7 * MIB // 4), keep=2)
         with pytest.raises(starstore.StoreFullError, match="keeps 2 revisions.*keep=1"):
-            huggingface.push(store, "model", save(tmp_path, 3, count=7 * MIB // 4), keep=2)
+            huggingface.push(store, "model", save(tmp_path, 3, count=7 * MIB // 4))
         assert kept(store, "model") == [2, 1]
-        huggingface.push(store, "model", tmp_path)
-        assert kept(store, "model") == [3, 2]
-        huggingface.push(store, "model", save(tmp_path, 4, count=7 * MIB // 4), keep=1)
-        assert kept(store, "model") == [4]
+        huggingface.push(store, "model", tmp_path, keep=1)
+        assert kept(store, "model") == [3]
+
+
+def test_a_model_and_its_plain_form_are_two_revisions(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    huggingface.push(store, name, save(tmp_path, 1), keep=3)
+    model = huggingface.get(store, name)
+    huggingface.push(store, name, model, all_files=True)
+    assert format_of(store, name) == 3 and not model.is_current()
+    assert huggingface.rollback(store, name) == model.id and model.is_current()
 
 
 def test_release_0_2_reads_the_current_revision_and_deletes_no_kept_one(

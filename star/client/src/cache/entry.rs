@@ -16,7 +16,10 @@ use serde::Serialize;
 use star_core::{Clock, hex::hex};
 use star_objstore::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
 
-use super::directory::{Directory, is_acquired, unless_missing};
+use super::{
+    directory::{Directory, is_acquired, unless_missing},
+    held_file::HeldFile,
+};
 
 type Sha256 = [u8; 32];
 
@@ -86,7 +89,13 @@ impl Entry {
         // Without this, as on a file system that has become read-only, the file is only evicted too early.
         let _ = file.set_times(FileTimes::new().set_accessed(wall_time()));
         // The mapping keeps the open file, and so its lock. That holds in forked children too, and takes no descriptor.
-        Ok(Some(CachedFile(Arc::new(Mapped { bytes: map_immutable(&file)?, entry: *self, path }))))
+        let bytes = map_immutable(&file)?;
+        Ok(Some(CachedFile(Arc::new(Mapped {
+            bytes,
+            entry: *self,
+            path,
+            _held: HeldFile::beside_mapping(file, self.size)?,
+        }))))
     }
 }
 
@@ -103,6 +112,7 @@ struct Mapped {
     bytes: FileMapping,
     entry: Entry,
     path: PathBuf,
+    _held: Option<HeldFile>,
 }
 
 impl CachedFile {

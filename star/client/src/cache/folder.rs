@@ -4,7 +4,7 @@ use std::{
     fs::{self, DirEntry, File, FileTimes, Permissions},
     io,
     os::{
-        fd::{AsRawFd, RawFd},
+        fd::RawFd,
         unix::fs::{MetadataExt, PermissionsExt},
     },
     path::{Component, Path, PathBuf},
@@ -18,6 +18,7 @@ use super::{
     directory::{Directory, Locked, is_in_use, pause, unless_missing},
     download::{Claim, POLL_INTERVAL, STALL_MIN},
     entry::{CachedFile, Entry, sha256, wall_time},
+    held_file::HeldFile,
 };
 
 /// So many folders stay after their last use, for paths that a program has saved.
@@ -41,42 +42,27 @@ pub struct FolderFile<'a> {
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
-    /// `None` only while it is dropped.
-    lock: Option<File>,
-    /// The device and inode of `lock`.
-    identity: (u64, u64),
+    lock: HeldFile,
     /// Keeps the lock if the program closes its descriptors.
     _mapping: FileMapping,
 }
 
 impl Folder {
-    /// Returns the folder's path, which is the same for equal contents.
+    /// Returns the folder's path, which is the same for the same cached files.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns a descriptor that protects the folder while another process has inherited it; `None` if the program has closed it.
     pub fn descriptor(&self) -> Option<RawFd> {
-        let is_own = |lock: &&File| lock.metadata().is_ok_and(|found| (found.dev(), found.ino()) == self.identity);
-        self.lock.as_ref().filter(is_own).map(File::as_raw_fd)
+        self.lock.descriptor()
     }
 
     fn open(root: &Path) -> io::Result<Self> {
         let lock = File::open(root.join(LOCK))?;
         lock.lock_shared()?;
         lock.set_times(FileTimes::new().set_accessed(wall_time()))?;
-        let found = lock.metadata()?;
-        let identity = (found.dev(), found.ino());
-        Ok(Self { path: root.join(FILES), identity, _mapping: map_immutable(&lock)?, lock: Some(lock) })
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        if self.descriptor().is_none() {
-            // Its number may name another file by now.
-            std::mem::forget(self.lock.take());
-        }
+        Ok(Self { path: root.join(FILES), _mapping: map_immutable(&lock)?, lock: HeldFile::new(lock)? })
     }
 }
 

@@ -67,7 +67,7 @@ def make_parser() -> argparse.ArgumentParser:
 
     add = action("push", "store a new current revision, and print its id").add_argument
     add("source", metavar="SOURCE", nargs="?", help="a folder, or a name on the hub [default: NAME]")
-    add("--keep", metavar="COUNT", type=int, help="how many revisions stay [default: as last stated, or 2]")
+    add("--keep", metavar="COUNT", type=int, help="how many revisions stay [default: as last stated, or 1]")
     add("--all-files", action="store_true", help="store the folder whole, also if it is or replaces a model")
     add("--revision", help="a branch, tag or commit on the hub")
     action("list", "list the kept revisions, the current one first")

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from ..client import Client
 
 FORMAT = 1
-DEFAULT_KEEP = 2
+#: More would take space that a store for release 0.2.0 may not have.
+DEFAULT_KEEP = 1
 
 
 class History(NamedTuple):
@@ -39,7 +40,7 @@ class History(NamedTuple):
 
     def in_front(self, current: Published) -> tuple[Published, ...]:
         """Returns `current`, followed by the other revisions."""
-        return self.complete(current), *(one for one in self.revisions if one.id != current.id)
+        return self.complete(current), *(one for one in self.revisions if one.identity != current.identity)
 
     def complete(self, current: Published) -> Published:
         """Returns a manifest's revision with the fields that a push of release 0.2.0 may have dropped."""
@@ -72,7 +73,7 @@ class State(NamedTuple):
         if not isinstance(revision, str) or not revision:
             raise ValueError(f"revision must be an id from revisions(), or its beginning, not {revision!r}")
         found = [one for one in self.kept if one.id.startswith(revision)]
-        if len(found) > 1:
+        if len({one.id for one in found}) > 1:
             raise ValueError(f"{revision!r} is ambiguous: {name!r} has {' and '.join(one.id for one in found)}")
         if not found:
             kept = ", ".join(one.id for one in self.kept) or "none"

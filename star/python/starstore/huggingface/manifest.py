@@ -29,6 +29,8 @@ SHA256 = re.compile(r"[0-9a-f]{64}")
 #: The end of the year 9999, and of `datetime`.
 TIME_MAX = 253_402_300_799
 
+Contents = tuple[tuple[str, bool], frozenset[str]]
+
 
 class Published(NamedTuple):
     """A revision whose files are all stored."""
@@ -58,9 +60,14 @@ class Published(NamedTuple):
         return self.reused.get(path) or f"{self.upload}/{path}"
 
     @property
-    def contents(self) -> tuple[str, frozenset[str]]:
+    def identity(self) -> tuple[str, bool]:
+        """Its id, and whether it is a model. One commit of the hub can be stored as a plain folder too."""
+        return self.id, bool(self.weights)
+
+    @property
+    def contents(self) -> Contents:
         """What tells revisions apart. A later push can add files of the same commit."""
-        return self.id, frozenset(self.sizes)
+        return self.identity, frozenset(self.sizes)
 
 
 class Manifest(NamedTuple):

@@ -15,7 +15,7 @@ from ..errors import FormatError, ModelError, ReplacedError, UnavailableError
 from . import history, manifest
 from .caller import warn
 from .folders import cache_of
-from .manifest import Poller, Published, checked_name, key_of
+from .manifest import Contents, Poller, Published, checked_name, key_of
 from .progress import progress
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, CONFIG, WEIGHT_FILE, select
@@ -106,13 +106,13 @@ def _follow(store: Client, name: str) -> Iterator[Revision]:
             if not store._is_closed():
                 raise
         if found:
-            last = found[0].id, frozenset(found[0].files)
+            last = (found[0].id, bool(found[0]._weights)), frozenset(found[0].files)
             yield found.pop()
         else:
             time.sleep(POLL_SECONDS)
 
 
-def _read_newer(store: Client, name: str, poller: Poller, last: tuple[str, frozenset[str]] | None) -> list[Revision]:
+def _read_newer(store: Client, name: str, poller: Poller, last: Contents | None) -> list[Revision]:
     found = poller.read()
     if not found.version and last is None and weights_in_folder(store, name):
         raise ModelError(

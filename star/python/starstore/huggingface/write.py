@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -10,7 +9,7 @@ from ..errors import ModelError, StoreFullError
 from . import manifest
 from .caller import warn
 from .change import conflict, delete_all, make_current
-from .history import DEFAULT_KEEP, State, not_found, read_state
+from .history import State, not_found, read_state
 from .hub import COMMIT, Hub, HubUnavailableError, open_cache, open_hub
 from .lock import locked
 from .manifest import Manifest, Published, checked_name, key_of
@@ -24,8 +23,6 @@ from .upload import copy_current, is_intact, publish
 if TYPE_CHECKING:
     from ..client import Client
     from .revision import Revision
-
-_log = logging.getLogger("starstore")
 
 
 class Request(NamedTuple):
@@ -51,7 +48,7 @@ def push(
     `source` is a name on the hub, a folder, or a `Revision`; by default it is `name`. `revision` and `token` are for
     the hub. If the store has these files already, nothing is written. Readers never get a part of a revision.
 
-    `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 2.
+    `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 1.
     A folder that is no transformers model is stored whole. `all_files` forces that, and lets it replace a model.
 
     Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id.
@@ -86,7 +83,7 @@ def rollback(store: Client, name: str | os.PathLike[str], revision: str | None =
     with locked(store, key_of(name, "lock")):
         state = read_state(store, name)
         if revision is None and len(state.kept) < 2:
-            raise not_found(name, f"{name!r} keeps no earlier revision: push that revision again.")
+            raise not_found(name, f"{name!r} keeps no earlier revision: push that one again, with keep=2 or more.")
         target = state.kept[1] if revision is None else state.find(name, revision)
         if not is_intact(store, name, target):
             raise ModelError(f"files of revision {target.id} of {name!r} were deleted or overwritten: push it again")
@@ -178,9 +175,10 @@ def _store(store: Client, name: str, files: Source, before: Manifest | None, kee
         if before is not None and state.manifest.upload != before.upload:
             return False
         _check_replacement(store, name, state, files)
-        state = _preserve_current(store, name, state, files.id, keep or state.keep)
+        keep = keep or state.keep
+        state = _preserve_current(store, name, state, files.id, keep)
         if stored:
-            make_current(store, name, state, stored, keep or state.keep)
+            make_current(store, name, state, stored, keep)
         else:
             _publish(store, name, state, files, plans or plan_files(files), keep)
     return True
@@ -203,8 +201,8 @@ def _check_replacement(store: Client, name: str, state: State, files: Source) ->
 
 def _find_stored(store: Client, name: str, state: State, files: Source) -> Published | None:
     """Returns the kept revision that has these files."""
-    found = next((one for one in state.kept if one.id == files.id), None)
-    if found is None or bool(found.weights) != bool(files.selection.weights):
+    found = next((one for one in state.kept if one.identity == (files.id, bool(files.selection.weights))), None)
+    if found is None:
         return None
     # Without the hub, an earlier push may have found only some files of this commit in the cache.
     return found if found.sizes.keys() >= set(files.selection.paths) and is_intact(store, name, found) else None
@@ -233,27 +231,20 @@ def _preserve_current(store: Client, name: str, state: State, successor: str, ke
     return _read_again(store, name, state)
 
 
-def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], stated: int | None) -> None:
-    """Stores a new revision. With `keep=1` or the default, earlier ones are deleted first if the store is full."""
-    keep = stated or state.keep
+def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
+    """Stores a new revision. With `keep=1`, the earlier revisions are deleted first if their space is needed."""
     try:
         return publish(store, name, state, files, plans, keep)
     except StoreFullError as error:
         if len(state.kept) < 2:
             raise
-        # Programs for release 0.2.0 state nothing, and their stores need only hold two revisions.
-        if keep > 1 and (stated or keep != DEFAULT_KEEP):
+        if keep > 1:
             raise StoreFullError(
                 f"{error}\n{name!r} keeps {len(state.kept)} revisions until the new one is complete. "
                 "To delete all but the current one first, push with keep=1"
             ) from error
-    if keep > 1:
-        _log.warning("the store is full, so revision %s of %r is deleted before the push", state.kept[1].id, name)
     state = _read_again(store, name, state)
-    make_current(store, name, state, state.kept[0], 1)
-    if keep > 1:
-        state = _read_again(store, name, state)
-        make_current(store, name, state, state.kept[0], keep)
+    make_current(store, name, state, state.kept[0], keep)
     return publish(store, name, _read_again(store, name, state), files, plans, keep)
 
 
