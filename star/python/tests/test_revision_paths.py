@@ -134,6 +134,23 @@ def test_an_unusable_cache_gives_one_warning(
     assert not list(tmp_path.glob("starstore-revision-*"))
 
 
+def test_a_later_revision_has_no_files_that_root_has_added(remote: starstore.Client, name: str, tmp_path: Path) -> None:
+    files = {f"many/{number}": b"%d" % number for number in range(40)}
+    huggingface.push(remote, name, add(tmp_path / "source", files))
+
+    def contents(path: str) -> dict[str, bytes]:
+        return {str(one.relative_to(path)): one.read_bytes() for one in Path(path).rglob("*") if one.is_file()}
+
+    first = huggingface.get(remote, name)
+    path = first.path
+    Path(path, "many").chmod(0o700)
+    Path(path, "many/added").touch()
+    second = huggingface.get(remote, name)
+    assert contents(second.path) == files and Path(path, "many/added").exists()
+    del first
+    assert huggingface.get(remote, name).path == path and contents(path) == files
+
+
 @pytest.fixture
 def program(server: Server) -> list[str]:  # noqa: F811
     return [sys.executable, "-m", "starstore.huggingface", "--connect", server.address, "--timeout", f"{TIMEOUT}s"]
@@ -157,6 +174,10 @@ def test_the_command_line(program: list[str], name: str, tmp_path: Path) -> None
     assert "It keeps" in call("run", name, "--revision", "none", "--", "true", code=3)
     assert "cannot run" in call("run", name, "--", "/nonexistent", code=127)
     assert "at least 1" in call("push", name, notes, "--keep", "0", code=2)
+    assert "after --" in call("run", name, "ls", "-l", code=2)
+    (add(notes, {"script": b'#!/bin/sh\necho "$1"'}) / "script").chmod(0o755)
+    call("push", name, notes, "--all-files")
+    assert call("run", name, "--", "{}/script", "{{}}") == "{}"
     call("delete", name)
     assert "no pushed revision" in call("list", name, code=3)
 

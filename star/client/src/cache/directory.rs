@@ -40,6 +40,9 @@ impl Directory {
     pub(super) fn create(cache: &Path) -> io::Result<Self> {
         let directory = Self::below(cache);
         let create = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
+        if cache.exists() && !cache.is_dir() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
         fs::create_dir_all(cache)?;
         create(&directory.0)?;
         let found = fs::symlink_metadata(&directory.0)?;

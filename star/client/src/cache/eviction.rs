@@ -91,7 +91,9 @@ pub(super) fn reserve(locked: &Locked<'_>, size: u64, bytes_max: Option<u64>) ->
         let mut candidates = unused(locked, files)?;
         let in_use = used - total(&candidates);
         let full = |in_use: u64| {
-            let text = format!("{size} bytes do not fit, because it may hold {limit} bytes, and {in_use} are in use");
+            let [size, limit, in_use] = [size, limit, in_use].map(|bytes| bytes as f64 / f64::from(1 << 20));
+            let text =
+                format!("{size:.1} MiB do not fit, because it may hold {limit:.1} MiB, and {in_use:.1} MiB are in use");
             Err(io::Error::new(io::ErrorKind::StorageFull, text))
         };
         if in_use + bytes > limit {

@@ -79,8 +79,9 @@ impl Cache {
             stored.sort_by_key(|(path, _)| *path);
             let links: Vec<(&Path, Entry)> = stored.iter().map(|(path, file)| (*path, file.entry())).collect();
             let listing: Vec<_> = links.iter().map(|(path, entry)| (path, entry.name())).collect();
-            let root = directory.folders().join(hex(&sha256(&serde_json::to_vec(&listing)?)[..16]));
+            let name = hex(&sha256(&serde_json::to_vec(&listing)?)[..16]);
             let locked = directory.lock()?;
+            let root = root_without_additions(&locked, &name, &links)?;
             // A kill or a power cut can leave any part of a folder.
             let is_linked = |(path, entry): &(&Path, Entry)| {
                 fs::symlink_metadata(root.join(FILES).join(path)).is_ok_and(|found| entry.matches(&found))
@@ -122,6 +123,33 @@ fn relative_path(text: &str) -> io::Result<&Path> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{text:?} is no path below a folder")));
     }
     Ok(path)
+}
+
+/// Returns where a folder is, or is to be built. Root can add files to one, which stay only while their folder is in use.
+fn root_without_additions(locked: &Locked<'_>, name: &str, links: &[(&Path, Entry)]) -> io::Result<PathBuf> {
+    let expected: Set<&Path> = links.iter().flat_map(|(path, _)| path.ancestors()).collect();
+    let mut number = 0;
+    loop {
+        let root = locked.folders().join(format!("{name}.{number}"));
+        let top = root.join(FILES);
+        let mut has_additions = false;
+        unless_missing(walk(&top, &mut |entry| {
+            has_additions |= !entry.path().strip_prefix(&top).is_ok_and(|path| expected.contains(path));
+            Ok(())
+        }))?;
+        if !has_additions {
+            return Ok(root);
+        }
+        if !is_in_use(&root.join(LOCK))? {
+            return remove(&root).map(|()| root);
+        }
+        number += 1;
+    }
+}
+
+fn remove(root: &Path) -> io::Result<()> {
+    set_directory_modes(root, 0o700)?;
+    fs::remove_dir_all(root)
 }
 
 /// Creates a folder, or repairs one. Its intact links and its lock stay, because another process may be using them.
@@ -187,9 +215,5 @@ pub(super) fn inodes_in_use(locked: &Locked<'_>) -> io::Result<Set<u64>> {
 pub(super) fn remove_unused(locked: &Locked<'_>, kept: usize) -> io::Result<()> {
     let mut unused = folders(locked, false)?;
     unused.sort_by_cached_key(|root| fs::metadata(root.join(LOCK)).and_then(|found| found.accessed()).ok());
-    for root in unused.iter().rev().skip(kept) {
-        set_directory_modes(root, 0o700)?;
-        fs::remove_dir_all(root)?;
-    }
-    Ok(())
+    unused.iter().rev().skip(kept).try_for_each(|root| remove(root))
 }

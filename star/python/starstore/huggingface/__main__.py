@@ -122,10 +122,12 @@ def main(arguments: list[str]) -> int:
     """Runs the command line, and returns its exit code."""
     parser = make_parser()
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    options = parser.parse_args(arguments[:end])
+    options, unknown = parser.parse_known_args(arguments[:end])
     command = arguments[end + 1 :]
     if (options.action == "run") != bool(command):
         parser.error("`run` needs a command after --, and only `run` takes one")
+    if unknown:
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"
     # An interrupted push deletes its files, and releases its lock.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -49,6 +49,8 @@ class Published(NamedTuple):
     digests: dict[str, str] = {}
     #: `UPLOAD/PATH` for each file that an earlier upload holds. Only a plain folder has any.
     reused: dict[str, str] = {}
+    #: The paths of a plain folder's executable files.
+    executables: list[str] = []
 
     @property
     def can_be_kept(self) -> bool:
@@ -135,6 +137,8 @@ def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
             is_valid = (
                 all(is_safe_path(path) and isinstance(size, int) for path, size in sizes.items())
                 and all(isinstance(path, str) and path in sizes for path in weights)
+                and isinstance(found.executables, list)
+                and all(isinstance(path, str) and path in sizes for path in found.executables)
                 and isinstance(found.repository, str | None)
                 and (found.time is None or (isinstance(found.time, int | float) and 0 <= found.time <= TIME_MAX))
                 and all(isinstance(one, dict) and all(isinstance(text, str) for text in one.values()) for one in texts)

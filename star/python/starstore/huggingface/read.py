@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
 
 #: How often `follow` checks the manifest's version.
 POLL_SECONDS = 0.25
+#: More files than this below that size are fetched concurrently.
+FETCH_THREADS = 16
+SMALL_FILE_BYTES = 1 << 20
 
 _log = logging.getLogger("starstore")
 
@@ -130,17 +134,29 @@ def weights_in_folder(store: Client, name: str) -> list[ObjectInfo]:
     return [entry for entry in store.scan(f"{name}/", "/") if WEIGHT_FILE.search(entry.key)]
 
 
-def _fetch(store: Client, name: str, keys: dict[str, str], total: int, digests: dict[str, str]) -> dict[str, Object]:
+def _fetch(
+    store: Client, name: str, keys: dict[str, str], sizes: dict[str, int], digests: dict[str, str]
+) -> dict[str, Object]:
     """Returns the objects of `keys` by their paths, up to the first one that is missing."""
     cache = cache_of(store)
+
+    def fetch(path: str) -> Object | None:
+        return store._get_file(keys[path], cache, (name, manifest.DIGEST, digests[path]) if path in digests else None)
+
+    small = [path for path in keys if sizes[path] < SMALL_FILE_BYTES]
     files = {}
-    with progress(f"Fetching {name}", total) as advance, suppress(ReplacedError):
-        for path, key in keys.items():
-            label = (name, manifest.DIGEST, digests[path]) if path in digests else None
-            if (file := store._get_file(key, cache, label)) is None:
-                break
-            files[path] = file
-            advance(len(file))
+    threads = ThreadPoolExecutor(FETCH_THREADS)
+    try:
+        # A small file mostly waits for its sync. Large ones stay on this thread, where Ctrl-C interrupts them.
+        started = {path: threads.submit(fetch, path) for path in small if len(small) > FETCH_THREADS}
+        with progress(f"Fetching {name}", sum(sizes[path] for path in keys)) as advance, suppress(ReplacedError):
+            for path in keys:
+                if (file := started[path].result() if path in started else fetch(path)) is None:
+                    break
+                files[path] = file
+                advance(len(file))
+    finally:
+        threads.shutdown(cancel_futures=True)
     return files
 
 
@@ -150,7 +166,7 @@ def _read_published(store: Client, name: str, chosen: Published) -> Revision | N
         with suppress(FormatError):
             chosen = history.read(store, name).complete(chosen)
     keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
-    files = _fetch(store, name, keys, sum(chosen.sizes.values()), chosen.digests)
+    files = _fetch(store, name, keys, chosen.sizes, chosen.digests)
     for path, size in chosen.sizes.items():
         if path not in files or len(files[path]) != size:
             if all(one.upload != chosen.upload for one in history.read_state(store, name).kept):
@@ -169,7 +185,17 @@ def _read_published(store: Client, name: str, chosen: Published) -> Revision | N
         return latest is not None and latest.contents == chosen.contents
 
     prefix = key_of(name, chosen.upload, "")
-    return Revision(name, chosen.id, prefix, files, chosen.weights, is_current, chosen.repository, cache_of(store))
+    return Revision(
+        name,
+        chosen.id,
+        prefix,
+        files,
+        chosen.weights,
+        is_current,
+        chosen.repository,
+        cache_of(store),
+        chosen.executables,
+    )
 
 
 def _list_folder(store: Client, name: str) -> dict[str, tuple[int, int]]:
@@ -192,7 +218,7 @@ def _read_folder(store: Client, name: str) -> Revision | None:
     except KeyError:
         return None
     keys = {path: f"{name}/{path}" for path in selection.paths}
-    files = _fetch(store, name, keys, sum(sizes[path] for path in keys), {})
+    files = _fetch(store, name, keys, sizes, {})
     if len(files) < len(keys):
         return None
 

@@ -43,6 +43,7 @@ class Revision:
         is_current: Callable[[], bool],
         repository: str | None = None,
         cache: Cache | None = None,
+        executables: Collection[str] = (),
     ) -> None:
         self.name = name
         #: The commit for a model from the hub, and otherwise a hash.
@@ -55,6 +56,7 @@ class Revision:
         self._is_current = is_current
         self._repository = repository
         self._cache = cache
+        self._executables = frozenset(executables)
         self._folders: dict[tuple[str, ...], Folder] = {}
 
     def __repr__(self) -> str:
@@ -127,16 +129,20 @@ class Revision:
             raise FileExistsError(errno.EEXIST, "The folder is not empty: choose a new one", os.fspath(folder))
         # Without its configuration, an interrupted copy is no model.
         write_files(target, {path: self.files[path] for path in sorted(self.files, key=lambda path: path == CONFIG)})
+        for path in self._executables:
+            mode = (target / path).stat().st_mode
+            (target / path).chmod(mode | (mode & 0o444) >> 2)
 
     def _folder(self, paths: tuple[str, ...]) -> tuple[Folder, str]:
         """Returns a folder that this revision keeps, and the path in it that has these files."""
         # transformers names the module of custom code after the last component.
         top = f"starstore_{self.id}" if self.id.isalnum() else "starstore"
         if paths not in self._folders:
+            folder = make_folder(self._cache, {f"{top}/{one}": self.files[one] for one in paths})
+            for path in self._executables.intersection(paths):
+                Path(folder.path, top, path).chmod(0o500)
             # If two threads make one, both return the one that is kept.
-            self._folders.setdefault(
-                paths, make_folder(self._cache, {f"{top}/{one}": self.files[one] for one in paths})
-            )
+            self._folders.setdefault(paths, folder)
         return self._folders[paths], os.path.join(self._folders[paths].path, top)
 
     def _small_folder(self, weights: Collection[str], large_weights_in: tuple[str, ...] = ()) -> tuple[Folder, str]:

@@ -40,7 +40,7 @@ def run(store: Client, name: str, revision_id: str | None, command: list[str]) -
         # A signal that is ignored, as under `nohup`, stays ignored in the command.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, forward)
-    arguments = [argument.replace("{}", path) for argument in command]
+    arguments = ["{}".join(part.replace("{}", path) for part in argument.split("{{}}")) for argument in command]
     # With the descriptor, the folder stays even if this process is killed. The caller's descriptors are passed too.
     os.set_inheritable(folder.fileno(), True)
     try:

@@ -34,6 +34,8 @@ class Source(ABC):
     all_files: bool
     #: The SHA-256 of the files for which it is known.
     digests: dict[str, str] = {}
+    #: The paths of a plain folder's executable files.
+    executables: frozenset[str] = frozenset()
 
     @abstractmethod
     def read(self, path: str, start: int, length: int) -> bytes | memoryview:
@@ -96,6 +98,8 @@ def list_files(folder: Path, unreadable: list[Path], above: tuple[Path, ...] = (
             yield from list_files(path, unreadable, (*above, real))
         elif path.is_file() or not path.exists():
             yield path
+        else:
+            warn(f"{str(path)!r} is left out, because it is no regular file")
 
 
 class Folder(Source):
@@ -124,6 +128,8 @@ class Folder(Source):
         self._check_links(self.selection.paths)
         if bad := [path for path in self.selection.paths if path.encode(errors="replace").decode() != path]:
             raise ModelError(f"the name of {os.fsencode(bad[0])!r} in {self.origin} is not UTF-8: rename the file")
+        if as_plain:
+            self.executables = frozenset(one for one in self.selection.paths if (folder / one).stat().st_mode & 0o100)
         self.id = known_id or self._hash()
 
     def _check_links(self, paths: list[str]) -> None:
@@ -150,7 +156,7 @@ class Folder(Source):
         # The same files are stored with other bytes as a model.
         state = hashlib.sha256(b"" if self.selection.weights else b"\0")
         for path, digest in self.digests.items():
-            state.update(os.fsencode(path) + b"\0" + bytes.fromhex(digest))
+            state.update(os.fsencode(path) + (b"//\0" if path in self.executables else b"\0") + bytes.fromhex(digest))
         return state.hexdigest()[:40]
 
     def read(self, path: str, start: int, length: int) -> bytes:
@@ -173,6 +179,7 @@ class Stored(Source):
         self.origin = repr(revision.name)
         self.id = revision.id
         self.repository = revision._repository
+        self.executables = revision._executables
         self.sizes = {path: len(file) for path, file in self.files.items()}
         self.selection = self._select(all_files or not revision._weights)
 

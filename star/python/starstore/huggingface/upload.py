@@ -83,7 +83,7 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
     revision = Published(
         files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, reused
     )
-    make_current(store, name, state, revision, keep, write_files)
+    make_current(store, name, state, revision._replace(executables=sorted(files.executables)), keep, write_files)
 
 
 def copy_current(store: Client, name: str, state: State) -> None:
