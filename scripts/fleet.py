@@ -10,6 +10,7 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -166,13 +167,21 @@ def parser_of(description: str | None, workers: int) -> argparse.ArgumentParser:
     return parser
 
 
-def run(args: argparse.Namespace, measure: Callable[[argparse.Namespace, Star, Targets], None]) -> NoReturn:
-    """Starts the servers, and measures. Exits with 1 if a target is missed, or else with 2 if one is not measured."""
+def run(
+    args: argparse.Namespace, measure: Callable[[argparse.Namespace, Star, Targets], None], *, uses_disk: bool = True
+) -> NoReturn:
+    """Starts the servers, and measures. Exits with 1 if a target is missed, or else with 2 if one is not measured.
+
+    Unless it `uses_disk`, a server keeps everything in memory.
+    """
     signal.signal(signal.SIGTERM, exit_once)
     targets = Targets()
     try:
         with contextlib.ExitStack() as stack:
             star = Star(stack, args.program, os.path.abspath(args.directory), args.logs)
+            if not uses_disk:
+                control = stack.enter_context(tempfile.TemporaryDirectory(prefix="star-fleet-", dir="/dev/shm"))
+                star.settings = ['journal.sync = "off"', f'control.directory = "{control}"']
             star.start()
             measure(args, star, targets)
     except KeyboardInterrupt:

@@ -328,7 +328,8 @@ def main() -> None:
     args = parser.parse_args()
     if not 2 <= args.workers <= 150:
         parser.error("--workers must be from 2 to 150")
-    run(args, measure)
+    # The caches saturate the one disk, which real servers would not share with them.
+    run(args, measure, uses_disk=False)
 
 
 if __name__ == "__main__":
