@@ -72,12 +72,17 @@ impl Cache {
         fields(py.detach(|| self.0.clear()))
     }
 
-    /// Returns a read-only folder with these objects at these paths.
+    /// Returns a read-only folder with these objects at these paths. The flag marks an executable.
     #[allow(clippy::needless_pass_by_value, reason = "PyO3 converts a list to a vector")]
-    fn _folder(&self, py: Python<'_>, files: Vec<(String, Py<Object>)>) -> PyResult<Folder> {
+    fn _folder(&self, py: Python<'_>, files: Vec<(String, Py<Object>, bool)>) -> PyResult<Folder> {
         let files: Vec<FolderFile<'_>> = files
             .iter()
-            .map(|(path, object)| FolderFile { path, bytes: object.get().object(), cached: object.get().file() })
+            .map(|(path, object, is_executable)| FolderFile {
+                path,
+                bytes: object.get().object(),
+                cached: object.get().file(),
+                is_executable: *is_executable,
+            })
             .collect();
         let folder = py.detach(|| self.0.folder(&files));
         warn_if_unusable(py, &self.0)?;

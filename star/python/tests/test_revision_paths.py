@@ -204,3 +204,19 @@ def test_a_command_keeps_its_folder_but_pins_nothing(
             parent.terminate()
             assert parent.wait() == 128 + signal.SIGTERM
     wait_until(lambda: starstore.Cache().clear()["files"] == 0)
+
+
+@pytest.mark.parametrize("reader", ["store", "remote"])
+def test_equal_files_keep_their_own_modes(
+    store: starstore.Client, name: str, tmp_path: Path, reader: str, request: pytest.FixtureRequest
+) -> None:
+    value = os.urandom(MIB)
+    folder = add(tmp_path / "source", {"first": value, "second": value})
+    held = []
+    for executable in ("first", "second"):
+        for file in folder.iterdir():
+            file.chmod(0o755 if file.name == executable else 0o644)
+        huggingface.push(store, name, folder)
+        held.append(huggingface.get(request.getfixturevalue(reader), name))
+    found = [[file.name for file in Path(one.path).iterdir() if file.stat().st_mode & 0o100] for one in held]
+    assert found == [["first"], ["second"]]

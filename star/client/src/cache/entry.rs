@@ -37,8 +37,12 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn by_content(bytes: &[u8]) -> Self {
-        Self { kind: "bytes", digest: sha256(bytes), size: bytes.len() as u64 }
+    pub(super) fn by_content(bytes: &[u8], is_executable: bool) -> Self {
+        Self {
+            kind: if is_executable { "executable" } else { "bytes" },
+            digest: sha256(bytes),
+            size: bytes.len() as u64,
+        }
     }
 
     /// `description` must differ for any two objects with different bytes.

@@ -36,6 +36,8 @@ pub struct FolderFile<'a> {
     pub bytes: &'a [u8],
     /// The cached file that has these bytes, if there is one.
     pub cached: Option<&'a CachedFile>,
+    /// Whether it can be run. All links share that mode, so `cached` must then be a file that only executables use.
+    pub is_executable: bool,
 }
 
 /// A folder in a cache. It is neither evicted nor cleared while this value exists, in any process.
@@ -74,7 +76,11 @@ impl Cache {
             // The mappings keep the files until they are linked.
             let mut stored = Vec::new();
             for file in files {
-                stored.push((relative_path(file.path)?, self.store(directory, file)?));
+                let cached = self.store(directory, file)?;
+                if file.is_executable {
+                    fs::set_permissions(cached.entry().path(directory), Permissions::from_mode(0o500))?;
+                }
+                stored.push((relative_path(file.path)?, cached));
             }
             stored.sort_by_key(|(path, _)| *path);
             let links: Vec<(&Path, Entry)> = stored.iter().map(|(path, file)| (*path, file.entry())).collect();
@@ -97,7 +103,7 @@ impl Cache {
 
     /// Returns the cached file with these bytes, which it writes if necessary.
     fn store(&self, directory: &Directory, file: &FolderFile<'_>) -> io::Result<CachedFile> {
-        let by_content = || Entry::by_content(file.bytes);
+        let by_content = || Entry::by_content(file.bytes, file.is_executable);
         let entry = file.cached.map_or_else(by_content, CachedFile::entry);
         if let Some(found) = entry.open(directory)? {
             return Ok(found);

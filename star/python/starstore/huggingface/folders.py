@@ -8,7 +8,7 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -53,13 +53,13 @@ def _default_cache(_environment: tuple[str | None, ...]) -> Cache | None:
         return None
 
 
-def make_folder(cache: Cache | None, files: Mapping[str, Object]) -> Folder:
+def make_folder(cache: Cache | None, files: Mapping[str, Object], executables: Collection[str]) -> Folder:
     """Returns a folder with these files."""
     if cache is not None:
         # The cache gives the warning.
         with suppress(OSError):
-            return cache._folder(list(files.items()))
-    return TemporaryFolder(files)
+            return cache._folder([(path, file, path in executables) for path, file in files.items()])
+    return TemporaryFolder(files, executables)
 
 
 def keep_alive(folder: Folder, user: object) -> None:
@@ -78,7 +78,7 @@ def write_files(folder: Path, files: Mapping[str, Object]) -> None:
 class TemporaryFolder:
     """A private folder. Forked children share its lock, and the last process that releases the lock deletes it."""
 
-    def __init__(self, files: Mapping[str, Object]) -> None:
+    def __init__(self, files: Mapping[str, Object], executables: Collection[str]) -> None:
         # A killed process leaves its folder. An empty one may be so new that it is not locked yet.
         for abandoned in Path(tempfile.gettempdir()).glob(f"{TEMPORARY_PREFIX}*"):
             with suppress(OSError):
@@ -91,7 +91,7 @@ class TemporaryFolder:
             fcntl.flock(self._descriptor, fcntl.LOCK_SH)
             write_files(Path(self.path), files)
             for path in files:
-                Path(self.path, path).chmod(0o400)
+                Path(self.path, path).chmod(0o500 if path in executables else 0o400)
         except BaseException:
             release()
             raise

@@ -6,7 +6,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -135,13 +135,20 @@ def weights_in_folder(store: Client, name: str) -> list[ObjectInfo]:
 
 
 def _fetch(
-    store: Client, name: str, keys: dict[str, str], sizes: dict[str, int], digests: dict[str, str]
+    store: Client,
+    name: str,
+    keys: dict[str, str],
+    sizes: dict[str, int],
+    digests: dict[str, str],
+    executables: Collection[str] = (),
 ) -> dict[str, Object]:
     """Returns the objects of `keys` by their paths, up to the first one that is missing."""
     cache = cache_of(store)
 
     def fetch(path: str) -> Object | None:
-        return store._get_file(keys[path], cache, (name, manifest.DIGEST, digests[path]) if path in digests else None)
+        # All links to a cached file have its mode, so an executable needs a file of its own.
+        scope = f"{name}/" if path in executables else name
+        return store._get_file(keys[path], cache, (scope, manifest.DIGEST, digests[path]) if path in digests else None)
 
     small = [path for path in keys if sizes[path] < SMALL_FILE_BYTES]
     files = {}
@@ -166,7 +173,7 @@ def _read_published(store: Client, name: str, chosen: Published) -> Revision | N
         with suppress(FormatError):
             chosen = history.read(store, name).complete(chosen)
     keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
-    files = _fetch(store, name, keys, chosen.sizes, chosen.digests)
+    files = _fetch(store, name, keys, chosen.sizes, chosen.digests, set(chosen.executables))
     for path, size in chosen.sizes.items():
         if path not in files or len(files[path]) != size:
             if all(one.upload != chosen.upload for one in history.read_state(store, name).kept):

@@ -138,9 +138,8 @@ class Revision:
         # transformers names the module of custom code after the last component.
         top = f"starstore_{self.id}" if self.id.isalnum() else "starstore"
         if paths not in self._folders:
-            folder = make_folder(self._cache, {f"{top}/{one}": self.files[one] for one in paths})
-            for path in self._executables.intersection(paths):
-                Path(folder.path, top, path).chmod(0o500)
+            files = {f"{top}/{one}": self.files[one] for one in paths}
+            folder = make_folder(self._cache, files, {f"{top}/{one}" for one in self._executables})
             # If two threads make one, both return the one that is kept.
             self._folders.setdefault(paths, folder)
         return self._folders[paths], os.path.join(self._folders[paths].path, top)
