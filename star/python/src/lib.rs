@@ -5,6 +5,7 @@
 use pyo3::prelude::*;
 
 mod cache;
+mod checksum;
 mod client;
 mod closed;
 mod completions;
@@ -28,8 +29,8 @@ mod writer;
 mod _native {
     #[pymodule_export]
     use super::{
-        cache::Cache, cache::Folder, client::Client, completions::Completions, draft::Draft, info::ObjectInfo,
-        models::infer, models::load_model, models::push_model, models::unload_model, object::Object, room::Room,
-        watch::Event, watch::Watch, writer::Writer,
+        cache::Cache, cache::Folder, checksum::fast_checksum, client::Client, completions::Completions, draft::Draft,
+        info::ObjectInfo, models::infer, models::load_model, models::push_model, models::unload_model, object::Object,
+        room::Room, watch::Event, watch::Watch, writer::Writer,
     };
 }

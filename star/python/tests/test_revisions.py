@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from test_model_parts import add, format_of, weights
 
 import starstore
 from starstore import huggingface, tensors
-from starstore.huggingface import manifest, plain, read
+from starstore.huggingface import hashing, manifest, plain, read, sources
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -285,3 +286,49 @@ def test_an_overwritten_file_is_not_cached_under_its_digest(server: Server, name
     assert huggingface.get(worker, name).files["data"].cached
     huggingface.push(worker, name, folder)
     assert bytes(huggingface.get(worker, name).files["data"]) == b"right"
+
+
+def test_an_unchanged_large_file_is_hashed_once(
+    store: starstore.Client, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = add(tmp_path / "source", {"large": os.urandom(5 * MIB), "small": b"1"})
+    huggingface.push(store, name, folder)
+    add(folder, {"small": b"2"})
+    hashed = []
+    checksum = hashing._checksum
+    monkeypatch.setattr(
+        hashing, "_checksum", lambda file, also: (hashed.append(also.__name__), checksum(file, also))[1]
+    )
+    second = huggingface.push(store, name, folder)
+    assert hashed == ["<lambda>"]
+    assert huggingface.push(store, f"{name}-without-history", folder) == second and hashed[1:] == ["update"]
+
+
+def test_a_write_that_keeps_a_files_status_is_pushed(
+    store: starstore.Client, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second write to a dirty page of a mapping changes none of the file's times."""
+    folder = add(tmp_path / "source", {"large": bytes(5 * MIB)})
+    status = (folder / "large").stat()
+    monkeypatch.setattr(hashing, "os", SimpleNamespace(fstat=lambda _: status))
+    mapped = np.memmap(folder / "large", mode="r+")
+    for number in (1, 2):
+        mapped[-1] = number
+        huggingface.push(store, name, folder)
+        assert memoryview(huggingface.get(store, name).files["large"])[-1] == number
+
+
+def test_no_concurrent_write_outlasts_a_failed_push(
+    store: starstore.Client, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {f"file{number:02}": os.urandom(1000) for number in range(40)}
+    folder = add(tmp_path / "source", files)
+    read_file = sources.read_file
+    with monkeypatch.context() as patch:
+        truncated = folder / "file20"
+        patch.setattr(sources, "read_file", lambda path, *rest: b"" if path == truncated else read_file(path, *rest))
+        with pytest.raises(starstore.ModelError, match="file20"):
+            huggingface.push(store, name, folder)
+    assert not list(store.keys(name))
+    huggingface.push(store, name, folder)
+    assert {path: bytes(file) for path, file in huggingface.get(store, name).files.items()} == files

@@ -51,6 +51,8 @@ class Published(NamedTuple):
     reused: dict[str, str] = {}
     #: The paths of a plain folder's executable files.
     executables: list[str] = []
+    #: The SHA-256 of the large local files that were pushed, by their fingerprints.
+    fingerprints: dict[str, str] = {}
 
     @property
     def can_be_kept(self) -> bool:
@@ -133,7 +135,7 @@ def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
     match fields:
         case {"id": str(), "upload": str(), "sizes": dict(sizes), "weights": list(weights)} if sizes:
             found = Published(**{field: fields[field] for field in Published._fields if field in fields})
-            texts = (found.digests, found.reused)
+            texts = (found.digests, found.reused, found.fingerprints)
             is_valid = (
                 all(is_safe_path(path) and isinstance(size, int) for path, size in sizes.items())
                 and all(isinstance(path, str) and path in sizes for path in weights)
@@ -142,7 +144,7 @@ def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
                 and isinstance(found.repository, str | None)
                 and (found.time is None or (isinstance(found.time, int | float) and 0 <= found.time <= TIME_MAX))
                 and all(isinstance(one, dict) and all(isinstance(text, str) for text in one.values()) for one in texts)
-                and all(map(SHA256.fullmatch, found.digests.values()))
+                and all(map(SHA256.fullmatch, [*found.digests.values(), *found.fingerprints.values()]))
             )
             return found if is_valid else None
     return None

@@ -6,17 +6,15 @@ import errno
 import hashlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from ..errors import ModelError
 from .caller import warn
+from .hashing import hash_file, in_parallel
 from .plain import is_plain, select_all
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
-
-HASH_THREADS = 4
 
 
 class Source(ABC):
@@ -34,6 +32,8 @@ class Source(ABC):
     all_files: bool
     #: The SHA-256 of the files for which it is known.
     digests: dict[str, str] = {}
+    #: The SHA-256 of large local files, by their fingerprints. See `hashing.py`.
+    fingerprints: dict[str, str] = {}
     #: The paths of a plain folder's executable files.
     executables: frozenset[str] = frozenset()
 
@@ -67,12 +67,6 @@ class Source(ABC):
             raise
 
 
-def in_parallel(digest: Callable[[str], str], paths: list[str]) -> dict[str, str]:
-    """Returns the digest of each file. Hashing releases the GIL."""
-    with ThreadPoolExecutor(HASH_THREADS) as threads:
-        return dict(zip(paths, threads.map(digest, paths), strict=True))
-
-
 def read_file(path: Path, start: int, length: int) -> bytes:
     """Returns a range of a local file."""
     with path.open("rb") as file:
@@ -103,9 +97,16 @@ def list_files(folder: Path, unreadable: list[Path], above: tuple[Path, ...] = (
 
 
 class Folder(Source):
-    """A local folder. Its id is a hash of the chosen files."""
+    """A local folder. Its id is a hash of the chosen files. `earlier` returns the fingerprints of earlier pushes."""
 
-    def __init__(self, folder: Path, all_files: bool, known_id: str | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        all_files: bool,
+        known_id: str | None = None,
+        earlier: Callable[[], Mapping[str, str]] = dict,
+    ) -> None:
+        self._earlier = earlier
         self.folder = folder
         self.all_files = all_files
         self.origin = f"the folder {str(folder)!r}"
@@ -147,12 +148,11 @@ class Folder(Source):
             return ()
         return found.st_size, found.st_ino, found.st_mtime_ns
 
-    def _digest(self, path: str) -> str:
-        with (self.folder / path).open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()
-
     def _hash(self) -> str:
-        self.digests = in_parallel(self._digest, self.selection.paths)
+        known = self._earlier()
+        hashed = in_parallel(lambda path: hash_file(self.folder / path, known), self.selection.paths)
+        self.digests = {path: one.sha256 for path, one in hashed.items()}
+        self.fingerprints = {one.fingerprint: one.sha256 for one in hashed.values() if one.fingerprint}
         # The same files are stored with other bytes as a model.
         state = hashlib.sha256(b"" if self.selection.weights else b"\0")
         for path, digest in self.digests.items():
@@ -188,14 +188,19 @@ class Stored(Source):
         return memoryview(self.files[path])[start : start + length]
 
 
-def open_local(source: str | os.PathLike[str] | Revision, revision: str | None, all_files: bool) -> Source | None:
+def open_local(
+    source: str | os.PathLike[str] | Revision,
+    revision: str | None,
+    all_files: bool,
+    earlier: Callable[[], Mapping[str, str]],
+) -> Source | None:
     """Opens a source, or returns `None` for a name on the hub. As in transformers, a folder comes first."""
     if not isinstance(source, str | os.PathLike | Revision):
         raise TypeError(f"cannot push a {type(source).__name__}: call its save_pretrained(folder), and push the folder")
     if isinstance(source, Revision) or (folder := Path(source).expanduser()).is_dir():
         if revision is not None:
             raise ValueError("revision names a branch, tag or commit on the hub: omit it for other sources")
-        return Stored(source, all_files) if isinstance(source, Revision) else Folder(folder, all_files)
+        return Stored(source, all_files) if isinstance(source, Revision) else Folder(folder, all_files, None, earlier)
     if not isinstance(source, str) or folder.exists() or source.startswith((".", "/", "~")) or source.count("/") > 1:
         raise ModelError(f"{os.fspath(source)!r} is not a folder: name the one that holds the files")
     return None

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ..errors import ConflictError, ModelError, ReplacedError, TooLargeError
 from . import manifest
 from .change import make_current
+from .hashing import in_parallel
 from .manifest import DIGEST, Published, key_of
 from .progress import progress
-from .sources import in_parallel
 
 if TYPE_CHECKING:
     from .._native import ObjectInfo
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 4 << 20
 #: Only a larger object has chunks, which a second key can share.
 CHUNK_BYTES = 4 << 20
+#: More files than this, or more bytes than that many chunks, are written concurrently.
+WRITE_THREADS = 8
 
 
 def stored_files(store: Client, name: str, revision: Published) -> dict[str, ObjectInfo]:
@@ -69,21 +73,49 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
             with suppress(ReplacedError):
                 store._share_chunks(entry.key, entry.version, key_of(name, upload, path), metadata=entry.metadata)
                 del missing[path]
-        with progress(f"Storing {name}", sum(plan.size for plan in missing.values())) as advance:
-            for path, plan in missing.items():
-                try:
-                    with store.writer(key_of(name, upload, path), metadata={DIGEST: digests[path]}) as writer:
-                        for block in _blocks(files, path, plan):
-                            advance(writer.write(block))
-                except TooLargeError as error:
-                    raise TooLargeError(f"cannot store {path!r} of {files.origin}: {error}") from error
+        _write_all(f"Storing {name}", missing, write_file)
         files.check_unchanged()
+
+    def write_file(path: str, advance: Callable[[int], None]) -> None:
+        try:
+            with store.writer(key_of(name, upload, path), metadata={DIGEST: digests[path]}) as writer:
+                for block in _blocks(files, path, plans[path]):
+                    advance(writer.write(block))
+        except TooLargeError as error:
+            raise TooLargeError(f"cannot store {path!r} of {files.origin}: {error}") from error
 
     sizes = {path: plan.size for path, plan in plans.items()}
     revision = Published(
         files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, reused
     )
-    make_current(store, name, state, revision._replace(executables=sorted(files.executables)), keep, write_files)
+    revision = revision._replace(executables=sorted(files.executables), fingerprints=files.fingerprints)
+    make_current(store, name, state, revision, keep, write_files)
+
+
+def _write_all(title: str, plans: dict[str, Plan], write: Callable[[str, Callable[[int], None]], None]) -> None:
+    """Calls `write` with each path, and a function that counts its bytes. No write outlasts an exception."""
+    total = sum(plan.size for plan in plans.values())
+    has_ended = threading.Event()
+    counting = threading.Lock()
+
+    def count(written: int) -> None:
+        if has_ended.is_set():
+            raise CancelledError
+        with counting:
+            advance(written)
+
+    with progress(title, total) as advance:
+        if len(plans) <= WRITE_THREADS and total <= WRITE_THREADS * CHUNK_BYTES:
+            for path in plans:
+                write(path, count)
+            return
+        threads = ThreadPoolExecutor(WRITE_THREADS)
+        try:
+            for done in as_completed([threads.submit(write, path, count) for path in plans]):
+                done.result()
+        finally:
+            has_ended.set()
+            threads.shutdown(cancel_futures=True)
 
 
 def copy_current(store: Client, name: str, state: State) -> None:

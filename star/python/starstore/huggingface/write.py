@@ -57,7 +57,7 @@ def push(
     if keep is not None and (type(keep) is not int or keep < 1):
         raise ValueError(f"keep counts the current revision too, so it must be an integer of at least 1, not {keep!r}")
     source = name if source is None else source
-    if (local := open_local(source, revision, all_files)) is not None:
+    if (local := open_local(source, revision, all_files, lambda: _fingerprints(store, name))) is not None:
         if isinstance(local, Folder) and isinstance(source, str):
             _warn_if_shadowed(store, name, source)
         _store(store, name, local, None, keep)
@@ -94,6 +94,11 @@ def rollback(store: Client, name: str | os.PathLike[str], revision: str | None =
 def delete(store: Client, name: str | os.PathLike[str]) -> bool:
     """Deletes all revisions that `push` stored, and returns whether there was one. Loaded models stay valid."""
     return delete_all(store, checked_name(store, name))
+
+
+def _fingerprints(store: Client, name: str) -> dict[str, str]:
+    """Returns what the pushes of the kept revisions have recorded about their local files."""
+    return {key: digest for one in read_state(store, name).kept for key, digest in one.fingerprints.items()}
 
 
 def _warn_if_shadowed(store: Client, name: str, folder: str) -> None:
