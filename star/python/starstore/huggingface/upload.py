@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 4 << 20
 #: Only a larger object has chunks, which a second key can share.
 CHUNK_BYTES = 4 << 20
-#: More files than this, or more bytes than that many chunks, are written concurrently.
+#: More small files than this are written concurrently.
 WRITE_THREADS = 8
 
 
@@ -94,28 +93,20 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
 
 def _write_all(title: str, plans: dict[str, Plan], write: Callable[[str, Callable[[int], None]], None]) -> None:
     """Calls `write` with each path, and a function that counts its bytes. No write outlasts an exception."""
-    total = sum(plan.size for plan in plans.values())
-    has_ended = threading.Event()
-    counting = threading.Lock()
-
-    def count(written: int) -> None:
-        if has_ended.is_set():
-            raise CancelledError
-        with counting:
-            advance(written)
-
-    with progress(title, total) as advance:
-        if len(plans) <= WRITE_THREADS and total <= WRITE_THREADS * CHUNK_BYTES:
-            for path in plans:
-                write(path, count)
-            return
-        threads = ThreadPoolExecutor(WRITE_THREADS)
-        try:
-            for done in as_completed([threads.submit(write, path, count) for path in plans]):
-                done.result()
-        finally:
-            has_ended.set()
-            threads.shutdown(cancel_futures=True)
+    small = [path for path, plan in plans.items() if plan.size <= CHUNK_BYTES]
+    threads = ThreadPoolExecutor(WRITE_THREADS)
+    try:
+        # A small file mostly waits for its commit. A large one keeps the servers busy by itself.
+        started = {path: threads.submit(write, path, lambda _: None) for path in small if len(small) > WRITE_THREADS}
+        with progress(title, sum(plan.size for plan in plans.values())) as advance:
+            for path, plan in plans.items():
+                if path in started:
+                    started[path].result()
+                    advance(plan.size)
+                else:
+                    write(path, advance)
+    finally:
+        threads.shutdown(cancel_futures=True)
 
 
 def copy_current(store: Client, name: str, state: State) -> None:
