@@ -11,6 +11,7 @@ use crate::{
     AccessKey, Keys, S3Error, Settings, StartError, api,
     auth::Identity,
     buckets::{self, Summary},
+    rollback::{Page, Rollback},
     server::{Shared, Worker},
 };
 
@@ -34,6 +35,18 @@ impl Service {
     /// Describes all buckets, whatever a caller may see.
     pub async fn summaries(&self) -> Result<Vec<Summary>, S3Error> {
         buckets::summaries(&self.0.store.client).await
+    }
+
+    /// Rolls back the next keys behind `after`, with the rights of `caller`. The first page is behind the empty text.
+    #[doc(hidden)]
+    pub async fn roll_back(&self, caller: &Arc<AccessKey>, rollback: &Rollback, after: &str) -> Result<Page, S3Error> {
+        Box::pin(api::rollback::page(&self.0, caller, rollback, after)).await
+    }
+
+    /// Waits briefly until the recorded usage of a bucket includes this service's writes. Call it before the process ends.
+    #[doc(hidden)]
+    pub async fn await_usage_report(&self, bucket: &str) {
+        self.0.store.await_report(bucket).await;
     }
 
     /// Responds to a request in path style, as if `caller` had signed it.

@@ -30,7 +30,11 @@ pub mod http_server;
 pub mod import;
 mod lifecycle;
 mod policy;
+#[doc(hidden)]
+pub mod remote;
 pub mod restore;
+#[doc(hidden)]
+pub mod rollback;
 mod server;
 pub mod share;
 mod store;

@@ -4,6 +4,7 @@
 //! next: the roles [`Role::Bucket`], [`Role::Data`] and [`Role::Content`], then [`Role::Object`], and then [`Role::Versions`].
 //! [`Merger::settle_current`] then finds the keys whose current version is not the backup's.
 
+pub(crate) mod contents;
 mod current;
 
 use std::{
@@ -18,7 +19,10 @@ use star_client::{ObjectInfo, StarClient};
 use star_core::object::SYSTEM_PREFIX;
 
 use self::current::Differences;
-pub use self::current::{CurrentOutcome, CurrentStatus};
+pub use self::{
+    contents::{content_of_copy, relocate, stored_etag},
+    current::{CurrentOutcome, CurrentStatus},
+};
 use crate::{
     error::S3Error,
     store::{
@@ -45,6 +49,8 @@ pub enum Role {
     Versions,
     /// Belongs to its cluster, and is never restored.
     Transient,
+    /// Tells a rollback which versions of a key were removed. Restore it only if the cluster has none.
+    Removals,
 }
 
 /// What a key is.
@@ -59,11 +65,17 @@ pub struct KeyInfo {
     pub object: Option<String>,
 }
 
+/// Returns what the keys begin with under which a cluster records its last backups.
+#[doc(hidden)]
+pub fn last_backup_prefix() -> String {
+    [SYSTEM_PREFIX, "#backup/"].concat()
+}
+
 /// Describes a key.
 pub fn classify(key: &str) -> KeyInfo {
     let Some(record) = Records::parse(key) else {
         let role = match key {
-            _ if key == cluster_record_key() => Role::Transient,
+            _ if key == cluster_record_key() || key.starts_with(&last_backup_prefix()) => Role::Transient,
             _ if key.starts_with(SYSTEM_PREFIX) => Role::Data,
             _ => Role::Object,
         };
@@ -73,6 +85,7 @@ pub fn classify(key: &str) -> KeyInfo {
         Records::Bucket => Role::Bucket,
         Records::Parts | Records::Uploads => Role::Data,
         Records::Restrictions | Records::Versions => Role::Content,
+        Records::Removals => Role::Removals,
         Records::Histories | Records::Index => Role::Versions,
         Records::Aliases | Records::Expiry | Records::FirstSeen | Records::Usage => Role::Transient,
     };
@@ -82,20 +95,25 @@ pub fn classify(key: &str) -> KeyInfo {
 
 /// Returns whether a key belongs to the objects under `prefix`. Unfinished uploads belong only to whole buckets.
 pub fn is_selected(key: &str, prefix: &str) -> bool {
+    // Every run changes that record, which would also make an empty cluster seem to have objects.
+    if key.starts_with(SYSTEM_PREFIX) && key.starts_with(&last_backup_prefix()) {
+        return false;
+    }
     let KeyInfo { role, bucket, object } = classify(key);
     let Some(folder) = bucket.map(|bucket| bucket + "/") else { return key.starts_with(prefix) };
     match role {
         _ if folder.starts_with(prefix) || key.starts_with(prefix) => true,
         Role::Bucket => prefix.starts_with(&folder),
-        Role::Content | Role::Versions => object.is_some_and(|object| object.starts_with(prefix)),
+        Role::Content | Role::Removals | Role::Versions => object.is_some_and(|object| object.starts_with(prefix)),
         _ => false,
     }
 }
 
 /// Like [`is_selected`], but `false` for the settings of a bucket that `prefix` selects only a part of, and for what a deleted
-/// bucket has left.
+/// bucket or version has left.
 pub fn is_match(key: &str, prefix: &str) -> bool {
-    if !prefix.is_empty() && Records::parse(key).is_some_and(|record| record.kind == Records::Restrictions) {
+    let is_remnant = |kind| matches!(kind, Records::Removals | Records::Restrictions);
+    if !prefix.is_empty() && Records::parse(key).is_some_and(|record| is_remnant(record.kind)) {
         return false;
     }
     let KeyInfo { role, bucket, .. } = classify(key);
@@ -118,7 +136,8 @@ pub async fn version_of_content(client: &StarClient, key: &str) -> Result<Option
 pub fn record_prefixes(prefix: &str) -> Vec<String> {
     match prefix.split_once('/') {
         Some((bucket, folder)) if !folder.is_empty() => {
-            let of_keys = [Records::Histories, Records::Index, Records::Versions].map(|kind| kind.key(bucket, folder));
+            let kinds = [Records::Histories, Records::Index, Records::Removals, Records::Versions];
+            let of_keys = kinds.map(|kind| kind.key(bucket, folder));
             [Records::Bucket.key(bucket, "")].into_iter().chain(of_keys).collect()
         }
         _ => vec![[SYSTEM_PREFIX, prefix].concat()],
@@ -245,6 +264,12 @@ impl MissingObjects {
             Some(key) => self.keys.extend([key.to_owned()]),
             None => self.has_unknown_keys = true,
         }
+    }
+
+    /// Returns whether nothing is missing.
+    #[doc(hidden)]
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty() && !self.has_unknown_keys
     }
 
     fn may_contain(&self, key: &str) -> bool {

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use star_s3::remote::{RequestError, is_transient_refusal};
+
 /// Why the source could not be read. No variant contains a secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -50,6 +52,21 @@ pub enum SourceError {
     Invalid(String),
 }
 
+impl From<RequestError> for SourceError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::InvalidUrl => Self::InvalidUrl,
+            RequestError::InvalidCredentials => Self::InvalidCredentials,
+            RequestError::Certificates { path, reason } => Self::Certificates { path, reason },
+            RequestError::Unreachable { address, reason } => Self::Unreachable { address, reason },
+            RequestError::Tls(reason) => Self::Tls(reason),
+            RequestError::Interrupted(reason) => Self::Interrupted(reason),
+            RequestError::Refused { status, code, message } => Self::Refused { status, code, message },
+            RequestError::Invalid(reason) => Self::Invalid(reason),
+        }
+    }
+}
+
 fn detail(code: &str, message: &str) -> String {
     [code, message].iter().filter(|text| !text.is_empty()).flat_map(|text| [": ", text]).collect()
 }
@@ -66,8 +83,8 @@ impl SourceError {
     }
 
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Interrupted(_))
-            || matches!(self.refusal(), (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout"))
+        let (status, code) = self.refusal();
+        matches!(self, Self::Unreachable { .. } | Self::Interrupted(_)) || is_transient_refusal(status, code)
     }
 
     pub(crate) fn is_denied(&self) -> bool {

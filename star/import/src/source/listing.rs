@@ -3,8 +3,10 @@
 use std::{collections::BTreeSet, rc::Rc};
 
 use chrono::DateTime;
-use percent_encoding::percent_decode_str;
-use star_s3::import::{Element, Version};
+use star_s3::{
+    import::{Element, Version},
+    remote::{decode_key, is_true},
+};
 
 use super::{
     NULL_ID, Request, Result, Source, SourceError, expect_root,
@@ -34,15 +36,6 @@ fn invalid(why: &str) -> SourceError {
     SourceError::Invalid(format!("a listing {why}"))
 }
 
-/// Decodes a key, if the server has encoded it.
-fn decode(page: &Element, text: &str) -> Result<String> {
-    if page.text_of("EncodingType") != Some("url") {
-        return Ok(text.to_owned());
-    }
-    let bytes = percent_decode_str(&text.replace('+', " ")).collect();
-    String::from_utf8(bytes).map_err(|_| invalid("has a key that is not UTF-8"))
-}
-
 fn parse_row(page: &Element, row: &Element, query: &Rc<Query>) -> Result<Listed> {
     let required = |name| row.text_of(name).ok_or_else(|| invalid(&format!("lacks {name}")));
     let time = DateTime::parse_from_rfc3339(required("LastModified")?).map_err(|_| invalid("has an invalid time"))?;
@@ -54,12 +47,8 @@ fn parse_row(page: &Element, row: &Element, query: &Rc<Query>) -> Result<Listed>
         unquote(row.text_of("ETag").unwrap_or_default()).clone_into(&mut version.etag);
         version.size = required("Size")?.parse().map_err(|_| invalid("has an invalid size"))?;
     }
-    let key = decode(page, required("Key")?)?;
+    let key = decode_key(page, required("Key")?)?;
     Ok(Listed { key, version: check_texts(version)?, is_latest: is_true(row, "IsLatest"), page: Rc::clone(query) })
-}
-
-fn is_true(parent: &Element, name: &'static str) -> bool {
-    parent.text_of(name).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
 }
 
 /// Restores the order of a page that has all its versions before its markers, or behind them. Only then do times decide a key's order.
@@ -159,7 +148,7 @@ impl<'a> Listing<'a> {
         if !self.is_versioned {
             return Ok(request.parameter("continuation-token", text("NextContinuationToken").ok_or_else(missing)?));
         }
-        let request = request.parameter("key-marker", decode(page, text("NextKeyMarker").ok_or_else(missing)?)?);
+        let request = request.parameter("key-marker", decode_key(page, text("NextKeyMarker").ok_or_else(missing)?)?);
         // Without an id, the rest of the key would be skipped.
         Ok(match text("NextVersionIdMarker").or(last.map(|last| last.version.id.as_str())) {
             Some(id) => request.parameter("version-id-marker", id),

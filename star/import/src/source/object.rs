@@ -7,9 +7,12 @@ use chrono::DateTime;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::{HeaderMap, StatusCode};
 use star_core::Clock;
-use star_s3::import::{Element, Version};
+use star_s3::{
+    import::{Element, Version},
+    remote::{Method, RequestError, Retries},
+};
 
-use super::{Method, NULL_ID, Request, Response, Result, Retries, Source, SourceError, expect_root, header};
+use super::{NULL_ID, Request, Response, Result, Source, SourceError, expect_root, header};
 use crate::{Failure, acl};
 
 const PART_REQUESTS_IN_FLIGHT: usize = 4;
@@ -41,7 +44,7 @@ impl Source {
         key: &str,
         id: Option<&str>,
     ) -> Result<Option<(Version, HeaderMap)>> {
-        let mut request = Request { path: format!("/{bucket}/{key}"), accepts_missing: true, ..Request::get(bucket) };
+        let mut request = Request { accepts_missing: true, ..Request::object(bucket, key) };
         request.query.extend(id.map(|id| ("versionId", id.to_owned())));
         match self.describe(&Request { method: Method::Head, ..request.clone() }).await? {
             // SeaweedFS shows an object that is also a directory only to a GET.
@@ -52,7 +55,7 @@ impl Source {
 
     /// Returns whether the body of an object begins to arrive.
     pub(crate) async fn sends_bytes(&self, bucket: &str, key: &str) -> Result<bool> {
-        let request = Request { path: format!("/{bucket}/{key}"), ..Request::get(bucket) };
+        let request = Request::object(bucket, key);
         Ok(matches!(self.send(&request).await?.next().await, Ok(Some(_))))
     }
 
@@ -106,7 +109,7 @@ pub(crate) struct SourceObject<'a> {
 
 impl SourceObject<'_> {
     fn request(&self, method: Method) -> Request<'_> {
-        let request = Request { method, path: format!("/{}/{}", self.bucket, self.key), ..Request::get(self.bucket) };
+        let request = Request { method, ..Request::object(self.bucket, self.key) };
         let has_id = self.is_versioned || self.version.id != NULL_ID;
         if has_id { request.parameter("versionId", &self.version.id) } else { request }
     }
@@ -260,10 +263,10 @@ impl Download<'_> {
                     return Ok(Some(bytes));
                 }
                 _ if self.offset == size => return Ok(None),
-                Ok(None) => SourceError::Interrupted(format!("it sent {} of {size} bytes", self.offset)),
+                Ok(None) => RequestError::Interrupted(format!("it sent {} of {size} bytes", self.offset)),
                 Err(error) => error,
             };
-            self.retries.wait(self.object.source, error).await?;
+            self.retries.wait(&self.object.source.client, error).await.map_err(SourceError::from)?;
             Box::pin(self.resume()).await?;
         }
     }

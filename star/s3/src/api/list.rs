@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use star_core::security::Rights;
 
 use super::{Call, acl::owner};
 use crate::{
@@ -21,6 +22,14 @@ const ROWS_MAX: u64 = 1000;
 /// The usual size of a row's XML, without its key.
 const ROW_BYTES: usize = 220;
 
+/// Returns the rights that decide which keys under `prefix` the caller sees.
+pub(super) fn listing_rights<'a>(call: &'a Call, bucket: &Bucket, action: Action, prefix: &str) -> Result<&'a Rights> {
+    let wanted = format!("{}/{prefix}", bucket.name);
+    let own = || call.rights().filter(|rights| Right::List.is_held(rights, &wanted));
+    let granted = call.is_granted(bucket, action, &bucket.name).then_some(&*READ_ALL);
+    granted.or_else(own).ok_or_else(|| call.refusal(action, &wanted))
+}
+
 /// What all listings share.
 struct Page<'a> {
     /// Its limit is one more than the page's, which shows whether more follow.
@@ -36,10 +45,7 @@ impl<'a> Page<'a> {
         let [prefix, delimiter, encoding] =
             ["prefix", "delimiter", "encoding-type"].map(|name| request.parameter(name).unwrap_or_default());
         ensure!(["", "url"].contains(&encoding), InvalidArgument, "encoding-type must be url");
-        let wanted = format!("{}/{prefix}", bucket.name);
-        let own = || call.rights().filter(|rights| Right::List.is_held(rights, &wanted));
-        let granted = call.is_granted(bucket, action, &bucket.name).then_some(&*READ_ALL);
-        let rights = granted.or_else(own).ok_or_else(|| call.refusal(action, &wanted))?;
+        let rights = listing_rights(call, bucket, action, prefix)?;
         let limit = if action == Action::ListBucketMultipartUploads { "max-uploads" } else { "max-keys" };
         let limit = request.number_parameter(limit)?.unwrap_or(ROWS_MAX).min(ROWS_MAX) as usize + 1;
         let query = Query { bucket, rights, prefix, delimiter, after: after.unwrap_or_default(), limit };

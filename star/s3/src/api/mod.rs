@@ -21,6 +21,7 @@ mod post;
 mod public_access;
 mod put;
 mod quota;
+pub(crate) mod rollback;
 mod routes;
 mod sts;
 mod tagging;

@@ -177,7 +177,7 @@ fn as_received(request: &Request, canonical: &str) -> Option<Vec<u8>> {
 }
 
 /// Encodes a query in the order that a signature needs.
-pub fn encode_query<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+pub(crate) fn encode_query<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let mut query: Vec<_> = parameters.map(|(name, value)| (encode(name), encode(value))).collect();
     query.sort();
     let mut text = String::new();
@@ -225,10 +225,10 @@ fn time_and_scope(now_ms: u64, region: &str) -> (String, String) {
     (time, scope)
 }
 
-/// Adds the headers that sign a request without a body. `headers` must have `host`, and no name twice.
+/// Adds the headers that sign a request. `headers` must have `host`, no name twice, and `content-md5` if there is a body.
 ///
 /// `request` is the method, the encoded path and the encoded query.
-pub fn sign_headers(
+pub(crate) fn sign_headers(
     key: &AccessKey,
     request: [&str; 3],
     region: &str,
@@ -237,12 +237,17 @@ pub fn sign_headers(
 ) {
     let (time, scope) = time_and_scope(now_ms, region);
     let chain = Chain::new(key, &time, &scope, "");
-    headers.extend([(PAYLOAD_HEADER, EMPTY_HASH.to_owned()), ("x-amz-date", time)]);
+    let has_body = headers.iter().any(|(name, _)| *name == "content-md5");
+    let payload = if has_body { UNSIGNED_PAYLOAD } else { EMPTY_HASH };
+    headers.extend([(PAYLOAD_HEADER, payload.to_owned()), ("x-amz-date", time)]);
     headers.sort();
     // Proxies may change the other headers.
-    let names = headers.iter().map(|(name, _)| *name).filter(|name| *name == "host" || name.starts_with("x-amz-"));
+    let names = headers
+        .iter()
+        .map(|(name, _)| *name)
+        .filter(|name| ["content-md5", "host"].contains(name) || name.starts_with("x-amz-"));
     let signed = names.collect::<Vec<_>>().join(";");
-    let text = canonical(request, &signed, EMPTY_HASH, |name, text| {
+    let text = canonical(request, &signed, payload, |name, text| {
         text.extend(headers.iter().filter(|(other, _)| *other == name).map(|(_, value)| value.as_str()));
     });
     let signature = chain.sign_request(text.as_bytes());

@@ -24,7 +24,7 @@ pub(crate) fn encode(text: &str) -> Cow<'_, str> {
 }
 
 /// Percent-encodes a path. Segments such as `..` and empty ones stay, because they belong to the key.
-pub fn encode_path(text: &str) -> Cow<'_, str> {
+pub(crate) fn encode_path(text: &str) -> Cow<'_, str> {
     utf8_percent_encode(text, RESERVED_IN_PATH).into()
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use star_core::Clock;
+
 use crate::{
     error::{Code, Result, S3Error, ensure},
     http::{
@@ -175,6 +177,12 @@ impl Rule {
         self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms)
             && self.covers_entry(key, entry)
             && entry.check_unlocked(false).is_ok()
+    }
+
+    /// Returns whether it may have removed a version of this key that became noncurrent at `replaced_ms`.
+    pub(crate) fn may_have_removed(&self, key: &str, replaced_ms: u64) -> bool {
+        key.starts_with(&self.prefix)
+            && self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, DAY_MS) <= Clock.unix_ms())
     }
 
     /// Returns whether an entry is a delete marker that has expired, if it is the key's only entry.

@@ -258,6 +258,7 @@ impl Store {
                 );
                 after = Some(key);
             }
+            self.forget_removals(name).await?;
             // Listed before the delete, so that none belongs to a later bucket of this name.
             let mut records = self.scan_all(&Records::root(name), "").await?;
             records.retain(|entry| entry.key != restrictions_key);

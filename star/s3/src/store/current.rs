@@ -90,16 +90,26 @@ impl Store {
         }
         match saved {
             _ if options.dry_run => {}
-            Some(saved) => self.add_copy(name, saved, saved.labels_of_copy(&history).await?).await?,
+            Some(saved) => {
+                let labels = saved.labels_of_copy(&history).await?;
+                self.add_copy(name, &saved.content_id, labels, Preconditions::default()).await?;
+            }
             None => self.add_unique_marker(name).await?,
         }
         Ok(Some(CurrentStatus::MadeCurrent { is_deleted: saved.is_none() }))
     }
 
-    async fn add_copy(&self, name: &Name, saved: &SavedVersion, mut labels: Labels) -> Result<()> {
-        let missing = || Code::NoSuchVersion.because("the content of the backup's current version is missing");
+    /// Adds a version that shares the bytes of a content. Without a retention in `labels`, it gets the bucket's default.
+    pub(super) async fn add_copy(
+        &self,
+        name: &Name,
+        content_id: &str,
+        mut labels: Labels,
+        conditions: Preconditions<'_>,
+    ) -> Result<()> {
+        let missing = || Code::NoSuchVersion.because("the content of the version to make current is missing");
         let bucket = self.bucket(name.bucket()).await?;
-        let key = name.content(&saved.content_id);
+        let key = name.content(content_id);
         let mut object = self.stat(&key).await?.ok_or_else(missing)?;
         let staged = self.stage_copy(name, &key, &object).await?.ok_or_else(missing)?;
         let now_ms = Clock.unix_ms();
@@ -108,10 +118,10 @@ impl Store {
         object.meta.labels = labels;
         object.meta.version_id = None;
         object.meta.content_id = None;
-        Box::pin(self.put_version(&bucket, name, (None, &staged, &object), Preconditions::default())).await.map(drop)
+        Box::pin(self.put_version(&bucket, name, (None, &staged, &object), conditions)).await.map(drop)
     }
 
-    async fn add_unique_marker(&self, name: &Name) -> Result<()> {
+    pub(super) async fn add_unique_marker(&self, name: &Name) -> Result<()> {
         let mark = async |history: &History<'_>| {
             let added = Vec::from_iter(history.object.is_some().then(|| history.next_entry(None)));
             Ok((Change { added, ..Change::default() }, ()))

@@ -1,6 +1,9 @@
 //! Lists the objects and versions that a key may read.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use star_client::{ListEntry, ObjectInfo};
 use star_core::security::Rights;
@@ -119,6 +122,17 @@ impl Store {
     /// Lists the keys that have a history.
     pub(crate) async fn list_histories(&self, query: Query<'_>) -> Result<Vec<Listed<ObjectInfo>>> {
         self.scan(&Records::Histories.key(&query.bucket.name, ""), query).await
+    }
+
+    /// Lists the keys that have an object, a history, or a record of removed versions.
+    pub(crate) async fn list_past_keys(&self, query: Query<'_>) -> Result<Vec<String>> {
+        let bucket = &query.bucket.name;
+        let mut keys = BTreeSet::new();
+        // In this order, because a key gets each of these before it loses the previous one.
+        for root in [format!("{bucket}/"), Records::Histories.key(bucket, ""), Records::Removals.key(bucket, "")] {
+            keys.extend(self.scan(&root, query).await?.into_iter().map(|(key, _)| key));
+        }
+        Ok(keys.into_iter().take(query.limit).collect())
     }
 
     /// Lists versions, the newest of each key first. With `after_version`, it begins inside the key `query.after`.

@@ -1,13 +1,19 @@
 //! Merges the versions of a backup into a cluster. No version is removed or changed.
 
+use futures_util::future::try_join_all;
+
 use super::{
     Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, SavedVersion, Store, decode,
     history::{Record, index::IndexRecord},
+    listing::PAGE_ENTRIES,
     position::hash,
 };
 use crate::{
     error::{Result, ensure},
-    restore::{MergeOptions, NoncurrentVersion, Plan, VersionOutcome, VersionStatus},
+    restore::{
+        MergeOptions, NoncurrentVersion, Plan, VersionOutcome, VersionStatus,
+        contents::{is_same_content, relocated_id},
+    },
 };
 
 /// The most versions that one change adds.
@@ -142,12 +148,13 @@ impl Store {
         let mut newest = None;
         let mut ceiling = Position::MAX;
         for batch in saved.chunks(ADDITIONS_MAX) {
+            let batch = try_join_all(batch.iter().map(|entry| self.relocate_entry(name, entry.clone()))).await?;
             let add = async |history: &History<'_>| {
                 let mut merge = Merge::new(history, ceiling, options.dry_run);
                 if object != SavedObject::Ordinary {
                     merge.keep_null_id();
                 }
-                merge.add_all(batch).await?;
+                merge.add_all(&batch).await?;
                 merge.change.keeps_object &= history.object.is_some() || !may_be_lost;
                 let newest = merge.newest(&batch[0]);
                 let change = if options.dry_run { Change::default() } else { merge.change };
@@ -159,6 +166,16 @@ impl Store {
             newest.get_or_insert(newest_of_batch);
         }
         Ok((outcomes, newest.unwrap_or(Newest::Other { has_object: false })))
+    }
+
+    /// Makes a backup's entry name its content in this cluster.
+    async fn relocate_entry(&self, name: &Name, mut entry: Entry) -> Result<Entry> {
+        if let Some(id) = entry.content.as_mut().and_then(|content| content.id.as_mut())
+            && let Some(relocated) = relocated_id(&self.client, name, id).await?
+        {
+            *id = relocated;
+        }
+        Ok(entry)
     }
 }
 
@@ -306,14 +323,45 @@ impl<'a> Merge<'a> {
         if let Some(live) = self.history.find_recorded(&id).await? {
             return Ok(Some(live));
         }
-        let null = self.history.find_recorded(NULL_VERSION).await?;
-        Ok(null.filter(|null| displaced_id(null) == id || is_null && is_same_write(null, saved)))
+        let has_same_content = |live: &Entry| is_same_content(live.content_id(), saved.content_id());
+        let is_same =
+            |null: &Entry| displaced_id(null) == id || is_null && is_same_write(null, saved) || has_same_content(null);
+        let null = self.history.find_recorded(NULL_VERSION).await?.filter(is_same);
+        if null.is_some() || saved.content.is_none() || Position::of_id(&saved.id).is_some() {
+            return Ok(null);
+        }
+        // A displaced id derives from the content's id, which differs in a cluster with another number of stars.
+        if !is_null {
+            return Ok(self.history.find_recorded(&displaced_id(saved)).await?.filter(has_same_content));
+        }
+        let mut position = Position::MAX;
+        loop {
+            let page = self.history.below(position, PAGE_ENTRIES as usize).await?;
+            match (page.iter().find(|live| has_same_content(live)), page.last()) {
+                (None, Some(last)) => position = last.position,
+                (found, _) => return Ok(found.cloned()),
+            }
+        }
+    }
+
+    /// Makes a version name its restored content, if it has lost the one under the key that an earlier release restored it to.
+    async fn relink(&mut self, live: &Entry, saved: &Entry) -> Result<()> {
+        if let Some((old, new)) = live.content_id().zip(saved.content_id())
+            && old != new
+            && is_same_content(Some(old), Some(new))
+            && !self.history.has_content(old).await?
+            && self.history.has_content(new).await?
+        {
+            self.change.updated.push(Entry { content: saved.content.clone(), ..live.clone() });
+        }
+        Ok(())
     }
 
     /// `is_copied` says whether the key's unrecorded object is a copy of this version.
     async fn add(&mut self, mut entry: Entry, is_copied: bool) -> Result<(String, VersionStatus)> {
         if let Some(live) = self.find_same(&entry).await? {
             self.ceiling = live.position;
+            self.relink(&live, &entry).await?;
             return Ok((live.id, VersionStatus::Unchanged));
         }
         if entry.id == NULL_VERSION

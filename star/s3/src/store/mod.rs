@@ -17,6 +17,7 @@ mod quota;
 mod read;
 mod restrictions;
 mod retention;
+mod rollback;
 mod statements;
 #[cfg(test)]
 mod tests;
@@ -38,7 +39,7 @@ pub(crate) use self::{
     current::SavedVersion,
     delete::{Delete, Deleted, REMOVALS_MAX},
     format::{Format, cluster_record_key},
-    history::{Change, History},
+    history::{Change, History, removals::REMOVALS_KEPT_DAYS},
     listing::{Listed, Query, READ_ALL, VersionRow},
     merge::{Newest, SavedObject, entries_of},
     names::{Name, Records},
@@ -48,6 +49,7 @@ pub(crate) use self::{
     read::Found,
     restrictions::Restriction,
     retention::{DefaultRetention, Mode, Retention},
+    rollback::{OldVersion, Step},
     uploads::{Completed, Part, Upload, UploadState},
     versions::{Entry, NULL_VERSION},
 };

@@ -33,6 +33,7 @@ pub(crate) enum Records {
     Histories,
     Index,
     Parts,
+    Removals,
     Restrictions,
     Uploads,
     Usage,
@@ -50,7 +51,7 @@ pub(crate) struct RecordKey<'a> {
 
 impl Records {
     /// Backups read keys in ascending order. They rely on histories coming before the index, and that before the contents.
-    const NAMES: [(Self, &'static str); 11] = [
+    const NAMES: [(Self, &'static str); 12] = [
         (Self::Aliases, "alias/"),
         (Self::Bucket, "bucket"),
         (Self::Expiry, "expiry"),
@@ -58,6 +59,7 @@ impl Records {
         (Self::Histories, "history/"),
         (Self::Index, "index/"),
         (Self::Parts, "part/"),
+        (Self::Removals, "removed/"),
         (Self::Restrictions, "restrictions"),
         (Self::Uploads, "upload/"),
         (Self::Usage, "usage"),
@@ -80,7 +82,7 @@ impl Records {
         let object = match kind {
             Self::Bucket | Self::Expiry | Self::Restrictions | Self::Usage if !rest.is_empty() => return None,
             Self::Bucket | Self::Expiry | Self::Parts | Self::Restrictions | Self::Usage => None,
-            Self::FirstSeen | Self::Histories => Some(rest),
+            Self::FirstSeen | Self::Histories | Self::Removals => Some(rest),
             Self::Aliases | Self::Index | Self::Uploads => Some(rest.rsplit_once('\0')?.0),
             Self::Versions => Some(rest.rsplit_once('/')?.0),
         };
@@ -142,8 +144,12 @@ impl Name {
         Records::FirstSeen.key(self.bucket(), self.key())
     }
 
+    pub(super) fn removals(&self) -> String {
+        Records::Removals.key(self.bucket(), self.key())
+    }
+
     /// Returns the key of a version's content.
-    pub(super) fn content(&self, id: &str) -> String {
+    pub(crate) fn content(&self, id: &str) -> String {
         Records::Versions.key(self.bucket(), &[self.key(), "/", id].concat())
     }
 

@@ -69,7 +69,7 @@ pub(crate) struct Meta {
     pub(crate) version_id: Option<String>,
     /// The version's content that this object is a copy of.
     #[serde(skip_serializing_if = "is_default")]
-    pub(super) content_id: Option<String>,
+    pub(crate) content_id: Option<String>,
 }
 
 /// The size of an object, and its modification time or 0.

@@ -310,6 +310,7 @@ fn every_record_key_names_its_kind_and_object() {
         (name.first_seen(), Records::FirstSeen),
         (name.history(), Records::Histories),
         (name.index("0.1"), Records::Index),
+        (name.removals(), Records::Removals),
         (name.upload("0"), Records::Uploads),
         (name.content("0.1"), Records::Versions),
     ];
@@ -317,7 +318,7 @@ fn every_record_key_names_its_kind_and_object() {
     for (key, kind) in keys {
         let record = Records::parse(&key).unwrap();
         assert_eq!((record.kind, record.bucket, record.name.as_ref()), (kind, "bucket", Some(&name)));
-        let is_saved = matches!(kind, Records::Histories | Records::Index | Records::Versions);
+        let is_saved = matches!(kind, Records::Histories | Records::Index | Records::Removals | Records::Versions);
         for (prefix, is_wanted) in [("", true), ("buck", true), ("bucket/dir/", is_saved), ("bucket/dis", false)] {
             assert_eq!(restore::is_selected(&key, prefix), is_wanted, "{key:?} {prefix}");
             assert_eq!(restore::record_prefixes(prefix).iter().any(|scanned| key.starts_with(scanned)), is_wanted);

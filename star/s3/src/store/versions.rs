@@ -59,6 +59,11 @@ impl Entry {
         self.content.as_ref().map(|content| content.etag.as_str())
     }
 
+    /// Returns the time that listings show, or 0 if it has none.
+    pub(super) fn time_ms(&self) -> u64 {
+        self.content.as_ref().map_or(self.added_ms, |content| content.modified_ms.unwrap_or(0))
+    }
+
     /// Returns whether its id does not name its position.
     pub(super) fn has_foreign_id(&self) -> bool {
         Position::of_id(&self.id) != Some(self.position)

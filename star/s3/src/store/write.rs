@@ -99,7 +99,8 @@ impl Store {
         let confirmed = self.confirm_bucket(bucket).await;
         if confirmed.as_ref().is_err_and(|error| error.code == Code::NoSuchBucket) {
             let remove = async |history: &History<'_>| {
-                Ok((Change { removed: Vec::from_iter(history.find(id).await?), ..Change::freeing_space() }, ()))
+                let removed = Vec::from_iter(history.find(id).await?);
+                Ok((Change { removed, is_undo: true, ..Change::freeing_space() }, ()))
             };
             Box::pin(self.change_versions(bucket, name, remove)).await?;
         }

@@ -2,7 +2,7 @@
 
 use star_client::Version;
 
-use super::{History, Record, index::Head, list::List, publish::crash_point};
+use super::{History, Record, index::Head, list::List, publish::crash_point, removals::Pending};
 use crate::{
     error::{Result, S3Error},
     store::{
@@ -22,6 +22,8 @@ pub(crate) struct Change {
     pub(in crate::store) records_unrecorded: bool,
     /// Whether the key's object stays as it is, whatever the newest entry says.
     pub(in crate::store) keeps_object: bool,
+    /// Whether it takes back a write into a deleted bucket, which must leave no record.
+    pub(in crate::store) is_undo: bool,
     pub(in crate::store) space: Space,
 }
 
@@ -72,6 +74,7 @@ impl Store {
         decide: impl AsyncFn(&History<'_>) -> Result<(Change, T)>,
     ) -> Result<T> {
         let mut backoff = Backoff::default();
+        let mut recorded = Pending::default();
         loop {
             backoff.wait().await?;
             let before = self.history(name).await?;
@@ -85,7 +88,14 @@ impl Store {
             // A migration needs space, so it must not delay a delete.
             if bucket.format == Format::Index && before.is_list() && change.space == Space::Ordinary {
                 Box::pin(before.migrate()).await?;
-            } else if let Some((revision, record)) = Box::pin(before.commit(change, bucket.format)).await? {
+                continue;
+            }
+            let pending = before.pending_removals(&change);
+            if !pending.is_covered_by(&recorded) {
+                Box::pin(self.record_removals(name, &pending)).await?;
+                recorded = pending;
+            }
+            if let Some((revision, record)) = Box::pin(before.commit(change, bucket.format)).await? {
                 let finished = self.finish(name, revision, record).await;
                 self.count(bucket, changes).await;
                 return finished.map(|()| result);

@@ -9,6 +9,7 @@ pub(super) mod index;
 pub(super) mod list;
 mod native;
 mod publish;
+pub(super) mod removals;
 
 use star_client::Version;
 

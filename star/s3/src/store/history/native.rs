@@ -52,7 +52,7 @@ impl History<'_> {
     }
 
     /// Returns when a scan first saw the unrecorded object.
-    pub(super) async fn first_seen_ms(&self) -> Result<Option<u64>> {
+    pub(in crate::store) async fn first_seen_ms(&self) -> Result<Option<u64>> {
         if self.replacing_object().is_none() {
             return Ok(None);
         }

@@ -93,6 +93,17 @@ impl Store {
         }
     }
 
+    /// Waits until the bucket's record has all counted changes, or a few reports have failed.
+    pub(crate) async fn await_report(&self, bucket: &str) {
+        let Some(ledger) = &self.ledger else { return };
+        let reported = async {
+            while ledger.with(bucket, |account| account.unreported != Changes::default()) == Some(true) {
+                tokio::time::sleep(REPORT_EVERY / 20).await;
+            }
+        };
+        tokio::time::timeout(REPORT_EVERY * 5, reported).await.ok();
+    }
+
     /// Empties the account of a deleted bucket. Its unreported deletes would otherwise be subtracted from the next bucket's usage.
     pub(in crate::store) fn forget_usage(&self, bucket: &str) {
         if let Some(ledger) = &self.ledger {

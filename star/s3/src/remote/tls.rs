@@ -1,4 +1,4 @@
-//! Decides which certificates of a source are trusted.
+//! Decides which certificates of another server are trusted.
 
 use std::{path::Path, sync::Arc};
 
@@ -12,25 +12,25 @@ use rustls::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::SourceError;
+use super::RequestError;
 
 /// Returns a connector that trusts the system's CAs, and the certificates in a PEM file.
 #[allow(deprecated, reason = "the provider with a post-quantum key exchange, aws-lc, takes minutes to compile")]
-pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, SourceError> {
+pub(super) fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, RequestError> {
     let pinned = ca_file.map(read).transpose()?.unwrap_or_default();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs.into_iter().chain(pinned.clone()));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
-    let chains = chains.map_err(|error| SourceError::Tls(error.to_string()))?;
+    let chains = chains.map_err(|error| RequestError::Tls(error.to_string()))?;
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| SourceError::Tls(error.to_string()))?;
+    let builder = builder.map_err(|error| RequestError::Tls(error.to_string()))?;
     let config = builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier { pinned, chains }));
     Ok(Arc::new(config.with_no_client_auth()).into())
 }
 
-fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, SourceError> {
-    let failed = |reason: String| SourceError::Certificates { path: path.to_owned(), reason };
+fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, RequestError> {
+    let failed = |reason: String| RequestError::Certificates { path: path.to_owned(), reason };
     let found = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let found = found.map_err(|error| failed(error.to_string()))?;
     if found.is_empty() { Err(failed("it has none in PEM".to_owned())) } else { Ok(found) }

@@ -1,0 +1,202 @@
+//! Rolls back a page of keys. Each change is authorized as the `CopyObject` or `DeleteObject` that would have its effect.
+
+use std::{cell::OnceCell, rc::Rc, sync::Arc};
+
+use futures_util::{StreamExt, stream};
+use hyper::{HeaderMap, Method, Uri};
+use star_core::Clock;
+
+use super::{Call, copy, list};
+use crate::{
+    AccessKey,
+    auth::Identity,
+    error::{Code, Result, ensure},
+    http::{
+        Request,
+        text::{DAY_MS, encode_path, iso_time},
+    },
+    policy::Action,
+    rollback::{KeyOutcome, KeyStatus, Page, Rollback},
+    server::Worker,
+    store::{Acl, Bucket, Name, OldVersion, Query, REMOVALS_KEPT_DAYS, Step, Versioning},
+};
+
+/// A caller can stop only between pages, so they are short.
+const PAGE_KEYS: usize = 256;
+const KEYS_IN_FLIGHT: usize = 32;
+const ASSUMED: &str = "a native client changed it next, and an earlier native change would have left no record";
+
+/// A rollback with its caller.
+struct Run<'a> {
+    worker: &'a Rc<Worker>,
+    caller: &'a Arc<AccessKey>,
+    rollback: &'a Rollback,
+}
+
+/// Rolls back the next keys behind `after`.
+pub(crate) async fn page(
+    worker: &Rc<Worker>,
+    caller: &Arc<AccessKey>,
+    rollback: &Rollback,
+    after: &str,
+) -> Result<Page> {
+    let run = Run { worker, caller, rollback };
+    let Rollback { bucket: name, prefix, .. } = rollback;
+    let mut listing = run.call(Method::GET);
+    listing.request.query.push(("prefix".to_owned(), prefix.clone()));
+    let found = worker.store.find_bucket(name).await?;
+    listing.authorize(found.as_deref(), Action::ListBucketVersions, name)?;
+    let bucket = found.ok_or_else(|| Bucket::missing(name))?;
+    let rights = list::listing_rights(&listing, &bucket, Action::ListBucketVersions, prefix)?;
+    check(&bucket, rollback.to_ms)?;
+    let query = Query { bucket: &bucket, rights, prefix, delimiter: "", after, limit: PAGE_KEYS };
+    let keys = worker.store.list_past_keys(query).await?;
+
+    // While the cluster is unavailable or full, each further key would wait and then fail too.
+    let stopped = OnceCell::new();
+    let visit = async |key: &String| {
+        if stopped.get().is_some() {
+            return None;
+        }
+        let outcome = Box::pin(run.key(&bucket, key)).await.unwrap_or_else(|error| {
+            if error.code == Code::SlowDown {
+                stopped.set(error.message.clone()).ok();
+            }
+            Some(KeyOutcome {
+                status: KeyStatus::Failed,
+                key: key.clone(),
+                version_id: None,
+                reason: Some(error.message),
+            })
+        });
+        Some(outcome)
+    };
+    let visited: Vec<_> = stream::iter(&keys).map(visit).buffered(KEYS_IN_FLIGHT).collect().await;
+    let stopped = stopped.into_inner();
+    Ok(Page {
+        checked: visited.iter().flatten().count() as u64,
+        keys: visited.into_iter().flatten().flatten().collect(),
+        next: keys.last().filter(|_| keys.len() == PAGE_KEYS && stopped.is_none()).cloned(),
+        warning: warning(&bucket, rollback.to_ms),
+        stopped,
+    })
+}
+
+fn check(bucket: &Bucket, to_ms: u64) -> Result<()> {
+    let name = &bucket.name;
+    let now_ms = Clock.unix_ms();
+    ensure!(to_ms <= now_ms, InvalidArgument, "{} is in the future: it is {} now", iso_time(to_ms), iso_time(now_ms));
+    ensure!(
+        bucket.is_versioned(),
+        InvalidBucketState,
+        "the bucket {name} has no versioning, so it has kept no earlier objects. Restore a backup with `star restore`, \
+         and enable versioning for the next time"
+    );
+    ensure!(
+        bucket.versioning == Versioning::Enabled,
+        InvalidBucketState,
+        "versioning is suspended in the bucket {name}, so a write may destroy a version. Enable it in the console, or with \
+         `aws s3api put-bucket-versioning --bucket {name} --versioning-configuration Status=Enabled`, and try again"
+    );
+    Ok(())
+}
+
+fn warning(bucket: &Bucket, to_ms: u64) -> Option<String> {
+    if bucket.may_have_forgotten(to_ms) {
+        return Some(format!("keys that lost all their versions over {REMOVALS_KEPT_DAYS} days ago cannot be listed"));
+    }
+    (to_ms < bucket.created_ms).then(|| format!("the bucket was created later, at {}", iso_time(bucket.created_ms)))
+}
+
+impl Run<'_> {
+    /// Returns a request of the caller, for the conditions of policies.
+    fn call(&self, method: Method) -> Call {
+        let request = Request {
+            method,
+            uri: Uri::default(),
+            headers: HeaderMap::new(),
+            latin1_headers: Vec::new(),
+            query: Vec::new(),
+            bucket: self.rollback.bucket.clone(),
+            key: String::new(),
+            is_virtual_host: false,
+            is_secure: true,
+        };
+        Call::new(self.worker, request, Identity { key: Some(Arc::clone(self.caller)), chain: None })
+    }
+
+    /// Limits the time that the caller has chosen, because lifecycle rules count from it.
+    fn began_ms(&self) -> u64 {
+        self.rollback.began_ms.max(Clock.unix_ms().saturating_sub(DAY_MS))
+    }
+
+    /// Returns `None` if the key has its state of that time already.
+    async fn key(&self, bucket: &Bucket, key: &str) -> Result<Option<KeyOutcome>> {
+        let name = Name::listed(&bucket.name, key);
+        let plan = self.worker.store.plan_rollback(bucket, &name, self.rollback.to_ms).await?;
+        // Otherwise an undo would take that delete for a later one, and bring the object back.
+        if plan.has_undated_delete
+            && !self.rollback.dry_run
+            && !matches!(plan.step, Step::Copy(_))
+            && self.call(Method::DELETE).authorize(Some(bucket), Action::DeleteObject, name.as_str()).is_ok()
+        {
+            Box::pin(self.worker.store.record_native_change(bucket, &name, self.began_ms())).await?;
+        }
+        let outcome = |status, reason: Option<&str>| KeyOutcome {
+            status,
+            key: key.to_owned(),
+            version_id: None,
+            reason: reason.map(str::to_owned),
+        };
+        let assumed = plan.is_assumed.then_some(ASSUMED);
+        Ok(match &plan.step {
+            Step::Keep => None,
+            Step::Lost(reason) => Some(outcome(KeyStatus::Lost, Some(reason))),
+            Step::Unknown(reason) => Some(outcome(KeyStatus::Unknown, Some(reason))),
+            Step::Delete => {
+                self.change(&self.call(Method::DELETE), &name, None, plan.has_object).await?;
+                Some(outcome(KeyStatus::Deleted, assumed))
+            }
+            Step::Copy(old) => {
+                let call = self.copy_call(&name, old).await?;
+                self.change(&call, &name, Some(old), plan.has_object).await?;
+                Some(KeyOutcome { version_id: Some(old.id.clone()), ..outcome(KeyStatus::Restored, assumed) })
+            }
+        })
+    }
+
+    /// Returns the request that copies a version, if the caller may read that.
+    async fn copy_call(&self, name: &Name, old: &OldVersion) -> Result<Call> {
+        let mut call = self.call(Method::PUT);
+        call.request.set_header(copy::SOURCE, &encode_path(name.as_str()))?;
+        let acl = match old.labels.acl {
+            Acl::Private => None,
+            Acl::AuthenticatedRead => Some("authenticated-read"),
+            Acl::PublicRead => Some("public-read"),
+            Acl::PublicReadWrite => Some("public-read-write"),
+        };
+        if let Some(acl) = acl {
+            call.request.set_header("x-amz-acl", acl)?;
+        }
+        let source = call.target(Action::GetObjectVersion, name.bucket(), name.key()).await?;
+        if !old.labels.tags.is_empty() {
+            call.authorize(Some(&source.bucket), Action::GetObjectVersionTagging, name.as_str())?;
+        }
+        Ok(call)
+    }
+
+    /// Authorizes a copy of `old`, or with `None` a delete. Carries it out unless this is a dry run.
+    async fn change(&self, call: &Call, name: &Name, old: Option<&OldVersion>, has_object: bool) -> Result<()> {
+        let action = if old.is_some() { Action::PutObject } else { Action::DeleteObject };
+        let target = call.target(action, name.bucket(), name.key()).await?;
+        if let Some(old) = old {
+            call.authorize_labels(&target, &old.labels)?;
+        }
+        let conditions = target.preconditions(&call.request);
+        conditions.check_may_replace(has_object)?;
+        if self.rollback.dry_run {
+            return Ok(());
+        }
+        Box::pin(call.store().roll_back(&target.bucket, name, old, conditions, self.began_ms())).await
+    }
+}

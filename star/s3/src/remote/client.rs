@@ -1,0 +1,224 @@
+//! Signs and sends requests. It retries, and follows a bucket into its region.
+
+use std::{cell::RefCell, collections::BTreeMap, path::Path, time::Duration};
+
+use bytes::Bytes;
+use hyper::{HeaderMap, Uri, http::uri::Authority};
+use star_core::{
+    Clock,
+    security::{Rights, Secret},
+};
+use tokio_rustls::TlsConnector;
+
+use super::{
+    Element, FailedAttempt, Method, Request, RequestError, Response, Result, Retries, header, pool::Pool, tls,
+};
+use crate::{
+    AccessKey,
+    auth::v4::{encode_query, sign_headers},
+    http::text::encode_path,
+};
+
+/// The region of most servers, and Amazon's first.
+pub const DEFAULT_REGION: &str = "us-east-1";
+
+/// A server's address, and the certificates that are trusted for it.
+#[derive(Clone)]
+pub struct Endpoint {
+    host: Authority,
+    tls: Option<TlsConnector>,
+}
+
+impl Endpoint {
+    /// Parses a URL such as `https://minio.example.com:9000`. The PEM file has further CAs, or the server's own certificate.
+    pub fn new(url: &str, ca_file: Option<&Path>) -> Result<Self> {
+        let url: Uri = url.parse().map_err(|_| RequestError::InvalidUrl)?;
+        let is_plain = url.path() == "/" && url.query().is_none();
+        let host = url.authority().filter(|host| is_plain && !host.as_str().contains('@'));
+        let host = host.ok_or(RequestError::InvalidUrl)?.clone();
+        if host.port_u16().is_none() && host.as_str() != host.host() {
+            return Err(RequestError::InvalidUrl);
+        }
+        let tls = match url.scheme_str() {
+            Some("https") => Some(tls::connector(ca_file)?),
+            Some("http") => None,
+            _ => return Err(RequestError::InvalidUrl),
+        };
+        Ok(Self { host, tls })
+    }
+
+    /// Returns the region in a host name of Amazon.
+    pub fn region(&self) -> Option<&str> {
+        self.host.host().strip_prefix("s3.")?.strip_suffix(".amazonaws.com")?.rsplit('.').next()
+    }
+
+    pub(super) fn is_amazon(&self) -> bool {
+        self.host.host().starts_with("s3.") && self.host.host().ends_with(".amazonaws.com")
+    }
+
+    /// Amazon serves each region under a name of its own. A `Location` header is never followed, so no response can choose the host.
+    fn host_in(&self, region: &str, first_region: &str) -> Authority {
+        let is_elsewhere = region != first_region || self.region().is_none() && region != DEFAULT_REGION;
+        let moves = self.is_amazon() && is_elsewhere;
+        let regional = moves.then(|| format!("s3.{region}.amazonaws.com").parse().ok()).flatten();
+        regional.unwrap_or_else(|| self.host.clone())
+    }
+}
+
+/// A key of another server. A temporary one has a session token.
+#[derive(Clone, Debug)]
+pub struct SigningKey {
+    pub id: String,
+    pub secret: Secret,
+    pub session_token: Option<Secret>,
+}
+
+/// How a client behaves.
+pub struct ClientOptions {
+    pub key: SigningKey,
+    /// The region of the first request. The server may name another one.
+    pub region: String,
+    /// How long a request may make no progress.
+    pub timeout: Duration,
+    pub user_agent: &'static str,
+    pub may_retry: fn(&FailedAttempt<'_>) -> bool,
+    /// Sees the headers of every response.
+    pub on_response: Box<dyn Fn(&HeaderMap)>,
+}
+
+/// A client that can only read.
+pub struct Client {
+    pub(super) endpoint: Endpoint,
+    pub(super) options: ClientOptions,
+    pub(super) pool: Pool,
+    /// The regions that the server has named, by bucket.
+    regions: RefCell<BTreeMap<String, String>>,
+}
+
+fn is_region(name: &str) -> bool {
+    (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+impl Client {
+    /// Prepares a client. It does not connect yet.
+    pub fn new(endpoint: Endpoint, options: ClientOptions) -> Self {
+        let pool = Pool::new(endpoint.tls.clone(), options.timeout);
+        Self { endpoint, options, pool, regions: RefCell::default() }
+    }
+
+    /// Returns the server's host and port.
+    pub fn address(&self) -> &str {
+        self.endpoint.host.as_str()
+    }
+
+    /// Returns the id of its key.
+    pub fn key_id(&self) -> &str {
+        &self.options.key.id
+    }
+
+    /// Returns the body of a successful response, which must be no larger than a document.
+    pub async fn read(&self, request: &Request<'_>) -> Result<Vec<u8>> {
+        let mut retries = Retries::default();
+        loop {
+            match self.send(request).await?.read_all().await {
+                Err(error) => retries.wait(self, error).await?,
+                body => return body,
+            }
+        }
+    }
+
+    /// Returns a successful response, whose body is unread.
+    pub async fn send(&self, request: &Request<'_>) -> Result<Response> {
+        let method = match request.method {
+            Method::Get => hyper::Method::GET,
+            Method::Head => hyper::Method::HEAD,
+        };
+        Box::pin(self.exchange(&method, request, &Bytes::new())).await
+    }
+
+    pub(super) fn region_of(&self, bucket: &str) -> String {
+        self.regions.borrow().get(bucket).unwrap_or(&self.options.region).clone()
+    }
+
+    /// Like [`Self::send`], with a body, and with `method` in place of the request's.
+    pub(super) async fn exchange(
+        &self,
+        method: &hyper::Method,
+        request: &Request<'_>,
+        content: &Bytes,
+    ) -> Result<Response> {
+        let mut retries = Retries::default();
+        let mut may_move = true;
+        loop {
+            let region = self.region_of(request.bucket);
+            let mut response = match Box::pin(self.send_once(method, request, content, &region)).await {
+                Ok(response) if response.status.is_success() => return Ok(response),
+                Ok(response) if response.status == 404 && request.accepts_missing => return Ok(response),
+                Ok(response) => response,
+                Err(error) => {
+                    retries.wait(self, error).await?;
+                    continue;
+                }
+            };
+            let bytes = response.read_all().await;
+            let body = Element::parse(bytes.as_deref().unwrap_or_default()).unwrap_or_default();
+            let status = response.status.as_u16();
+            let named = [body.text_of("Region").unwrap_or_default(), header(&response.headers, "x-amz-bucket-region")];
+            let moved = named.into_iter().find(|name| is_region(name) && *name != region);
+            if let Some(moved) = moved.filter(|_| may_move && [301, 307, 400].contains(&status)) {
+                self.regions.borrow_mut().insert(request.bucket.to_owned(), moved.to_owned());
+                may_move = false;
+                continue;
+            }
+            let text = |name| body.text_of(name).unwrap_or_default().chars().take(500).collect::<String>();
+            let (code, mut message) = (text("Code"), text("Message"));
+            if code.is_empty() && message.is_empty() && !bytes.is_ok_and(|bytes| bytes.trim_ascii().is_empty()) {
+                message.push_str("the body is no error of S3");
+            }
+            retries.wait(self, RequestError::Refused { status, code, message }).await?;
+        }
+    }
+
+    async fn send_once(
+        &self,
+        method: &hyper::Method,
+        request: &Request<'_>,
+        content: &Bytes,
+        region: &str,
+    ) -> Result<Response> {
+        let host = self.endpoint.host_in(region, &self.options.region);
+        let path = encode_path(&request.path).into_owned();
+        let query = encode_query(request.query.iter().map(|(name, value)| (*name, value.as_str())));
+        let SigningKey { id, secret, session_token } = &self.options.key;
+        let mut headers = request.headers.clone();
+        headers.push(("host", host.to_string()));
+        headers.push(("accept-encoding", "identity".to_owned()));
+        headers.push(("user-agent", self.options.user_agent.to_owned()));
+        headers.extend(session_token.iter().map(|token| ("x-amz-security-token", token.expose().to_owned())));
+        let key = AccessKey::new(id.clone(), secret.clone(), Rights::default());
+        sign_headers(&key, [method.as_str(), &path, &query], region, Clock.unix_ms(), &mut headers);
+        let target = if query.is_empty() { path } else { format!("{path}?{query}") };
+        let response = self.pool.send(method, &host, &target, &headers, content.clone()).await?;
+        (self.options.on_response)(&response.headers);
+        Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_amazon_has_a_host_for_each_region() {
+        for (host, first_region, region, expected) in [
+            ("s3.amazonaws.com", "us-east-1", "us-east-1", "s3.amazonaws.com"),
+            ("s3.amazonaws.com", "us-east-1", "eu-west-1", "s3.eu-west-1.amazonaws.com"),
+            ("s3.amazonaws.com", "eu-west-1", "eu-west-1", "s3.eu-west-1.amazonaws.com"),
+            ("s3.dualstack.eu-west-1.amazonaws.com", "eu-west-1", "eu-west-1", "s3.dualstack.eu-west-1.amazonaws.com"),
+            ("s3.example.com:3900", "us-east-1", "garage", "s3.example.com:3900"),
+        ] {
+            let endpoint = Endpoint::new(&format!("http://{host}"), None).unwrap();
+            assert_eq!(endpoint.host_in(region, first_region).as_str(), expected);
+        }
+    }
+}

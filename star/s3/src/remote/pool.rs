@@ -1,0 +1,189 @@
+//! The connections to another server.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt::Display,
+    io,
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::{
+    HeaderMap, Method, Request, StatusCode,
+    body::{Body, Incoming},
+    client::conn::http1,
+    http::uri::Authority,
+};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use socket2::SockRef;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    task::AbortHandle,
+    time::timeout,
+};
+use tokio_rustls::TlsConnector;
+
+use super::{RequestError, upload::Upload};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const HEADERS_MAX: usize = 1024;
+/// A page of 1,000 keys of 1,024 escaped bytes takes a quarter of it.
+const DOCUMENT_BYTES_MAX: usize = 16 << 20;
+/// The kernel would otherwise buffer megabytes, whose slow transfer would look like a stall.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
+
+struct Connection {
+    host: Authority,
+    sender: http1::SendRequest<Upload>,
+    task: AbortHandle,
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // The task would continue an upload that the server has refused.
+        self.task.abort();
+    }
+}
+
+type Idle = Rc<RefCell<Vec<Connection>>>;
+
+pub(super) struct Pool {
+    tls: Option<TlsConnector>,
+    /// How long a request may make no progress.
+    timeout: Duration,
+    idle: Idle,
+    pub(super) has_connected: Cell<bool>,
+    pub(super) has_responded: Cell<bool>,
+}
+
+fn interrupted(error: impl Display) -> RequestError {
+    RequestError::Interrupted(error.to_string())
+}
+
+fn silent(duration: Duration) -> RequestError {
+    interrupted(format_args!("it sent nothing for {duration:?}"))
+}
+
+impl Pool {
+    pub(super) fn new(tls: Option<TlsConnector>, timeout: Duration) -> Self {
+        Self { tls, timeout, idle: Idle::default(), has_connected: Cell::new(false), has_responded: Cell::new(false) }
+    }
+
+    pub(super) async fn send(
+        &self,
+        method: &Method,
+        host: &Authority,
+        target: &str,
+        headers: &[(&'static str, String)],
+        content: Bytes,
+    ) -> Result<Response, RequestError> {
+        let builder = Request::builder().method(method).uri(target);
+        let builder = headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value));
+        let has_content = !content.is_empty();
+        let upload = Upload::new(content);
+        let progress = upload.progress.clone();
+        let request = builder.body(upload).map_err(|_| RequestError::InvalidCredentials)?;
+        let mut connection = self.take(host).await?;
+        progress.record();
+        let Some(sent) = progress.timeout(self.timeout, connection.sender.send_request(request)).await else {
+            // A firewall that has dropped this connection has probably dropped the idle ones too.
+            self.idle.borrow_mut().clear();
+            return Err(silent(self.timeout));
+        };
+        let (head, body) = sent.map_err(interrupted)?.into_parts();
+        self.has_responded.set(true);
+        Ok(Response {
+            // An error may arrive before the content is sent.
+            is_reusable: head.status.is_success() || !has_content,
+            status: head.status,
+            headers: head.headers,
+            has_ended: body.is_end_stream(),
+            body,
+            timeout: self.timeout,
+            connection: Some(connection),
+            idle: Rc::clone(&self.idle),
+        })
+    }
+
+    async fn take(&self, host: &Authority) -> Result<Connection, RequestError> {
+        let pop = || self.idle.borrow_mut().pop();
+        while let Some(mut connection) = pop() {
+            if connection.host == *host
+                && matches!(timeout(CONNECT_TIMEOUT, connection.sender.ready()).await, Ok(Ok(())))
+            {
+                return Ok(connection);
+            }
+        }
+        let connected = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(host))).await;
+        let connection =
+            connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
+                match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                    Some(error) => RequestError::Tls(error.to_string()),
+                    None => RequestError::Unreachable { address: host.to_string(), reason: error.to_string() },
+                }
+            })?;
+        self.has_connected.set(true);
+        Ok(connection)
+    }
+
+    async fn connect(&self, host: &Authority) -> io::Result<Connection> {
+        let name = host.host().trim_matches(['[', ']']);
+        let port = host.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let socket = TcpStream::connect((name, port)).await?;
+        socket.set_nodelay(true)?;
+        let _ = SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        let Some(tls) = &self.tls else { return handshake(host, socket).await };
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        handshake(host, tls.connect(name, socket).await?).await
+    }
+}
+
+async fn handshake(host: &Authority, stream: impl AsyncRead + AsyncWrite + Unpin + 'static) -> io::Result<Connection> {
+    let begun = http1::Builder::new().max_headers(HEADERS_MAX).handshake(TokioIo::new(stream)).await;
+    let (sender, connection) = begun.map_err(io::Error::other)?;
+    Ok(Connection { host: host.clone(), sender, task: tokio::task::spawn_local(connection).abort_handle() })
+}
+
+/// A response whose body may still be arriving. Its connection is used again if the body was read.
+pub struct Response {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    body: Incoming,
+    has_ended: bool,
+    is_reusable: bool,
+    timeout: Duration,
+    connection: Option<Connection>,
+    idle: Idle,
+}
+
+impl Response {
+    /// Returns the next piece of the body.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+        let frame = timeout(self.timeout, self.body.frame()).await.map_err(|_| silent(self.timeout))?;
+        let frame = frame.transpose().map_err(interrupted)?;
+        self.has_ended = frame.is_none();
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    /// Returns the rest of the body, which must be no larger than a document.
+    pub async fn read_all(&mut self) -> Result<Vec<u8>, RequestError> {
+        let mut document = Vec::new();
+        while let Some(bytes) = self.next().await? {
+            document.extend_from_slice(&bytes);
+            if document.len() > DOCUMENT_BYTES_MAX {
+                return Err(RequestError::Invalid(format!("a document exceeds {DOCUMENT_BYTES_MAX} bytes")));
+            }
+        }
+        Ok(document)
+    }
+}
+
+impl Drop for Response {
+    fn drop(&mut self) {
+        self.idle.borrow_mut().extend(self.connection.take().filter(|_| self.has_ended && self.is_reusable));
+    }
+}

@@ -1,0 +1,224 @@
+//! Finds what a key was at an earlier time, and makes that current again by adding a version or a delete marker.
+
+use star_core::{Clock, planted::is_planted};
+
+use super::{
+    Acl, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Position, REMOVALS_KEPT_DAYS, Store,
+    current::SavedVersion,
+    history::removals::{Removal, Removed},
+    listing::PAGE_ENTRIES,
+};
+use crate::{
+    error::Result,
+    http::{conditions::Preconditions, text::DAY_MS},
+};
+
+const DELETED: &str = "its version of that time was deleted, or has expired";
+const CONTENT_MISSING: &str = "the content of its version of that time is missing";
+const REPLACED_NATIVELY: &str = "a native client wrote its object of that time, and has replaced it";
+const SEVERAL_DELETED: &str = "several of its versions from around that time were deleted, or have expired";
+const UNDATED: &str = "a native client wrote it with the time of a file, so the time of the write is unknown";
+const WRITTEN_NATIVELY: &str = "a native client wrote it later, which keeps no earlier object";
+const UNVERSIONED: &str = "it was written later without versioning, which keeps no earlier object";
+const MAY_HAVE_EXPIRED: &str = "it has no version that old, and a lifecycle rule may have removed one";
+const TOO_OLD: &str = "it has no version that old, and deleted keys are not remembered for so long";
+
+/// What a rollback must do with a key.
+#[derive(Debug)]
+pub(crate) enum Step {
+    Keep,
+    Copy(Box<OldVersion>),
+    Delete,
+    /// Its version of that time no longer exists, for this reason.
+    Lost(&'static str),
+    /// Its state at that time cannot be known, for this reason.
+    Unknown(&'static str),
+}
+
+/// The version to copy.
+#[derive(Debug)]
+pub(crate) struct OldVersion {
+    pub(crate) id: String,
+    content_id: String,
+    size: u64,
+    /// The labels of the copy. The version's own lock stays with it.
+    pub(crate) labels: Labels,
+}
+
+#[derive(Debug)]
+pub(crate) struct RollbackPlan {
+    pub(crate) step: Step,
+    pub(crate) has_object: bool,
+    /// Whether a native client has deleted it, and no marker says when.
+    pub(crate) has_undated_delete: bool,
+    /// Whether the next change after that time is a native client's. An earlier native change would have left no record.
+    pub(crate) is_assumed: bool,
+}
+
+/// A key's entries on both sides of a time.
+#[derive(Default)]
+struct Neighbors {
+    /// The newest entry that is not later.
+    current: Option<Entry>,
+    /// The entry above that.
+    next: Option<Entry>,
+    /// Whether `current` may be later in spite of its time.
+    is_undated: bool,
+}
+
+/// Returns whether a native client made this change. Such entries have derived ids and entity tags.
+fn is_native(entry: &Entry) -> bool {
+    let is_derived = match entry.etag() {
+        Some(etag) => etag.ends_with("-1") && Position::of_id(&entry.id).is_none(),
+        None => entry.id.starts_with("d000"),
+    };
+    is_derived && entry.labels.origin.is_none()
+}
+
+/// Reads the entries from the newest down to a time, in growing pages. Most keys need only the newest, which the head has.
+async fn neighbors(history: &History<'_>, time_ms: u64) -> Result<Neighbors> {
+    let mut found = Neighbors::default();
+    let mut limit = 1;
+    loop {
+        let above = found.next.as_ref().map_or(Position::MAX, |next| next.position);
+        let page = history.below(above, limit).await?;
+        let is_last = page.len() < limit;
+        for mut entry in page {
+            if history.unrecorded.as_ref() == Some(&entry) {
+                entry.added_ms = history.first_seen_ms().await?.unwrap_or(entry.added_ms);
+            }
+            let mut earliest_ms = entry.time_ms();
+            if earliest_ms <= time_ms && time_ms < entry.added_ms && is_native(&entry) {
+                // Its time may be that of a file, but it was written after the entry below it.
+                let older = history.below(entry.position, 1).await?.pop();
+                earliest_ms = earliest_ms.max(older.map_or(0, |older| older.time_ms()));
+            }
+            if earliest_ms <= time_ms {
+                return Ok(Neighbors { is_undated: earliest_ms != entry.time_ms(), current: Some(entry), ..found });
+            }
+            found.next = Some(entry);
+        }
+        if is_last {
+            return Ok(found);
+        }
+        limit = (limit * 8).min(PAGE_ENTRIES as usize);
+    }
+}
+
+impl Bucket {
+    /// Returns whether a key that existed at this time may have vanished with its record of removals.
+    pub(crate) fn may_have_forgotten(&self, time_ms: u64) -> bool {
+        time_ms.max(self.created_ms) + REMOVALS_KEPT_DAYS * DAY_MS <= Clock.unix_ms()
+    }
+}
+
+/// Returns why a key without an entry up to `time_ms` may have had an object then. `oldest` is its oldest entry.
+fn doubt_absence(
+    bucket: &Bucket,
+    name: &Name,
+    oldest: Option<&Entry>,
+    removals: &[Removal],
+    time_ms: u64,
+) -> Option<&'static str> {
+    let lowest = oldest.map_or(Position::MAX, |oldest| oldest.position);
+    let was_null = |removal: &Removal| removal.is_null && removal.position < lowest && time_ms < removal.until_ms;
+    if removals.iter().any(was_null) {
+        return Some(UNVERSIONED);
+    }
+    let oldest = oldest?;
+    // Gateways of earlier releases apply the rules without recording removals.
+    let may_have_expired = || bucket.rules().iter().any(|rule| rule.may_have_removed(name.key(), oldest.added_ms));
+    if is_native(oldest) {
+        Some(WRITTEN_NATIVELY)
+    } else if oldest.id == NULL_VERSION {
+        Some(UNVERSIONED)
+    } else if may_have_expired() {
+        Some(MAY_HAVE_EXPIRED)
+    } else {
+        bucket.may_have_forgotten(time_ms).then_some(TOO_OLD)
+    }
+}
+
+impl Store {
+    /// Decides what returns a key to its state at `time_ms`. It changes no version.
+    pub(crate) async fn plan_rollback(&self, bucket: &Bucket, name: &Name, time_ms: u64) -> Result<RollbackPlan> {
+        let history = self.history(name).await?;
+        let Neighbors { current, next, is_undated } = neighbors(&history, time_ms).await?;
+        // Read last, because a removal is recorded before its entry disappears.
+        let (_, mut removals) = self.removals(name).await?;
+        if is_planted("rollback-ignores-removals") {
+            removals.clear();
+        }
+        let was_above = |removal: &&Removal| {
+            (removal.from_ms..removal.until_ms).contains(&time_ms)
+                && current.as_ref().is_none_or(|current| current.position < removal.position)
+        };
+        let removed = removals.iter().rfind(was_above).map(|removal| removal.kind);
+        let native_next = next.as_ref().filter(|next| is_native(next));
+        let has_object = history.object.is_some();
+        let absent = if has_object { Step::Delete } else { Step::Keep };
+        let step = match (removed, &current) {
+            (Some(Removed::Version), _) => Step::Lost(DELETED),
+            (Some(Removed::Several), _) => Step::Unknown(SEVERAL_DELETED),
+            // A lifecycle scan had seen a native object by then.
+            _ if native_next.is_some_and(|next| next.added_ms <= time_ms) => Step::Lost(REPLACED_NATIVELY),
+            (Some(Removed::Marker), _) => absent,
+            (None, None) => {
+                doubt_absence(bucket, name, next.as_ref(), &removals, time_ms).map_or(absent, Step::Unknown)
+            }
+            (None, Some(_)) if is_undated => Step::Unknown(UNDATED),
+            (None, Some(old)) if old.content.is_none() => absent,
+            (None, Some(_)) if next.is_none() => Step::Keep,
+            (None, Some(old)) => self.plan_copy(bucket, &history, old).await?,
+        };
+        let has_undated_delete = !has_object && history.unrecorded.is_some();
+        Ok(RollbackPlan { step, has_object, has_undated_delete, is_assumed: native_next.is_some() })
+    }
+
+    async fn plan_copy(&self, bucket: &Bucket, history: &History<'_>, old: &Entry) -> Result<Step> {
+        let Some(content_id) = old.content_id() else { return Ok(Step::Lost(CONTENT_MISSING)) };
+        let Some(content) = self.stat(&history.name.content(content_id)).await? else {
+            return Ok(Step::Lost(CONTENT_MISSING));
+        };
+        let size = content.info.size;
+        if SavedVersion::unless_current(&old.describe(content), &old.id, content_id, history).is_none() {
+            return Ok(Step::Keep);
+        }
+        let acl = if bucket.access.blocks().block_public_acls { Acl::Private } else { old.labels.acl };
+        let labels = Labels { tags: old.labels.tags.clone(), acl, ..Labels::default() };
+        Ok(Step::Copy(Box::new(OldVersion { id: old.id.clone(), content_id: content_id.to_owned(), size, labels })))
+    }
+
+    /// Adds a copy of `old`, or with `None` a delete marker. `began_ms` is the time to which an undo returns.
+    pub(crate) async fn roll_back(
+        &self,
+        bucket: &Bucket,
+        name: &Name,
+        old: Option<&OldVersion>,
+        conditions: Preconditions<'_>,
+        began_ms: u64,
+    ) -> Result<()> {
+        let _reservation = match old {
+            Some(old) => self.reserve_object(bucket, name, old.size).await?,
+            None => None,
+        };
+        Box::pin(self.record_native_change(bucket, name, began_ms)).await?;
+        match old {
+            Some(old) => Box::pin(self.add_copy(name, &old.content_id, old.labels.clone(), conditions)).await,
+            None => self.add_unique_marker(name).await,
+        }
+    }
+
+    /// Records a native change as of `began_ms`. With the time of its recording, an undo would take it for a later change.
+    pub(crate) async fn record_native_change(&self, bucket: &Bucket, name: &Name, began_ms: u64) -> Result<()> {
+        let record = async |history: &History<'_>| {
+            let older_ms = history.newest_recorded().map_or(0, |older| older.added_ms);
+            let dated = history.unrecorded.iter().filter(|entry| is_native(entry)).map(|entry| {
+                let own_ms = if entry.content.is_some() { entry.time_ms() } else { 0 };
+                Entry { added_ms: began_ms.max(older_ms).max(own_ms).min(entry.added_ms), ..entry.clone() }
+            });
+            Ok((Change { updated: dated.collect(), ..Change::default() }, ()))
+        };
+        self.change_versions(bucket, name, record).await
+    }
+}
