@@ -23,6 +23,8 @@ mod store;
 
 use std::{fs, path::Path};
 
+use star_backup::repository::fuzzing as repository;
+
 /// A decoder with its valid inputs.
 #[derive(Debug)]
 pub struct Target {
@@ -56,6 +58,7 @@ pub const TARGETS: &[Target] = &[
     target("journal", journal::run, journal::seeds, 1_000),
     target("store", store::run, store::seeds, 200),
     target("backup", backup::run, backup::seeds, 20_000),
+    target("repository", repository::parse_untrusted, repository::samples, 20_000),
     target("config", config::run, config::seeds, 2_000),
     target("keys", keys::documents, keys::document_seeds, 20_000),
     target("key_folder", keys::folder, keys::folder_seeds, 1_000),

@@ -2,6 +2,8 @@
 //!
 //! It is a client of the servers, like `star status`, and contacts them only when it gets a request.
 
+#[doc(hidden)]
+pub mod backups;
 mod browser;
 mod console;
 pub mod format;
@@ -34,6 +36,7 @@ use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
 
 pub use self::program::{KeyOperation, Program};
 use self::{
+    backups::Backups,
     console::Console,
     http::{Error, Request, Response},
     listener::Listener,
@@ -167,6 +170,7 @@ impl AdminPort {
                 cluster: Cache::default(),
                 storage: Cache::default(),
                 buckets: Cache::default(),
+                backups: Cache::default(),
                 readiness: Cache::default(),
                 console: Console::default(),
             });
@@ -221,6 +225,7 @@ struct State {
     cluster: Cache<ClusterStatus>,
     storage: Cache<Storage>,
     buckets: Cache<Option<Buckets>>,
+    backups: Cache<Option<Backups>>,
     readiness: Cache<anyhow::Result<()>>,
     console: Console,
 }

@@ -1,4 +1,4 @@
-//! Fetches what the port shows without a key: statuses, request metrics and a summary of the buckets.
+//! Fetches what the port shows without a key: statuses, request metrics, a summary of the buckets, and the last backups.
 
 use std::{rc::Rc, time::Duration};
 
@@ -13,12 +13,16 @@ use star_core::{
 use tokio::sync::Mutex;
 
 use super::State;
-use crate::status::{self, ClusterStatus, ServerLine, buckets::Buckets, storage::Storage};
+use crate::{
+    backups::Backups,
+    status::{self, ClusterStatus, ServerLine, buckets::Buckets, storage::Storage},
+};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CACHED_FOR: Duration = Duration::from_millis(250);
 /// The buckets take a scan, and a request or two for each.
 const BUCKETS_CACHED_FOR: Duration = Duration::from_secs(30);
+const BACKUPS_CACHED_FOR: Duration = Duration::from_secs(5);
 
 /// A result that concurrent requests share, so that many HTTP requests cause few requests to the servers.
 pub(super) struct Cache<T>(Mutex<Option<Cached<T>>>);
@@ -97,6 +101,16 @@ impl State {
         let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
         let gather = async { Buckets::gather(cluster, options, REQUEST_TIMEOUT).await.ok() };
         self.buckets.get_for(BUCKETS_CACHED_FOR, Box::pin(gather)).await
+    }
+
+    /// Returns `None` if the record of the last backups cannot be read.
+    pub(super) async fn backups(&self, cluster: &ClusterStatus) -> Rc<Option<Backups>> {
+        if cluster.assess().level == Level::Unavailable {
+            return Rc::default();
+        }
+        let options = self.client_options(REQUEST_TIMEOUT, self.credentials());
+        let gather = async { Backups::gather(cluster, options, REQUEST_TIMEOUT).await.ok() };
+        self.backups.get_for(BACKUPS_CACHED_FOR, Box::pin(gather)).await
     }
 
     /// Returns `None` if the server does not respond, or is too old to have metrics.

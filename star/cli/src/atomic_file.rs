@@ -3,13 +3,13 @@
 //! Pipes, devices and open descriptors such as `/dev/stdout` cannot be replaced, so they are written directly.
 
 use std::{
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io::{self, Write},
-    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use star_core::durable_file::sync_parent;
+use star_core::durable_file::{sync_directory, sync_parent};
 
 use crate::{file_access, syncing_file::SyncingFile};
 
@@ -114,6 +114,13 @@ impl AtomicFile {
         self.part = None;
         sync_parent(&self.path)
     }
+}
+
+/// Creates a directory and its missing parents durably, with access only for this user. The path must be absolute.
+pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
+    let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    path.ancestors().skip(1).take(missing).try_for_each(sync_directory)
 }
 
 /// Follows links to the name that a rename must replace. Returns `None` for a device, a pipe or an open descriptor.

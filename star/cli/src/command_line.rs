@@ -23,6 +23,7 @@ use crate::{
         ls::LsArgs,
         man::ManArgs,
         model::ModelArgs,
+        repo::RepoArgs,
         restore::RestoreArgs,
         s3::S3Args,
         serve::ServeArgs,
@@ -125,10 +126,12 @@ pub(crate) enum Command {
     Status(StatusArgs),
     /// Print the effective configuration, with a comment for every setting
     Config(ConfigArgs),
-    /// Back up the objects of a running cluster to a file
+    /// Back up the objects of a running cluster to a file or a repository
     Backup(BackupArgs),
     /// Restore a backup into a running cluster
     Restore(RestoreArgs),
+    /// Create, list, verify and prune a repository of encrypted, incremental backups
+    Repo(RepoArgs),
     /// Show whether an upgrade is finalized, or finalize it
     Upgrade(UpgradeArgs),
     /// Inspect or salvage this machine's mapped stores and journals (write-ahead logs)

@@ -17,7 +17,9 @@ const GROUPS: [Group; 5] = [
     },
     Group {
         heading: "Administration",
-        commands: &["status", "server", "disk", "index", "keys", "config", "backup", "restore", "upgrade", "store"],
+        commands: &[
+            "status", "server", "disk", "index", "keys", "config", "backup", "restore", "repo", "upgrade", "store",
+        ],
     },
     Group { heading: "Help", commands: &["completions", "man", "help"] },
     Group { heading: "Benchmarks and tests", commands: &["bench", "compare", "chaos", "demo", "check", "fault"] },

@@ -28,8 +28,19 @@ pub(crate) struct Interrupt(Arc<AtomicBool>);
 impl Interrupt {
     /// Returns a flag that SIGINT, SIGTERM and SIGHUP raise. A second SIGINT ends the process at once.
     pub(crate) fn on_signals() -> io::Result<Self> {
+        Self::register(&[SIGINT])
+    }
+
+    /// Like [`Self::on_signals`], but a second SIGTERM also ends the process at once.
+    pub(crate) fn on_signals_with_forced_exit() -> io::Result<Self> {
+        Self::register(&[SIGINT, SIGTERM])
+    }
+
+    fn register(exit_signals: &[i32]) -> io::Result<Self> {
         let raised = Arc::new(AtomicBool::new(false));
-        flag::register_conditional_shutdown(SIGINT, Exit::Interrupted as i32, Arc::clone(&raised))?;
+        for signal in exit_signals {
+            flag::register_conditional_shutdown(*signal, Exit::Interrupted as i32, Arc::clone(&raised))?;
+        }
         for signal in [SIGINT, SIGTERM].into_iter().chain((!ignores_hangup()).then_some(SIGHUP)) {
             flag::register(signal, Arc::clone(&raised))?;
         }
@@ -39,6 +50,11 @@ impl Interrupt {
     /// Handles signals only for a long transfer. A short command must die of Ctrl-C, or a shell would continue a loop around it.
     pub(crate) fn on_signals_if(is_long: bool) -> io::Result<Self> {
         if is_long { Self::on_signals() } else { Ok(Self::default()) }
+    }
+
+    /// Returns the flag itself, for a library that polls it.
+    pub(crate) fn flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.0)
     }
 
     pub(crate) fn raise(&self) {

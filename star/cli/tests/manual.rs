@@ -30,10 +30,16 @@ fn run_examples(page: &str) {
     for address in ADDRESSES {
         session = session.replace(address, &place.addrs[0]);
     }
+    // Each command has a shell of its own.
+    let mut exports = String::new();
     for example in session.replace(EMPTY_CLUSTER, &empty.addrs[0]).split("\n$ ").skip(1) {
         let (command, expected) = example.split_once('\n').unwrap_or((example, ""));
-        let output = place.shell(command);
+        let script = format!("{exports}{command}");
+        let output = place.shell(&script);
         assert!(is_match(expected.trim_end(), output.trim_end()), "{page}: $ {example}\nprinted:\n{output}");
+        if command.starts_with("export ") {
+            exports = script + "; ";
+        }
     }
 }
 
@@ -65,6 +71,11 @@ fn the_files_examples_work() {
 #[test]
 fn the_backup_examples_work() {
     run_examples("docs/operate/backup.md");
+}
+
+#[test]
+fn the_repository_examples_work() {
+    run_examples("docs/operate/repository.md");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `star s3` as a process: its keys, its data directory, and how it starts and stops.
 
 mod status;
+mod storage;
 
 use std::{
     fs::{self, File},
@@ -42,8 +43,8 @@ fn assert_fails(place: &Place, args: &[&str], variables: Variables<'_>, message:
     assert!(run.code > Some(0) && run.stderr.contains(message) && !run.stderr.contains("hunter2"), "{run:#?}");
 }
 
-struct Gateway {
-    process: Process,
+pub(crate) struct Gateway {
+    pub(crate) process: Process,
     stdout: NamedTempFile,
     stderr: NamedTempFile,
 }
@@ -58,7 +59,7 @@ impl Gateway {
         Self { process: Process::spawn(command), stdout, stderr }
     }
 
-    fn start(place: &Place, args: &[&str], variables: Variables<'_>) -> Self {
+    pub(crate) fn start(place: &Place, args: &[&str], variables: Variables<'_>) -> Self {
         Self::spawn(place, &[args, &["--json"]].concat(), variables).ready()
     }
 
@@ -78,11 +79,11 @@ impl Gateway {
         read_json(self.stdout.path())
     }
 
-    fn generated_key(&self) -> Key {
+    pub(crate) fn generated_key(&self) -> Key {
         ["access_key", "secret_key"].map(|field| self.report()[field].as_str().unwrap().to_owned())
     }
 
-    fn request(&self, [id, secret]: &Key, method: &str, path: &str) -> (ureq::Agent, String) {
+    pub(crate) fn request(&self, [id, secret]: &Key, method: &str, path: &str) -> (ureq::Agent, String) {
         let host = self.report()["endpoint"].as_str().unwrap().replace("http://", "");
         let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
         let agent = config.timeout_global(Some(Duration::from_mins(1))).build().into();
@@ -90,7 +91,7 @@ impl Gateway {
     }
 
     /// Stores the path as its own content, and returns the status. A busy machine may cause 503, which is retried.
-    fn put(&self, key: &Key, path: &str) -> u16 {
+    pub(crate) fn put(&self, key: &Key, path: &str) -> u16 {
         let (agent, url) = self.request(key, "PUT", path);
         let mut status = 0;
         wait_until("the gateway is available", || {
@@ -100,7 +101,7 @@ impl Gateway {
         status
     }
 
-    fn get(&self, key: &Key, path: &str) -> String {
+    pub(crate) fn get(&self, key: &Key, path: &str) -> String {
         let (agent, url) = self.request(key, "GET", path);
         agent.get(url).call().unwrap().body_mut().read_to_string().unwrap()
     }
@@ -110,7 +111,7 @@ fn read_json(path: &Path) -> Value {
     serde_json::from_reader(File::open(path).unwrap()).unwrap()
 }
 
-fn key_in(place: &Place, file: &str) -> Key {
+pub(crate) fn key_in(place: &Place, file: &str) -> Key {
     ["id", "secret"].map(|field| read_json(&place.path().join(file))[field].as_str().unwrap().to_owned())
 }
 

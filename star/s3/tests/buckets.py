@@ -112,6 +112,22 @@ class Upload:
         self.bucket.abort_multipart_upload(**self.names)
 
 
+def current(bucket: Bucket) -> dict[str, Any]:
+    """Returns what clients read without a version id."""
+    found = {}
+    for key in sorted(bucket.keys()):
+        answer = bucket.get_object(Key=key)
+        described = [answer.get(name) for name in ("Metadata", "ContentType", "CacheControl", "PartsCount")]
+        found[key] = (answer["Body"].read(), described, bucket.tags(key))
+    return found
+
+
+def history(bucket: Bucket) -> set[tuple[str, str, str]]:
+    """Returns the key, id and ETag of each version and delete marker."""
+    entries = [entry for page in bucket.version_pages(1000) for entry in page]
+    return {(entry["Key"], entry["VersionId"], entry.get("ETag", "")) for entry in entries}
+
+
 def tag_set(**tags: str) -> dict[str, Any]:
     """Returns the argument `Tagging`."""
     return {"TagSet": [{"Key": key, "Value": value} for key, value in tags.items()]}

@@ -3,31 +3,16 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
 from botocore.exceptions import ClientError
 from buckets import Bucket
-from checks import MIB, data, etag, refused
+from checks import MIB, data, refused
 from cluster import closed_cluster
-from gateway import S3, Gateway, single
-from times import TIMEOUT, wait_until
-
-
-def contents(s3: S3) -> dict[str, object]:
-    """Returns what clients see of all buckets."""
-    found: dict[str, object] = {}
-    for entry in s3.list_buckets()["Buckets"]:
-        bucket = Bucket(s3, entry["Name"])
-        page, status = bucket.list_object_versions(), bucket.get_bucket_versioning().get("Status")
-        found[bucket.name] = (entry, status, bucket.keys(), page.get("Versions"), page.get("DeleteMarkers"))
-        for version in page.get("Versions", []):
-            names = {"Key": version["Key"], "VersionId": version["VersionId"]}
-            answer, tags = bucket.get_object(**names), bucket.get_object_tagging(**names)["TagSet"]
-            del answer["ResponseMetadata"]
-            found[f"{bucket.name} {names}"] = (etag(answer.pop("Body").read()), answer, tags)
-    return found
+from gateway import single
+from restoring import attempt, bodies, contents, flip, leave_newer
+from times import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -72,24 +57,6 @@ def test_overwrite_replaces_the_first_bucket(backup: tuple[str, dict[str, object
     with single(tmp_path, "--bucket", "history") as gateway:
         gateway.star("restore", "--overwrite", file)
         assert contents(gateway.client()) == expected
-
-
-def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
-    """Runs `star` on the store. The command may fail."""
-    command = gateway.star_command(*words)
-    return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
-
-
-def leave_newer(gateway: Gateway, *flags: str) -> str:
-    """Restores `file` where newer versions stay current, and returns the summary."""
-    done = attempt(gateway, "restore", "file", *flags)
-    assert done.returncode == 1 and "use --make-current" in done.stderr, done.stderr
-    return done.stdout
-
-
-def bodies(bucket: Bucket, key: str) -> list[bytes]:
-    """Returns the contents of a key's versions, the newest first."""
-    return [bucket.read(key, VersionId=version) for version in bucket.versions(Prefix=key)]
 
 
 def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
@@ -155,15 +122,6 @@ def test_a_prefix_selects_the_versions_of_its_keys_and_their_bucket(tmp_path: Pa
             assert bodies(bucket, "dir/a") == [data(1), data(0)]
             assert bucket.get_object_lock_configuration()["ObjectLockConfiguration"]["ObjectLockEnabled"] == "Enabled"
             assert "photos-2" not in contents(gateway.client())
-
-
-def flip(path: Path, text: bytes) -> bool:
-    """Flips a bit of `text` in a file, and returns whether the file has it."""
-    stored = bytearray(path.read_bytes())
-    if (at := stored.find(text)) >= 0:
-        stored[at] ^= 1
-        path.write_bytes(stored)
-    return at >= 0
 
 
 def test_a_damaged_version_costs_only_itself(tmp_path: Path) -> None:

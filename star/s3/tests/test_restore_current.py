@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from buckets import Bucket, tag_set
+from buckets import Bucket, current, history, tag_set
 from checks import MIB, data, from_now, refused
 from gateway import OLD_FORMAT, S3, Gateway, single
 from policies import set_ownership
@@ -32,22 +32,6 @@ def restore(gateway: Gateway, bucket: Bucket, *flags: str, bug: str = "") -> sub
 def listed(done: subprocess.CompletedProcess[str], status: str) -> list[str]:
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     return sorted(line["key"].partition("/")[2] for line in lines if line["status"] == status and "key" in line)
-
-
-def current(bucket: Bucket) -> dict[str, Any]:
-    """Returns what clients read without a version id."""
-    found = {}
-    for key in sorted(bucket.keys()):
-        answer = bucket.get_object(Key=key)
-        described = [answer.get(name) for name in ("Metadata", "ContentType", "CacheControl", "PartsCount")]
-        found[key] = (answer["Body"].read(), described, bucket.tags(key))
-    return found
-
-
-def history(bucket: Bucket) -> set[tuple[str, str, str]]:
-    """Returns the key, id and ETag of each version and delete marker."""
-    entries = [entry for page in bucket.version_pages(1000) for entry in page]
-    return {(entry["Key"], entry["VersionId"], entry.get("ETag", "")) for entry in entries}
 
 
 def check_rollback(gateway: Gateway, bucket: Bucket, wanted: dict[str, Any], changed: list[str]) -> None:

@@ -10,6 +10,7 @@ mod keys;
 mod links;
 mod objects;
 mod overview;
+mod rollback;
 mod s3;
 
 use hyper::StatusCode;
@@ -29,7 +30,7 @@ use super::{
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 22] = [
+const ASSETS: [(&str, &str, &str); 23] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
@@ -49,6 +50,7 @@ const ASSETS: [(&str, &str, &str); 22] = [
     ("/overview.js", SCRIPT, include_str!("assets/overview.js")),
     ("/places.js", SCRIPT, include_str!("assets/places.js")),
     ("/preview.js", SCRIPT, include_str!("assets/preview.js")),
+    ("/rollback.js", SCRIPT, include_str!("assets/rollback.js")),
     ("/s3.js", SCRIPT, include_str!("assets/s3.js")),
     ("/share.js", SCRIPT, include_str!("assets/share.js")),
     ("/uploads.js", SCRIPT, include_str!("assets/uploads.js")),
@@ -79,6 +81,7 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
             return s3::forward(&Session::open(state, &caller?).await?, request).await;
         }
         ("GET", "/api/s3/head") => return s3::head(&Session::open(state, &caller?).await?, request).await,
+        ("POST", "/api/rollback") => rollback::page(&Session::open(state, &caller?).await?, request).await,
         ("GET", "/api/links") => links::defaults(state, &caller?).await,
         ("POST", "/api/links") => links::create(state, &caller?, request).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,

@@ -4,13 +4,16 @@ use serde_json::{Value, json};
 use star_core::view::{ServerRecord, Standing};
 
 use super::State;
-use crate::status::{self, ServerLine};
+use crate::{
+    backups::Backups,
+    status::{self, ServerLine},
+};
 
 pub(super) async fn get(state: &State) -> Value {
     let cluster = state.cluster().await;
     let charts = &state.console.charts;
     charts.update(state, &cluster).await;
-    let (health, storage) = state.health(&cluster).await;
+    let ((health, storage), backups) = tokio::join!(state.health(&cluster), state.backups(&cluster));
     let records = status::newest(&cluster.servers);
     let server = |line: &ServerLine| {
         let own = line.own.as_ref();
@@ -42,6 +45,7 @@ pub(super) async fn get(state: &State) -> Value {
         "arriving": cluster.arriving.iter().map(ToString::to_string).collect::<Value>(),
         "storage": storage.lines(),
         "gateways": storage.gateways.lines(),
+        "backup": (*backups).as_ref().map(Backups::summary),
         "traffic": charts.of_servers(),
         "s3_traffic": state.options.s3_metrics.as_ref().map(|metrics| charts.of_gateway(metrics)),
     })

@@ -44,12 +44,17 @@ pub(super) async fn respond(state: &State) -> Response {
     }
     if !own_servers.is_empty() {
         let cluster = state.cluster().await;
-        let ((health, storage), known_buckets) = tokio::join!(state.health(&cluster), state.buckets(&cluster));
+        let ((health, storage), known_buckets, backups) =
+            tokio::join!(state.health(&cluster), state.buckets(&cluster), state.backups(&cluster));
         add_cluster(&mut out, &cluster, &health, config);
         add_problems(&mut out, &cluster, &health, &storage);
         add_moves(&mut out, &storage.moves);
         if let Some(known) = &*known_buckets {
             buckets::add(&mut out, known);
+        }
+        if let Some(backups) = &*backups {
+            let help = "When the last complete backup of the whole site into a repository began; 0 if there is none.";
+            out.add("star_last_backup_timestamp_seconds", help, backups.last_started_s().unwrap_or(0));
         }
         let own =
             cluster.servers.iter().filter(|line| own_servers.iter().any(|(name, _)| name == split_name(&line.name).0));

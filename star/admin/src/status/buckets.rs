@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use star_client::{Options, StarClient};
-use star_core::health::Level;
 use star_s3::buckets::{Summary, summaries};
 
-use super::{ClusterStatus, UP};
+use super::{ClusterStatus, system_keys};
 use crate::format;
 
 /// The most lines of each kind in the text form.
@@ -44,28 +43,8 @@ pub enum Unknown {
 impl Buckets {
     /// Reads the buckets' records within `timeout`. In a degraded cluster it waits only a quarter of that.
     pub async fn gather(cluster: &ClusterStatus, options: Options, timeout: Duration) -> Result<Self, Unknown> {
-        let timeout = match cluster.assess().level {
-            Level::Ok => timeout,
-            Level::Degraded => timeout / 4,
-            _ => return Err(Unknown::Unavailable),
-        };
-        // The servers would count a refusal, or record a client without a key. Either would alarm an operator.
-        let mut securities = cluster.servers.iter().filter_map(|line| line.own.as_ref()?.security.as_ref());
-        let has_key = options.network.credentials.is_present();
-        if securities.any(|security| security.is_caller_restricted || !has_key) {
-            return Err(Unknown::NoRights);
-        }
-        let addrs: Vec<_> =
-            cluster.servers.iter().filter(|line| line.state == UP).map(|line| line.addr.clone()).collect();
-        if addrs.is_empty() {
-            return Err(Unknown::Failed("no server is ready yet".to_owned()));
-        }
-        let read = async {
-            let client = StarClient::connect(&addrs, options).await.map_err(|error| error.to_string())?;
-            summaries(&client).await.map_err(|error| error.message().to_owned())
-        };
-        let result = tokio::time::timeout(timeout, Box::pin(read)).await.map_err(|_| Unknown::TimedOut(timeout))?;
-        let mut listed = result.map_err(Unknown::Failed)?;
+        let read = async |client: StarClient| summaries(&client).await.map_err(|error| error.message().to_owned());
+        let mut listed = system_keys::read(cluster, options, timeout, read).await?;
         let count = listed.len();
         listed.retain(|bucket| !bucket.public.is_empty() || bucket.quota.is_some());
         Ok(Self { count, listed })

@@ -20,6 +20,7 @@ pub mod security;
 #[doc(hidden)]
 pub mod settings;
 pub mod storage;
+pub(crate) mod system_keys;
 #[cfg(test)]
 mod tests;
 

@@ -1,9 +1,10 @@
-//! `star backup`: copies the objects of a running cluster to one file.
+//! `star backup`: copies the objects of a running cluster to one file. `repo/backup.rs` has the form with `--repo`.
 
 use std::{
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::Args;
@@ -13,9 +14,10 @@ use star_backup::{
     backup::{self, Event, Options, Summary},
     file::{Item, Reader},
 };
-use star_core::compat::Marker::ObjectDamaged;
+use star_core::{compat::Marker::ObjectDamaged, config::units::parse_duration};
 use star_s3::restore::{classify, is_match, is_selected};
 
+use super::repo::{self, place::PlaceArgs};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     atomic_file::{self, AtomicFile},
@@ -35,22 +37,33 @@ Examples:
   star backup logs.bak --prefix logs/        back up only the keys that start with logs/
   star backup - | gzip > objects.bak.gz      `-` is stdout
   star restore objects.bak                   restore them
+  star backup --repo /mnt/backups            add a run to a repository of `star repo init`
 The cluster keeps serving, so a backup is not a point-in-time snapshot: each object is copied at some moment of the run.
 Objects keep their content type, metadata, modification time and expiry time. Only you can read the file.
 A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
 Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
 It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.
-A backup without objects does not replace one that has objects. Nor does one whose key may not read S3 buckets replace one that has them.";
+A backup without objects does not replace one that has objects. Nor does one whose key may not read S3 buckets replace one that has them.
+A repository is encrypted, and each run stores only what has changed. After an interruption, run the command again to resume.
+A run of all keys also has the cluster's settings and client keys. Exit code 1 also means that those could not be read.";
+
+const WIDER_KEY: &str = "use an admin key, or one that may read everything";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct BackupArgs {
-    /// The file to write; `-` is stdout
-    file: PathBuf,
+    /// The file to write; `-` is stdout. Omit it for a repository
+    #[arg(conflicts_with_all = PlaceArgs::IDS, conflicts_with = "wait")]
+    file: Option<PathBuf>,
     #[command(flatten)]
-    selection: SelectionArgs,
+    pub(super) selection: SelectionArgs,
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub(super) connect: ConnectArgs,
+    #[command(flatten)]
+    pub(super) place: PlaceArgs,
+    /// How long to wait for a stalled cluster
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = parse_duration, help_heading = "Repository options")]
+    pub(super) wait: Duration,
 }
 
 /// The flags that select the keys of a backup or a restore.
@@ -61,7 +74,7 @@ pub(super) struct SelectionArgs {
     prefix: String,
     /// Only this S3 bucket, like --prefix NAME/
     #[arg(long, value_name = "NAME", conflicts_with = "prefix", value_parser = bucket_name)]
-    bucket: Option<String>,
+    pub(super) bucket: Option<String>,
 }
 
 impl SelectionArgs {
@@ -75,7 +88,15 @@ fn bucket_name(name: &str) -> Result<String, star_s3::S3Error> {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
-    if args.file == Path::new("-") || atomic_file::is_stdout(&args.file) {
+    let Some(path) = args.file.as_deref() else {
+        if args.place.is_given() {
+            return repo::backup::run(global, args);
+        }
+        return Err(CliError::usage("the backup needs a file or a repository")
+            .hint("run `star backup FILE` or `star backup --repo PLACE`"));
+    };
+    repo::place::refuse_as_file("backup", path)?;
+    if path == Path::new("-") || atomic_file::is_stdout(path) {
         if output::stdout_is_terminal() {
             let error = CliError::usage("cannot write a binary backup to a terminal");
             return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
@@ -85,15 +106,15 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
         output::note(describe(report.summary, "stdout"));
         return Ok(report.exit("stdout"));
     }
-    let name = args.file.display().to_string();
+    let name = path.display().to_string();
     connection::runtime()?.block_on(async {
-        if atomic_file::replaceable(&args.file).map_err(|error| unwritable(&name, &error))?.is_none() {
+        if atomic_file::replaceable(path).map_err(|error| unwritable(&name, &error))?.is_none() {
             // A FIFO can block for ever, so signals keep their default action.
-            return to_file(global, args, &name).await;
+            return to_file(global, args, path, &name).await;
         }
         let mut signals = Signals::new()?;
         tokio::select! {
-            done = to_file(global, args, &name) => done,
+            done = to_file(global, args, path, &name) => done,
             () = signals.next() => {
                 output::note(format!("interrupted: {name} was not written"));
                 Ok(Exit::Interrupted)
@@ -102,17 +123,17 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
     })
 }
 
-async fn to_file(global: &GlobalArgs, args: &BackupArgs, name: &str) -> CliResult {
+async fn to_file(global: &GlobalArgs, args: &BackupArgs, path: &Path, name: &str) -> CliResult {
     let failed = |error| unwritable(name, &error);
-    let (report, file) = copy(global, args, AtomicFile::create(&args.file).map_err(failed)?, name).await?;
+    let (report, file) = copy(global, args, AtomicFile::create(path).map_err(failed)?, name).await?;
     let prefix = args.selection.prefix();
-    if matches_nothing(report.summary) && file.is_regular() && may_have_objects(&args.file, name, &prefix) {
+    if matches_nothing(report.summary) && file.is_regular() && may_have_objects(path, name, &prefix) {
         let error = CliError::new(format!("{name} is unchanged, because the new backup would have no objects"));
         return Err(error.hint(
             "check the cluster and the prefix. To save an empty backup, remove the file or choose another name",
         ));
     }
-    if report.summary.lacks_records && file.is_regular() && has_buckets(&args.file, name) {
+    if report.summary.lacks_records && file.is_regular() && has_buckets(path, name) {
         let error = CliError::new(format!(
             "{name} is unchanged, because it has S3 buckets, and the new backup would have none"
         ));
@@ -155,13 +176,10 @@ where
     progress.finish_and_clear();
     let (summary, out) = written.map_err(explain)?;
     if summary.lacks_records {
-        let hint = "use an admin key, or one that may read everything";
         if args.selection.bucket.is_some() {
-            return Err(CliError::new("the client key may not read the bucket's settings and versions").hint(hint));
+            return Err(CliError::new("the client key may not read the bucket's settings and versions").hint(WIDER_KEY));
         }
-        output::note(format!(
-            "warning: the backup has no S3 buckets or versions, because the client key may not read them: {hint}"
-        ));
+        warn_of_missing_buckets();
     }
     if let Some(bucket) = args.selection.bucket.as_ref().filter(|_| matches_nothing(summary)) {
         let error = CliError::new(format!("there is no bucket {bucket:?}"));
@@ -171,6 +189,12 @@ where
         output::note(format!("warning: no key starts with {:?}", options.prefix));
     }
     Ok((Report { summary, flaws }, out))
+}
+
+pub(super) fn warn_of_missing_buckets() {
+    output::note(format!(
+        "warning: the backup has no S3 buckets or versions, because the client key may not read them: {WIDER_KEY}"
+    ));
 }
 
 fn matches_nothing(summary: Summary) -> bool {
@@ -205,7 +229,7 @@ fn may_have_objects(path: &Path, name: &str, prefix: &str) -> bool {
     !matches!(item, Ok(None))
 }
 
-fn print_flaw(flaw: &Flaw) {
+pub(super) fn print_flaw(flaw: &Flaw) {
     output::note(match flaw {
         Flaw::Omitted { key, reason } if ObjectDamaged.is_in(reason) => {
             format!("damaged: {}{}", key_or_record(key), output::printable(&reason[ObjectDamaged.text().len()..]))

@@ -16,6 +16,7 @@ pub(crate) mod keys;
 pub(crate) mod ls;
 pub(crate) mod man;
 pub(crate) mod model;
+pub(crate) mod repo;
 pub(crate) mod restore;
 pub(crate) mod s3;
 pub(crate) mod serve;
@@ -64,6 +65,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Store(args) => store::run(&global, &args),
         Command::Backup(args) => backup::run(&global, &args),
         Command::Restore(args) => restore::run(&global, &args),
+        Command::Repo(args) => repo::run(&global, &args),
         Command::Upgrade(args) => upgrade::run(&global, &args),
         Command::Shell(args) => shell::run(&global, &args),
         Command::Check(args) => check::run(&global, &args),
@@ -91,6 +93,7 @@ fn without_cluster(command: &Command) -> Option<(&'static str, &'static str)> {
         Command::Serve(_) => Some(("serve", "finds its cluster through the configuration")),
         Command::Index(_) => Some(("index", "finds its cluster through the configuration")),
         Command::Store(_) => Some(("store", "reads only local files")),
+        Command::Repo(_) => Some(("repo", "uses only the repository")),
         Command::Cache(_) => Some(("cache", "uses only local files")),
         Command::Check(_) => Some(("check", "reads only local files")),
         Command::Config(_) => Some(("config", "reads only local files")),

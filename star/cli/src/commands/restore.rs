@@ -1,7 +1,8 @@
-//! `star restore`: writes the objects of a backup, or of stopped servers' journals, to a running cluster.
+//! `star restore`: writes the objects of a backup file, a repository or stopped servers' journals to a running cluster.
 
 mod journal;
 mod report;
+mod repository;
 
 use std::{
     cell::RefCell,
@@ -23,7 +24,12 @@ use star_core::Version;
 use star_s3::restore::{Role, classify, is_match, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
-use super::{backup::SelectionArgs, s3::deny_rules::DenyRules, store::journal::open_all};
+use super::{
+    backup::SelectionArgs,
+    repo::place::{PlaceArgs, refuse_as_file},
+    s3::deny_rules::DenyRules,
+    store::journal::open_all,
+};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     backup_report::{FlawList, explain},
@@ -45,7 +51,10 @@ Examples:
   star restore objects.bak --damaged         only objects whose reads fail with DAMAGED; deleted keys stay deleted
   star restore old/journal/prod/a            the journal of a stopped server, with those of its write threads
   star restore saved/a saved/b               several journals of one cluster, merged
+  star restore --repo /mnt/backups           the latest run of a repository; --run chooses another
+  star restore --repo /mnt/backups --site    into a new cluster, with the old one's settings and client keys
 The whole file is verified before anything is written. Input from a pipe is first copied to a temporary file in $TMPDIR.
+From a repository, only the selected objects are read, and each is verified before it is written.
 From a damaged or incomplete backup, all intact objects are restored, and the others are listed.
 Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
 S3 versions are merged with those in the cluster. No version is removed, not even with --overwrite.
@@ -64,8 +73,9 @@ const LOST_SETTINGS: &str = "restore those settings from another backup with --b
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
-    /// The file that `star backup` wrote, or a journal directory; `-` is stdin
-    file: PathBuf,
+    /// The file that `star backup` wrote, or a journal directory; `-` is stdin. Omit it for a repository
+    #[arg(conflicts_with_all = PlaceArgs::IDS, conflicts_with_all = ["run", "site"])]
+    file: Option<PathBuf>,
     /// Further journal directories of the same cluster
     #[arg(value_name = "DIR")]
     journals: Vec<PathBuf>,
@@ -88,6 +98,14 @@ pub(crate) struct RestoreArgs {
     dry_run: bool,
     #[command(flatten)]
     connect: ConnectArgs,
+    #[command(flatten)]
+    place: PlaceArgs,
+    /// The run, by its name or number [default: the latest one that has the selected keys]
+    #[arg(long, value_name = "RUN", help_heading = "Repository options")]
+    run: Option<String>,
+    /// First restore the cluster's settings and client keys. Only for a new cluster
+    #[arg(long, conflicts_with_all = ["prefix", "bucket", "damaged"], help_heading = "Repository options")]
+    site: bool,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
@@ -100,23 +118,28 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
     options.dry_run = args.dry_run;
     options.timeout = args.connect.timeout;
     options.value_bytes_max = settings::load(global)?.limits.frame_bytes_max();
-    if args.file != Path::new("-") && args.file.is_dir() || !args.journals.is_empty() {
-        from_journals(global, args, &options)
+    let Some(path) = &args.file else {
+        if args.place.is_given() {
+            return repository::run(global, args, &options);
+        }
+        return Err(CliError::usage("the restore needs a file, a journal or a repository")
+            .hint("run `star restore FILE` or `star restore --repo PLACE`"));
+    };
+    refuse_as_file("restore", path)?;
+    if path != Path::new("-") && path.is_dir() || !args.journals.is_empty() {
+        from_journals(global, args, std::iter::once(path).chain(&args.journals), &options)
     } else {
-        from_file(global, args, &options)
+        from_file(global, args, path, &options)
     }
 }
 
-fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
-    let (file, name) = open(&args.file)?;
+fn from_file(global: &GlobalArgs, args: &RestoreArgs, path: &Path, options: &Options) -> CliResult {
+    let (file, name) = open(path)?;
     let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "checking");
     let on_progress = |position| progress.set_position(position);
     let mut flaws = FlawList::default();
     let mut on_flaw = |flaw: Flaw| {
-        progress.suspend(|| output::note(output::printable(&flaw.to_string())));
-        if flaw.key().is_some_and(|key| classify(key).role == Role::Bucket && is_selected(key, &options.prefix)) {
-            progress.suspend(|| output::note(LOST_SETTINGS));
-        }
+        progress.suspend(|| print_flaw(&flaw, options));
         flaws.add(&flaw);
     };
     let mut source = CheckedFile::check(&file, &name, options, &on_progress, &mut on_flaw).map_err(explain)?;
@@ -142,8 +165,20 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliR
     Ok(error.report(false))
 }
 
-fn from_journals(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
-    let directories = journal::directories(std::iter::once(&args.file).chain(&args.journals))?;
+fn print_flaw(flaw: &Flaw, options: &Options) {
+    output::note(output::printable(&flaw.to_string()));
+    if flaw.key().is_some_and(|key| classify(key).role == Role::Bucket && is_selected(key, &options.prefix)) {
+        output::note(LOST_SETTINGS);
+    }
+}
+
+fn from_journals<'a>(
+    global: &GlobalArgs,
+    args: &RestoreArgs,
+    paths: impl Iterator<Item = &'a PathBuf>,
+    options: &Options,
+) -> CliResult {
+    let directories = journal::directories(paths)?;
     let journals = open_all(global, &directories)?;
     let mut report = journal::Report::new(&directories, &journals);
     let mut has_matches = false;
@@ -195,7 +230,8 @@ fn restore(
         }
         report::print_outcome(global, options, outcome, progress);
     };
-    connection::runtime()?.block_on(async {
+    let runtime = connection::runtime()?;
+    let result = runtime.block_on(async {
         let mut signals = Signals::new()?;
         let client = connection::transfer_client(global, &args.connect).await?;
         let mut restorer = Restorer::new(&client, options, highest, &mut on_outcome).await.map_err(explain)?;
@@ -222,7 +258,10 @@ fn restore(
         }
         done.map_err(explain)?;
         Ok(Some(Finished { totals: restorer.totals(), unenforced_denies }))
-    })
+    });
+    // Dropping the runtime would wait for the reads of a repository that are in flight.
+    runtime.shutdown_background();
+    result
 }
 
 /// Opens the backup as a seekable file, because it is read several times.

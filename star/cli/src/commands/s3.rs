@@ -11,6 +11,7 @@ mod heartbeats;
 mod import;
 mod listen;
 mod report;
+mod rollback;
 mod single;
 
 use std::{net::TcpListener, sync::Arc, time::Duration};
@@ -29,7 +30,10 @@ use tokio::{
 use tracing::{info, warn};
 
 use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats, report::Report};
-pub(crate) use self::{args::S3Args, single::is_single_directory};
+pub(crate) use self::{
+    args::S3Args,
+    single::{SingleSite, is_single_directory},
+};
 use super::serve::stdin_closes;
 use crate::{
     admin::{self, AdminPort, DefaultPort},
@@ -48,6 +52,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(S3Command::Buckets(args)) => buckets::list(global, args),
         Some(S3Command::Quota(args)) => buckets::quota(global, args),
         Some(S3Command::Import(args)) => import::run(global, args),
+        Some(S3Command::Rollback(args)) => rollback::run(global, args),
         Some(S3Command::Forget(args)) => forget::run(global, args),
         None => {
             args.check(global)?;

@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, io, time::Duration};
 use clap::Args;
 use serde::Serialize;
 use star::Transport;
-use star_admin::status::{LOADING, gateways::Gateways, judge, next_step::name_next_steps};
+use star_admin::{
+    backups::Backups,
+    status::{LOADING, gateways::Gateways, judge, next_step::name_next_steps},
+};
 use star_core::{
     health::{Assessment, Level},
     status::ServerStatus,
@@ -47,7 +50,7 @@ Server states:
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
 settings that differ from the cluster's, what waits for an absent server, what is left to move, the moves that do not fit,
-where each server's memory is, the S3 gateways, and the buckets that are public or have a quota.
+where each server's memory is, the S3 gateways, the age of the last backup, and the buckets that are public or have a quota.
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
@@ -85,6 +88,10 @@ struct Report<'a> {
     /// Why `buckets` is `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
     buckets_error: Option<String>,
+    backups: Option<&'a Backups>,
+    /// Why `backups` is `None`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backups_error: Option<String>,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
@@ -108,10 +115,16 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     cluster.sort_by_name();
     let details = Health::of(&cluster);
     let options = connection::without_frame_limit(connection::options(&config, args.timeout, Transport::Tcp));
-    let (texts, buckets) = runtime.block_on(futures_util::future::join(
+    let (texts, buckets, backups) = runtime.block_on(futures_util::future::join3(
         status::status_texts(&cluster, args.timeout, &credentials),
-        Buckets::gather(&cluster, options, args.timeout),
+        Buckets::gather(&cluster, options.clone(), args.timeout),
+        Backups::gather(&cluster, options, args.timeout),
     ));
+    let backup_lines = match &backups {
+        Ok(backups) => backups.lines(),
+        Err(Unknown::Unavailable) => Vec::new(),
+        Err(why) => vec![format!("the last backup is not shown: {why}")],
+    };
     let bucket_lines = match &buckets {
         Ok(buckets) => buckets.lines(),
         // The first line says so.
@@ -126,7 +139,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let print_all = || {
         print(&cluster, &health)?;
         storage.gateways.lines().into_iter().try_for_each(output::line)?;
-        storage.lines().into_iter().chain(memory.lines()).chain(bucket_lines).try_for_each(output::line)
+        storage
+            .lines()
+            .into_iter()
+            .chain(memory.lines())
+            .chain(backup_lines)
+            .chain(bucket_lines)
+            .try_for_each(output::line)
     };
     let printed = if global.json {
         output::json_line(&Report {
@@ -140,6 +159,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
             gateways: &storage.gateways,
             buckets: buckets.as_ref().ok(),
             buckets_error: buckets.as_ref().err().map(ToString::to_string),
+            backups: backups.as_ref().ok(),
+            backups_error: backups.as_ref().err().map(ToString::to_string),
         })
     } else if strangers.is_empty() {
         print_all()

@@ -28,11 +28,11 @@ class Prometheus:
     An alert is written as its name, optionally followed by its server, process or reason: `StarDiskSlow c`.
     """
 
-    def __init__(self, star: Deployment, interval_s: int = 1) -> None:
+    def __init__(self, star: Deployment, interval_s: int = 1, rules: str = RULES) -> None:
         self.addr = star.reserve()
         self.names = {addr: name for name, addr in star.admin.items()}
         self.were_silent: set[str] = set()
-        rules = RULES if HAS_REAL_DELAYS else re.sub(r"for: \w+", "for: 1s", RULES)
+        rules = rules if HAS_REAL_DELAYS else re.sub(r"for: \w+", "for: 1s", rules)
         # One scrape that times out would restart a delay.
         interval_s = LONG_INTERVAL_S if HAS_REAL_DELAYS else interval_s
         config = {

@@ -39,5 +39,5 @@ def test_a_healthy_cluster_fills_the_dashboard_and_has_no_alert(star: Deployment
     # Prometheus rejects a query that is malformed.
     for query in queries:
         prometheus.query(query)
-    required = [query for query in queries if not re.search("s3|errors|refusals|certificate", query)]
+    required = [query for query in queries if not re.search("s3|errors|refusals|certificate|backup", query)]
     eventually(lambda: [query for query in required if not prometheus.query(query)], [])

@@ -10,6 +10,7 @@ import struct
 import threading
 import time
 import zlib
+from datetime import datetime
 from typing import Any, Iterator
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -439,3 +440,43 @@ def test_a_cluster_without_keys_or_gateway_has_buckets_also_when_degraded(star: 
     start = time.monotonic()
     assert json.loads(star.attempt("status", "--json", "--timeout=20s").stdout)["buckets"] is None
     assert time.monotonic() - start < 10
+
+
+def test_a_rollback_shows_a_dry_run_obeys_rights_and_is_undone(site: Site, page: Page) -> None:
+    site.s3.put_bucket_versioning(Bucket="star", VersioningConfiguration={"Status": "Enabled"})
+    keys = [f"mine/{NAME}", "mine/lost", "read-only"]
+    old = {key: site.s3.put_object(Bucket="star", Key=key, Body=b"old")["VersionId"] for key in keys}
+    # The form takes whole seconds.
+    then = int(time.time()) + 1
+    time.sleep(then + 0.01 - time.time())
+    for key in [*keys, "mine/created"]:
+        site.s3.put_object(Bucket="star", Key=key, Body=b"new")
+    site.s3.delete_object(Bucket="star", Key="mine/lost", VersionId=old["mine/lost"])
+
+    def bodies() -> dict[str, bytes]:
+        return {row["Key"]: site.read("star", row["Key"]) for row in site.s3.list_objects_v2(Bucket="star")["Contents"]}
+
+    before = bodies()
+    site.run("keys", "add", "user", "--read", "star/", "--write", "star/mine/")
+    user = json.loads((site.star.directory / "user.key").read_text())
+    site.ready.update(access_key=user["id"], secret_key=user["secret"])
+    site.sign_in(page, "objects?prefix=star/")
+    dialog = page.locator("dialog[open]")
+    click(page, "Roll back…")
+    dialog.get_by_label("Time").fill("2999-01-01T00:00")
+    click(page, "Dry run", "dialog")
+    expect(dialog).to_contain_text("is in the future")
+    dialog.get_by_label("Time").fill(datetime.fromtimestamp(then).isoformat().removesuffix(":00"))
+    click(page, "Dry run", "dialog")
+    planned = ["Lost mine/lost", "Would fail read-only", f"To restore mine/{NAME}", "To delete mine/created"]
+    expect(dialog.locator("li")).to_contain_text(planned)
+    check_layouts(page, "rollback")
+    assert bodies() == before
+
+    click(page, "Roll back", "dialog")
+    expect(dialog).to_contain_text("Rolled back")
+    assert bodies() == {f"mine/{NAME}": b"old", "mine/lost": b"new", "read-only": b"new"}
+    for button in ("Undo…", "Dry run", "Roll back"):
+        click(page, button, "dialog")
+    expect(dialog).to_contain_text("Rolled back")
+    assert bodies() == before

@@ -7,6 +7,7 @@ import { bytes, count, time } from "./format.js";
 import { note } from "./forms.js";
 import { Bucket, Native, folderLink, objectLink, placeOf, settingsLink } from "./places.js";
 import { preview } from "./preview.js";
+import { rollBack } from "./rollback.js";
 import { upload } from "./uploads.js";
 
 /** @typedef {import("./places.js").Info} Info */
@@ -101,6 +102,9 @@ function showControls(place) {
   byId("bucket-settings").hidden = !bucket;
   byId("bucket-settings").setAttribute("href", settingsLink(bucket?.name ?? ""));
   byId("deleted-switch").hidden = !bucket?.versioning;
+  byId("roll-back").hidden = !bucket?.versioning;
+  const path = prefix;
+  byId("roll-back").onclick = () => bucket && attempt(() => rollBack(bucket.name, bucket.target(path).key, refresh));
 }
 
 /** Shows the first page of entries. */

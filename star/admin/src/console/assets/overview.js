@@ -17,7 +17,7 @@ import { bytes, count, duration, rate } from "./format.js";
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
  *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: Problem[], advice?: Problem[]},
- *   gateways: string[], is_transient: boolean, plane: {backend: string, leader: string | null} | null,
+ *   gateways: string[], backup: string | null, is_transient: boolean, plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
  * }} Overview
  */
@@ -117,7 +117,8 @@ function show(overview) {
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));
-  const capitalized = [...overview.storage, ...overview.gateways].map((line) => line.replace(/^(usable|gateway)/, capitalize));
+  const lines = [...overview.storage, ...overview.gateways, ...(overview.backup ? [overview.backup] : [])];
+  const capitalized = lines.map((line) => line.replace(/^(usable|gateway|last backup)/, capitalize));
   update(byId("storage"), ...capitalized.map((line) => html("p", { class: "muted" }, ...withCode(`${line}.`))));
   update(byId("stars"), ...overview.stars.map((star) => starCard(star, overview)));
 

@@ -28,9 +28,9 @@ const FILE_BYTES_MAX: u64 = 2 << 20;
 pub(crate) struct Admin<'a> {
     pub(super) global: &'a GlobalArgs,
     pub(super) config: Config,
-    pub(super) folder: KeyFolder,
-    pub(super) contents: FolderContents,
-    pub(super) certificates: Certificates,
+    pub(crate) folder: KeyFolder,
+    pub(crate) contents: FolderContents,
+    pub(crate) certificates: Certificates,
     known: Vec<(String, String)>,
     plane: Plane,
 }
@@ -284,7 +284,7 @@ pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
 }
 
 /// Reads a certificate or an export; `-` is stdin.
-pub(super) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
+pub(crate) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     let read = File::open(source).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));

@@ -14,7 +14,7 @@ use star_core::{
 use super::{
     admin::{Admin, check_name, read_small, security},
     denies::Denies,
-    report,
+    import, report,
 };
 use crate::{atomic_file::AtomicFile, error::CliError, output};
 
@@ -132,14 +132,7 @@ pub(super) async fn list(admin: &Admin<'_>) -> Result<(), CliError> {
     let mut keyring = admin.read().await?.1;
     keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
     if admin.global.json {
-        for KeyRecord { name, id, rights, created_ms, .. } in &keyring.keys {
-            let Rights { read, write, add, put, delete, admin, .. } = rights;
-            output::json_line(&json!({
-                "name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms,
-                "add": add, "put": put, "delete": delete,
-            }))?;
-        }
-        return Ok(());
+        return Ok(keyring.keys.iter().try_for_each(|key| output::json_line(&import::json(key)))?);
     }
     let mut table = output::table(&["name", "id", "created", "rights"], &[]);
     for key in &keyring.keys {
@@ -150,7 +143,7 @@ pub(super) async fn list(admin: &Admin<'_>) -> Result<(), CliError> {
     Ok(output::line(if is_required { "keys are required" } else { "keys are not required: the cluster is open" })?)
 }
 
-fn describe(rights: &Rights) -> String {
+pub(super) fn describe(rights: &Rights) -> String {
     let rule = |verb: &'static str| {
         move |prefix: &String| {
             if prefix.is_empty() { format!("{verb} everything") } else { format!("{verb} {prefix:?}") }
@@ -206,45 +199,10 @@ pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliErro
         |bytes: &[u8]| Keyring::decrypt(bytes, secret).is_ok_and(|old| old.keys.is_empty() || !keyring.keys.is_empty());
     let file = PrivateOutput::open(path, may_replace)?;
     let count = keyring.keys.len();
-    file.finish(admin, &keyring.encrypt(secret), json!({"keys": count}), &format!("saved {} in", keys(count)))
-}
-
-pub(super) async fn import(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
-    let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
-    let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
-    let before = admin.read().await?.1;
-    if saved.keys.iter().any(|key| key.rights.has_single_actions()) {
-        admin.check_upgraded().await.map_err(|error| error.context("cannot import keys with rights by action"))?;
-    }
-    let merge = |keyring: &mut Keyring| {
-        let is_free = |key: &&KeyRecord| keyring.keys.iter().all(|other| other.name != key.name && other.id != key.id);
-        let missing: Vec<_> = saved.keys.iter().filter(is_free).cloned().collect();
-        keyring.keys.extend(missing);
-        Ok(())
-    };
-    let after = admin.update(merge).await?;
-    let works = |key: &KeyRecord| {
-        after.keys.iter().any(|other| (&other.id, &other.secret, &other.rights) == (&key.id, &key.secret, &key.rights))
-    };
-    let skipped: Vec<_> = saved.keys.iter().filter(|key| !works(key)).map(|key| &*key.name).collect();
-    for name in &skipped {
-        output::note(format!("skipped {name}: the cluster has another key of that name or id"));
-    }
-    let added: Vec<_> = saved
-        .keys
-        .iter()
-        .filter(|key| after.keys.contains(key) && !before.keys.contains(key))
-        .map(|key| &*key.name)
-        .collect();
-    let names = if added.is_empty() { String::new() } else { format!(": {}", added.join(" ")) };
-    let text = format!("added {}{names}", keys(added.len()));
-    if skipped.is_empty() {
-        return report(admin.global, json!({"added": added}), &text);
-    }
-    let error = CliError::new(format!("{text}; skipped {}: {}", keys(skipped.len()), skipped.join(" ")));
-    Err(error.hint("clients with the skipped keys are refused. To use those, revoke the cluster's keys of these names, and import again"))
-}
-
-fn keys(count: usize) -> String {
-    format!("{count} key{}", if count == 1 { "" } else { "s" })
+    file.finish(
+        admin,
+        &keyring.encrypt(secret),
+        json!({"keys": count}),
+        &format!("saved {} in", import::counted(count)),
+    )
 }

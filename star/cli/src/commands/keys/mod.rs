@@ -4,6 +4,7 @@ pub(crate) mod admin;
 mod clients;
 pub(crate) mod credentials;
 mod denies;
+pub(crate) mod import;
 mod require;
 mod rotate;
 
@@ -112,7 +113,7 @@ enum What {
         /// Where to save them; `-` is stdout
         file: PathBuf,
     },
-    /// Add the client keys of an export that the cluster lacks
+    /// Add the client keys of an export that the cluster lacks, also those that were revoked since
     Import {
         /// The export
         file: PathBuf,
@@ -158,7 +159,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
             What::Revoke { name: None, .. } => clients::revoke_all(&admin).await,
             What::File { name, output } => clients::write_again(&admin, name, output.as_deref()).await,
             What::Export { file } => clients::export(&admin, file).await,
-            What::Import { file } => clients::import(&admin, file).await,
+            What::Import { file } => import::run(&admin, file).await,
             What::Require { undo: true, .. } => require::undo(&admin).await,
             What::Require { force, .. } => require::run(&admin, *force).await,
             What::Rotate { step } => rotate::run(&admin, *step).await,

@@ -10,6 +10,7 @@ use super::{
     forget::ForgetArgs,
     import::ImportArgs,
     listen,
+    rollback::RollbackArgs,
     single::Consent,
 };
 use crate::{args::GlobalArgs, error::CliError};
@@ -96,6 +97,8 @@ pub(super) enum S3Command {
     Quota(QuotaArgs),
     /// Copy buckets from another S3 server, with their versions and settings
     Import(ImportArgs),
+    /// Return a versioned bucket, or a prefix in it, to an earlier time
+    Rollback(RollbackArgs),
     /// Remove a gateway that will not return from `star status`
     Forget(ForgetArgs),
 }

@@ -6,6 +6,7 @@ mod directory;
 mod key_folder;
 mod readiness;
 mod repair;
+mod site;
 mod temporary;
 
 use std::{
@@ -23,8 +24,8 @@ use star_core::{
 use star_s3::{Keys, StartingGateway};
 use tracing::warn;
 
-pub(crate) use self::directory::is_single_directory;
 use self::{directory::DataDirectory, readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
+pub(crate) use self::{directory::is_single_directory, site::SingleSite};
 pub(super) use self::{
     directory::{CONFIG_FILE, KEY_FILE},
     repair::Consent,
@@ -103,7 +104,8 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         let is_ready = wait_for(&client, data.path(), consent, Some(&starting), is_ready).await;
 
         let mut buckets = args.buckets.clone();
-        if buckets.is_empty() && !data.is_initialized() {
+        // A restore would leave the settings of an existing bucket as they are.
+        if buckets.is_empty() && !data.is_initialized() && !data.awaits_restore() {
             buckets.push(DEFAULT_BUCKET.to_owned());
         }
         let options = Options { network: config.client_options(), give_up_after: GIVE_UP_AFTER, ..Options::default() };

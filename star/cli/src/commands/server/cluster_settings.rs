@@ -71,7 +71,10 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &SettingsArg
 }
 
 /// Makes all changes or none, and returns the cluster with its settings.
-async fn apply(plane: &Plane, changes: &[(Setting, u64)]) -> Result<(ClusterState, SettingsDocument), CliError> {
+pub(in crate::commands) async fn apply(
+    plane: &Plane,
+    changes: &[(Setting, u64)],
+) -> Result<(ClusterState, SettingsDocument), CliError> {
     let deadline = Clock.now() + REPORT_TIMEOUT;
     loop {
         let (_, state) = state(plane).await?;

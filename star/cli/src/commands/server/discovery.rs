@@ -70,7 +70,7 @@ pub(super) fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
 }
 
 /// Returns the first description that one of these servers gives. Fails if none of them responds.
-pub(super) async fn describe_any(addrs: &[String], config: &Config) -> Response {
+pub(in crate::commands) async fn describe_any(addrs: &[String], config: &Config) -> Response {
     let mut requests = describe_all(addrs.iter(), config);
     let mut result = Err(CarryError::NotSent("no address was given".into()));
     while let Some(Ok((_, response))) = requests.join_next().await {

@@ -1,7 +1,7 @@
 //! `star server`: the servers of a running cluster, and what they are to be.
 
 mod add;
-mod cluster_settings;
+pub(super) mod cluster_settings;
 pub(super) mod discovery;
 mod joined_settings;
 mod maintenance;

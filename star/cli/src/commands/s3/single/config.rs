@@ -10,7 +10,7 @@ pub(super) const CLUSTER_NAME: &str = "s3";
 pub(super) const SERVER_NAME: &str = "a";
 
 /// The stars of a new data directory.
-const STARS: u16 = 2;
+pub(super) const STARS: u16 = 2;
 
 /// Defaults that the user's variables and `--set` override.
 const DEFAULTS: [(&str, &str); 5] = [

@@ -1,9 +1,9 @@
 //! The data directory of `--single`. Nothing that the server reads in it depends on its path, so it can be moved or copied.
 
 use std::{
-    fs::{self, DirBuilder, File, Permissions, TryLockError},
+    fs::{self, File, Permissions, TryLockError},
     io::{self, ErrorKind, Write},
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -12,17 +12,22 @@ use star_core::{Clock, durable_file, security::KeyFolder};
 use tracing::warn;
 
 use super::{AdminKey, Consent, TemporaryDirectory};
-use crate::{atomic_file::AtomicFile, error::CliError};
+use crate::{
+    atomic_file::{AtomicFile, create_private_directory},
+    error::CliError,
+};
 
 pub(in crate::commands::s3) const KEY_FILE: &str = "client.key";
 pub(in crate::commands::s3) const CONFIG_FILE: &str = "config.toml";
 pub(super) const KEY_FOLDER: &str = "keys";
 const NEW_KEY_FOLDER: &str = "keys.new";
-const GENERATED_KEY: &str = "s3-key.json";
+pub(super) const GENERATED_KEY: &str = "s3-key.json";
 const JOURNAL: &str = "journal";
 const CONTROL: &str = "control";
 /// Marks the directory as one of `--single`, and carries the lock. It is empty until a start has created the first bucket.
-const MARKER: &str = "star-s3";
+pub(super) const MARKER: &str = "star-s3";
+/// Marks a directory that `star repo site` has written.
+pub(super) const FROM_REPOSITORY: &str = "from-repository";
 
 /// A process that was just killed keeps its lock until the kernel has freed its memory.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -48,7 +53,7 @@ impl DataDirectory {
                 .hint("give --data a directory that this user can write")
         };
         let path = std::path::absolute(path).map_err(failed)?;
-        create_private(&path).map_err(failed)?;
+        create_private_directory(&path).map_err(failed)?;
         let has = |name: &&str| path.join(name).symlink_metadata().is_ok();
         let names = [CONFIG_FILE, KEY_FILE, KEY_FOLDER, NEW_KEY_FOLDER, GENERATED_KEY, JOURNAL, CONTROL, ".minio.sys"];
         let has_lost_marker = !has(&MARKER) && is_single_directory(&path);
@@ -65,7 +70,7 @@ impl DataDirectory {
             return Err(CliError::new(format!("{} is in use by another `star s3 --single`", path.display()))
                 .hint("stop that process, or choose another directory"));
         }
-        create_private(&path.join(JOURNAL)).map_err(failed)?;
+        create_private_directory(&path.join(JOURNAL)).map_err(failed)?;
         Ok(Self { path, marker, _temporary: None })
     }
 
@@ -76,6 +81,11 @@ impl DataDirectory {
     /// Returns whether an earlier start has created the first bucket.
     pub(super) fn is_initialized(&self) -> bool {
         self.marker.metadata().is_ok_and(|marker| marker.len() > 0)
+    }
+
+    /// Returns whether this is the first start in a directory that `star repo site` has written.
+    pub(super) fn awaits_restore(&self) -> bool {
+        !self.is_initialized() && self.path.join(FROM_REPOSITORY).exists()
     }
 
     pub(super) fn set_initialized(&self) -> io::Result<()> {
@@ -163,13 +173,6 @@ pub(crate) fn is_single_directory(path: &Path) -> bool {
     let has = |name: &str| path.join(name).symlink_metadata().is_ok();
     // Another program's directory has no journal at this place.
     has(MARKER) || has("journal/s3/a") && has(KEY_FILE)
-}
-
-/// Creates a directory and its missing parents durably, with access only for this user.
-fn create_private(path: &Path) -> io::Result<()> {
-    let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    path.ancestors().skip(1).take(missing).try_for_each(durable_file::sync_directory)
 }
 
 /// Returns whether the file could be locked within [`LOCK_WAIT`].

@@ -1,0 +1,38 @@
+//! Reads system keys for the status, without delaying it in a cluster that has a problem.
+
+use std::time::Duration;
+
+use star_client::{Options, StarClient};
+use star_core::health::Level;
+
+use super::{ClusterStatus, UP, buckets::Unknown};
+
+/// Connects and calls `request` within `timeout`. In a degraded cluster it waits only a quarter of that.
+pub(crate) async fn read<T>(
+    cluster: &ClusterStatus,
+    options: Options,
+    timeout: Duration,
+    request: impl AsyncFnOnce(StarClient) -> Result<T, String>,
+) -> Result<T, Unknown> {
+    let timeout = match cluster.assess().level {
+        Level::Ok => timeout,
+        Level::Degraded => timeout / 4,
+        _ => return Err(Unknown::Unavailable),
+    };
+    // The servers would count a refusal, or record a client without a key. Either would alarm an operator.
+    let mut securities = cluster.servers.iter().filter_map(|line| line.own.as_ref()?.security.as_ref());
+    let has_key = options.network.credentials.is_present();
+    if securities.any(|security| security.is_caller_restricted || !has_key) {
+        return Err(Unknown::NoRights);
+    }
+    let addrs: Vec<_> = cluster.servers.iter().filter(|line| line.state == UP).map(|line| line.addr.clone()).collect();
+    if addrs.is_empty() {
+        return Err(Unknown::Failed("no server is ready yet".to_owned()));
+    }
+    let call = async {
+        let client = StarClient::connect(&addrs, options).await.map_err(|error| error.to_string())?;
+        request(client).await
+    };
+    let result = tokio::time::timeout(timeout, Box::pin(call)).await.map_err(|_| Unknown::TimedOut(timeout))?;
+    result.map_err(Unknown::Failed)
+}

@@ -1,0 +1,130 @@
+//! `star repo`: creates, lists, verifies and prunes a backup repository.
+
+pub(super) mod backup;
+mod connect;
+mod list;
+mod passphrase;
+pub(super) mod place;
+pub(super) mod progress;
+mod prune;
+pub(super) mod site;
+mod verify;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use star_backup::repository::{
+    Repository, RunId, RunState,
+    format::{Header, RunRecord},
+};
+
+use self::{place::PlaceArgs, prune::PruneArgs, verify::VerifyArgs};
+use crate::{
+    args::GlobalArgs,
+    error::{CliError, CliResult},
+    output,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star repo init --repo /mnt/backups                 create a repository in a directory
+  star repo init --repo https://minio:9000/backups   or in a bucket of an S3 server
+  star backup --repo /mnt/backups                    add a run, which stores only what has changed
+  star repo list --repo /mnt/backups                 show the runs
+  star restore --repo /mnt/backups                   restore the latest run
+A place is a directory, https://HOST[:PORT]/BUCKET[/PREFIX], the same with http://, or s3://BUCKET[/PREFIX].
+The server of s3:// is AWS_ENDPOINT_URL_S3, or else AWS_ENDPOINT_URL, or else Amazon.
+An S3 server needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and may need AWS_SESSION_TOKEN and AWS_REGION.
+The passphrase comes from --passphrase-file, STAR_REPO_PASSPHRASE_FILE, STAR_REPO_PASSPHRASE, or a prompt, in this order.
+Without the passphrase, nothing can be restored.";
+
+const SITE_EXAMPLES: &str = "\
+Examples:
+  star repo site saved           write the key folder and the settings of the latest run into saved/
+  star repo site saved --run 7   those of run 7
+Start a new cluster with these files, and then run `star restore --repo PLACE --site`. The files contain secrets.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct RepoArgs {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    place: PlaceArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create a repository in a new or empty place
+    #[command(after_help = EXAMPLES)]
+    Init,
+    /// List the runs, the oldest first
+    #[command(after_help = list::EXAMPLES)]
+    List,
+    /// Read the runs, and name what is missing or damaged
+    Verify(VerifyArgs),
+    /// Remove old runs, and free the space that no run needs
+    Prune(PruneArgs),
+    /// Write the saved key folder and settings, for a new cluster
+    #[command(after_help = SITE_EXAMPLES)]
+    Site {
+        /// The directory for the files
+        directory: PathBuf,
+        /// The run, by its name or number [default: the latest one of all keys]
+        #[arg(long, value_name = "RUN")]
+        run: Option<String>,
+    },
+}
+
+pub(crate) fn run(global: &GlobalArgs, args: &RepoArgs) -> CliResult {
+    match &args.action {
+        Action::Init => init(global, &args.place),
+        Action::List => list::run(global, &args.place.open()?),
+        Action::Verify(verify) => verify::run(global, &args.place.open()?, verify),
+        Action::Prune(prune) => prune::run(global, &args.place, prune),
+        Action::Site { directory, run } => write_site(global, &args.place.open()?, run.as_deref(), directory),
+    }
+}
+
+fn init(global: &GlobalArgs, place: &PlaceArgs) -> CliResult {
+    let location = place.create()?.location();
+    let json = json!({"status": "OK", "repository": location});
+    let exit = output::result(global, &json, format!("created a backup repository in {location}"));
+    output::note("keep a copy of the passphrase outside the cluster: without it, nothing can be restored");
+    exit
+}
+
+fn write_site(global: &GlobalArgs, repository: &Repository, run: Option<&str>, directory: &Path) -> CliResult {
+    let (_, record) = choose_run(repository, run, "")?;
+    site::write_files(global, record.site.as_deref(), directory)
+}
+
+/// Returns the named run, or else the latest one with all keys of `prefix`. Prints which run that is.
+pub(super) fn choose_run(
+    repository: &Repository,
+    name: Option<&str>,
+    prefix: &str,
+) -> Result<(RunId, RunRecord), CliError> {
+    let (id, record) = repository.find_run(name, prefix)?;
+    let state = repository.state_of(id)?;
+    let Header { started_ms, cluster, .. } = &record.header;
+    let started = output::time(*started_ms);
+    output::note(format!("using run {id} of {started}, from cluster {cluster}: {}", state_name(state)));
+    if state != RunState::Complete {
+        output::note(format!("warning: run {id} may lack objects. `star repo list` shows the runs for --run"));
+    }
+    Ok((id, record))
+}
+
+fn state_name(state: RunState) -> &'static str {
+    match state {
+        RunState::Complete => "complete",
+        RunState::Incomplete => "incomplete",
+        RunState::Damaged => "damaged",
+        RunState::Unreadable => "unreadable",
+        RunState::Running => "running",
+        RunState::Interrupted => "interrupted",
+        _ => "unknown",
+    }
+}

@@ -1,0 +1,185 @@
+//! The flags and variables that name a repository, and the secrets that open it.
+
+use std::{
+    env, fs,
+    path::{self, Path, PathBuf},
+    sync::Arc,
+};
+
+use clap::Args;
+use star_backup::repository::{
+    Repository,
+    storage::{DirectoryStorage, S3Options, S3Storage, Storage},
+};
+use star_core::config::expand_home;
+
+use super::passphrase;
+use crate::error::{CliError, Exit};
+
+const FORMS: &str = "name a directory, https://HOST[:PORT]/BUCKET[/PREFIX], or s3://BUCKET[/PREFIX]";
+
+// Clap does not read the variables, because they would then conflict with the name of a backup file.
+#[derive(Debug, Args)]
+pub(crate) struct PlaceArgs {
+    /// The repository: a directory, `https://HOST[:PORT]/BUCKET[/PREFIX]` or `s3://BUCKET[/PREFIX]` [default: `$STAR_REPO`]
+    #[arg(long, global = true, value_name = "PLACE", help_heading = "Repository options")]
+    repo: Option<PathBuf>,
+    /// The file with its passphrase [default: `$STAR_REPO_PASSPHRASE_FILE`, the text of `$STAR_REPO_PASSPHRASE`, or a prompt]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Repository options")]
+    passphrase_file: Option<PathBuf>,
+    /// Also trust the CAs in this PEM file for its S3 server [default: `$AWS_CA_BUNDLE`]
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Repository options")]
+    repo_ca_cert: Option<PathBuf>,
+}
+
+impl PlaceArgs {
+    /// The ids of the flags, for conflicts.
+    pub(crate) const IDS: [&str; 3] = ["repo", "passphrase_file", "repo_ca_cert"];
+
+    /// Returns whether the flag or its variable names a repository.
+    pub(crate) fn is_given(&self) -> bool {
+        self.place().is_ok()
+    }
+
+    /// Opens the repository, and changes nothing.
+    pub(crate) fn open(&self) -> Result<Repository, CliError> {
+        let place = self.place()?;
+        let storage: Arc<dyn Storage> = match url_of(&place, variable)? {
+            Some(url) => Arc::new(self.s3_storage(url)?),
+            None => directory_storage(&place)?,
+        };
+        let passphrase = passphrase::read(self.passphrase_file().as_deref(), passphrase::ask)?;
+        Ok(Repository::open(storage, &passphrase)?)
+    }
+
+    /// Creates the repository, and its directory or bucket if that is missing.
+    pub(super) fn create(&self) -> Result<Repository, CliError> {
+        let place = self.place()?;
+        let bucket = url_of(&place, variable)?.map(|url| self.s3_storage(url)).transpose()?;
+        let passphrase = passphrase::read(self.passphrase_file().as_deref(), passphrase::ask_for_new)?;
+        let storage: Arc<dyn Storage> = match bucket {
+            Some(bucket) => {
+                bucket.create_bucket_if_missing()?;
+                Arc::new(bucket)
+            }
+            None => directory_storage(&place)?,
+        };
+        Ok(Repository::create(storage, &passphrase)?)
+    }
+
+    /// Returns `BUCKET[/PREFIX]` if the repository is on an S3 server.
+    pub(super) fn bucket_and_prefix(&self) -> Option<String> {
+        let url = url_of(&self.place().ok()?, variable).ok()??;
+        Some(url.split_once("://")?.1.split_once('/')?.1.trim_matches('/').to_owned())
+    }
+
+    fn place(&self) -> Result<PathBuf, CliError> {
+        path_or_variable(self.repo.as_deref(), "STAR_REPO")
+            .ok_or_else(|| CliError::usage("no repository is named").hint("pass --repo PLACE, or set STAR_REPO"))
+    }
+
+    fn passphrase_file(&self) -> Option<PathBuf> {
+        path_or_variable(self.passphrase_file.as_deref(), "STAR_REPO_PASSPHRASE_FILE")
+    }
+
+    fn s3_storage(&self, url: String) -> Result<S3Storage, CliError> {
+        let Some((key_id, secret)) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")) else {
+            return Err(CliError::usage("the repository needs a key of its S3 server")
+                .hint("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. --key-file is only for the cluster"));
+        };
+        let options = S3Options {
+            url,
+            key_id,
+            secret,
+            session_token: variable("AWS_SESSION_TOKEN"),
+            region: region(variable),
+            ca_file: path_or_variable(self.repo_ca_cert.as_deref(), "AWS_CA_BUNDLE"),
+        };
+        S3Storage::new(options).map_err(|error| CliError::from(error).exit(Exit::Usage))
+    }
+}
+
+/// Fails if the file that `star COMMAND` was given is a URL or a repository.
+pub(crate) fn refuse_as_file(command: &str, path: &Path) -> Result<(), CliError> {
+    let is_key_file = |entry: fs::DirEntry| entry.path().extension().is_some_and(|extension| extension == "age");
+    // The message omits a URL, which may contain a secret.
+    let message = if is_url(path) && !path.parent().is_some_and(Path::is_dir) {
+        "a URL can name a backup repository, but not a file".to_owned()
+    } else if fs::read_dir(path.join("keys")).is_ok_and(|entries| entries.flatten().any(is_key_file)) {
+        format!("{} is a backup repository, not a file", path.display())
+    } else {
+        return Ok(());
+    };
+    Err(CliError::usage(message).hint(format!("use `star {command} --repo PLACE`. `star repo --help` has examples")))
+}
+
+/// The path is absolute, because the cluster's status shows it on other machines.
+fn directory_storage(place: &Path) -> Result<Arc<dyn Storage>, CliError> {
+    Ok(Arc::new(DirectoryStorage::new(path::absolute(place)?)))
+}
+
+/// Returns a variable. As for AWS's own clients, an empty one counts as unset.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn path_or_variable(flag: Option<&Path>, name: &str) -> Option<PathBuf> {
+    let from_variable = || env::var_os(name).filter(|value| !value.is_empty()).map(|value| expand_home(value.into()));
+    flag.map(Path::to_owned).or_else(from_variable)
+}
+
+fn region(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"))
+}
+
+/// Also recognizes mistyped URLs and those of other backup programs, which must not become local directories.
+fn is_url(place: &Path) -> bool {
+    let text = place.to_string_lossy().to_ascii_lowercase();
+    text.contains("://") || ["s3:", "http:", "https:", "sftp:"].iter().any(|scheme| text.starts_with(scheme))
+}
+
+/// Returns the HTTP URL of a place on an S3 server, or `None` for a directory.
+fn url_of(place: &Path, variable: impl Fn(&str) -> Option<String>) -> Result<Option<String>, CliError> {
+    if !is_url(place) {
+        return Ok(None);
+    }
+    let (scheme, rest) = place.to_str().and_then(|text| text.split_once("://")).unwrap_or_default();
+    match scheme.to_ascii_lowercase().as_str() {
+        scheme @ ("http" | "https") => Ok(Some(format!("{scheme}://{rest}"))),
+        "s3" => {
+            let endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+            let endpoint = endpoint.unwrap_or_else(|| {
+                format!("https://s3.{}.amazonaws.com", region(&variable).as_deref().unwrap_or("us-east-1"))
+            });
+            Ok(Some(format!("{}/{rest}", endpoint.trim_end_matches('/'))))
+        }
+        _ => Err(CliError::usage("the repository's URL has an unknown form").hint(FORMS)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn url(place: &str, variables: &[(&str, &str)]) -> Result<Option<String>, CliError> {
+        let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
+        url_of(Path::new(place), variable)
+    }
+
+    #[test]
+    fn a_place_is_a_directory_or_a_url() {
+        let endpoints = [("AWS_ENDPOINT_URL", "http://all/"), ("AWS_ENDPOINT_URL_S3", "http://own")];
+        for (place, variables, expected) in [
+            ("backups/s3:old", &endpoints[..], None),
+            ("HTTPS://host:9000/b/P", &endpoints[..], Some("https://host:9000/b/P")),
+            ("s3://b/p", &endpoints[..], Some("http://own/b/p")),
+            ("s3://b", &endpoints[..1], Some("http://all/b")),
+            ("s3://b", &[("AWS_REGION", "eu-west-1")][..], Some("https://s3.eu-west-1.amazonaws.com/b")),
+        ] {
+            assert_eq!(url(place, variables).expect(place).as_deref(), expected);
+        }
+        for place in ["s3:https://host/b", "s3:b", "https:/host/b", "sftp:host:/b", "file:///b"] {
+            assert!(url(place, &[]).is_err(), "{place}");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! `star repo prune`: removes old runs, and the data that no run needs.
+
+use clap::Args;
+use serde_json::json;
+use star_admin::format::counted;
+use star_backup::repository::{PruneOptions, Pruned, Retention, Run};
+
+use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, state_name};
+use crate::{
+    args::GlobalArgs,
+    error::{CliError, CliResult, Exit},
+    output,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star repo prune --keep-daily 7 --keep-weekly 4   keep the last run of 7 days and of 4 weeks
+  star repo prune --keep-last 3 --dry-run          show what would be removed
+  star repo prune --remove 12                      remove run 12
+  star repo prune                                  keep all finished runs, and free only unused data
+A run stays if any --keep flag selects it. Only periods with a run count. They are in UTC, and weeks start on Monday.
+Each cluster and each selection is counted separately. An incomplete, damaged or empty run never displaces a complete one.
+A prune may be killed, or run twice at once. It refuses to run beside a backup.
+Exit code 1: the prune failed, or the kept runs need files that are missing or known to be damaged.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct PruneArgs {
+    /// Keep this many of the latest runs
+    #[arg(long, value_name = "COUNT")]
+    keep_last: Option<u32>,
+    /// Keep the last run of this many days
+    #[arg(long, value_name = "COUNT")]
+    keep_daily: Option<u32>,
+    /// Keep the last run of this many weeks
+    #[arg(long, value_name = "COUNT")]
+    keep_weekly: Option<u32>,
+    /// Keep the last run of this many months
+    #[arg(long, value_name = "COUNT")]
+    keep_monthly: Option<u32>,
+    /// Remove this run, by its name or number; can be repeated
+    #[arg(long, value_name = "RUN")]
+    remove: Vec<String>,
+    /// Show what would be removed, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl PruneArgs {
+    fn options(&self) -> Result<PruneOptions, CliError> {
+        let mut options = PruneOptions::default();
+        options.retention.last = self.keep_last.unwrap_or(0);
+        options.retention.daily = self.keep_daily.unwrap_or(0);
+        options.retention.weekly = self.keep_weekly.unwrap_or(0);
+        options.retention.monthly = self.keep_monthly.unwrap_or(0);
+        options.remove.clone_from(&self.remove);
+        options.dry_run = self.dry_run;
+        let has_rule = self.keep_last.or(self.keep_daily).or(self.keep_weekly).or(self.keep_monthly).is_some();
+        if has_rule && options.retention == Retention::default() {
+            return Err(CliError::usage("every --keep flag is 0, but a prune never removes all runs")
+                .hint("keep at least one, or name runs with --remove. Without a --keep flag, all other runs stay"));
+        }
+        Ok(options)
+    }
+}
+
+pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> CliResult {
+    let options = args.options()?;
+    let repository = place.open()?;
+    let progress = Progress::new("reading the runs");
+    let mut on_progress = |done: u64, total: u64| {
+        progress.update(|| format!("checked {} of {}", output::count(done), counted(total, "pack")));
+    };
+    let pruned = repository.prune(&options, &mut on_progress)?;
+    drop(progress);
+    output::result(global, &json_of(&pruned, args.dry_run), describe(&pruned, args.dry_run))?;
+    note_earlier_clusters(&pruned.kept);
+    if pruned.damaged_packs == 0 {
+        return Ok(Exit::Done);
+    }
+    let packs = counted(pruned.damaged_packs, "missing or damaged pack");
+    let error = CliError::new(format!("the kept runs need {packs}"));
+    Ok(error.hint("`star repo verify` names the lost objects. The next backup stores them again").report(false))
+}
+
+fn json_of(pruned: &Pruned, is_dry_run: bool) -> serde_json::Value {
+    let names = |runs: &[Run]| runs.iter().map(|run| run.id.to_string()).collect::<Vec<_>>();
+    json!({
+        "status": if pruned.damaged_packs == 0 { "OK" } else { "DAMAGED" },
+        "removed": names(&pruned.removed),
+        "kept": names(&pruned.kept),
+        "freed_bytes": pruned.freed_bytes,
+        "kept_bytes": pruned.kept_bytes,
+        "damaged_packs": pruned.damaged_packs,
+        "dry_run": is_dry_run,
+    })
+}
+
+fn describe(pruned: &Pruned, is_dry_run: bool) -> String {
+    let [removed, freed, kept] =
+        if is_dry_run { ["would remove", "free about", "keep"] } else { ["removed", "freed", "kept"] };
+    let of_run = |run: &Run| {
+        let started = run.header.as_ref().map(|header| format!(" of {}", output::time(header.started_ms)));
+        format!("{removed} run {}{} ({})", run.id, started.unwrap_or_default(), state_name(run.state))
+    };
+    let mut lines: Vec<String> = pruned.removed.iter().map(of_run).collect();
+    lines.push(format!(
+        "{removed} {}, {freed} {}, and {kept} {} in {}",
+        counted(pruned.removed.len() as u64, "run"),
+        output::bytes(pruned.freed_bytes),
+        counted(pruned.kept.len() as u64, "run"),
+        output::bytes(pruned.kept_bytes),
+    ));
+    lines.join("\n")
+}

@@ -1,0 +1,132 @@
+//! The site record of a run: all that a new cluster needs beside objects and buckets.
+//!
+//! It is JSON, which the repository encrypts. A later release may add fields, and raises `format` if they must not be ignored.
+
+mod collect;
+mod config_file;
+mod files;
+mod restore;
+mod survey;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use star_core::security::{ClusterSecret, Keyring, Secret};
+
+pub(crate) use self::{
+    collect::collect,
+    files::write_files,
+    restore::{restore, warn_if_open},
+};
+use crate::{commands::s3::SingleSite, error::CliError};
+
+const FORMAT: u32 = 1;
+
+const SECRET_FILE: &str = "cluster.secret";
+/// The files that a key folder may have, in the order of writing. Running servers read the folder once the last one exists.
+const FOLDER_FILES: [&str; 8] =
+    ["server-name", "required", "ca-next.key", "ca.key", "ca.crt", "server.key", "server.crt", SECRET_FILE];
+
+const STARS: &str = "cluster.stars";
+/// With lower values, a cluster may refuse some of the saved objects.
+const LIMITS: [&str; 2] = ["limits.key_bytes_max", "limits.value_bytes_max"];
+
+#[derive(Serialize, Deserialize)]
+struct Site {
+    format: u32,
+    /// The cluster's name in its configuration.
+    name: String,
+    servers: Vec<Server>,
+    /// The values that the servers used, by their keys in the configuration.
+    settings: BTreeMap<String, u64>,
+    /// The choice of `star index`, if an operator has made one.
+    key_index: Option<bool>,
+    /// The configuration file of the command that made the run.
+    config_file: Option<Secret>,
+    is_closed: bool,
+    keys: Option<Keys>,
+    single: Option<SingleSite>,
+    /// What the run could not save, and why.
+    unsaved: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Server {
+    name: String,
+    addr: String,
+    zone: String,
+    is_witness: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Keys {
+    /// The files of the key folder, by name.
+    folder: BTreeMap<String, Secret>,
+    /// The client keys and the deny rules, as `star keys export` writes them.
+    export: String,
+}
+
+impl Site {
+    /// Parses and validates a record. The parser's errors are dropped, because they may quote a secret.
+    fn decode(saved: Option<&[u8]>) -> Result<Self, CliError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u32,
+        }
+
+        let saved = saved.ok_or_else(|| {
+            CliError::new("this run has only objects, and neither settings nor keys").hint("choose another with --run")
+        })?;
+        let damaged = || CliError::new("the run's settings and keys are invalid").hint("choose another with --run");
+        let Versioned { format } = serde_json::from_slice(saved).map_err(|_| damaged())?;
+        if format != FORMAT {
+            return Err(CliError::new(format!("the run's settings and keys have the unknown format {format}"))
+                .hint("use the release that made the run, or a later one"));
+        }
+        let site: Self = serde_json::from_slice(saved).map_err(|_| damaged())?;
+        let mut names = site.keys.iter().flat_map(|keys| keys.folder.keys());
+        if !names.all(|name| FOLDER_FILES.contains(&name.as_str())) {
+            return Err(damaged());
+        }
+        Ok(site)
+    }
+}
+
+impl Keys {
+    fn secret(&self) -> Result<ClusterSecret, CliError> {
+        let secret = self.folder.get(SECRET_FILE).and_then(|text| ClusterSecret::from_text(text.expose()));
+        secret.ok_or_else(|| CliError::new(format!("the saved key folder lacks a valid {SECRET_FILE}")))
+    }
+
+    fn keyring(&self) -> Result<Keyring, CliError> {
+        let keyring = Keyring::decrypt(self.export.as_bytes(), &self.secret()?);
+        keyring.map_err(|_| CliError::new("the saved client keys are invalid, or of a newer release"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn record(format: u32, file: &str) -> Vec<u8> {
+        let record = json!({
+            "format": format, "name": "prod", "settings": {"cluster.stars": 8}, "is_closed": true, "unsaved": [],
+            "servers": [{"name": "a", "addr": "10.0.0.1:7000", "zone": "", "is_witness": false}],
+            "keys": {"folder": {file: "hunter2"}, "export": ""}, "of_a_later_release": 1,
+        });
+        record.to_string().into_bytes()
+    }
+
+    #[test]
+    fn a_record_needs_a_known_format_and_only_the_files_of_a_key_folder() {
+        let error = |bytes: &[u8]| Site::decode(Some(bytes)).err().map(|error| error.message()).unwrap_or_default();
+        assert_eq!(error(&record(1, "ca.key")), "");
+        assert!(error(&record(2, "ca.key")).contains("unknown format 2"));
+        for name in ["../config.toml", "/ca.key", "", "keys/ca.key"] {
+            assert!(error(&record(1, name)).contains("invalid"), "{name}");
+        }
+        assert!(!error(br#"{"format": "hunter2"}"#).contains("hunter2"));
+    }
+}

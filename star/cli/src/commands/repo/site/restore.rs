@@ -1,0 +1,240 @@
+//! `star restore --site`: gives a new cluster the client keys and the settings of a run.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use star::StarClient;
+use star_backup::repository::format::Header;
+use star_control::{Plane, Revision, key_index, settings::Setting};
+use star_core::{
+    config::Config,
+    security::{KeyRecord, Keyring},
+};
+
+use super::{
+    Keys, LIMITS, STARS, Site,
+    files::EXPORT_FILE,
+    survey::{STALL_MAX, Survey, retry},
+};
+use crate::{
+    args::GlobalArgs,
+    commands::{
+        keys::{admin::Admin, import},
+        s3::SingleSite,
+        server::cluster_settings,
+    },
+    error::CliError,
+    output, settings,
+    status::settings::value_text,
+};
+
+const FOLDER_HINT: &str =
+    "nothing was changed. `star repo site DIRECTORY` writes the key folder that the new servers and this command need";
+
+/// The outcome for the settings.
+#[derive(Default)]
+struct Changes {
+    /// The new values, by the names of the settings.
+    made: BTreeMap<&'static str, String>,
+    /// What remains different from the saved cluster, and why.
+    differences: Vec<String>,
+}
+
+/// Restores the keys and the settings. It can be repeated while the cluster has exactly the saved keys.
+pub(crate) async fn restore(
+    global: &GlobalArgs,
+    client: &StarClient,
+    header: &Header,
+    saved: Option<&[u8]>,
+    dry_run: bool,
+) -> Result<(), CliError> {
+    let site = Site::decode(saved)?;
+    let keyring = site.keys.as_ref().map(Keys::keyring).transpose()?.unwrap_or_default();
+    let config = settings::load(global)?;
+    let mut survey = Box::pin(Survey::read(client)).await?;
+    if survey.state.cluster == header.cluster {
+        return Err(CliError::new("--site needs a new cluster, and this is the one that was backed up")
+            .hint("nothing was changed. Omit --site to restore only objects and buckets"));
+    }
+    let admin = Box::pin(connect_admin(global, &config, &site, &survey)).await?;
+    let plane = Box::pin(retry(STALL_MAX, async || survey.plane(global, &config).await)).await?;
+
+    let mut added = 0;
+    if let Some(admin) = &admin {
+        added = Box::pin(retry(STALL_MAX, async || restore_keys(admin, &site, &keyring, dry_run).await)).await?;
+    }
+    // Keys that an interrupted attempt has added are listed too, because it may not have shown them.
+    if !global.json && !keyring.keys.is_empty() {
+        let verb = if dry_run { "would restore" } else { "restored" };
+        let verb = if added == 0 { "the cluster already has" } else { verb };
+        let count = import::counted(keyring.keys.len());
+        output::line(format!("{verb} {count} of the run of {}:", output::time(header.started_ms)))?;
+        keyring.keys.iter().map(import::line).try_for_each(output::line)?;
+    }
+    if !keyring.keys.is_empty() {
+        output::note(format!(
+            "warning: keys that were revoked after {} {} back. Revoke them again with `star keys revoke NAME`",
+            output::time(header.started_ms),
+            if dry_run { "would be" } else { "are" }
+        ));
+    }
+
+    let mut changes = Changes::default();
+    Box::pin(restore_settings(&plane, &site, &survey, dry_run, &mut changes)).await;
+    changes.differences.extend(fixed_differences(&site, &survey));
+    for difference in &changes.differences {
+        output::note(format!("warning: not restored: {}", output::printable(difference)));
+    }
+    if global.json {
+        output::json_line(&json!({
+            "status": if dry_run { "WOULD_RESTORE_SITE" } else { "SITE_RESTORED" },
+            "started_ms": header.started_ms,
+            "keys": keyring.keys.iter().map(import::json).collect::<Vec<_>>(),
+            "added_keys": added,
+            "settings": changes.made,
+            "not_restored": changes.differences,
+        }))?;
+    } else {
+        for (name, value) in &changes.made {
+            output::line(format!("{} {name} to {value}", if dry_run { "would set" } else { "set" }))?;
+        }
+    }
+    Ok(())
+}
+
+/// Warns if objects of a closed cluster are about to be restored into an open one, without the site.
+pub(crate) async fn warn_if_open(client: &StarClient, saved: Option<&[u8]>) {
+    let was_closed = Site::decode(saved).is_ok_and(|site| site.is_closed);
+    if was_closed && Box::pin(Survey::read(client)).await.is_ok_and(|survey| !survey.is_closed()) {
+        output::note("warning: the saved cluster required keys, and this one is open: anyone can read its objects");
+    }
+}
+
+/// Connects with the key folder, if the servers have one. Fails if they lack the saved one, or are open and should not be.
+async fn connect_admin<'a>(
+    global: &'a GlobalArgs,
+    config: &Config,
+    site: &Site,
+    survey: &Survey,
+) -> Result<Option<Admin<'a>>, CliError> {
+    if site.keys.is_some() && !survey.has_key_folder() {
+        return Err(
+            CliError::new("the saved cluster had a key folder, and this one is open and has none").hint(FOLDER_HINT)
+        );
+    }
+    if site.is_closed && !survey.is_closed() {
+        return Err(CliError::new("the saved cluster required keys, and this one is open")
+            .hint("nothing was changed. Give all servers a key folder, and run `star keys require`"));
+    }
+    if !survey.has_key_folder() {
+        return Ok(None);
+    }
+    let admin = survey.admin(global, config).await.map_err(|error| error.hint(FOLDER_HINT))?;
+    if site.keys.as_ref().map(Keys::secret).transpose()?.is_some_and(|secret| secret != admin.contents.secret) {
+        return Err(CliError::new("this cluster has another key folder than the saved one").hint(FOLDER_HINT));
+    }
+    Ok(Some(admin))
+}
+
+/// Adds all missing keys with one compare-and-set, and returns their number.
+async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: bool) -> Result<usize, CliError> {
+    loop {
+        let (revision, mut keyring) = admin.read().await?;
+        let missing = missing_keys(revision, &keyring, saved).map_err(|why| {
+            let mut hint = "nothing was changed. Omit --site to restore only objects and buckets".to_owned();
+            if site.keys.is_some() {
+                hint = format!("{hint}. `star keys import` adds all keys of the {EXPORT_FILE} from `star repo site`");
+            }
+            CliError::new(format!("--site needs a new cluster, and this one {why}")).hint(hint)
+        })?;
+        if missing == 0 {
+            return Ok(0);
+        }
+        if saved.needs_new_release() {
+            Box::pin(admin.check_upgraded()).await.map_err(|error| error.context("cannot restore the client keys"))?;
+        }
+        import::add_missing(&mut keyring, saved);
+        // The denies must bind these keys before the buckets' policies are back. From then on, they are derived from those.
+        if keyring.deny_rules.is_empty() {
+            keyring.deny_rules.clone_from(&saved.deny_rules);
+        }
+        if dry_run || Box::pin(admin.write(revision, &keyring)).await? {
+            return Ok(missing);
+        }
+    }
+}
+
+/// Returns how many of the saved keys a new cluster lacks. The error says why the cluster is not new.
+fn missing_keys(revision: Revision, present: &Keyring, saved: &Keyring) -> Result<usize, String> {
+    // `star s3 --single` adds this key at its start.
+    let is_automatic = |key: &KeyRecord| key.name == SingleSite::KEY_NAME;
+    let is_other =
+        |key: &&KeyRecord| !import::has_key(saved, key) && (!is_automatic(key) || saved.keys.iter().any(is_automatic));
+    let others: Vec<_> = present.keys.iter().filter(is_other).map(|key| key.name.as_str()).collect();
+    if !others.is_empty() {
+        return Err(format!("has other client keys: {}", others.join(" ")));
+    }
+    let missing = saved.keys.iter().filter(|key| !import::has_key(present, key)).map(|key| key.name.as_str());
+    let missing: Vec<_> = missing.collect();
+    // A revocation leaves no record but the document's revision. It takes two writes to add a key and to revoke it, and one to set
+    // `is_required`. All saved keys are added with one write, so a cluster that has only some has revoked the others.
+    let revision_after_revocation = 2 + u64::from(present.is_required.is_some());
+    let may_have_revoked = revision.0 >= revision_after_revocation || !present.keys.iter().all(is_automatic);
+    if may_have_revoked && !missing.is_empty() {
+        return Err(format!("has changed its keys, and may have revoked these: {}", missing.join(" ")));
+    }
+    Ok(missing.len())
+}
+
+/// Changes the control plane's settings. A failure is only recorded, because the objects are more urgent.
+async fn restore_settings(plane: &Plane, site: &Site, survey: &Survey, dry_run: bool, changes: &mut Changes) {
+    let data_servers = survey.state.data_servers().filter(|server| server.machine.is_empty()).count() as u64;
+    for setting in Setting::ALL {
+        let key = setting.key();
+        let Some(&value) = site.settings.get(key).filter(|value| survey.settings.get(key) != Some(*value)) else {
+            continue;
+        };
+        let outcome = if setting == Setting::Replicas && value > data_servers {
+            Err(CliError::new("the cluster has fewer servers. Add some, and use `star server settings`"))
+        } else if dry_run {
+            Ok(())
+        } else {
+            cluster_settings::apply(plane, &[(setting, value)]).await.map(drop)
+        };
+        changes.record(key, value_text(setting, value), outcome);
+    }
+    if let Some(is_on) = site.key_index
+        && key_index::read_choice(plane).await != Ok(Some(is_on))
+    {
+        let outcome = if dry_run { Ok(()) } else { key_index::write_choice(plane, is_on).await };
+        changes.record("the key index", if is_on { "on" } else { "off" }.to_owned(), outcome.map_err(CliError::from));
+    }
+}
+
+impl Changes {
+    fn record(&mut self, name: &'static str, value: String, outcome: Result<(), CliError>) {
+        match outcome {
+            Ok(()) => drop(self.made.insert(name, value)),
+            Err(error) => self.differences.push(format!("{name} was {value}: {}", error.message())),
+        }
+    }
+}
+
+/// Describes the differences that this command cannot or must not remove.
+fn fixed_differences(site: &Site, survey: &Survey) -> Vec<String> {
+    let values = |key: &str| site.settings.get(key).copied().zip(survey.settings.get(key).copied());
+    let mut differences: Vec<_> = site.unsaved.iter().map(|what| format!("the run did not save {what}")).collect();
+    if let Some((old, new)) = values(STARS).filter(|(old, new)| old != new) {
+        differences.push(format!("{STARS} was {old}, and this cluster was created with {new}"));
+    }
+    for key in LIMITS {
+        if let Some((old, new)) = values(key).filter(|(old, new)| new < old) {
+            differences.push(format!("{key} was {old}, and is {new}. Raise it in the servers' configuration"));
+        }
+    }
+    if !site.is_closed && survey.is_closed() {
+        differences
+            .push("the saved cluster was open, and this one requires keys. See `star keys require --undo`".into());
+    }
+    differences
+}

@@ -1,0 +1,87 @@
+//! `star restore --repo`: restores a run of a repository.
+
+use std::cell::Cell;
+
+use serde_json::json;
+use star_backup::{
+    Flaw,
+    repository::{RunId, format::RunRecord},
+    restore::{Options, RunSource},
+};
+
+use super::{RestoreArgs, print_flaw, report, require_match, restore};
+use crate::{
+    args::GlobalArgs,
+    backup_report::{FlawList, explain},
+    commands::repo::{choose_run, progress::Progress, site},
+    connection,
+    error::{CliError, CliResult, Exit},
+    interrupt::Interrupt,
+    output,
+};
+
+pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
+    let repository = args.place.open()?;
+    let (id, record) = choose_run(&repository, args.run.as_deref(), &options.prefix)?;
+    warn_of_narrow_run(id, &record, &options.prefix);
+    let progress = Progress::new("restoring");
+    let total_bytes = Cell::new(0);
+    let on_progress = |done: u64| {
+        progress.update(|| format!("restoring: {} of {}", output::bytes(done), output::bytes(total_bytes.get())));
+    };
+    let mut flaws = FlawList::default();
+    let mut on_flaw = |flaw: Flaw| {
+        progress.bar.suspend(|| print_flaw(&flaw, options));
+        flaws.add(&flaw);
+    };
+    let mut source =
+        RunSource::open(&repository, (id, &record), options, &on_progress, &mut on_flaw).map_err(explain)?;
+    total_bytes.set(source.total_bytes());
+    require_match(options, source.has_matches(), &format!("run {id}"))?;
+    progress.bar.suspend(|| restore_site(global, args, &record))?;
+    // Some reads of the repository block this thread, which then notices no signal.
+    let interrupt = Interrupt::on_signals_with_forced_exit()?;
+    let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress.bar)? else {
+        return Ok(Exit::Interrupted);
+    };
+    // Nothing polls the flag from here on, so the first signal must end the process.
+    interrupt.raise();
+    if !options.dry_run
+        && let Err(error) = source.record_damage()
+    {
+        output::note(format!("warning: cannot record the damage, so later backups may keep it: {error}"));
+    }
+    let mut details = json!({"run": id.to_string()});
+    flaws.extend_json(&mut details);
+    let exit = report::print_totals(global, options, &finished, details);
+    if record.site.is_some() && !args.site && !args.damaged && options.prefix.is_empty() {
+        output::note("the cluster's settings and client keys were not restored. For a new cluster, --site does that");
+    }
+    if flaws.is_empty() {
+        return exit;
+    }
+    let error = CliError::new(format!("run {id} is incomplete: only its intact objects can be restored"));
+    Ok(error.hint("restore another --run without --overwrite: that adds the keys that are still missing").report(false))
+}
+
+/// Warns if the run never had all that is selected.
+fn warn_of_narrow_run(id: RunId, record: &RunRecord, prefix: &str) {
+    if !prefix.starts_with(&record.header.prefix) {
+        output::note(format!("warning: run {id} has only the keys that start with {:?}", record.header.prefix));
+    }
+    if record.totals.lacks_records {
+        output::note(format!("warning: run {id} has no S3 buckets or versions, because its key could not read them"));
+    }
+}
+
+/// Restores the settings and the keys with --site. Without it, only warns of an open cluster.
+fn restore_site(global: &GlobalArgs, args: &RestoreArgs, record: &RunRecord) -> Result<(), CliError> {
+    connection::runtime()?.block_on(async {
+        let client = connection::transfer_client(global, &args.connect).await?;
+        if !args.site {
+            Box::pin(site::warn_if_open(&client, record.site.as_deref())).await;
+            return Ok(());
+        }
+        Box::pin(site::restore(global, &client, &record.header, record.site.as_deref(), args.dry_run)).await
+    })
+}

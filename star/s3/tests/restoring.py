@@ -1,0 +1,53 @@
+"""What the tests of backups and restores have in common."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from buckets import Bucket
+from checks import etag
+from gateway import S3, Gateway
+from times import TIMEOUT
+
+
+def contents(s3: S3) -> dict[str, object]:
+    """Returns what clients see of all buckets."""
+    found: dict[str, object] = {}
+    for entry in s3.list_buckets()["Buckets"]:
+        bucket = Bucket(s3, entry["Name"])
+        page, status = bucket.list_object_versions(), bucket.get_bucket_versioning().get("Status")
+        found[bucket.name] = (entry, status, bucket.keys(), page.get("Versions"), page.get("DeleteMarkers"))
+        for version in page.get("Versions", []):
+            names = {"Key": version["Key"], "VersionId": version["VersionId"]}
+            answer, tags = bucket.get_object(**names), bucket.get_object_tagging(**names)["TagSet"]
+            del answer["ResponseMetadata"]
+            found[f"{bucket.name} {names}"] = (etag(answer.pop("Body").read()), answer, tags)
+    return found
+
+
+def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
+    """Runs `star` on the store. The command may fail."""
+    command = gateway.star_command(*words)
+    return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
+
+
+def leave_newer(gateway: Gateway, *flags: str) -> str:
+    """Restores `file` where newer versions stay current, and returns the summary."""
+    done = attempt(gateway, "restore", "file", *flags)
+    assert done.returncode == 1 and "use --make-current" in done.stderr, done.stderr
+    return done.stdout
+
+
+def bodies(bucket: Bucket, key: str) -> list[bytes]:
+    """Returns the contents of a key's versions, the newest first."""
+    return [bucket.read(key, VersionId=version) for version in bucket.versions(Prefix=key)]
+
+
+def flip(path: Path, text: bytes) -> bool:
+    """Flips a bit of `text` in a file, and returns whether the file has it."""
+    stored = bytearray(path.read_bytes())
+    if (at := stored.find(text)) >= 0:
+        stored[at] ^= 1
+        path.write_bytes(stored)
+    return at >= 0
