@@ -8,8 +8,8 @@ root="$work/$name"
 install_tree "$root"
 install -D -m 644 -t "$root/share/doc/starstore" "$packaging/../LICENSE"
 mkdir -p "$root/lib/systemd/system"
-for unit in star@.service star-s3.service; do
-    sed 's|/usr/bin/star|/usr/local/bin/star|' "$packaging/$unit" > "$root/lib/systemd/system/$unit"
+for unit in "$packaging"/*.{service,timer}; do
+    sed '/^ExecStart=/s|/usr/|/usr/local/|g' "$unit" > "$root/lib/systemd/system/${unit##*/}"
 done
 pack --directory "$work" "$name" | compress > "$work/$name.tar.gz"
 publish "$name.tar.gz"

@@ -53,4 +53,5 @@ install_tree() {
     "$programs/star" completions fish > "$share/fish/vendor_completions.d/star.fish"
     install -D -m 644 -t "$share/starstore/monitoring" "$packaging"/monitoring/{alerts.yml,dashboard.json}
     install -m 644 "$packaging/config.toml" "$share/starstore"
+    install -m 755 "$packaging/nightly-backup.sh" "$share/starstore"
 }

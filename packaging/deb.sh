@@ -11,7 +11,7 @@ documents="$root/usr/share/doc/starstore"
 
 install_tree "$root/usr"
 mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
-install -D -m 644 -t "$root/lib/systemd/system" "$packaging"/{star@,star-s3}.service
+install -D -m 644 -t "$root/lib/systemd/system" "$packaging"/*.{service,timer}
 install -D -m 644 -t "$root/etc/star" "$packaging/config.toml"
 install -D -m 644 "$packaging/../LICENSE" "$documents/copyright"
 install -D -m 755 -t "$root/DEBIAN" "$packaging"/debian/{postinst,prerm,postrm}

@@ -228,6 +228,28 @@ groups:
           summary: The certificate of {{ $labels.server }}{{ $labels.gateway }} in {{ $labels.cluster }} expires within 14 days
           description: Replace it in a server's key folder, or the files of a gateway. Both reload it without a restart.
 
+      # The age counts from a run's start, so raise the limit if a nightly run takes over two hours.
+      # A scrape lacks the metric if the servers are slow. A time in the future comes from a wrong clock.
+      - alert: StarBackupOld
+        expr: abs(time() - (max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h])) > 0)) > 26 * 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The last complete backup of {{ $labels.cluster }} began {{ $value | humanizeDuration }} ago
+          description: Read the log of star-backup.service or of the CronJob, and run `star repo list`.
+
+      # A cluster without journals is a cache. Remove this rule if you back up in another way, such as into files.
+      - alert: StarBackupMissing
+        expr: >-
+          max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h])) == 0
+          and max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h] offset 26h)) == 0
+          and on (cluster) star_journal_size_bytes
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has no backup of the whole site in a repository
+          description: Set up star-backup.timer or the CronJob, or read its log. It needs the key folder or an admin key.
+
       - alert: StarS3Errors
         expr: >-
           sum by (instance) (rate(star_s3_request_errors_total{code=~"InternalError|SlowDown"}[5m]))

@@ -39,6 +39,7 @@ tar -xf star-*-linux-*.tar.gz -C archive --strip-components 1
 archive/bin/star --config archive/share/starstore/config.toml config > /dev/null
 [ -s archive/share/man/man1/star-serve.1 ]
 "$packaging/tests/units.sh" archive /usr/local/bin/star
+[ -x archive/share/starstore/nightly-backup.sh ]
 
 # A new release must also change these files.
 version="$(archive/bin/star --version | sed 's/^star //; s/+.*//')"
@@ -51,12 +52,13 @@ if grep -q '\.deb$' SHA256SUMS; then
     grep -q '^Depends: .*libc6 (>= ' deb/DEBIAN/control
     cmp {deb/usr,archive}/bin/star
     "$packaging/tests/units.sh" deb /usr/bin/star
+    [ -x deb/usr/share/starstore/nightly-backup.sh ]
 else
     echo "SKIPPED [1] the Debian package: needs Debian or Ubuntu"
 fi
 
 if systemd-analyze --help 2> /dev/null | grep -e --offline > /dev/null; then
-    for unit in star@ star-s3; do
+    for unit in star@ star-s3 star-backup star-verify; do
         systemd-analyze security --offline=true --threshold=29 "archive/lib/systemd/system/$unit.service" > /dev/null
     done
 else

@@ -10,6 +10,8 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 from engine import DIST, CommandError, Engine, eventually, package, run
 
+BACKUP = "backup.enabled=true,backup.secretName=backup"
+
 
 def render(values: str) -> dict[str, Any]:
     """Returns the objects by KIND/NAME."""
@@ -18,7 +20,13 @@ def render(values: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    "values", ["servers=3", "keys.enabled=false", "s3.enabled=true,s3.tlsSecretName=tls,podMonitor.enabled=true"]
+    "values",
+    [
+        "servers=3",
+        "keys.enabled=false",
+        "s3.enabled=true,s3.tlsSecretName=tls,podMonitor.enabled=true",
+        f"{BACKUP},backup.url=https://host/bucket,backup.caConfigMap=ca",
+    ],
 )
 def test_lint(values: str) -> None:
     run("helm", "lint", "--strict", package("*-chart.tgz"), "--set", values)
@@ -32,11 +40,46 @@ def test_lint(values: str) -> None:
         ("keys.secretName=", "secretName"),
         ("keys.enabled=false,s3.enabled=true", "s3.secretName"),
         ("config.journal.directory=/dev/shm", "the chart sets it"),
+        ("backup.enabled=true,backup.claimName=disk", "backup.secretName"),
+        (BACKUP, "either backup.url or backup.claimName"),
+        (f"{BACKUP},backup.url=http://host/bucket,backup.claimName=disk", "either backup.url or backup.claimName"),
+        (f"{BACKUP},backup.url=/tmp/repository", "url"),
+        (f"{BACKUP},backup.url=s3://bucket", "backup.caConfigMap"),
+        ("backup.prune.keep.hourly=1", "hourly"),
     ],
 )
 def test_invalid_values_are_rejected(values: str, message: str) -> None:
     with pytest.raises(CommandError, match=f"(?s)Error: .*{message}"):
         render(values)
+
+
+def cron_jobs(values: str) -> dict[str, Any]:
+    return {name.split("/")[1]: one["spec"] for name, one in render(values).items() if one["kind"] == "CronJob"}
+
+
+def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> None:
+    assert not cron_jobs("servers=3")
+    without_prune = cron_jobs(f"{BACKUP},backup.url=http://host/bucket,backup.prune.enabled=false")
+    assert set(without_prune) == {"star-init", "star-backup", "star-verify"}
+
+    jobs = cron_jobs(f"{BACKUP},backup.claimName=disk,backup.prune.keep.daily=30")
+    assert [name for name, job in jobs.items() if job.get("suspend")] == ["star-init"]
+    commands = {}
+    for name, job in jobs.items():
+        assert job["concurrencyPolicy"] == "Forbid"
+        pod = job["jobTemplate"]["spec"]["template"]["spec"]
+        containers = pod.get("initContainers", []) + pod["containers"]
+        commands[name] = [" ".join(container["args"]) for container in containers]
+        for container in containers:
+            mounts = {mount["name"] for mount in container["volumeMounts"]}
+            assert {"tmp", "repository"} <= mounts <= {volume["name"] for volume in pod["volumes"]}
+            assert ("keys" in mounts) == (container["args"] == ["backup"])
+    assert commands == {
+        "star-init": ["repo init"],
+        "star-backup": ["backup", "repo verify --quick"],
+        "star-prune": ["repo prune --keep-daily=30 --keep-last=0 --keep-monthly=6 --keep-weekly=4"],
+        "star-verify": ["repo verify"],
+    }
 
 
 class Pods:

@@ -46,8 +46,8 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
 
     eventually(lambda: shell("systemctl is-active multi-user.target"))
     shell("dpkg --install star.deb")
-    assert not shell("systemctl list-units --no-legend 'star@*' 'star-s3*'")
-    for unit in ["star@.service", "star-s3.service"]:
+    assert not shell("systemctl list-units --no-legend 'star@*' 'star-*'")
+    for unit in ["star@.service", "star-s3.service", "star-backup.service", "star-verify.service"]:
         print(shell(f"systemd-analyze security --offline=true --threshold=29 /lib/systemd/system/{unit}")[-70:])
     shell("systemctl enable --now star@a")
     pid = wait_for_server()
@@ -91,6 +91,14 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     eventually(lambda: s3(reader, port=80), "hello")
     shell("rm -r /etc/systemd/system/star-s3.service.d")
 
+    # The manual's nightly backup, into a directory.
+    shell("install -d -o star /srv/backup; echo passphrase | install -m 400 -o star /dev/stdin /etc/star/passphrase")
+    shell("printf '%s\\n' STAR_REPO=/srv/backup STAR_REPO_PASSPHRASE_FILE=/etc/star/passphrase > /etc/star/backup.env")
+    shell("systemd-run --wait --pipe --uid star -p EnvironmentFile=/etc/star/backup.env star repo init")
+    shell("systemctl enable --now star-backup.timer star-verify.timer")
+    shell("systemctl start star-backup star-verify || { journalctl -u star-backup -u star-verify; false; }")
+    assert "in /srv/backup" in shell("star status | grep 'last backup'")
+
     # An upgrade keeps the process and the configuration. A crash restarts the process.
     shell("dpkg --install star.deb; grep ^group /etc/star/config.toml")
     assert wait_for_server() == pid
@@ -99,7 +107,8 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     print(shell("journalctl -u star@a | grep -e WARN -e ERROR -e reader || true"))
 
     shell(f"dpkg --purge starstore; test ! -e /proc/{wait_for_server()}; test ! -e /proc/{gateway_pid()}")
-    assert shell("ls /etc/star; find /etc/systemd -name 'star@*' -o -name 'star-s3*'").split() == ["keys", "s3.env"]
+    left = shell("ls /etc/star; find /etc/systemd -name 'star@*' -o -name 'star-*'").split()
+    assert left == ["backup.env", "keys", "passphrase", "s3.env"]
     shell("dpkg --install star.deb; systemctl start star@a")
     wait_for_server()
     assert shell("star get greeting") == "hello"

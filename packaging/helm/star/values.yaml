@@ -61,6 +61,29 @@ s3:
   resources:
     requests: {cpu: 250m, memory: 256Mi}
 
+# CronJobs for a backup repository. Schedules are in the time zone of the control plane.
+backup:
+  enabled: false
+  # The repository: an S3 URL such as https://HOST/BUCKET/PREFIX, or else an existing PersistentVolumeClaim.
+  url: ""
+  claimName: ""
+  # An existing Secret with variables: STAR_REPO_PASSPHRASE, and for S3 AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally AWS_REGION.
+  secretName: ""
+  # An existing ConfigMap with ca.crt. HTTPS needs it, because the image has no CA certificates.
+  caConfigMap: ""
+  # The backup, followed by a quick verification.
+  schedule: "0 4 * * *"
+  # The verification that reads all data.
+  verifySchedule: "0 12 * * 0"
+  prune:
+    # Set it to false for a key that may not delete.
+    enabled: true
+    # A prune fails while a backup runs, so it comes before the next one.
+    schedule: "0 0 * * *"
+    keep: {last: 0, daily: 7, weekly: 4, monthly: 6}
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+
 # Needs the Prometheus Operator.
 podMonitor:
   enabled: false
@@ -71,7 +94,7 @@ clusterDomain: cluster.local
 # The address that pods bind. Use "::" if they have only IPv6.
 listen: 0.0.0.0
 
-# These apply to servers and gateways.
+# These apply to servers, gateways and backups.
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -22,6 +22,11 @@ app.kubernetes.io/component: server
 app.kubernetes.io/component: s3
 {{- end -}}
 
+{{- define "star.backupLabels" -}}
+{{ include "star.labels" . }}
+app.kubernetes.io/component: backup
+{{- end -}}
+
 {{- define "star.host" -}}
 {{ ternary "[::]" .Values.listen (eq .Values.listen "::") }}
 {{- end -}}
@@ -59,7 +64,7 @@ servers = [
 {{ merge (dict "checksum/config" (include "star.config" . | sha256sum)) .Values.podAnnotations | toYaml }}
 {{- end -}}
 
-{{/* The rest is what the pods of servers and gateways share. */}}
+{{/* The rest is what the pods of servers, gateways and backups share. */}}
 {{- define "star.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -78,7 +83,7 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
-{{- define "star.container" -}}
+{{- define "star.image" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -86,6 +91,33 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+{{- end -}}
+
+{{/* It ends with the mounts, so that the caller can add some. */}}
+{{- define "star.backupContainer" -}}
+{{ include "star.image" . }}
+envFrom:
+  - secretRef: {name: {{ quote .Values.backup.secretName }}}
+env:
+  # The root of a volume may have lost+found, and a new repository must be empty.
+  - {name: STAR_REPO, value: {{ .Values.backup.url | default "/backup/repository" | quote }}}
+  - {name: TMPDIR, value: /tmp}
+  {{- if .Values.backup.caConfigMap }}
+  - {name: AWS_CA_BUNDLE, value: /ca/ca.crt}
+  {{- end }}
+resources: {{ toJson .Values.backup.resources }}
+volumeMounts:
+  - {name: tmp, mountPath: /tmp}
+  {{- if .Values.backup.claimName }}
+  - {name: repository, mountPath: /backup}
+  {{- end }}
+  {{- if .Values.backup.caConfigMap }}
+  - {name: ca, mountPath: /ca, readOnly: true}
+  {{- end }}
+{{- end -}}
+
+{{- define "star.container" -}}
+{{ include "star.image" . }}
 # /livez also answers while a server replays its journal, so there is no startup probe.
 livenessProbe:
   httpGet: {path: /livez, port: admin}
