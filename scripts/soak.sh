@@ -78,20 +78,33 @@ measured_tests() {
     "$cargo" build --quiet --release && scripts/python.sh test "$target/release/star" -m soak -k "$1" --capture=no
 }
 
-# Fails without MinIO, Garage and SeaweedFS, because pytest would only skip their tests.
-import_tests() {
-    local servers="$target/s3-servers" program
-    local PATH="$PATH:$servers/bin"
-    for program in minio garage weed; do
+# conda_programs PREFIX "PROGRAM..." PACKAGE...: installs the packages, unless all programs are in the PATH.
+conda_programs() {
+    local program
+    for program in $2; do
         command -v "$program" > /dev/null && continue
         if ! command -v micromamba > /dev/null; then
             echo "$program is missing: install it, or micromamba" >&2
             return 1
         fi
-        micromamba create --yes --quiet --prefix "$servers" --override-channels --channel conda-forge \
-            minio-server garage seaweedfs || return
+        micromamba create --yes --quiet --prefix "$1" --override-channels --channel conda-forge "${@:3}" || return
     done
-    measured_tests test_import
+}
+
+# Fails without MinIO, Garage and SeaweedFS, because pytest would only skip their tests.
+import_tests() {
+    local PATH="$PATH:$target/s3-servers/bin"
+    conda_programs "$target/s3-servers" "minio garage weed" minio-server garage seaweedfs && measured_tests test_import
+}
+
+# It compares CPU times, so it takes the optimized program.
+backup_test() {
+    local environment="$target/backup-environment" PATH="$PATH:$target/backup-peers/bin"
+    conda_programs "$target/backup-peers" "minio restic" minio-server restic && "$cargo" build --quiet --release || return
+    python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
+    "$environment/bin/pip" --disable-pip-version-check install --quiet boto3 numpy || return
+    "$environment/bin/python" scripts/measure-backup.py "$target/release/star" \
+        --gigabytes 3 --objects 300000 --cpu-gigabytes 1 --keys 2000000
 }
 
 disk_tests() { scripts/need.sh mkfs.ext4 && measured_tests test_disks_at_size; }
@@ -196,6 +209,7 @@ s3/quotas s3_tests -m soak -k a_periodic_scan
 s3/cost measured_tests the_cost_of_small_requests
 s3/memory s3_memory_tests
 s3/import import_tests
+s3/backup backup_test
 network/chaos chaos 300 --servers 3 --round-trips 20,110,250 --tls
 network/alerts alert_tests
 network/restarts measured_tests rolling_restarts
