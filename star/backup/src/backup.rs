@@ -1,7 +1,7 @@
 //! Copies the objects of a running cluster into a backup.
 
-mod copier;
-mod listing;
+pub(crate) mod copier;
+pub(crate) mod listing;
 mod sink;
 
 use std::{io::Write, time::Duration};

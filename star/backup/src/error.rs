@@ -42,6 +42,10 @@ pub enum Error {
     /// No server reports the cluster's state.
     #[error("cannot read the cluster's state: no server with a lease answers")]
     NoClusterState,
+    /// A repository cannot be used.
+    #[doc(hidden)]
+    #[error(transparent)]
+    Repository(#[from] crate::repository::RepositoryError),
     /// A request to the cluster failed.
     #[error(transparent)]
     Client(#[from] ClientError),

@@ -7,8 +7,10 @@ mod descriptions;
 mod object;
 mod outcome;
 mod records;
+mod repository_run;
 mod restorer;
 mod scheduler;
+mod sharing;
 mod source;
 
 use std::time::Duration;
@@ -16,6 +18,8 @@ use std::time::Duration;
 use star_core::planted::is_planted;
 use star_s3::restore::{Role, classify, is_selected};
 
+#[doc(hidden)]
+pub use self::repository_run::RunSource;
 pub use self::{
     checked_file::CheckedFile,
     outcome::{Outcome, Status, Totals},

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The maximum number of reads of a key that is listed but not found, or whose object is replaced.
-const READ_ATTEMPTS: usize = 16;
+pub(crate) const READ_ATTEMPTS: usize = 16;
 
 pub(super) struct Copier<'a, W> {
     client: StarClient,
@@ -29,6 +29,24 @@ pub(super) struct Copier<'a, W> {
 /// Returns whether an object may have chunks, which a batch would make the server assemble.
 fn is_streamed(entry: &ListEntry) -> bool {
     entry.object.as_ref().is_some_and(|info| info.size > CHUNK_BYTES as u64)
+}
+
+/// Says why no attempt has read an object.
+pub(crate) fn unread_reason(was_replaced: bool) -> &'static str {
+    if was_replaced {
+        "it kept being replaced, and the servers had no space to keep a version. Free some space, or pause its writer"
+    } else {
+        "the key was listed, but reads did not find it. Write or delete that key"
+    }
+}
+
+/// Says that an object is damaged, and which version it belongs to.
+pub(crate) async fn damage_reason(client: &StarClient, key: &str) -> String {
+    // The records of the version may be damaged too.
+    match Box::pin(version_of_content(client, key)).await {
+        Ok(Some(id)) => format!("{}. Its version id is {id}", Flaw::DAMAGED),
+        _ => Flaw::DAMAGED.to_owned(),
+    }
 }
 
 impl<'a, W: Write + Send + 'static> Copier<'a, W> {
@@ -117,12 +135,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
                 Ok(()) => return Ok(()),
             }
         }
-        let reason = if was_replaced {
-            "it kept being replaced, and the servers had no space to keep a version. Free some space, or pause its writer"
-        } else {
-            "the key was listed, but reads did not find it. Write or delete that key"
-        };
-        self.omit(key, reason).await
+        self.omit(key, unread_reason(was_replaced)).await
     }
 
     /// Writes one version of an object. If its read fails, abandons the record, and returns that error as the inner result.
@@ -159,11 +172,7 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
         if !fetch::is_damaged(&error) || is_planted("backup-stops-at-damage") {
             return Err(Error::ReadObject { key: key.to_owned(), error });
         }
-        // The records of the version may be damaged too.
-        let reason = match Box::pin(version_of_content(&self.client, key)).await {
-            Ok(Some(id)) => format!("{}. Its version id is {id}", Flaw::DAMAGED),
-            _ => Flaw::DAMAGED.to_owned(),
-        };
+        let reason = damage_reason(&self.client, key).await;
         self.omit(key, &reason).await
     }
 

@@ -13,13 +13,13 @@ const PAGE_KEYS: u32 = 1000;
 const STAR_PAGE_KEYS_MIN: u32 = 16;
 
 /// The pages of a listing. If a server is older than 0.1.2, all objects are plain, and the entries have no descriptions.
-pub(super) struct Listing {
+pub(crate) struct Listing {
     client: StarClient,
     prefix: String,
     /// The stars to list, if not all are served.
     stars: Option<Vec<StarId>>,
     /// Whether some page came without descriptions.
-    pub(super) lacks_descriptions: bool,
+    pub(crate) lacks_descriptions: bool,
     next: Option<JoinHandle<Result<Page, ClientError>>>,
 }
 
@@ -30,15 +30,20 @@ struct Page {
 }
 
 impl Listing {
-    pub(super) fn new(client: &StarClient, prefix: &str, stars: Option<Vec<StarId>>) -> Self {
+    pub(crate) fn new(client: &StarClient, prefix: &str, stars: Option<Vec<StarId>>) -> Self {
+        Self::after(client, prefix, stars, None)
+    }
+
+    /// Lists the keys that follow `after`.
+    pub(crate) fn after(client: &StarClient, prefix: &str, stars: Option<Vec<StarId>>, after: Option<String>) -> Self {
         let lacks_descriptions = client.value_bytes_max().is_none();
         let mut listing =
             Self { client: client.clone(), prefix: prefix.to_owned(), stars, lacks_descriptions, next: None };
-        listing.request(None);
+        listing.request(after);
         listing
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<ListEntry>>, ClientError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListEntry>>, ClientError> {
         let Some(next) = self.next.take() else { return Ok(None) };
         let page = next.await.expect("list tasks neither panic nor are aborted")?;
         self.lacks_descriptions = page.lacks_descriptions;
@@ -72,14 +77,14 @@ impl Listing {
 }
 
 /// Returns the stars that can be listed, and those that cannot. The cluster has `count` stars.
-pub(super) async fn probe_stars(client: &StarClient, prefix: &str, count: usize) -> (Vec<StarId>, Vec<StarId>) {
+pub(crate) async fn probe_stars(client: &StarClient, prefix: &str, count: usize) -> (Vec<StarId>, Vec<StarId>) {
     let stars = (0..count).map(|star| StarId(star as u16));
     let pages = join_all(stars.clone().map(|star| scan_star(client, prefix, None, star, 1))).await;
     stars.partition(|star| pages[usize::from(star.0)].is_ok())
 }
 
 /// Returns whether a listing has this key. With `star_count`, only the key's own star must be served.
-pub(super) async fn is_listed(client: &StarClient, key: &str, star_count: Option<u16>) -> Result<bool, ClientError> {
+pub(crate) async fn is_listed(client: &StarClient, key: &str, star_count: Option<u16>) -> Result<bool, ClientError> {
     let Some(count) = star_count else {
         return Ok(client.list(key, None, 1).await?.keys.first().is_some_and(|first| first == key));
     };

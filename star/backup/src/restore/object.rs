@@ -7,10 +7,10 @@ use star_client::{
 use star_core::object::{CHUNK_BYTES, is_system};
 use star_s3::{
     S3Error,
-    restore::{Merger, NoncurrentVersion, Plan},
+    restore::{Merger, NoncurrentVersion, Plan, relocate},
 };
 
-use super::{Status, Value};
+use super::{Status, Value, sharing::Original, source::fetch_all};
 use crate::{Error, fetch::is_damaged};
 
 /// When an object is written. Under every rule, it replaces a damaged object of the same version.
@@ -52,9 +52,14 @@ pub(super) struct Wanted {
     pub(super) rule: Rule,
     /// The version to add once this object, its content, is written.
     pub(super) noncurrent: Option<Box<NoncurrentVersion>>,
+    pub(super) original: Original,
 }
 
 impl Wanted {
+    pub(super) fn new(key: String, info: ObjectInfo, rule: Rule) -> Self {
+        Self { key, info, rule, noncurrent: None, original: Original::Unknown }
+    }
+
     /// Adds the key to an error.
     pub(super) fn failed(&self, error: Error) -> Error {
         Error::RestoreObject { key: self.key.clone(), error: Box::new(error) }
@@ -107,6 +112,7 @@ pub(super) struct Target {
     pub(super) generation: Option<u32>,
     /// Some server stores no attributes, times or chunks.
     pub(super) only_plain: bool,
+    pub(super) stars: u16,
     /// The longest value of one request.
     pub(super) value_bytes_max: u64,
 }
@@ -117,8 +123,15 @@ impl Target {
         info.size <= self.value_bytes_max && (info.size <= CHUNK_BYTES as u64 || self.only_plain || is_plain(info))
     }
 
+    /// Adapts a content, or its copy, to the number of stars.
+    pub(super) async fn relocate(&self, wanted: &mut Wanted) -> Result<(), Error> {
+        let relocated = relocate(&self.client, &mut wanted.key, &mut wanted.info).await;
+        relocated.map_err(|error| wanted.failed(error.into()))
+    }
+
     /// Adapts an object to the versions of its key. Returns its final status if that fails.
     pub(super) async fn plan(&self, wanted: &mut Wanted) -> Result<Option<Status>, Error> {
+        self.relocate(wanted).await?;
         let Some(merger) = self.merger_of(wanted) else { return Ok(None) };
         match merger.plan_object(&wanted.key, &wanted.info).await {
             Ok(Plan::Ordinary) => {}
@@ -251,8 +264,16 @@ impl Target {
             Some(generation) => Condition::Restore { expected, generation },
             None => Condition::IfVersion(expected),
         };
-        if is_plain(info) && self.is_one_write(info) {
-            let bytes = value.read_all(info.size)?;
+        if self.is_shareable(info) {
+            let mut written = Box::pin(self.share(wanted, value, condition)).await?;
+            if written.is_none() && self.is_one_write(info) {
+                written = Box::pin(self.write_run(wanted, fetch_all(value, info.size).await?, condition)).await?;
+            }
+            if let Some(outcome) = written {
+                return Ok(outcome);
+            }
+        } else if is_plain(info) && self.is_one_write(info) {
+            let bytes = fetch_all(value, info.size).await?;
             if info.modified_ms.is_none() {
                 return Ok(self.client.write(key, bytes, info.encoding, condition).await?);
             }
@@ -270,7 +291,7 @@ impl Target {
         let mut writer = self.client.writer(key, write_options(info));
         let mut offset = 0;
         while offset < info.size {
-            let piece = value.read_at(offset)?;
+            let piece = value.fetch_at(offset).await?;
             writer.append(&piece).await?;
             offset += piece.len() as u64;
         }
@@ -291,7 +312,9 @@ impl Target {
                 // The read may succeed without a hold.
                 let _ = reader.hold().await;
             }
-            match compare_version(reader, wanted, value).await? {
+            let may_be_equal = wanted.rule != Rule::Covered && is_same_description(reader.info(), &wanted.info);
+            let finds_damage = !matches!(wanted.rule, Rule::Add | Rule::Overwrite);
+            match compare_bytes(reader, may_be_equal.then_some(value), finds_damage).await? {
                 Some(found) => return Ok(found),
                 None => was_replaced = true,
             }
@@ -299,7 +322,7 @@ impl Target {
     }
 }
 
-fn write_options(info: &ObjectInfo) -> WriteOptions {
+pub(super) fn write_options(info: &ObjectInfo) -> WriteOptions {
     let mut options = WriteOptions::default();
     options.encoding = info.encoding;
     options.attributes = info.attributes.clone();
@@ -308,18 +331,18 @@ fn write_options(info: &ObjectInfo) -> WriteOptions {
     options
 }
 
-/// Compares one version. Returns `None` if it was replaced during the read.
-async fn compare_version(
+/// Compares one version with a value of its size. Without a value, it counts as different. Returns `None` if it was replaced meanwhile.
+pub(super) async fn compare_bytes(
     mut reader: ObjectReader,
-    wanted: &Wanted,
-    value: &impl Value,
+    value: Option<&impl Value>,
+    finds_damage: bool,
 ) -> Result<Option<Found>, Error> {
     let version = reader.info().version;
-    let mut is_equal = is_same_description(reader.info(), &wanted.info);
+    let mut is_equal = value.is_some();
     let mut ours = Bytes::new();
     let mut offset = 0;
     // Only a read of all its bytes shows that an object is not damaged.
-    while is_equal || !matches!(wanted.rule, Rule::Add | Rule::Overwrite) {
+    while is_equal || finds_damage {
         let mut theirs = match reader.next_bytes().await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => break,
@@ -327,9 +350,9 @@ async fn compare_version(
             Err(error) if error.has_code(ErrorCode::Replaced) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        while is_equal && !theirs.is_empty() {
+        while let Some(value) = value.filter(|_| is_equal && !theirs.is_empty()) {
             if ours.is_empty() {
-                ours = value.read_at(offset)?;
+                ours = value.fetch_at(offset).await?;
                 offset += ours.len() as u64;
             }
             let length = ours.len().min(theirs.len());

@@ -67,7 +67,7 @@ pub(super) async fn current_outcome(target: &Target, current: CurrentOutcome) ->
 
 /// Replaces the cluster's record if it is damaged and has the same version. Returns `None` if it is not damaged.
 async fn repair(target: &Target, (key, info, value): &Record) -> Result<Option<Status>, Error> {
-    let wanted = Wanted { key: key.clone(), info: info.clone(), rule: Rule::RepairRecord, noncurrent: None };
+    let wanted = Wanted::new(key.clone(), info.clone(), Rule::RepairRecord);
     let repaired = async { target.put(&wanted, value, target.compare(&wanted, value).await?).await };
     repaired.await.map_err(|error| wanted.failed(error))
 }

@@ -61,6 +61,7 @@ impl<'a> Restorer<'a> {
             is_dry_run: options.dry_run,
             generation: state.supports(Feature::Repair).then_some(generation),
             only_plain,
+            stars: state.stars.len().max(1) as u16,
             value_bytes_max: client.value_bytes_max().map_or(options.value_bytes_max, |limit| limit as u64),
         });
         Ok(Self {
@@ -147,7 +148,7 @@ impl<'a> Restorer<'a> {
                 }
             }
             (role, _) => {
-                self.scheduler.add(Wanted { key, info, rule: self.rule(role), noncurrent: None }, value).await?;
+                self.scheduler.add(Wanted::new(key, info, self.rule(role)), value).await?;
                 self.report_finished_writes();
             }
         }
@@ -157,10 +158,12 @@ impl<'a> Restorer<'a> {
     fn rule(&self, role: Role) -> Rule {
         let Options { overwrite, only_damaged, .. } = *self.options;
         match role {
-            Role::Versions | Role::Transient if only_damaged => Rule::RepairRecord,
+            Role::Removals | Role::Versions | Role::Transient if only_damaged => Rule::RepairRecord,
             _ if only_damaged && overwrite => Rule::RepairAnyVersion,
             _ if only_damaged => Rule::Repair,
             Role::Content => Rule::Immutable,
+            // The cluster's own record is newer, so a difference is no conflict.
+            Role::Removals => Rule::FillContent,
             _ if overwrite => Rule::Overwrite,
             _ => Rule::Add,
         }

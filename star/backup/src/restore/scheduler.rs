@@ -6,12 +6,15 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::try_join_all, stream::FuturesOrdered};
 use star_client::Object;
 use star_core::object::is_system;
+use star_s3::restore::content_of_copy;
 use tokio::task::JoinSet;
 
 use super::{
     Outcome, Value,
     descriptions::Descriptions,
     object::{Found, Target, Wanted, is_same_description},
+    sharing::{Earlier, Original, Started},
+    source::fetch_all,
 };
 use crate::{
     Error,
@@ -36,6 +39,7 @@ pub(super) struct Scheduler {
     target: Rc<Target>,
     fetcher: Fetcher,
     descriptions: Descriptions,
+    earlier: Earlier,
     /// The last key of the previous batches that is not a system key.
     last_key: Option<String>,
     /// The objects of the next batch, and their value bytes.
@@ -52,6 +56,7 @@ impl Scheduler {
             fetcher: Fetcher::new(&target.client),
             target,
             descriptions: Descriptions::default(),
+            earlier: Earlier::default(),
             last_key: None,
             batch: Vec::new(),
             batch_bytes: 0,
@@ -63,15 +68,59 @@ impl Scheduler {
 
     /// Adds a small object to the next batch, or restores a large one.
     pub(super) async fn add(&mut self, wanted: Wanted, value: &impl Value) -> Result<(), Error> {
+        if self.target.is_shareable(&wanted.info) && !self.target.is_dry_run {
+            return Box::pin(self.add_shareable(wanted, value)).await;
+        }
         if !self.target.is_one_write(&wanted.info) {
             return Box::pin(self.stream(wanted, value)).await;
         }
         let size = wanted.info.size;
         self.make_space(size).await?;
-        let value = value.read_all(size).map_err(|error| wanted.failed(error))?;
+        let value = fetch_all(value, size).await.map_err(|error| wanted.failed(error))?;
         self.batch_bytes += size;
         self.batch.push((wanted, value));
         Ok(())
+    }
+
+    /// Like [`Self::add`], and notes where the cluster may have the object's bytes. The copy of a content needs no read of the source.
+    async fn add_shareable(&mut self, mut wanted: Wanted, value: &impl Value) -> Result<(), Error> {
+        self.target.relocate(&mut wanted).await?;
+        let content = content_of_copy(&wanted.key, &wanted.info);
+        if !self.target.is_one_write(&wanted.info) {
+            if let Some(key) = content {
+                wanted.original = Original::Content(key);
+                return self.stream(wanted, value).await;
+            }
+            let first = value.fetch_at(0).await.map_err(|error| wanted.failed(error))?;
+            wanted.original = self.candidates(&wanted, &first).await?;
+            return self.stream(wanted, &Started { first, value }).await;
+        }
+        let size = wanted.info.size;
+        self.make_space(size).await?;
+        let read = match content {
+            Some(key) => self.target.read_content(key, &wanted.info).await,
+            None => None,
+        };
+        let (original, bytes) = match read {
+            Some(read) => read,
+            None => {
+                let bytes = fetch_all(value, size).await.map_err(|error| wanted.failed(error))?;
+                (self.candidates(&wanted, &bytes).await?, bytes)
+            }
+        };
+        wanted.original = original;
+        self.batch_bytes += size;
+        self.batch.push((wanted, bytes));
+        Ok(())
+    }
+
+    /// Returns the earlier objects that may have the same bytes, once they are written. `first` is the beginning of the value.
+    async fn candidates(&mut self, wanted: &Wanted, first: &[u8]) -> Result<Original, Error> {
+        let (keys, may_be_unwritten) = self.earlier.add(self.target.fingerprint(wanted, first), &wanted.key);
+        if may_be_unwritten {
+            self.finish().await?;
+        }
+        Ok(Original::Candidates(keys))
     }
 
     /// Writes the last batch, and waits for all writes.

@@ -1,6 +1,7 @@
 //! Where a restore gets its objects.
 
 use bytes::Bytes;
+use star_core::object::CHUNK_BYTES;
 
 use super::Restorer;
 use crate::{Error, file::FileValue};
@@ -17,6 +18,15 @@ pub trait Source {
 pub trait Value {
     /// Returns at least one byte from `offset` on, unless the value ends there.
     fn read_at(&self, offset: u64) -> Result<Bytes, Error>;
+
+    /// Like [`Self::read_at`], for a source that must not block the runtime while it waits.
+    #[doc(hidden)]
+    fn fetch_at(&self, offset: u64) -> impl Future<Output = Result<Bytes, Error>>
+    where
+        Self: Sized,
+    {
+        std::future::ready(self.read_at(offset))
+    }
 
     /// Returns all bytes of a value of this size.
     fn read_all(&self, size: u64) -> Result<Bytes, Error> {
@@ -35,6 +45,26 @@ pub trait Value {
         }
         Ok(all.into())
     }
+}
+
+/// Like [`Value::read_all`], but a large value comes from [`Value::fetch_at`].
+pub(super) async fn fetch_all(value: &impl Value, size: u64) -> Result<Bytes, Error> {
+    if size <= CHUNK_BYTES as u64 / 8 {
+        return value.read_all(size);
+    }
+    let mut all = Vec::new();
+    while (all.len() as u64) < size {
+        let piece = value.fetch_at(all.len() as u64).await?;
+        if piece.len() as u64 == size {
+            return Ok(piece);
+        }
+        if piece.is_empty() {
+            return Err(Error::UnreadableValue);
+        }
+        all.reserve_exact(size as usize - all.len());
+        all.extend_from_slice(&piece);
+    }
+    Ok(all.into())
 }
 
 impl Value for Bytes {

@@ -1,0 +1,277 @@
+//! Compares a cluster's listing with the parent's manifest, and copies the objects that differ.
+
+use std::collections::BTreeSet;
+
+use star_client::{ErrorCode, ListEntry, Object, ObjectInfo};
+use star_core::{StarId, Version, object::is_system};
+use star_s3::restore::{Role, classify, content_of_copy, is_match, is_selected, record_prefixes};
+
+use super::{
+    BackupEvent,
+    cluster::{Cluster, Stall},
+    known::Known,
+    session::Session,
+    values::{EarlierBlobs, ValueCopy},
+};
+use crate::{
+    Flaw,
+    backup::{
+        copier::{READ_ATTEMPTS, damage_reason, unread_reason},
+        listing::{Listing, is_listed, probe_stars},
+    },
+    fetch::{self, Fetcher},
+    repository::{
+        RepositoryError, Result,
+        format::{Content, Entry, Header, Note, PackId, RunRecord, Segment, Totals},
+        manifest_writer::ManifestWriter,
+        packs::Packs,
+    },
+};
+
+/// Smaller objects are read in batches. Larger ones may have chunks, which other objects can share.
+const BATCHED_BYTES_MAX: u64 = 256 << 10;
+/// A smaller value takes less space twice than its entry in the temporary file takes time.
+const SHARED_BYTES_MIN: u64 = 128;
+
+pub(super) struct Copier<'a, 's, 'k> {
+    cluster: &'a Cluster,
+    session: &'a mut Session<'s>,
+    known: &'a mut Known<'k>,
+    packs: &'a Packs,
+    manifest: ManifestWriter,
+    fetcher: Fetcher,
+    star_count: u16,
+    /// The stars to list, if not all are served.
+    stars: Option<Vec<StarId>>,
+    gaps: Vec<String>,
+    highest_version: Version,
+    last_record_ms: u64,
+}
+
+impl<'a, 's, 'k> Copier<'a, 's, 'k> {
+    pub(super) fn new(
+        cluster: &'a Cluster,
+        session: &'a mut Session<'s>,
+        known: &'a mut Known<'k>,
+        packs: &'a Packs,
+        manifest: ManifestWriter,
+    ) -> Self {
+        Self {
+            fetcher: Fetcher::new(&cluster.client),
+            cluster,
+            session,
+            known,
+            packs,
+            manifest,
+            star_count: 0,
+            stars: None,
+            gaps: Vec::new(),
+            highest_version: Version(0),
+            last_record_ms: 0,
+        }
+    }
+
+    /// Returns the manifest, the packs that it needs, and the rest of the record.
+    pub(super) fn copy_all(mut self, header: Header) -> Result<(Vec<Segment>, BTreeSet<PackId>, RunRecord)> {
+        self.star_count = header.stars.len() as u16;
+        self.copy_listing(&header.prefix, &header.prefix)?;
+        for prefix in record_prefixes(&header.prefix).iter().filter(|_| !is_system(&header.prefix)) {
+            match self.copy_listing(prefix, &header.prefix) {
+                // A backup has what its key may read.
+                Err(RepositoryError::Cluster(error)) if error.has_code(ErrorCode::Forbidden) => {
+                    self.session.totals.lacks_records = true;
+                }
+                result => result?,
+            }
+        }
+        let (segments, used) = self.manifest.finish(&mut self.session.writer)?;
+        let record = RunRecord {
+            header,
+            ended_ms: 0,
+            totals: Totals::default(),
+            gaps: self.gaps,
+            site: None,
+            highest_version: self.highest_version,
+            last_record_ms: self.last_record_ms,
+            segments: Vec::new(),
+            packs: Vec::new(),
+        };
+        Ok((segments, used, record))
+    }
+
+    /// Copies the keys with `prefix` that belong to `selection`.
+    fn copy_listing(&mut self, prefix: &str, selection: &str) -> Result<()> {
+        let mut after = None::<String>;
+        let mut listing = Listing::new(&self.cluster.client, prefix, self.stars.clone());
+        let mut stall = Stall::default();
+        loop {
+            match self.cluster.call(listing.next()) {
+                Ok(None) => return Ok(()),
+                Ok(Some(_)) if listing.lacks_descriptions => return Err(RepositoryError::OldServers),
+                Ok(Some(mut page)) => {
+                    stall = Stall::default();
+                    after = page.last().map(|entry| entry.key.clone()).or(after);
+                    page.retain(|entry| is_selected(&entry.key, selection));
+                    self.session.totals.has_matches |= page
+                        .iter()
+                        .any(|entry| is_match(&entry.key, selection) && classify(&entry.key).role != Role::Transient);
+                    self.copy_page(&page)?;
+                }
+                Err(error) => {
+                    match self.cluster.wait(error, &mut stall, self.session) {
+                        Err(RepositoryError::Cluster(error))
+                            if error.retry() && self.leave_out_unserved_stars(prefix) =>
+                        {
+                            stall = Stall::default();
+                        }
+                        waited => waited?,
+                    }
+                    listing = Listing::after(&self.cluster.client, prefix, self.stars.clone(), after.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns whether the run can continue with fewer stars.
+    fn leave_out_unserved_stars(&mut self, prefix: &str) -> bool {
+        let (mut served, mut unserved) =
+            self.cluster.call(probe_stars(&self.cluster.client, prefix, self.star_count.into()));
+        for stars in [&mut served, &mut unserved] {
+            stars.retain(|star| self.stars.as_ref().is_none_or(|listed| listed.contains(star)));
+        }
+        if served.is_empty() || unserved.is_empty() {
+            return false;
+        }
+        unserved.iter().for_each(|star| self.session.add_gap(&mut self.gaps, format!("star {star} was not served")));
+        self.stars = Some(served);
+        true
+    }
+
+    fn copy_page(&mut self, mut page: &[ListEntry]) -> Result<()> {
+        while let Some(first) = page.first() {
+            self.manifest.seek(&first.key, self.packs, &mut self.session.writer, |blob| self.known.is_usable(blob))?;
+            let (in_range, rest) = page.split_at(page.partition_point(|entry| self.manifest.is_in_range(&entry.key)));
+            self.copy_range(in_range)?;
+            page = rest;
+        }
+        self.session.tick()
+    }
+
+    /// Copies keys that lie in one segment of the parent.
+    fn copy_range(&mut self, entries: &[ListEntry]) -> Result<()> {
+        let mut contents = Vec::with_capacity(entries.len());
+        let mut small = Vec::new();
+        for (at, ListEntry { key, object, .. }) in entries.iter().enumerate() {
+            let info = object.as_ref().ok_or(RepositoryError::OldServers)?;
+            let mut extents = self.known.unchanged(key, info, self.manifest.earlier(key))?;
+            if extents.is_none() && info.size >= SHARED_BYTES_MIN && is_system(key) {
+                extents = self.known.content(key, info.size)?;
+            }
+            contents.push(match extents {
+                Some(extents) => Some(Content::Saved { info: info.clone(), extents }),
+                None if info.size > BATCHED_BYTES_MAX => self.copy_one(key)?,
+                None => {
+                    small.push((at, key.as_str(), info));
+                    None
+                }
+            });
+        }
+        self.copy_small(&small, &mut contents)?;
+        for (entry, content) in entries.iter().zip(contents) {
+            if let Some(content) = content {
+                self.add(Entry { key: entry.key.clone(), content })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads objects in batches. Each has its place in `contents`, its key, and its listed description.
+    fn copy_small(&mut self, small: &[(usize, &str, &ObjectInfo)], contents: &mut [Option<Content>]) -> Result<()> {
+        let keys: Vec<&str> = small.iter().map(|(_, key, _)| *key).collect();
+        let mut done = 0;
+        while done < keys.len() {
+            let found = match self.cluster.retry(self.session, async || self.fetcher.get_leading(&keys[done..]).await) {
+                // The single read names the cause.
+                Err(RepositoryError::Cluster(error)) if fetch::needs_stream(&error) || fetch::is_damaged(&error) => {
+                    vec![None]
+                }
+                found => found?,
+            };
+            for ((at, key, info), object) in small[done..].iter().zip(found) {
+                contents[*at] = match object {
+                    Some(Object { value, version, .. })
+                        if version == info.version && value.len() as u64 == info.size =>
+                    {
+                        let extents = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?
+                            .store_value(&value, self.session)?;
+                        Some(self.noted(key, Content::Saved { info: (*info).clone(), extents }))
+                    }
+                    _ => self.copy_one(key)?,
+                };
+                done += 1;
+            }
+            self.session.tick()?;
+        }
+        Ok(())
+    }
+
+    /// Copies a key's latest object. Returns `None` if the key was deleted.
+    fn copy_one(&mut self, key: &str) -> Result<Option<Content>> {
+        let client = &self.cluster.client;
+        let earlier = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?;
+        let mut copy = ValueCopy { cluster: self.cluster, key, earlier: &earlier, holds_now: false };
+        let star_count = self.stars.as_ref().map(|_| self.star_count);
+        for _ in 0..READ_ATTEMPTS {
+            match copy.run(self.known, self.session) {
+                Ok(Some(content)) => {
+                    let content = self.noted(key, content);
+                    return self.session.tick().map(|()| Some(content));
+                }
+                Ok(None) if self.cluster.retry(self.session, async || is_listed(client, key, star_count).await)? => {}
+                Ok(None) => return Ok(None),
+                Err(RepositoryError::Cluster(error)) if error.has_code(ErrorCode::Replaced) => copy.holds_now = true,
+                Err(RepositoryError::Cluster(error)) if fetch::is_damaged(&error) => {
+                    return Ok(Some(Content::Omitted(self.cluster.call(damage_reason(client, key)))));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(Content::Omitted(unread_reason(copy.holds_now).to_owned())))
+    }
+
+    /// Adds a copied object to the next checkpoint.
+    fn noted(&mut self, key: &str, content: Content) -> Content {
+        self.session.note(Note::Entry(Entry { key: key.to_owned(), content: content.clone() }));
+        content
+    }
+
+    fn add(&mut self, entry: Entry) -> Result<()> {
+        let totals = &mut self.session.totals;
+        match &entry.content {
+            Content::Omitted(reason) => {
+                totals.omitted += 1;
+                self.session
+                    .report(BackupEvent::Flaw(&Flaw::Omitted { key: entry.key.clone(), reason: reason.clone() }));
+            }
+            Content::Saved { info, extents } => {
+                self.highest_version = self.highest_version.max(info.version);
+                let kind = classify(&entry.key);
+                match kind.role {
+                    Role::Object => {
+                        totals.objects += 1;
+                        totals.object_bytes += info.size;
+                        if let Some(content_key) =
+                            content_of_copy(&entry.key, info).filter(|_| info.size >= SHARED_BYTES_MIN)
+                        {
+                            self.known.add_content(&content_key, extents)?;
+                        }
+                    }
+                    Role::Content => totals.versions += u64::from(kind.object.is_some()),
+                    Role::Versions => self.last_record_ms = self.last_record_ms.max(info.modified_ms.unwrap_or(0)),
+                    _ => {}
+                }
+            }
+        }
+        self.manifest.add(entry, &mut self.session.writer)
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads one object's value from the cluster, and stores the blobs of it that the repository lacks.
+
+use bytes::{Bytes, BytesMut};
+use star_client::{ClientError, ObjectInfo, ObjectReader};
+use star_core::{
+    Key,
+    collections::Map,
+    message::{ObjectRequest, ObjectResponse, ReadPart, ResponseBody},
+    object::Run,
+};
+
+use super::{
+    cluster::{Cluster, Stall},
+    known::Known,
+    session::Session,
+};
+use crate::repository::{
+    Result,
+    format::{BLOB_BYTES, Blob, ChunkPlace, Content, Digest, Extent, Note},
+};
+
+/// The stored blobs of a key's earlier objects. A value that is written again, or restored, is not sent again.
+#[derive(Default)]
+pub(super) struct EarlierBlobs(Map<Digest, Blob>);
+
+impl EarlierBlobs {
+    pub(super) fn of(key: &str, earlier: Option<&Content>, known: &Known<'_>) -> Result<Self> {
+        let resumed = known.resumed(key)?;
+        let blobs = earlier.into_iter().chain(resumed.as_ref().map(|(_, content)| content)).flat_map(Content::blobs);
+        Ok(Self(blobs.filter(|blob| known.is_usable(blob)).map(|blob| (blob.digest, *blob)).collect()))
+    }
+
+    fn store(&self, bytes: &[u8], session: &mut Session<'_>) -> Result<Blob> {
+        session.totals.read_bytes += bytes.len() as u64;
+        let digest = session.digest(bytes);
+        self.0.get(&digest).map_or_else(|| session.writer.add_value(bytes, digest), |blob| Ok(*blob))
+    }
+
+    /// Stores a value that has no chunks.
+    pub(super) fn store_value(&self, value: &[u8], session: &mut Session<'_>) -> Result<Vec<Extent>> {
+        let blobs = value.chunks(BLOB_BYTES as usize).map(|bytes| self.store(bytes, session)).collect::<Result<_>>()?;
+        Ok(vec![Extent { chunks: None, bytes: value.len() as u64, blobs }])
+    }
+}
+
+/// One attempt to copy the latest object of a key.
+pub(super) struct ValueCopy<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) key: &'a str,
+    pub(super) earlier: &'a EarlierBlobs,
+    /// Whether the servers are asked at once to keep the version, because an earlier one was replaced.
+    pub(super) holds_now: bool,
+}
+
+/// An open reader, and the bytes that it has returned beyond the last blob.
+type Stream = Option<(ObjectReader, Bytes)>;
+
+impl ValueCopy<'_> {
+    /// Returns `None` if the key has no object.
+    pub(super) fn run(&self, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Option<Content>> {
+        let request =
+            ObjectRequest::Read { key: Key::new(self.key), part: ReadPart::BytesOrRuns((..).into()), if_version: None };
+        let response = self.cluster.retry(session, async || self.cluster.client.call(request.clone().into()).await)?;
+        let (info, extents) = match response.body {
+            ResponseBody::NotFound => return Ok(None),
+            ResponseBody::Object(body) => match *body {
+                ObjectResponse::Bytes(info, _) => (info, self.earlier.store_value(&response.value, session)?),
+                ObjectResponse::Runs(info, runs) => {
+                    let extents = self.copy_runs(&info, &runs, known, session)?;
+                    (info, extents)
+                }
+                _ => return Err(unexpected("a read without an object").into()),
+            },
+            _ => return Err(unexpected("a read without an object").into()),
+        };
+        let content = Content::Saved { info, extents };
+        if content.is_valid() {
+            Ok(Some(content))
+        } else {
+            Err(unexpected("a value of another size than its object").into())
+        }
+    }
+
+    fn copy_runs(
+        &self,
+        info: &ObjectInfo,
+        runs: &[Run],
+        known: &mut Known<'_>,
+        session: &mut Session<'_>,
+    ) -> Result<Vec<Extent>> {
+        let star = known.star_of(self.key);
+        let mut stream = None;
+        let mut offset = 0;
+        let mut extents = Vec::new();
+        for run in runs {
+            let mut blobs = Vec::new();
+            for index in 0..run.bytes.div_ceil(BLOB_BYTES) {
+                let place = ChunkPlace { star, run: run.id, run_bytes: run.bytes, index };
+                let length = BLOB_BYTES.min(run.bytes - index * BLOB_BYTES);
+                let blob = if let Some(blob) = known.chunk(place)? {
+                    stream = None;
+                    blob
+                } else {
+                    let bytes = self.read(info, offset, length as usize, &mut stream, session)?;
+                    let blob = self.earlier.store(&bytes, session)?;
+                    known.add_chunk(place, blob)?;
+                    session.note(Note::Chunk(place, blob));
+                    session.tick()?;
+                    blob
+                };
+                blobs.push(blob);
+                offset += length;
+            }
+            extents.push(Extent { chunks: Some(run.id), bytes: run.bytes, blobs });
+        }
+        if let Some((mut reader, _)) = stream {
+            // Reading the end releases the hold. Otherwise it expires.
+            let _ = self.cluster.call(reader.next_bytes());
+        }
+        Ok(extents)
+    }
+
+    /// Reads a part of the object. An open `stream` must be at `offset`.
+    fn read(
+        &self,
+        info: &ObjectInfo,
+        offset: u64,
+        length: usize,
+        stream: &mut Stream,
+        session: &mut Session<'_>,
+    ) -> Result<Bytes> {
+        let mut stall = Stall::default();
+        loop {
+            match self.cluster.call(self.read_once(info, offset, length, stream)) {
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => {
+                    *stream = None;
+                    self.cluster.wait(error, &mut stall, session)?;
+                }
+            }
+        }
+    }
+
+    async fn read_once(
+        &self,
+        info: &ObjectInfo,
+        offset: u64,
+        length: usize,
+        stream: &mut Stream,
+    ) -> Result<Bytes, ClientError> {
+        let (reader, rest) = match stream {
+            Some(open) => open,
+            None => {
+                let reader = self.cluster.client.reader_of_version(self.key, info.version, offset..).await?;
+                if self.holds_now {
+                    // The read may succeed without a hold.
+                    let _ = reader.hold().await;
+                }
+                stream.insert((reader, Bytes::new()))
+            }
+        };
+        let mut bytes = BytesMut::new();
+        while bytes.len() < length {
+            if rest.is_empty() {
+                *rest = reader
+                    .next_bytes()
+                    .await?
+                    .ok_or_else(|| unexpected("an object that is shorter than its chunks"))?;
+            }
+            if bytes.is_empty() && rest.len() >= length {
+                return Ok(rest.split_to(length));
+            }
+            bytes.extend_from_slice(&rest.split_to(rest.len().min(length - bytes.len())));
+        }
+        Ok(bytes.freeze())
+    }
+}
+
+fn unexpected(what: &str) -> ClientError {
+    ClientError::Unexpected(what.to_owned())
+}

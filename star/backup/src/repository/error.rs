@@ -1,0 +1,68 @@
+//! Why an operation on a repository has failed.
+
+use star_client::ClientError;
+
+use super::{RunId, storage::StorageError};
+
+/// Each message says what to do next.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum RepositoryError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(
+        "{0} has no backup repository. Check the name and that its disk is mounted, or create one with `star repo init`"
+    )]
+    NotARepository(String),
+    #[error("{0} is a backup repository already. Use it, or name another place")]
+    Exists(String),
+    #[error("{location} is not empty: it has {name:?}. Name a new or empty place")]
+    NotEmpty { location: String, name: String },
+    #[error("the passphrase is not that of {0}")]
+    WrongPassphrase(String),
+    #[error("the passphrase is empty")]
+    EmptyPassphrase,
+    #[error("all files in keys/ of {0} are damaged. Replace them from a copy: nothing can be decrypted without them")]
+    KeysDamaged(String),
+    #[error(
+        "keys/ of {0} has the keys of several repositories, whose names start differently. Move the later ones away"
+    )]
+    SeveralKeys(String),
+    #[error(
+        "{0} has a format that this version of Star does not support. Use the version that wrote it, or a newer one"
+    )]
+    NewerFormat(String),
+    #[error("{0} was removed meanwhile, probably by a prune. Run the command again")]
+    Removed(String),
+    #[error("the repository has lost or changed {0}. Run `star repo verify`, and then a backup")]
+    Lost(String),
+    #[error("the repository has no finished run {0}. `star repo list` shows its runs")]
+    NoSuchRun(String),
+    #[error("{0}. Name a run of `star repo list`")]
+    UnclearRun(String),
+    #[error(
+        "both records of run {0} are damaged, so nothing shows what it needs. To give it up, run `star repo prune --remove {0}`"
+    )]
+    RunDamaged(RunId),
+    #[error(
+        "run {0} is in progress, and may need any file. Prune when it has ended. A run that was killed counts as ended after 10 minutes"
+    )]
+    Running(RunId),
+    #[error("that would remove the last run. To give up the repository, delete it")]
+    LastRun,
+    #[error(
+        "a prune has taken run {0} for abandoned, because it wrote nothing for a long time. Run the backup again, which resumes"
+    )]
+    Cancelled(RunId),
+    #[error("the backup was interrupted. Run it again, which resumes")]
+    Interrupted,
+    #[error("nothing in the cluster matches {0:?}. Check the name, and that the client key may read it")]
+    NoMatch(String),
+    #[error("a repository needs servers of release 0.2.0 or later. Upgrade them, or back up into a file")]
+    OldServers,
+    #[error("cannot use a temporary file: {0}. Set TMPDIR to a directory with enough free space")]
+    Temporary(String),
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+}

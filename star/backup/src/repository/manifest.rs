@@ -1,0 +1,138 @@
+//! Reads a run's manifest: its keys in ascending order, in segments.
+
+use bytes::Bytes;
+use star_core::object::is_system;
+use star_s3::restore::record_prefixes;
+
+use super::{
+    Result,
+    format::{Blob, Content, Entry, Patch, Segment, decode},
+    packs::Packs,
+};
+use crate::{Flaw, describe};
+
+/// Returns what a manifest is sorted by. A backup reads all objects before the records that describe them.
+pub(super) fn rank(key: &str) -> (bool, &str) {
+    (is_system(key), key)
+}
+
+fn is_ascending<'a>(keys: impl Iterator<Item = &'a String>) -> bool {
+    keys.is_sorted_by(|one, next| rank(one) < rank(next))
+}
+
+/// A segment in memory.
+pub(crate) struct Entries {
+    pub(super) base: Vec<Entry>,
+    patch: Patch,
+}
+
+impl Entries {
+    pub(super) fn decode(base: &[u8], patch: Option<&[u8]>) -> Option<Self> {
+        let entries = Self { base: decode(base)?, patch: patch.map_or(Some(Vec::new()), decode)? };
+        let is_valid = is_ascending(entries.base.iter().map(|entry| &entry.key))
+            && is_ascending(entries.patch.iter().map(|(key, _)| key))
+            && entries.iter().all(|(_, content)| content.is_valid());
+        is_valid.then_some(entries)
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Content> {
+        if let Ok(at) = self.patch.binary_search_by(|(other, _)| rank(other).cmp(&rank(key))) {
+            return self.patch[at].1.as_ref();
+        }
+        self.base.binary_search_by(|entry| rank(&entry.key).cmp(&rank(key))).ok().map(|at| &self.base[at].content)
+    }
+
+    /// Returns the keys in their order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Content)> {
+        let mut base = self.base.iter().peekable();
+        let mut patch = self.patch.iter().peekable();
+        std::iter::from_fn(move || {
+            let next_change = patch.peek().map(|(key, _)| rank(key));
+            if let Some(entry) = base.next_if(|entry| next_change.is_none_or(|changed| rank(&entry.key) < changed)) {
+                return Some(Some((entry.key.as_str(), &entry.content)));
+            }
+            let (key, content) = patch.next()?;
+            base.next_if(|entry| entry.key == *key);
+            Some(content.as_ref().map(|content| (key.as_str(), content)))
+        })
+        .flatten()
+    }
+
+    /// Returns the patch that turns the base into `entries`, and whether that is this segment's own.
+    pub(super) fn patch_to(&self, entries: &[Entry]) -> (Patch, bool) {
+        let mut patch = Patch::new();
+        let mut base = self.base.iter().peekable();
+        for entry in entries {
+            while let Some(removed) = base.next_if(|old| rank(&old.key) < rank(&entry.key)) {
+                patch.push((removed.key.clone(), None));
+            }
+            if base.next_if(|old| old.key == entry.key) != Some(entry) {
+                patch.push((entry.key.clone(), Some(entry.content.clone())));
+            }
+        }
+        patch.extend(base.map(|removed| (removed.key.clone(), None)));
+        let is_own = patch == self.patch;
+        (patch, is_own)
+    }
+}
+
+impl Segment {
+    /// Returns `None` if both copies of its base or of its patch are unreadable.
+    pub(crate) fn read(&self, packs: &Packs) -> Result<Option<Entries>> {
+        let Some(base) = read_either(packs, &self.base)? else { return Ok(None) };
+        Ok(match &self.patch {
+            None => Entries::decode(&base, None),
+            Some(copies) => read_either(packs, copies)?.and_then(|patch| Entries::decode(&base, Some(&patch))),
+        })
+    }
+
+    /// Returns whether it may have keys with a prefix, or their S3 records.
+    pub(crate) fn may_have(&self, prefix: &str) -> bool {
+        let overlaps = |prefix: &str| {
+            let starts_in_range = is_system(&self.first) == is_system(prefix) && self.first.starts_with(prefix);
+            starts_in_range || (rank(&self.first)..=rank(&self.last)).contains(&rank(prefix))
+        };
+        overlaps(prefix) || record_prefixes(prefix).iter().any(|prefix| overlaps(prefix))
+    }
+
+    /// Describes its loss.
+    pub(crate) fn flaw(&self) -> Flaw {
+        Flaw::Gap(format!("its list of the keys from {} to {} is damaged", describe(&self.first), describe(&self.last)))
+    }
+}
+
+fn read_either(packs: &Packs, copies: &[Blob; 2]) -> Result<Option<Bytes>> {
+    for copy in copies {
+        if let Some(bytes) = packs.read(&[*copy])?.pop().flatten() {
+            return Ok(Some(bytes));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::repository::format::encode;
+
+    #[test]
+    fn a_patch_turns_any_base_into_any_entries() {
+        // Each of four keys is absent, or has one of two contents.
+        let entries = |number: u32| -> Vec<Entry> {
+            let keys = ["a", "b", "\u{10FFFF}z", star_core::object::SYSTEM_PREFIX].into_iter();
+            let digits = keys.zip((0..4).map(|place| number / 3_u32.pow(place) % 3)).filter(|(_, digit)| *digit > 0);
+            digits
+                .map(|(key, digit)| Entry { key: key.to_owned(), content: Content::Omitted(digit.to_string()) })
+                .collect()
+        };
+        for (old, new) in (0..81).flat_map(|old| (0..81).map(move |new| (old, new))) {
+            let base = encode(&entries(old));
+            let (patch, is_own) = Entries::decode(&base, None).unwrap().patch_to(&entries(new));
+            let patched = Entries::decode(&base, Some(&encode(&patch))).unwrap();
+            let expected = entries(new);
+            assert!(patched.iter().eq(expected.iter().map(|entry| (entry.key.as_str(), &entry.content))));
+            assert!(expected.iter().all(|entry| patched.get(&entry.key) == Some(&entry.content)));
+            assert_eq!((is_own, patched.patch_to(&expected).1), (old == new, true));
+        }
+    }
+}

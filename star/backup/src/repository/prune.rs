@@ -1,0 +1,232 @@
+//! Removes runs, and then the blobs that no run needs. `DESIGN/repository.md` has the reasons for the order of the steps.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use star_core::{Clock, planted::is_planted};
+
+use super::{
+    Repository, RepositoryError, Result, Retention, Run, RunId, RunState,
+    format::PackId,
+    key_files::KeyFiles,
+    live_blobs::LiveBlobs,
+    names::{DAMAGE, KEYS, PACKS, RUNS, RunFile},
+    packs::{Inventory, Packs},
+    parallel::{self, REQUESTS_IN_FLIGHT},
+    reclaim::Reclaimer,
+    runs::{ABANDONED_AFTER, END_FILES, Listing, find_named, is_running},
+    storage::TEMPORARY_MARK,
+};
+
+/// How long an interrupted run can be resumed, and how long the process of a cancelled one is expected to return.
+const UNFINISHED_KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+
+/// The settings of a prune.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct PruneOptions {
+    /// The runs that stay.
+    pub retention: Retention,
+    /// The names or numbers of runs that go in any case.
+    pub remove: Vec<String>,
+    /// Reports what would be removed, and changes nothing.
+    pub dry_run: bool,
+    /// How long a run must have written nothing to count as killed. If it still runs, it fails, and the next one resumes it.
+    pub abandoned_after: Duration,
+}
+
+impl Default for PruneOptions {
+    fn default() -> Self {
+        Self { retention: Retention::default(), remove: Vec::new(), dry_run: false, abandoned_after: ABANDONED_AFTER }
+    }
+}
+
+/// What a prune has done, or a dry run would do.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Pruned {
+    /// The runs that stay.
+    pub kept: Vec<Run>,
+    /// The others.
+    pub removed: Vec<Run>,
+    /// The space that is free again. A dry run estimates it.
+    pub freed_bytes: u64,
+    /// The size of the packs that stay.
+    pub kept_bytes: u64,
+    /// The number of packs that kept runs need, and that are missing or known to be damaged.
+    pub damaged_packs: u64,
+}
+
+impl Repository {
+    /// Removes runs and unused data. `on_progress` gets the number of packs that are done, and of all.
+    ///
+    /// It may be killed, and run beside other prunes. It fails with [`RepositoryError::Running`] beside a backup.
+    pub fn prune(&self, options: &PruneOptions, on_progress: &mut dyn FnMut(u64, u64)) -> Result<Pruned> {
+        let listing = self.list_runs()?;
+        let mut inventory = Inventory::read(self)?;
+        let packs = Packs::new(self);
+        let (mut pruned, mut live) = loop {
+            let plan = self.plan(options, &listing, &inventory)?;
+            let mut live = LiveBlobs::default();
+            for run in plan.kept.iter().filter(|run| run.record.is_some()) {
+                self.add_live_run(run.id, &mut live, &packs)?;
+            }
+            // Damage changes which runs stay.
+            if options.dry_run || !inventory.report(self, packs.take_damaged())? {
+                break (plan, live);
+            }
+        };
+        let mut resumable: BTreeSet<RunId> =
+            pruned.kept.iter().filter(|run| run.record.is_none()).map(|run| run.id).collect();
+        if !options.dry_run {
+            self.remove_runs(&listing, &pruned.removed)?;
+            resumable = self.add_later_runs(&pruned.kept, &mut live, &packs)?;
+        }
+        let reclaimer = Reclaimer {
+            repository: self,
+            packs: &packs,
+            live: &live,
+            resumable: &resumable,
+            is_dry_run: options.dry_run,
+        };
+        pruned.freed_bytes = reclaimer.run(&inventory, on_progress)?;
+        pruned.kept_bytes =
+            inventory.files.iter().map(|file| file.name.size).sum::<u64>().saturating_sub(pruned.freed_bytes);
+        if !options.dry_run {
+            inventory.report(self, packs.take_damaged())?;
+            pruned.freed_bytes += self.remove_leftovers(&inventory, &live, options.abandoned_after)?;
+        }
+        // The inventory lacks the packs of a run that has ended since.
+        let last_ended = listing.iter().rfind(|(_, files)| files.has_ended()).map(|(id, _)| *id);
+        let was_listed = |pack: &&PackId| Some(pack.run) <= last_ended;
+        pruned.damaged_packs =
+            live.packs.keys().filter(was_listed).filter(|pack| !inventory.is_intact(**pack)).count() as u64;
+        Ok(pruned)
+    }
+
+    /// Divides the runs into those that stay and those that go.
+    fn plan(&self, options: &PruneOptions, listing: &Listing, inventory: &Inventory) -> Result<Pruned> {
+        let runs = self.describe_runs(listing, inventory, options.abandoned_after)?;
+        let named = options.remove.iter().map(|name| find_named(runs.iter().map(|run| run.id), name));
+        let named = named.collect::<Result<BTreeSet<RunId>>>()?;
+        for run in &runs {
+            let blocks = !named.contains(&run.id) && !options.dry_run && !ignores_backups();
+            if blocks && is_running(&listing[&run.id], run.header.as_ref(), options.abandoned_after) {
+                return Err(RepositoryError::Running(run.id));
+            }
+            if run.state == RunState::Unreadable && !named.contains(&run.id) {
+                return Err(RepositoryError::RunDamaged(run.id));
+            }
+        }
+        let selected = options.retention.select(runs.iter().filter(|run| !named.contains(&run.id)));
+        if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
+            return Err(RepositoryError::LastRun);
+        }
+        let is_superseded = |run: &Run| {
+            let has_its_keys = |later: &Run| {
+                run.header
+                    .as_ref()
+                    .zip(later.header.as_ref())
+                    .is_none_or(|(own, later)| own.prefix.starts_with(&later.prefix))
+            };
+            !listing[&run.id].has_written_within(UNFINISHED_KEPT_FOR)
+                || runs.iter().any(|later| later.id > run.id && later.record.is_some() && has_its_keys(later))
+        };
+        let (kept, removed) = runs.iter().cloned().partition(|run| match run.state {
+            RunState::Running => !named.contains(&run.id),
+            RunState::Interrupted => !named.contains(&run.id) && !is_superseded(run),
+            _ => selected.contains(&run.id),
+        });
+        Ok(Pruned { kept, removed, ..Pruned::default() })
+    }
+
+    /// Fails if the run is gone. A backup that began before its removal may still need its blobs.
+    fn add_live_run(&self, run: RunId, live: &mut LiveBlobs, packs: &Packs) -> Result<()> {
+        live.add_run(&self.read_record(run)?.ok_or(RepositoryError::RunDamaged(run))?, packs)
+    }
+
+    /// Cancels the unfinished runs, and removes the files of `removed`, and those that finished runs no longer need.
+    fn remove_runs(&self, listing: &Listing, removed: &[Run]) -> Result<()> {
+        for (id, files) in listing {
+            let is_removed = removed.iter().any(|run| run.id == *id);
+            let may_continue = files.is_resumable() || is_removed && !files.has(END_FILES[1]);
+            if may_continue && !files.has(RunFile::Cancel) && !ignores_backups() {
+                self.cancel(*id)?;
+            }
+            let delete = |file: &RunFile| Ok(self.storage.delete(&file.name(*id))?);
+            if is_removed || !files.is_resumable() {
+                let checkpoints: Vec<_> =
+                    files.files.iter().copied().filter(|file| matches!(file, RunFile::Checkpoint(_))).collect();
+                parallel::map(&checkpoints, REQUESTS_IN_FLIGHT, delete)?;
+            }
+            if is_removed {
+                // A kill in between leaves a whole run, not one that seems to be in progress.
+                files
+                    .files
+                    .iter()
+                    .filter(|file| matches!(file, RunFile::Begin | RunFile::End(_)))
+                    .try_for_each(delete)?;
+            } else if files.files == [RunFile::Cancel] && !files.has_written_within(UNFINISHED_KEPT_FOR) {
+                delete(&RunFile::Cancel)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the runs that have ended since the first listing, and returns the resumable ones.
+    ///
+    /// A backup that begins after this listing uses only their blobs, and packs that the inventory lacks.
+    fn add_later_runs(&self, kept: &[Run], live: &mut LiveBlobs, packs: &Packs) -> Result<BTreeSet<RunId>> {
+        let mut listing = self.list_runs()?;
+        // One listing can miss both a run that is removed meanwhile, and its successor.
+        loop {
+            let again = self.list_runs()?;
+            if std::mem::replace(&mut listing, again).keys().eq(listing.keys()) {
+                break;
+            }
+        }
+        for (id, files) in &listing {
+            if files.is_resumable() && !files.has(RunFile::Cancel) && !ignores_backups() {
+                return Err(RepositoryError::Running(*id));
+            }
+            if files.has_ended() && !kept.iter().any(|run| run.id == *id && run.record.is_some()) {
+                self.add_live_run(*id, live, packs)?;
+            }
+        }
+        Ok(listing
+            .into_iter()
+            .filter(|(_, files)| files.is_resumable() && !ignores_backups())
+            .map(|(id, _)| id)
+            .collect())
+    }
+
+    /// Removes the reports about removed packs, replaced key files, and the files of killed writes. Returns the size of those.
+    fn remove_leftovers(&self, inventory: &Inventory, live: &LiveBlobs, abandoned_after: Duration) -> Result<u64> {
+        let mut names = Vec::new();
+        for (pack, reports) in inventory.reports.iter().filter(|(pack, _)| !live.packs.contains_key(pack)) {
+            if self.storage.list_all(&pack.prefix())?.is_empty() {
+                names.extend_from_slice(reports);
+            }
+        }
+        let keys = KeyFiles::read(&*self.storage)?;
+        if keys.missing_copies() == 0 {
+            names.extend(keys.damaged);
+        }
+        let mut bytes = 0;
+        let limit_ms = Clock.unix_ms().saturating_sub(abandoned_after.as_millis() as u64);
+        for folder in [KEYS, RUNS, PACKS, DAMAGE] {
+            self.storage.list(folder, &mut |file| {
+                if file.name.contains(TEMPORARY_MARK) && file.modified_ms <= limit_ms {
+                    bytes += file.size;
+                    names.push(file.name);
+                }
+                true
+            })?;
+        }
+        names.iter().try_for_each(|name| self.storage.delete(name))?;
+        Ok(bytes)
+    }
+}
+
+fn ignores_backups() -> bool {
+    is_planted("prune-ignores-running-backups")
+}
