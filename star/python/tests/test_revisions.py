@@ -296,9 +296,12 @@ def test_an_unchanged_large_file_is_hashed_once(
     add(folder, {"small": b"2"})
     hashed = []
     checksum = hashing._checksum
-    monkeypatch.setattr(
-        hashing, "_checksum", lambda file, also: (hashed.append(also.__name__), checksum(file, also))[1]
-    )
+
+    def recording(file: Any, also: Any) -> str:  # noqa: ANN401
+        hashed.append(also.__name__)
+        return checksum(file, also)
+
+    monkeypatch.setattr(hashing, "_checksum", recording)
     second = huggingface.push(store, name, folder)
     assert hashed == ["<lambda>"]
     assert huggingface.push(store, f"{name}-without-history", folder) == second and hashed[1:] == ["update"]
