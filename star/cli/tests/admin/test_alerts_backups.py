@@ -29,12 +29,10 @@ def test_the_age_of_the_last_backup_of_the_site_is_shown_and_alerts(star: Deploy
     star.environment.update(STAR_REPO=repository, STAR_REPO_PASSPHRASE="passphrase")
     star.run("repo", "init")
     prometheus = Prometheus(star, rules=RULES.replace("offset 26h", "offset 1s"))
-    prometheus.were_silent.add("StarBackupMissing")
     prometheus.await_healthy()
     star.run("backup", "file.bak")
     star.run("backup", "--prefix=shop/")
     assert b"last backup: none" in star.run("status", "--check")
-    prometheus.await_firing("StarBackupMissing")
 
     before = time.time()
     assert nightly(star) == 0
@@ -56,6 +54,9 @@ def test_the_age_of_the_last_backup_of_the_site_is_shown_and_alerts(star: Deploy
     star.run("set", RECORD, json.dumps(record))
     assert b"last backup: 27 hours ago" in star.run("status", "--check")
     prometheus.await_firing("StarBackupOld")
+    del record["entries"][0]
+    star.run("set", RECORD, json.dumps(record))
+    prometheus.await_firing("StarBackupMissing")
 
 
 def test_a_failed_backup_is_followed_by_the_prune_unless_that_is_off(star: Deployment, closed_server: str) -> None:
