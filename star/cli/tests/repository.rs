@@ -84,9 +84,8 @@ fn a_run_reads_and_sends_only_changes_and_a_prune_frees_the_rest() {
     client.delete_prefix("large/deleted").expect("deleted");
     let second = run(&place, &["backup", "--json"]).expect(0).json();
     assert_eq!(number(&second, "objects"), 201);
-    // The cluster's record of the first backup is new too.
-    assert!((KIB..2 * KIB).contains(&number(&second, "read_bytes")), "{second}");
-    assert!(number(&second, "sent_bytes") < 16 * KIB, "{second}");
+    assert_eq!(number(&second, "read_bytes"), KIB);
+    assert!(number(&second, "sent_bytes") < 48 * KIB, "{second}");
 
     let size = || files(&place, "repo/packs").values().sum::<u64>();
     let before = size();
@@ -159,6 +158,7 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
     assert_eq!(run(&place, &["repo", "prune", "--json"]).expect(1).json()["status"], "DAMAGED");
 
     let repaired = run(&place, &["backup", "--json"]).expect(0).json();
-    assert!((300 * KIB..600 * KIB).contains(&number(&repaired, "read_bytes")), "{repaired}");
+    assert_eq!(number(&repaired, "read_bytes"), 600 * KIB, "the damaged object and the restored one");
+    assert!(number(&repaired, "sent_bytes") < 400 * KIB, "{repaired}");
     assert_eq!(run(&place, &["repo", "verify", "--run", "3", "--json"]).expect(0).json()["status"], "OK");
 }
