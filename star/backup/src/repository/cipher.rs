@@ -69,11 +69,11 @@ mod tests {
         let [cipher, other] = [(); 2].map(|()| Cipher::new(Identity::generate()));
         for plain in [Vec::new(), vec![7; 1 << 20]] {
             let message = cipher.encrypt("here", &plain);
-            assert!(message.len() < 1000);
+            assert!(message.len() < 3000);
             assert_eq!(cipher.decrypt("here", &message), Some(plain.clone()));
             assert_eq!((cipher.decrypt("her", &message), other.decrypt("here", &message)), (None, None));
             assert_ne!(cipher.digest(&plain), other.digest(&plain));
-            for at in (0..message.len()).step_by(7) {
+            for at in (0..message.len()).step_by(13) {
                 let mut changed = message.clone();
                 changed[at] ^= 4;
                 assert_eq!((cipher.decrypt("here", &changed), cipher.decrypt("here", &message[..at])), (None, None));

@@ -121,19 +121,21 @@ impl Repository {
         if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
             return Err(RepositoryError::LastRun);
         }
-        let is_superseded = |run: &Run| {
+        let is_useless = |run: &Run| {
             let has_its_keys = |later: &Run| {
                 run.header
                     .as_ref()
                     .zip(later.header.as_ref())
                     .is_none_or(|(own, later)| own.prefix.starts_with(&later.prefix))
             };
-            !listing[&run.id].has_written_within(UNFINISHED_KEPT_FOR)
+            let files = &listing[&run.id];
+            !files.has_written_within(UNFINISHED_KEPT_FOR)
+                || !files.files.iter().any(|file| matches!(file, RunFile::Checkpoint(_)))
                 || runs.iter().any(|later| later.id > run.id && later.record.is_some() && has_its_keys(later))
         };
         let (kept, removed) = runs.iter().cloned().partition(|run| match run.state {
             RunState::Running => !named.contains(&run.id),
-            RunState::Interrupted => !named.contains(&run.id) && !is_superseded(run),
+            RunState::Interrupted => !named.contains(&run.id) && !is_useless(run),
             _ => selected.contains(&run.id),
         });
         Ok(Pruned { kept, removed, ..Pruned::default() })

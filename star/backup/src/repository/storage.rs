@@ -41,7 +41,7 @@ pub trait Storage: Send + Sync {
     /// Writes a new file atomically and durably. No name is written twice with different bytes.
     fn put(&self, name: &str, bytes: Bytes) -> Result<(), StorageError>;
 
-    /// Returns the part of a file that lies in `range`; `None` if there is no such file. Unreadable sectors read as zeros.
+    /// Returns the part of a file that lies in `range`; `None` if there is no such file. What the storage has lost is zeros, or missing.
     fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, StorageError>;
 
     /// Passes each file whose name starts with `prefix` to `visit`, in any order, until that returns `false`.

@@ -165,7 +165,7 @@ fn a_bucket_keeps_the_contract() {
 /// A proxy that can replace the next response by a text, after which it closes the connection.
 struct Proxy {
     address: String,
-    replacement: Arc<Mutex<Option<String>>>,
+    replacement: Arc<Mutex<Vec<String>>>,
 }
 
 impl Proxy {
@@ -186,10 +186,10 @@ impl Proxy {
         proxy
     }
 
-    fn forward(mut server: TcpStream, mut client: TcpStream, replacement: &Mutex<Option<String>>) -> io::Result<()> {
+    fn forward(mut server: TcpStream, mut client: TcpStream, replacement: &Mutex<Vec<String>>) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(count @ 1..) = server.read(&mut buffer) {
-            if let Some(text) = replacement.lock().unwrap().take() {
+            if let Some(text) = replacement.lock().unwrap().pop() {
                 client.write_all(text.as_bytes())?;
                 break;
             }
@@ -199,8 +199,13 @@ impl Proxy {
     }
 
     fn send_next(&self, text: &str) {
-        let unused = self.replacement.lock().unwrap().replace(text.to_owned());
-        assert_eq!(unused, None);
+        let unused = std::mem::replace(&mut *self.replacement.lock().unwrap(), vec![text.to_owned()]);
+        assert!(unused.is_empty(), "{unused:?}");
+    }
+
+    fn repeat_next(&self, times: usize) {
+        let mut texts = self.replacement.lock().unwrap();
+        *texts = vec![texts[0].clone(); times];
     }
 
     fn respond_next(&self, head: &str, body: &str) {
@@ -236,6 +241,11 @@ fn a_key_that_only_adds_survives_lost_responses_and_foreign_ones_are_errors() {
         proxy.respond_next(head, body);
         assert_eq!(names(&storage, ""), ["first", "large"]);
     }
+
+    storage.put("keys/a", "a".into()).unwrap();
+    proxy.respond_next("500 Internal Server Error", "<Error><Code>InternalError</Code></Error>");
+    proxy.repeat_next(8);
+    assert_eq!(storage.get("large", 0..4).unwrap(), Some(Bytes::new()), "an object that the server has lost");
 
     proxy.respond_next("404 Not Found", "<html>no route</html>");
     assert_error(storage.get("first", 0..1), "status 404");

@@ -5,9 +5,10 @@ mod failure;
 mod listing;
 mod worker;
 
-use std::{fmt, ops::Range, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, fmt, ops::Range, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use star_core::security::Secret;
 use star_s3::remote::{
     Client, ClientOptions, Content, DEFAULT_REGION, Endpoint, Request, RequestError, SigningKey, Writer,
@@ -15,6 +16,7 @@ use star_s3::remote::{
 
 use self::{listing::Page, worker::Worker};
 use super::{FileInfo, Storage, StorageError};
+use crate::repository::names::KEYS;
 
 /// How long a request may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,6 +52,8 @@ pub struct S3Storage {
     /// Empty, or with a slash at its end.
     prefix: String,
     worker: Worker,
+    /// The files whose reads kept failing while others worked. They read as empty, which counts as damage.
+    unreadable: Mutex<BTreeSet<String>>,
 }
 
 /// Returns the server's URL, the bucket, and the prefix without its last slash.
@@ -88,6 +92,7 @@ impl S3Storage {
         Ok(Self {
             location: location.to_owned(),
             bucket: bucket.to_owned(),
+            unreadable: Mutex::default(),
             prefix: if prefix.is_empty() { String::new() } else { format!("{prefix}/") },
             worker: worker.map_err(|error| StorageError(format!("cannot start a thread for {location}: {error}")))?,
         })
@@ -139,6 +144,11 @@ impl S3Storage {
         self.page(name, None).is_ok_and(|page| page.next.is_none() && page.files.iter().all(|file| file.name != name))
     }
 
+    fn can_read_another_than(&self, name: &str) -> bool {
+        let other = self.page(KEYS, None).ok().and_then(|page| page.files.into_iter().find(|file| file.name != name));
+        other.is_some_and(|file| matches!(self.read(&file.name, 0..1), Ok(Some(_))))
+    }
+
     fn has_file(&self, name: &str, bytes: &Bytes) -> bool {
         self.read(name, 0..bytes.len() as u64 + 1).is_ok_and(|found| found.as_ref() == Some(bytes))
     }
@@ -159,7 +169,18 @@ impl Storage for S3Storage {
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, StorageError> {
+        if self.unreadable.lock().contains(name) {
+            return Ok(Some(Bytes::new()));
+        }
         match self.read(name, range) {
+            // Otherwise one object that the server has lost would end every restore and verification.
+            Err(error)
+                if matches!(error.refusal(), (500 | 503, code) if !code.is_empty())
+                    && self.can_read_another_than(name) =>
+            {
+                self.unreadable.lock().insert(name.to_owned());
+                Ok(Some(Bytes::new()))
+            }
             // A server may hide that an object is missing from a key that may list only a prefix.
             Err(error) if error.refusal() == (403, "AccessDenied") && self.is_unlisted(name) => Ok(None),
             result => result.map_err(|error| self.failed("read", name, &error)),

@@ -150,8 +150,9 @@ impl Events {
         match *event {
             BackupEvent::Began(run) => {
                 if self.has_begun {
-                    self.progress
-                        .note(&format!("the cluster may have lost writes, so run {run} checks all keys again"));
+                    self.progress.note(&format!(
+                        "the cluster or the repository may have lost data, so run {run} checks all keys again"
+                    ));
                 }
                 self.has_begun = true;
                 self.flaws = FlawList::default();

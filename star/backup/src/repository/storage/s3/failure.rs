@@ -6,6 +6,8 @@ use star_s3::remote::{FailedAttempt, RequestError};
 
 /// Enough for a restart of the server. It is below the time after which a prune takes a silent backup for abandoned.
 const RETRY_PERIOD: Duration = Duration::from_secs(300);
+/// A server gives this error for a damaged object, too.
+const INTERNAL_ERRORS_MAX: u32 = 8;
 
 /// Returns whether the server's disks or the bucket's quota are exhausted. Servers have no common code for that.
 fn is_full(error: &RequestError) -> bool {
@@ -27,7 +29,8 @@ pub(super) fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
             (520.., _) | (_, "OperationAborted" | "ConditionalRequestConflict" | "IncompleteBody")
         );
     let has_time = if attempt.has_responded { attempt.elapsed < RETRY_PERIOD } else { attempt.number == 1 };
-    is_transient && has_time && !is_full(error)
+    let seems_lasting = error.refusal() == (500, "InternalError") && attempt.number >= INTERNAL_ERRORS_MAX;
+    is_transient && has_time && !is_full(error) && !seems_lasting
 }
 
 fn advice(error: &RequestError) -> &'static str {
