@@ -39,6 +39,7 @@ mod reader_histories;
 mod recover;
 mod replace_all;
 mod repository;
+mod repository_format;
 mod repository_model;
 mod repository_site;
 mod reserve;

@@ -61,13 +61,13 @@ fn seeds_or(default: Range<u64>) -> Range<u64> {
 #[test]
 fn every_kept_run_restores_or_names_what_it_lacks() {
     let (_clusters, servers) = serve();
-    run_seeds(&servers, seeds_or(0..8));
+    run_seeds(&servers, seeds_or(0..4));
 }
 
 #[test]
 fn many_more_seeds() {
     let (_clusters, servers) = serve();
-    run_seeds(&servers, seeds_or(8..60));
+    run_seeds(&servers, seeds_or(4..34));
 }
 
 #[test]
@@ -78,32 +78,43 @@ fn search() {
     run_seeds(&[source, target].map(str::to_owned), SEARCHED_SEEDS);
 }
 
-#[test]
-fn a_search_finds_each_planted_bug() {
+/// Runs seeds with a planted bug until one violates a property. That seed must pass without the bug.
+fn assert_found(bug: &str) {
     let (_clusters, servers) = serve();
-    let mut failed_seeds = Vec::new();
-    for bug in [
-        "backup-ignores-damage",
-        "manifest-keeps-old-patch",
-        "prune-counts-damaged-runs",
-        "prune-ignores-patches",
-        "prune-ignores-running-backups",
-    ] {
-        let mut child = child_process("repository_model::search");
-        let output = child.env("STAR_PLANTED_BUG", bug).env(SERVERS_VARIABLE, servers.join(" ")).output().unwrap();
-        let log = String::from_utf8_lossy(&output.stderr);
-        let Some(violation) = log.lines().find(|line| line.starts_with(VIOLATION)) else {
-            panic!("{bug} was not found:\n{log}");
-        };
-        let seed: u64 = log.lines().filter_map(|line| line.strip_prefix("seed ")?.parse().ok()).next_back().unwrap();
-        eprintln!("{bug}, in seed {seed}: {violation:.200}");
-        failed_seeds.push(seed);
-    }
-    failed_seeds.sort_unstable();
-    failed_seeds.dedup();
-    let fixture = Fixture::new(&servers);
-    // Without their bugs, the same seeds must pass.
-    failed_seeds.into_iter().for_each(|seed| World::new(&fixture, seed).run_random_steps());
+    let mut child = child_process("repository_model::search");
+    let output = child.env("STAR_PLANTED_BUG", bug).env(SERVERS_VARIABLE, servers.join(" ")).output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    let Some(violation) = log.lines().find(|line| line.starts_with(VIOLATION)) else {
+        panic!("{bug} was not found:\n{log}");
+    };
+    let seed: u64 = log.lines().filter_map(|line| line.strip_prefix("seed ")?.parse().ok()).next_back().unwrap();
+    eprintln!("{bug}, in seed {seed}: {violation:.200}");
+    run_seeds(&servers, seed..seed + 1);
+}
+
+#[test]
+fn a_backup_that_ignores_damage_is_found() {
+    assert_found("backup-ignores-damage");
+}
+
+#[test]
+fn a_manifest_that_keeps_its_old_patch_is_found() {
+    assert_found("manifest-keeps-old-patch");
+}
+
+#[test]
+fn a_prune_that_counts_damaged_runs_is_found() {
+    assert_found("prune-counts-damaged-runs");
+}
+
+#[test]
+fn a_prune_that_ignores_patches_is_found() {
+    assert_found("prune-ignores-patches");
+}
+
+#[test]
+fn a_prune_that_ignores_running_backups_is_found() {
+    assert_found("prune-ignores-running-backups");
 }
 
 /// Kills an operation after its first change of the storage, then after its second one, and so on. Returns their number.

@@ -37,7 +37,7 @@ const VALUES: [&[u8]; 4] = [b"one", b"", b"three", b"four"];
 
 /// A key of 32 equal bytes. It is fixed, so that another process can decrypt the samples.
 static CIPHER: LazyLock<Arc<Cipher>> = LazyLock::new(|| {
-    let identity = format!("AGE-SECRET-KEY-1{}GFPQ4EGAEX", "GFPYYSJZ".repeat(6));
+    let identity = format!("AGE-SECRET-KEY-PQ-1{}GFPQ0HGUHW", "GFPYYSJZ".repeat(6));
     Arc::new(Cipher::new(identity.parse().expect("the key is valid")))
 });
 

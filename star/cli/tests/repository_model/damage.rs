@@ -56,9 +56,10 @@ impl World<'_> {
         self.damage.packs.iter().filter(may_need).collect()
     }
 
-    pub(super) fn damage_a_file(&mut self) {
+    /// Damages any file, or with `is_new` a pack of the last run that has any.
+    pub(super) fn damage_a_file(&mut self, is_new: bool) {
         let fault = *self.random.pick(&[Fault::Flip, Fault::Rewrite, Fault::Truncate, Fault::Delete, Fault::Swap]);
-        let Some(name) = self.choose_file(fault) else { return };
+        let Some(name) = self.choose_file(fault, is_new) else { return };
         let mut bytes = self.read(&name);
         let at = self.random.below(bytes.len() as u64) as usize;
         self.begin_step(&format!("{fault:?} {name}, at byte {at}"));
@@ -67,7 +68,9 @@ impl World<'_> {
             Fault::Truncate => bytes.truncate(at),
             Fault::Delete => {}
             Fault::Swap => {
-                let Some(other) = self.choose_file(fault).filter(|other| self.read(other) != bytes) else { return };
+                let Some(other) = self.choose_file(fault, is_new).filter(|other| self.read(other) != bytes) else {
+                    return;
+                };
                 self.note(&format!("with {other}"));
                 let own = bytes;
                 bytes = self.read(&other);
@@ -82,13 +85,14 @@ impl World<'_> {
         fs::read(self.directory.path().join(name)).unwrap()
     }
 
-    /// Chooses a file that is neither empty nor damaged. Half of the choices are packs of the last run that has any.
-    fn choose_file(&mut self, fault: Fault) -> Option<String> {
-        let folder = *self.random.pick(&["packs/", "packs/", "packs/", "packs/", "runs/", "runs/", "keys/"]);
+    /// Chooses a file that is neither empty nor damaged.
+    fn choose_file(&mut self, fault: Fault, is_new: bool) -> Option<String> {
+        let folders = ["packs/", "packs/", "packs/", "packs/", "runs/", "runs/", "keys/"];
+        let folder = if is_new { "packs/" } else { *self.random.pick(&folders) };
         let is_intact = |file: &FileInfo| file.size > 0 && !self.damage.files.contains(&file.name);
         let mut names: Vec<String> = self.files(folder).into_iter().filter(is_intact).map(|file| file.name).collect();
         names.retain(|name| !name.contains(TEMPORARY_MARK) && (fault != Fault::Delete || self.may_delete(name)));
-        if folder == "packs/" && self.random.below(2) == 0 {
+        if is_new {
             let last = names.iter().map(|name| self.runs[writer_of(name)].began_at).max()?;
             names.retain(|name| self.runs[writer_of(name)].began_at == last);
         }

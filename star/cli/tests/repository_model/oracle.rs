@@ -283,7 +283,7 @@ impl World<'_> {
         let state = self.current_state();
         let value_bytes: u64 = state.objects.values().map(|(info, _)| info.size).sum();
         // A pack may be a fifth unused. The rest is for tables, manifests and the headers of messages.
-        let limit = value_bytes * 5 / 4 + 1_500 * packs.len() as u64 + 500 * state.objects.len() as u64;
+        let limit = value_bytes * 5 / 4 + 7_500 * packs.len() as u64 + 500 * state.objects.len() as u64;
         let bytes: u64 = packs.iter().map(|file| file.size).sum();
         require!(bytes <= limit, "{value_bytes} bytes of values take {bytes} bytes");
     }

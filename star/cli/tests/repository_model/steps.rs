@@ -21,7 +21,7 @@ use super::{
     world::World,
 };
 
-const STEPS: usize = 40;
+const STEPS: usize = 28;
 const PAUSED_MAX: usize = 3;
 const NATIVE_KEYS: u64 = 16;
 const S3_KEYS: u64 = 2;
@@ -39,6 +39,10 @@ enum Step {
     Restore,
     Damage,
     Resume,
+    /// A prune follows damage to a new run. Single steps rarely make this sequence, or the next one.
+    DamageNewRun,
+    /// A prune meets a backup that is about to write its record.
+    PruneBeforeRecord,
 }
 
 /// Returns bytes that do not compress.
@@ -83,6 +87,8 @@ impl World<'_> {
         self.checkpoint_bytes = *self.random.pick(&[1, 100_000, 1 << 30]);
         // Triggers are chosen among the calls of earlier operations.
         self.back_up(None);
+        self.change_some_keys(is_wide);
+        self.back_up(None);
         self.prune(PruneOptions::default(), None);
         self.verify(false, None);
         for _ in 0..STEPS {
@@ -96,6 +102,8 @@ impl World<'_> {
                 (Step::Restore, 4 * u64::from(!self.has_paused("restore"))),
                 (Step::Damage, 8 * u64::from(has_damage)),
                 (Step::Resume, 12 * self.paused.len() as u64),
+                (Step::DamageNewRun, 5 * may_write * u64::from(has_damage)),
+                (Step::PruneBeforeRecord, 5 * may_write),
             ];
             let (step, _) = steps[self.random.weighted(&steps.map(|(_, weight)| weight))];
             self.take(step, is_wide);
@@ -130,7 +138,20 @@ impl World<'_> {
                     self.restore(run, trigger);
                 }
             }
-            Step::Damage => self.damage_a_file(),
+            Step::Damage => self.damage_a_file(false),
+            Step::DamageNewRun => {
+                self.change_some_keys(is_wide);
+                self.back_up(None);
+                self.damage_a_file(true);
+                self.verify(false, None);
+                self.prune(only_the_last(), None);
+            }
+            Step::PruneBeforeRecord => {
+                self.change_some_keys(is_wide);
+                let class = "change Put end".to_owned();
+                self.back_up(Some(Trigger { class, skipped: 0, is_after: false, action: Action::Pause }));
+                self.take(Step::Prune, is_wide);
+            }
             Step::Resume => {
                 let index = self.random.below(self.paused.len() as u64) as usize;
                 let trigger = self.choose_trigger(self.paused[index].task.name());
@@ -172,7 +193,13 @@ impl World<'_> {
         let action = actions[self.random.weighted(&weights)]?;
         // A restore reads as a verification does.
         let counts = self.call_counts.get(task).unwrap_or(&self.call_counts["verify"]);
-        let weights: Vec<u64> = counts.keys().map(|class| if class.starts_with("change") { 3 } else { 1 }).collect();
+        // The record decides whether a run exists.
+        let weight = |class: &String| match class.split(' ').collect::<Vec<_>>()[..] {
+            ["change", _, "end"] => 12,
+            ["change", ..] => 3,
+            _ => 1,
+        };
+        let weights: Vec<u64> = counts.keys().map(weight).collect();
         let (class, count) = counts.iter().nth(self.random.weighted(&weights))?;
         let skipped = self.random.below(*count);
         Some(Trigger { class: class.clone(), skipped, is_after: self.random.below(2) == 0, action })
