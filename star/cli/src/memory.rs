@@ -30,6 +30,13 @@ pub(crate) fn apply_budget(config: &Config) {
     }
 }
 
+/// Keeps the heap of a command near what it uses, at some cost in CPU time. It is for one whose buffers vary in size.
+pub(crate) fn return_freed_buffers() {
+    RETURNED_FROM_BYTES.fetch_min(1 << 20, Relaxed);
+    // A sandbox may refuse the call.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
 /// mimalloc, except that large blocks return to the kernel when they are freed. It would keep each for a second or more.
 #[derive(Debug)]
 pub struct Allocator;

@@ -104,6 +104,24 @@ fn a_run_reads_and_sends_only_changes_and_a_prune_frees_the_rest() {
 }
 
 #[test]
+fn a_value_without_chunks_is_read_in_pieces_and_only_changed_ones_are_sent() {
+    let place = Place::new(1).without_journals();
+    let _server = Cluster::serve(&place);
+    let client = connect(&place);
+    run(&place, &["repo", "init"]).expect(0);
+    let mut value = random_bytes(1, 9 * MIB).to_vec();
+    for sent_mib in [9, 1] {
+        *value.last_mut().expect("bytes") ^= 1;
+        client.set("plain", value.clone()).expect("written");
+        let line = run(&place, &["backup", "--json"]).expect(0).json();
+        assert_eq!([number(&line, "read_bytes"), number(&line, "sent_bytes") / MIB], [9 * MIB, sent_mib]);
+    }
+    client.delete_prefix("").expect("deleted");
+    run(&place, &["restore"]).expect(0);
+    assert!(client.get("plain").expect("read").expect("restored").value[..] == value[..]);
+}
+
+#[test]
 fn equal_keys_and_versions_of_another_cluster_are_read_again() {
     let old = Place::new(1).without_journals();
     let new = Place::new(1).without_journals();
@@ -114,7 +132,7 @@ fn equal_keys_and_versions_of_another_cluster_are_read_again() {
     let conflicts_after_backup = |bug: &str| {
         assert_eq!(new.shell(&format!("rm -rf repo && cp -a '{}/repo' repo", old.path().display())), "");
         output(command(&new, &["backup"]).env("STAR_PLANTED_BUG", bug)).expect(0);
-        let restored = run(&new, &["restore", "--dry-run", "--json"]);
+        let restored = run(&new, &["restore", "--run", "2", "--dry-run", "--json"]);
         let totals: Value = serde_json::from_str(restored.stdout.lines().last().expect("a line")).expect("JSON");
         number(&totals, "others")
     };
@@ -122,6 +140,9 @@ fn equal_keys_and_versions_of_another_cluster_are_read_again() {
         assert_eq!(conflicts_after_backup("backup-trusts-versions"), 1, "the check below would find this bug");
     }
     assert_eq!(conflicts_after_backup(""), 0);
+    // The later run could be that of a half-restored cluster.
+    let unclear = run(&new, &["restore"]).expect(1);
+    assert!(unclear.stderr.contains("another cluster than run 1-"), "{unclear:#?}");
     let listed = run(&new, &["repo", "list"]).expect(0);
     assert!(listed.stdout.contains("cluster") && listed.stderr.contains("--remove"), "{listed:#?}");
 }
@@ -161,4 +182,9 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
     assert_eq!(number(&repaired, "read_bytes"), 600 * KIB, "the damaged object and the restored one");
     assert!(number(&repaired, "sent_bytes") < 400 * KIB, "{repaired}");
     assert_eq!(run(&place, &["repo", "verify", "--run", "3", "--json"]).expect(0).json()["status"], "OK");
+
+    assert_eq!(place.shell("rm repo/runs/3-*.end.*"), "");
+    assert_eq!(run(&place, &["repo", "verify", "--json"]).expect(1).json()["unfinished"], json!([repaired["run"]]));
+    assert_eq!(place.shell("rm repo/keys/*"), "");
+    assert!(run(&place, &["repo", "list"]).expect(1).stderr.contains("keys/ of"));
 }

@@ -23,7 +23,9 @@ pub enum RepositoryError {
     WrongPassphrase(String),
     #[error("the passphrase is empty")]
     EmptyPassphrase,
-    #[error("all files in keys/ of {0} are damaged. Replace them from a copy: nothing can be decrypted without them")]
+    #[error(
+        "all files in keys/ of {0} are missing or damaged. Replace them from a copy: nothing can be decrypted without them"
+    )]
     KeysDamaged(String),
     #[error(
         "keys/ of {0} has the keys of several repositories, whose names start differently. Move the later ones away"
@@ -39,7 +41,7 @@ pub enum RepositoryError {
     Lost(String),
     #[error("the repository has no finished run {0}. `star repo list` shows its runs")]
     NoSuchRun(String),
-    #[error("{0}. Name a run of `star repo list`")]
+    #[error("{0}. Choose one of `star repo list`, and name it with --run")]
     UnclearRun(String),
     #[error(
         "both records of run {0} are damaged, so nothing shows what it needs. To give it up, run `star repo prune --remove {0}`"

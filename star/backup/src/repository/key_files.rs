@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     Repository, RepositoryError, Result,
     cipher::Cipher,
-    names::KEYS,
+    names::{KEYS, RUNS, RunFile},
     storage::{Storage, TEMPORARY_MARK},
 };
 
@@ -35,6 +35,15 @@ pub(super) struct KeyFiles {
 
 fn name_prefix(contents: &[u8]) -> String {
     format!("{KEYS}{:016x}.", xxh3_64(contents))
+}
+
+fn has_runs(storage: &dyn Storage) -> Result<bool> {
+    let mut is_found = false;
+    storage.list(RUNS, &mut |file| {
+        is_found = RunFile::parse(&file.name).is_some();
+        !is_found
+    })?;
+    Ok(is_found)
 }
 
 impl KeyFiles {
@@ -105,7 +114,7 @@ impl Repository {
     pub fn open(storage: Arc<dyn Storage>, passphrase: &str) -> Result<Self> {
         let location = storage.location();
         let files = KeyFiles::read(&*storage)?;
-        if files.is_empty() {
+        if files.is_empty() && !has_runs(&*storage)? {
             return Err(RepositoryError::NotARepository(location));
         }
         let Some((_, locked_key)) = files.intact.first() else { return Err(RepositoryError::KeysDamaged(location)) };

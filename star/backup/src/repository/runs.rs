@@ -93,6 +93,8 @@ impl Repository {
     }
 
     /// Returns the finished run with this name or number. For `None`, that is the latest one with all keys of `prefix`.
+    ///
+    /// It does not choose between the runs of several clusters.
     pub fn find_run(&self, name: Option<&str>, prefix: &str) -> Result<(RunId, RunRecord)> {
         let listing = self.list_runs()?;
         if let Some(name) = name {
@@ -102,18 +104,26 @@ impl Repository {
         let mut latest = None::<(RunId, RunRecord)>;
         let mut has_others = false;
         for (id, _) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
-            let unclear = |reason: &str| Err(RepositoryError::UnclearRun(format!("{reason} {id}")));
-            let Some(record) = self.read_record(*id)? else {
-                return unclear("both records are damaged of the latest run,");
+            let unclear = |reason: String| Err(RepositoryError::UnclearRun(reason));
+            let record = match self.read_record(*id) {
+                Ok(Some(record)) => record,
+                Ok(None) if latest.is_none() => {
+                    return unclear(format!("both records of the latest run, {id}, are damaged"));
+                }
+                Ok(None) | Err(RepositoryError::Removed(_)) => continue,
+                Err(error) => return Err(error),
             };
-            if !prefix.starts_with(&record.header.prefix) {
-                has_others = true;
-            } else if !record.totals.has_matches {
-                latest.get_or_insert((*id, record));
-            } else if latest.is_some() {
-                return unclear("the latest run has no objects, unlike run");
-            } else {
-                return Ok((*id, record));
+            match &latest {
+                _ if !prefix.starts_with(&record.header.prefix) => has_others = true,
+                None => latest = Some((*id, record)),
+                // The later one may be a backup of a restore that has not finished.
+                Some((later_id, later)) if later.header.cluster != record.header.cluster => {
+                    return unclear(format!("the latest run, {later_id}, is of another cluster than run {id}"));
+                }
+                Some((later_id, later)) if !later.totals.has_matches && record.totals.has_matches => {
+                    return unclear(format!("the latest run, {later_id}, has no objects, unlike run {id}"));
+                }
+                Some(_) => {}
             }
         }
         latest.ok_or_else(|| match (has_others, prefix) {

@@ -46,6 +46,8 @@ pub enum Finding<'a> {
 pub struct Verified {
     /// The verified runs, the oldest first, each with the number of its flaws.
     pub runs: Vec<(RunId, u64)>,
+    /// The runs that have no record, and were not verified. A run that has lost both copies of it looks the same.
+    pub unfinished: Vec<RunId>,
     /// The number of missing or damaged files and packs.
     pub damaged_files: u64,
     /// The size of the packs that were read.
@@ -93,7 +95,8 @@ impl Repository {
                 Err(error) => return Err(error),
             }
         }
-        let mut verified = Verified::default();
+        let unfinished = resumable.into_iter().filter(|_| options.run.is_none()).collect();
+        let mut verified = Verified { unfinished, ..Verified::default() };
         let suspect = self.check_packs(&live, &inventory, &packs, options.quick, &mut verified, on_finding)?;
         let mut to_report: BTreeSet<PackId> =
             suspect.iter().filter(|(_, checked)| !checked.is_intact).map(|(pack, _)| *pack).collect();

@@ -202,9 +202,9 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
                     Some(Object { value, version, .. })
                         if version == info.version && value.len() as u64 == info.size =>
                     {
-                        let extents = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?
+                        let extent = EarlierBlobs::of(key, self.manifest.earlier(key), self.known)?
                             .store_value(&value, self.session)?;
-                        Some(self.noted(key, Content::Saved { info: (*info).clone(), extents }))
+                        Some(self.noted(key, Content::Saved { info: (*info).clone(), extents: vec![extent] }))
                     }
                     _ => self.copy_one(key)?,
                 };

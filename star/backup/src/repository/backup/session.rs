@@ -18,7 +18,7 @@ use crate::{
 /// A checkpoint also shows a prune that the run is alive.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// Bounds the memory of the notes.
-const NOTES_WEIGHT_MAX: usize = 16 << 20;
+const NOTES_WEIGHT_MAX: usize = 8 << 20;
 
 pub(super) struct Session<'a> {
     repository: &'a Repository,

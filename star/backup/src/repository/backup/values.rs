@@ -37,9 +37,9 @@ impl EarlierBlobs {
     }
 
     /// Stores a value that has no chunks.
-    pub(super) fn store_value(&self, value: &[u8], session: &mut Session<'_>) -> Result<Vec<Extent>> {
+    pub(super) fn store_value(&self, value: &[u8], session: &mut Session<'_>) -> Result<Extent> {
         let blobs = value.chunks(BLOB_BYTES as usize).map(|bytes| self.store(bytes, session)).collect::<Result<_>>()?;
-        Ok(vec![Extent { chunks: None, bytes: value.len() as u64, blobs }])
+        Ok(Extent { chunks: None, bytes: value.len() as u64, blobs })
     }
 }
 
@@ -58,13 +58,21 @@ type Stream = Option<(ObjectReader, Bytes)>;
 impl ValueCopy<'_> {
     /// Returns `None` if the key has no object.
     pub(super) fn run(&self, known: &mut Known<'_>, session: &mut Session<'_>) -> Result<Option<Content>> {
-        let request =
-            ObjectRequest::Read { key: Key::new(self.key), part: ReadPart::BytesOrRuns((..).into()), if_version: None };
+        // A value without chunks cannot be held, so after an overwrite it is read at once.
+        let first_bytes = if self.holds_now { u64::MAX } else { BLOB_BYTES };
+        let request = ObjectRequest::Read {
+            key: Key::new(self.key),
+            part: ReadPart::BytesOrRuns((..first_bytes).into()),
+            if_version: None,
+        };
         let response = self.cluster.retry(session, async || self.cluster.client.call(request.clone().into()).await)?;
         let (info, extents) = match response.body {
             ResponseBody::NotFound => return Ok(None),
             ResponseBody::Object(body) => match *body {
-                ObjectResponse::Bytes(info, _) => (info, self.earlier.store_value(&response.value, session)?),
+                ObjectResponse::Bytes(info, _) => {
+                    let extent = self.copy_value(&info, &response.value, session)?;
+                    (info, vec![extent])
+                }
                 ObjectResponse::Runs(info, runs) => {
                     let extents = self.copy_runs(&info, &runs, known, session)?;
                     (info, extents)
@@ -79,6 +87,24 @@ impl ValueCopy<'_> {
         } else {
             Err(unexpected("a value of another size than its object").into())
         }
+    }
+
+    /// Copies a value without chunks that begins with `first`. The rest is read in pieces, which bounds the memory.
+    fn copy_value(&self, info: &ObjectInfo, first: &[u8], session: &mut Session<'_>) -> Result<Extent> {
+        let mut extent = self.earlier.store_value(first, session)?;
+        while extent.bytes < info.size {
+            let piece = extent.bytes..info.size.min(extent.bytes + BLOB_BYTES);
+            let read = async || {
+                self.cluster.client.reader_of_version(self.key, info.version, piece.clone()).await?.read_all().await
+            };
+            let bytes = self.cluster.retry(session, read)?;
+            if bytes.len() as u64 != piece.end - piece.start {
+                return Err(unexpected("a value that is shorter than its object").into());
+            }
+            extent.blobs.push(self.earlier.store(&bytes, session)?);
+            extent.bytes = piece.end;
+        }
+        Ok(extent)
     }
 
     fn copy_runs(

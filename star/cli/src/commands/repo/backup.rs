@@ -182,8 +182,11 @@ impl Finished {
         if totals.lacks_records {
             warn_of_missing_buckets();
         }
-        if !totals.has_matches && !header.prefix.is_empty() && self.record.is_complete() {
-            output::note(format!("warning: no key starts with {:?}", header.prefix));
+        if !totals.has_matches && self.record.is_complete() {
+            output::note(match header.prefix.as_str() {
+                "" => "warning: the cluster has no objects".to_owned(),
+                prefix => format!("warning: no key starts with {prefix:?}"),
+            });
         }
         let status = if self.record.is_complete() && self.site_error.is_none() { "OK" } else { "INCOMPLETE" };
         let mut line = json!({"status": status, "run": self.id.to_string(), "has_site": self.record.site.is_some()});

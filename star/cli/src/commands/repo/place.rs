@@ -43,6 +43,7 @@ impl PlaceArgs {
 
     /// Opens the repository, and changes nothing.
     pub(crate) fn open(&self) -> Result<Repository, CliError> {
+        crate::memory::return_freed_buffers();
         let place = self.place()?;
         let storage: Arc<dyn Storage> = match url_of(&place, variable)? {
             Some(url) => Arc::new(self.s3_storage(url)?),

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use star_admin::format::counted;
-use star_backup::repository::{PruneOptions, Pruned, Retention, Run};
+use star_backup::repository::{PruneOptions, Pruned, Retention, Run, RunState};
 
 use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, state_name};
 use crate::{
@@ -80,7 +80,13 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     }
     let packs = counted(pruned.damaged_packs, "missing or damaged pack");
     let error = CliError::new(format!("the kept runs need {packs}"));
-    Ok(error.hint("`star repo verify` names the lost objects. The next backup stores them again").report(false))
+    let damaged = pruned.kept.iter().filter(|run| run.state == RunState::Damaged);
+    let flags: Vec<String> = damaged.map(|run| format!(" --remove {}", run.id)).collect();
+    let hint = format!(
+        "`star repo verify` names the lost objects. Once a later run is complete, give up the others with `star repo prune{}`",
+        flags.concat()
+    );
+    Ok(error.hint(hint).report(false))
 }
 
 fn json_of(pruned: &Pruned, is_dry_run: bool) -> serde_json::Value {

@@ -49,6 +49,9 @@ pub(super) fn run(global: &GlobalArgs, repository: &Repository, args: &VerifyArg
     let progress = Progress::new("reading the runs");
     let verified = repository.verify(&options, &mut |finding| findings.add(&finding, &progress))?;
     drop(progress);
+    for run in &verified.unfinished {
+        output::note(format!("warning: run {run} cannot be restored: it has not finished, or has lost its record"));
+    }
     if verified.runs.is_empty() {
         let error = CliError::new(format!("{} has no finished run to verify", repository.location()));
         return Err(error.hint("`star backup --repo PLACE` adds one"));
@@ -111,6 +114,7 @@ impl Findings {
         json!({
             "status": status,
             "runs": runs,
+            "unfinished": verified.unfinished.iter().map(RunId::to_string).collect::<Vec<_>>(),
             "damaged_files": self.files,
             "read_bytes": verified.read_bytes,
             "quick": is_quick,
