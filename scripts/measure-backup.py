@@ -260,7 +260,7 @@ def measure_cpu(args: argparse.Namespace, targets: Targets) -> None:
                 measure_command([*restic, "init"], home, target.variables)
                 return measure_command([*restic, "backup", str(files)], home, target.variables)
 
-        times: dict[str, list[float]] = {"tcp": [], "restic": [], "auto": []}
+        times: dict[str, list[float]] = {"tcp": [], "restic": [], "shm": []}
         for number in range(args.rounds):
             for name in list(times)[:: -1 if number % 2 else 1]:
                 with minio_target(args.minio, args.directory) as target:

@@ -42,6 +42,15 @@ pub(crate) async fn transfer_client(global: &GlobalArgs, args: &ConnectArgs) -> 
     connect(global, args, without_frame_limit).await
 }
 
+/// Like [`transfer_client`], for a read of everything. It maps no store unless asked to, whose pages would all count as its memory.
+pub(crate) async fn scanning_client(global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
+    let adjust = |options: Options| {
+        let transport = if options.transport == Transport::Auto { Transport::Tcp } else { options.transport };
+        Options { transport, ..without_frame_limit(options) }
+    };
+    connect(global, args, adjust).await
+}
+
 /// Like [`transfer_client`], but reads use `cache`.
 pub(crate) async fn caching_client(
     global: &GlobalArgs,

@@ -37,7 +37,7 @@ impl Wait {
     pub(super) async fn connect(&mut self, global: &GlobalArgs, args: &ConnectArgs) -> Result<StarClient, CliError> {
         let servers = connection::servers(&global.connect, &settings::load(global)?);
         loop {
-            let error = match connection::transfer_client(global, args).await {
+            let error = match connection::scanning_client(global, args).await {
                 Ok(client) => return Ok(client),
                 Err(error) => error,
             };
