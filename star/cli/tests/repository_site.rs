@@ -183,6 +183,7 @@ fn an_open_site_needs_neither_keys_nor_a_configuration_file() {
     let place = Place::new(1).with_cluster("stars = 3");
     let old = Cluster::serve(&place);
     old.run(&["server", "settings", "--replicas", "2"]).expect(0);
+    old.run(&["put", "key", "value"]).expect(0);
     let client = Place::empty();
     let connect = |place: &Place| format!("--connect={}", place.addrs[0]);
     let backup = repository.run(&client, &[&WITHOUT_FOLDER[..], &["backup", &connect(&place)]].concat()).expect(0);
