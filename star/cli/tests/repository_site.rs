@@ -167,14 +167,25 @@ fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
     assert!(repository.run(&new, &["restore"]).expect(0).stderr.contains("this one is open"));
 
     let backup = repository.run(&old, &[&WITHOUT_FOLDER[..], &["--key-file", "root.key", "backup"]].concat());
-    assert!(backup.expect(0).stderr.contains("does not save the client keys"));
+    let warnings = backup.expect(0).stderr;
+    assert!(warnings.contains("does not save the client keys") && warnings.contains("will not show"), "{warnings}");
+    assert_eq!(
+        repository.run(&old, &["repo", "prune", "--keep-last=1", "--json"]).expect(0).json()["removed"],
+        json!([])
+    );
+    assert_eq!(repository.run(&old, &["repo", "list"]).expect(0).stdout.matches("no client keys").count(), 1);
     assert!(repository.run(&new, &["repo", "site", "site"]).expect(0).stderr.contains("open to everyone"));
     repository.assert_refuses(&new, &[], "required keys, and this one is open");
 
     drop(new);
     new = KeysCluster::closed(1, "");
     repository.assert_refuses(&new, &["--run", "1"], "another key folder");
-    assert!(repository.run(&new, &["restore", "--site"]).expect(0).stderr.contains("did not save the client keys"));
+    repository.assert_refuses(&new, &[], "the client keys were not restored");
+    assert_eq!(new.run(&["get", "k"]).expect(0).stdout.trim(), "v");
+
+    old.add_key("reader", &["--read=k"]);
+    repository.run(&old, &[&WITHOUT_FOLDER[..], &["--key-file", "reader.key", "backup"]].concat()).expect(0);
+    assert!(repository.run(&new, &["restore"]).expect(1).stderr.contains("no buckets or versions, unlike"));
 }
 
 #[test]

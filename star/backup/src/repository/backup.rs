@@ -109,7 +109,7 @@ impl Repository {
                 process: process::current(),
                 stars: StarHistory::of_stars(&state),
             };
-            let id = RunId::after(self.list_runs()?.into_keys().next_back());
+            let id = RunId::after(self.list_runs()?.into_keys().next_back()).map_err(RepositoryError::HighestRun)?;
             self.write_run_file(id, RunFile::Begin, &header)?;
             on_event(BackupEvent::Began(id));
             let mut session = Session::new(self, id, options, on_event);

@@ -51,6 +51,8 @@ pub enum RepositoryError {
         "run {0} is in progress, and may need any file. Prune when it has ended. A run that was killed counts as ended after 10 minutes"
     )]
     Running(RunId),
+    #[error("run {0} has the highest possible number, so Star did not write it. Remove the files runs/{0}.*")]
+    HighestRun(RunId),
     #[error("that would remove the last run. To give up the repository, delete it")]
     LastRun,
     #[error(

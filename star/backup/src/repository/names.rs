@@ -18,8 +18,10 @@ pub struct RunId {
 }
 
 impl RunId {
-    pub(super) fn after(last: Option<Self>) -> Self {
-        Self { sequence: last.map_or(1, |last| last.sequence.saturating_add(1)), random: random_number() as u32 }
+    /// Fails with `last` if no name follows it.
+    pub(super) fn after(last: Option<Self>) -> Result<Self, Self> {
+        let sequence = last.map_or(Ok(1), |last| last.sequence.checked_add(1).ok_or(last))?;
+        Ok(Self { sequence, random: random_number() as u32 })
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -141,6 +143,12 @@ impl fmt::Display for PackName {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_run_follows_the_highest_number() {
+        let last = RunId { sequence: u32::MAX, random: 0 };
+        assert_eq!(RunId::after(Some(last)), Err(last));
+    }
 
     #[test]
     fn names_are_stable_and_temporary_files_are_not_taken_for_them() {

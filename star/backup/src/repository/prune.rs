@@ -6,7 +6,7 @@ use star_core::{Clock, planted::is_planted};
 
 use super::{
     Repository, RepositoryError, Result, Retention, Run, RunId, RunState,
-    format::PackId,
+    format::{PackId, RunRecord},
     key_files::KeyFiles,
     live_blobs::LiveBlobs,
     names::{DAMAGE, KEYS, PACKS, RUNS, RunFile},
@@ -32,11 +32,19 @@ pub struct PruneOptions {
     pub dry_run: bool,
     /// How long a run must have written nothing to count as killed. If it still runs, it fails, and the next one resumes it.
     pub abandoned_after: Duration,
+    /// Returns whether a run has all that a new cluster needs beside the objects. No other run displaces such a one.
+    pub has_whole_site: fn(&RunRecord) -> bool,
 }
 
 impl Default for PruneOptions {
     fn default() -> Self {
-        Self { retention: Retention::default(), remove: Vec::new(), dry_run: false, abandoned_after: ABANDONED_AFTER }
+        Self {
+            retention: Retention::default(),
+            remove: Vec::new(),
+            dry_run: false,
+            abandoned_after: ABANDONED_AFTER,
+            has_whole_site: |record| record.site.is_some(),
+        }
     }
 }
 
@@ -117,7 +125,8 @@ impl Repository {
                 return Err(RepositoryError::RunDamaged(run.id));
             }
         }
-        let selected = options.retention.select(runs.iter().filter(|run| !named.contains(&run.id)));
+        let selected =
+            options.retention.select(runs.iter().filter(|run| !named.contains(&run.id)), options.has_whole_site);
         if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
             return Err(RepositoryError::LastRun);
         }

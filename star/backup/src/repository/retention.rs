@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Datelike};
 use star_core::planted::is_planted;
 
-use super::{Run, RunId, RunState};
+use super::{Run, RunId, RunState, format::RunRecord};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -25,32 +25,50 @@ pub struct Retention {
     pub monthly: u32,
 }
 
+/// A run displaces none of a higher quality, which may have the only copy of an object or a key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Quality {
+    Flawed,
+    AllObjects,
+    WholeSite,
+}
+
 fn month(time_ms: u64) -> u64 {
     DateTime::from_timestamp_millis(time_ms as i64).map_or(0, |time| time.year() as u64 * 12 + u64::from(time.month0()))
 }
 
 impl Retention {
     /// Returns the finished runs that stay. Runs of different clusters, prefixes or rights never displace each other.
-    pub(super) fn select<'a>(self, runs: impl Iterator<Item = &'a Run>) -> BTreeSet<RunId> {
+    pub(super) fn select<'a>(
+        self,
+        runs: impl Iterator<Item = &'a Run>,
+        has_whole_site: fn(&RunRecord) -> bool,
+    ) -> BTreeSet<RunId> {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         for (run, record) in runs.filter_map(|run| Some((run, run.record.as_ref()?))) {
             let is_good = (run.state == RunState::Complete || is_planted("prune-counts-damaged-runs"))
                 && record.totals.has_matches;
+            let quality = match (is_good, has_whole_site(record)) {
+                (false, _) => Quality::Flawed,
+                (true, false) => Quality::AllObjects,
+                (true, true) => Quality::WholeSite,
+            };
             let group = (&record.header.cluster, &record.header.prefix, record.totals.lacks_records);
-            groups.entry(group).or_default().push((run.id, record.header.started_ms, is_good));
+            groups.entry(group).or_default().push((run.id, record.header.started_ms, quality));
         }
         groups.into_values().flat_map(|group| self.select_in_group(&group)).collect()
     }
 
-    /// Each run has its time, and whether it is good. Others displace no good run, which may have the only copy of an object.
-    fn select_in_group<Id: Copy>(self, ascending: &[(Id, u64, bool)]) -> Vec<Id> {
-        let all: Vec<(Id, u64)> = ascending.iter().rev().map(|(id, time_ms, _)| (*id, *time_ms)).collect();
-        let good: Vec<(Id, u64)> =
-            ascending.iter().rev().filter(|run| run.2).map(|(id, time_ms, _)| (*id, *time_ms)).collect();
-        if good.is_empty() || self == Self::default() {
-            return all.into_iter().map(|(id, _)| id).collect();
+    /// Each run has its time and its quality. If all are flawed, each may have an object that the others lack.
+    fn select_in_group<Id: Copy>(self, ascending: &[(Id, u64, Quality)]) -> Vec<Id> {
+        if ascending.iter().all(|run| run.2 == Quality::Flawed) || self == Self::default() {
+            return ascending.iter().map(|run| run.0).collect();
         }
-        [self.apply(&good), self.apply(&all)].concat()
+        let among = |least: Quality| {
+            let runs = ascending.iter().rev().filter(|run| run.2 >= least);
+            self.apply(&runs.map(|(id, time_ms, _)| (*id, *time_ms)).collect::<Vec<_>>())
+        };
+        [Quality::Flawed, Quality::AllObjects, Quality::WholeSite].into_iter().flat_map(among).collect()
     }
 
     fn apply<Id: Copy>(self, descending: &[(Id, u64)]) -> Vec<Id> {
@@ -73,7 +91,8 @@ mod tests {
 
     /// Returns the kept ones of two runs a day, numbered from Monday, 2024-01-01.
     fn kept(retention: Retention, count: u64, is_good: impl Fn(u64) -> bool) -> Vec<u64> {
-        let runs: Vec<_> = (0..count).map(|id| (id, 19_723 * DAY_MS + id * DAY_MS / 2, is_good(id))).collect();
+        let quality = |id| if is_good(id) { Quality::WholeSite } else { Quality::Flawed };
+        let runs: Vec<_> = (0..count).map(|id| (id, 19_723 * DAY_MS + id * DAY_MS / 2, quality(id))).collect();
         retention.select_in_group(&runs).into_iter().collect::<BTreeSet<_>>().into_iter().collect()
     }
 

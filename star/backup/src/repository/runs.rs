@@ -123,6 +123,9 @@ impl Repository {
                 Some((later_id, later)) if !later.totals.has_matches && record.totals.has_matches => {
                     return unclear(format!("the latest run, {later_id}, has no objects, unlike run {id}"));
                 }
+                Some((later_id, later)) if later.totals.lacks_records && !record.totals.lacks_records => {
+                    return unclear(format!("the latest run, {later_id}, has no buckets or versions, unlike run {id}"));
+                }
                 Some(_) => {}
             }
         }

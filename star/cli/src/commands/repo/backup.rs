@@ -126,11 +126,25 @@ async fn copy(repository: &Repository, client: &StarClient, options: BackupOptio
 
 async fn record_in_cluster(client: &StarClient, repository: &Repository, finished: &Finished) {
     let header = &finished.record.header;
+    if site::is_missing(&finished.record) && has_run_with_keys(repository, &finished.record).await {
+        return output::note(
+            "warning: `star status` will not show this backup, because earlier runs have the client keys",
+        );
+    }
     let location = repository.location();
     let run = finished.id.to_string();
     if let Err(error) = star_admin::backups::record(client, &header.prefix, &location, &run, header.started_ms).await {
         output::note(format!("warning: `star status` will not show this backup, because recording it failed: {error}"));
     }
+}
+
+/// Returns whether a run of the same cluster has saved the keys. Then their absence is a fault, which must raise the alert.
+async fn has_run_with_keys(repository: &Repository, latest: &RunRecord) -> bool {
+    let repository = repository.clone();
+    let Ok(Ok(runs)) = spawn_blocking(move || repository.runs()).await else { return true };
+    runs.iter().filter_map(|run| run.record.as_ref()).any(|record| {
+        record.header.cluster == latest.header.cluster && record.site.is_some() && !site::is_missing(record)
+    })
 }
 
 /// Prints the events of a backup, and keeps the flaws of its latest run.
@@ -190,6 +204,7 @@ impl Finished {
         }
         let status = if self.record.is_complete() && self.site_error.is_none() { "OK" } else { "INCOMPLETE" };
         let mut line = json!({"status": status, "run": self.id.to_string(), "has_site": self.record.site.is_some()});
+        line["lacks_keys"] = json!(site::is_missing(&self.record));
         add_totals(&mut line, *totals);
         self.flaws.extend_json(&mut line);
         output::result(global, &line, format!("run {} has {}", self.id, describe(*totals))).map(drop)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use star_backup::repository::{Repository, Run, format::Totals};
 
-use super::state_name;
+use super::{site, state_name};
 use crate::{
     args::GlobalArgs,
     error::{CliResult, Exit},
@@ -65,7 +65,11 @@ fn row(run: &Run) -> [String; 8] {
     let totals = run.record.as_ref().map(|record| record.totals);
     let selection = header.map(|header| {
         let keys = if header.prefix.is_empty() { "all".to_owned() } else { format!("{:?}", header.prefix) };
-        if totals.is_some_and(|totals| totals.lacks_records) { format!("{keys}, no buckets") } else { keys }
+        match &run.record {
+            Some(record) if record.totals.lacks_records => format!("{keys}, no buckets"),
+            Some(record) if site::is_missing(record) => format!("{keys}, no client keys"),
+            _ => keys,
+        }
     });
     [
         Some(run.id.to_string()),
@@ -90,6 +94,7 @@ fn json_of(run: &Run) -> Value {
     if let Some(record) = &run.record {
         line["ended_ms"] = json!(record.ended_ms);
         line["has_site"] = json!(record.site.is_some());
+        line["lacks_keys"] = json!(site::is_missing(record));
         add_totals(&mut line, record.totals);
     }
     line

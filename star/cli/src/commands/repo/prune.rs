@@ -5,7 +5,7 @@ use serde_json::json;
 use star_admin::format::counted;
 use star_backup::repository::{PruneOptions, Pruned, Retention, Run, RunState};
 
-use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, state_name};
+use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, site, state_name};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
@@ -20,6 +20,7 @@ Examples:
   star repo prune                                  keep all finished runs, and free only unused data
 A run stays if any --keep flag selects it. Only periods with a run count. They are in UTC, and weeks start on Monday.
 Each cluster and each selection is counted separately. An incomplete, damaged or empty run never displaces a complete one.
+Nor does a run without the client keys displace one that has them.
 A prune may be killed, or run twice at once. It refuses to run beside a backup.
 Exit code 1: the prune failed, or the kept runs need files that are missing or known to be damaged.";
 
@@ -55,6 +56,7 @@ impl PruneArgs {
         options.retention.monthly = self.keep_monthly.unwrap_or(0);
         options.remove.clone_from(&self.remove);
         options.dry_run = self.dry_run;
+        options.has_whole_site = |record| !site::is_missing(record);
         let has_rule = self.keep_last.or(self.keep_daily).or(self.keep_weekly).or(self.keep_monthly).is_some();
         if has_rule && options.retention == Retention::default() {
             return Err(CliError::usage("every --keep flag is 0, but a prune never removes all runs")
@@ -75,6 +77,10 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     drop(progress);
     output::result(global, &json_of(&pruned, args.dry_run), describe(&pruned, args.dry_run))?;
     note_earlier_clusters(&pruned.kept);
+    let finished = || pruned.kept.iter().filter(|run| run.record.is_some());
+    if finished().count() > 1 && finished().all(|run| run.state != RunState::Complete) {
+        output::note("no run is complete, so the --keep flags remove none: each may have objects that the others lack");
+    }
     if pruned.damaged_packs == 0 {
         return Ok(Exit::Done);
     }
@@ -83,7 +89,7 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     let damaged = pruned.kept.iter().filter(|run| run.state == RunState::Damaged);
     let flags: Vec<String> = damaged.map(|run| format!(" --remove {}", run.id)).collect();
     let hint = format!(
-        "`star repo verify` names the lost objects. Once a later run is complete, give up the others with `star repo prune{}`",
+        "run `star repo verify`: it names the lost objects, or finds the files readable again. Once a later run is complete, give up the others with `star repo prune{}`",
         flags.concat()
     );
     Ok(error.hint(hint).report(false))

@@ -11,6 +11,7 @@ mod survey;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use star_backup::repository::format::RunRecord;
 use star_core::security::{ClusterSecret, Keyring, Secret};
 
 pub(crate) use self::{
@@ -45,6 +46,9 @@ struct Site {
     config_file: Option<Secret>,
     is_closed: bool,
     keys: Option<Keys>,
+    /// Whether the cluster had a key folder that the run could not read.
+    #[serde(default)]
+    lacks_keys: bool,
     single: Option<SingleSite>,
     /// What the run could not save, and why.
     unsaved: Vec<String>,
@@ -64,6 +68,13 @@ struct Keys {
     folder: BTreeMap<String, Secret>,
     /// The client keys and the deny rules, as `star keys export` writes them.
     export: String,
+}
+
+/// Returns whether a run of all objects lacks the settings, or the keys of a cluster that had some.
+pub(super) fn is_missing(record: &RunRecord) -> bool {
+    // A record of a later release may have the keys.
+    let lacks_keys = |saved| Site::decode(Some(saved)).is_ok_and(|site| site.lacks_keys);
+    record.header.prefix.is_empty() && record.site.as_deref().is_none_or(lacks_keys)
 }
 
 impl Site {

@@ -38,7 +38,7 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
         RunSource::open(&repository, (id, &record), options, &on_progress, &mut on_flaw).map_err(explain)?;
     total_bytes.set(source.total_bytes());
     require_match(options, source.has_matches(), &format!("run {id}"))?;
-    progress.bar.suspend(|| restore_site(global, args, &record))?;
+    let site_error = progress.bar.suspend(|| restore_site(global, args, &record))?;
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
     let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress.bar)? else {
@@ -53,7 +53,13 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     }
     let mut details = json!({"run": id.to_string()});
     flaws.extend_json(&mut details);
-    let exit = report::print_totals(global, options, &finished, details);
+    if site_error.is_some() {
+        details["status"] = json!("INCOMPLETE");
+    }
+    let mut exit = report::print_totals(global, options, &finished, details);
+    if let Some(error) = site_error {
+        exit = Ok(error.report(false));
+    }
     if record.site.is_some() && !args.site && !args.damaged && options.prefix.is_empty() {
         output::note("the cluster's settings and client keys were not restored. For a new cluster, --site does that");
     }
@@ -61,7 +67,9 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
         return exit;
     }
     let error = CliError::new(format!("run {id} is incomplete: only its intact objects can be restored"));
-    Ok(error.hint("restore another --run without --overwrite: that adds the keys that are still missing").report(false))
+    let hint = "if the storage had an outage, run `star repo verify`, and then this restore again. Otherwise restore another --run \
+                without --overwrite: that adds the keys that are still missing";
+    Ok(error.hint(hint).report(false))
 }
 
 /// Warns if the run never had all that is selected.
@@ -75,12 +83,12 @@ fn warn_of_narrow_run(id: RunId, record: &RunRecord, prefix: &str) {
 }
 
 /// Restores the settings and the keys with --site. Without it, only warns of an open cluster.
-fn restore_site(global: &GlobalArgs, args: &RestoreArgs, record: &RunRecord) -> Result<(), CliError> {
+fn restore_site(global: &GlobalArgs, args: &RestoreArgs, record: &RunRecord) -> Result<Option<CliError>, CliError> {
     connection::runtime()?.block_on(async {
         let client = connection::transfer_client(global, &args.connect).await?;
         if !args.site {
             Box::pin(site::warn_if_open(&client, record.site.as_deref())).await;
-            return Ok(());
+            return Ok(None);
         }
         Box::pin(site::restore(global, &client, &record.header, record.site.as_deref(), args.dry_run)).await
     })

@@ -38,16 +38,20 @@ struct Changes {
     made: BTreeMap<&'static str, String>,
     /// What remains different from the saved cluster, and why.
     differences: Vec<String>,
+    /// The settings whose change was tried, and has failed.
+    failed: Vec<&'static str>,
 }
 
 /// Restores the keys and the settings. It can be repeated while the cluster has exactly the saved keys.
+///
+/// Returns the failure with which the command must end. The objects are more urgent, so they are restored first.
 pub(crate) async fn restore(
     global: &GlobalArgs,
     client: &StarClient,
     header: &Header,
     saved: Option<&[u8]>,
     dry_run: bool,
-) -> Result<(), CliError> {
+) -> Result<Option<CliError>, CliError> {
     let site = Site::decode(saved)?;
     let keyring = site.keys.as_ref().map(Keys::keyring).transpose()?.unwrap_or_default();
     let config = settings::load(global)?;
@@ -99,7 +103,16 @@ pub(crate) async fn restore(
             output::line(format!("{} {name} to {value}", if dry_run { "would set" } else { "set" }))?;
         }
     }
-    Ok(())
+    if site.lacks_keys {
+        let error = CliError::new("the client keys were not restored, because the run lacks them");
+        return Ok(Some(
+            error.hint("`star repo list` shows the runs that have them. Restore one of those with --site first"),
+        ));
+    }
+    Ok((!changes.failed.is_empty()).then(|| {
+        CliError::new(format!("these settings were not restored: {}", changes.failed.join(", ")))
+            .hint("run the command again")
+    }))
 }
 
 /// Warns if objects of a closed cluster are about to be restored into an open one, without the site.
@@ -194,20 +207,21 @@ async fn restore_settings(plane: &Plane, site: &Site, survey: &Survey, dry_run: 
         let Some(&value) = site.settings.get(key).filter(|value| survey.settings.get(key) != Some(*value)) else {
             continue;
         };
-        let outcome = if setting == Setting::Replicas && value > data_servers {
-            Err(CliError::new("the cluster has fewer servers. Add some, and use `star server settings`"))
-        } else if dry_run {
-            Ok(())
-        } else {
-            cluster_settings::apply(plane, &[(setting, value)]).await.map(drop)
-        };
+        if setting == Setting::Replicas && value > data_servers {
+            let advice = "the cluster has fewer servers. Add some, and use `star server settings`";
+            changes.differences.push(format!("{key} was {value}: {advice}"));
+            continue;
+        }
+        let apply = async || cluster_settings::apply(plane, &[(setting, value)]).await.map(drop);
+        let outcome = if dry_run { Ok(()) } else { Box::pin(retry(STALL_MAX, apply)).await };
         changes.record(key, value_text(setting, value), outcome);
     }
     if let Some(is_on) = site.key_index
         && key_index::read_choice(plane).await != Ok(Some(is_on))
     {
-        let outcome = if dry_run { Ok(()) } else { key_index::write_choice(plane, is_on).await };
-        changes.record("the key index", if is_on { "on" } else { "off" }.to_owned(), outcome.map_err(CliError::from));
+        let apply = async || key_index::write_choice(plane, is_on).await.map_err(CliError::from);
+        let outcome = if dry_run { Ok(()) } else { Box::pin(retry(STALL_MAX, apply)).await };
+        changes.record("the key index", if is_on { "on" } else { "off" }.to_owned(), outcome);
     }
 }
 
@@ -215,7 +229,10 @@ impl Changes {
     fn record(&mut self, name: &'static str, value: String, outcome: Result<(), CliError>) {
         match outcome {
             Ok(()) => drop(self.made.insert(name, value)),
-            Err(error) => self.differences.push(format!("{name} was {value}: {}", error.message())),
+            Err(error) => {
+                self.differences.push(format!("{name} was {value}: {}", error.message()));
+                self.failed.push(name);
+            }
         }
     }
 }
