@@ -6,7 +6,7 @@ use clap::{
     Arg, ArgMatches, Args, Command, Parser, ValueEnum,
     builder::{PathBufValueParser, TypedValueParser},
 };
-use star_core::config::expand_home;
+use star_core::{config::expand_home, damage::shell_quoted};
 
 use crate::error::CliError;
 
@@ -38,6 +38,19 @@ pub struct GlobalArgs {
 }
 
 impl GlobalArgs {
+    /// Returns the flags with which a printed command acts on the same cluster, each after a space.
+    pub(crate) fn cluster_flags(&self) -> String {
+        let path = |flag, path: Option<&PathBuf>| path.map(|path| (flag, path.to_string_lossy().into_owned()));
+        let connect = (!self.connect.is_empty()).then(|| ("connect", self.connect.join(",")));
+        // The other settings may have a password.
+        let selecting =
+            self.overrides.iter().filter(|(key, _)| key.starts_with("cluster.") || key == "client.key_file");
+        let overrides = selecting.map(|(key, value)| ("set", format!("{key}={value}")));
+        let flags = [path("config", self.config.as_ref()), connect, path("key-file", self.key_file.as_ref())];
+        let flags = flags.into_iter().flatten().chain(overrides);
+        flags.map(|(flag, value)| format!(" --{flag} {}", shell_quoted(&value))).collect::<Vec<_>>().concat()
+    }
+
     /// Fails if `--connect` was given to `star COMMAND`, which cannot use it. `reason` completes the words "because it".
     pub fn refuse_connect(&self, command: &str, reason: &str) -> Result<(), CliError> {
         if self.connect.is_empty() {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import time
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 
 from buckets import Bucket, current, history
 from checks import MIB, data, from_now
-from gateway import OLD_FORMAT, S3, Gateway, single, unique_name
+from gateway import OLD_FORMAT, S3, STAR, Gateway, single, unique_name
 from policies import set_ownership, set_policy, statement
 from raw_http import fetch
 from times import TIMEOUT, wait_until
@@ -89,7 +90,7 @@ def check_changes(gateway: Gateway) -> None:
     assert versions <= after
     assert roll_back(gateway, bucket.name, then)[:2] == (0, {})
     assert history(bucket) == after
-    gateway.star(*done.last["undo"].split()[1:])
+    subprocess.run([STAR, *shlex.split(done.last["undo"])[1:]], check=True, timeout=TIMEOUT)
     assert current(bucket) == before
 
 
@@ -166,7 +167,20 @@ def test_an_expired_version_is_listed_until_its_bucket_is_deleted(tmp_path: Path
         assert roll_back(gateway, bucket.name, then)[:2] == (1, {"deleted later": "LOST"})
         bucket.delete_bucket()
         Bucket.create(gateway.client(), bucket.name).set_versioning()
-        assert roll_back(gateway, bucket.name, then)[:2] == (0, {})
+        done = roll_back(gateway, bucket.name, then)
+        assert done[:2] == (0, {}) and "created later" in done.last["warning"]
+
+
+def test_a_version_that_differs_only_in_its_acl_is_rolled_back(gateway: Gateway, versioned: Bucket) -> None:
+    set_ownership(versioned)
+    versioned.put("page", b"same", ACL="public-read")
+    then = now()
+    versioned.put("page", b"same")
+    for status in (200, 403):
+        done = roll_back(gateway, versioned.name, then)
+        assert done[:2] == (0, {"page": "RESTORED"})
+        assert fetch(gateway, f"/{versioned.name}/page").status == status
+        then = done.last["undo_to"]
 
 
 def test_locks_acls_denies_and_quotas_apply(gateway: Gateway, s3: S3) -> None:

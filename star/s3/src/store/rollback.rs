@@ -181,10 +181,12 @@ impl Store {
             return Ok(Step::Lost(CONTENT_MISSING));
         };
         let size = content.info.size;
-        if SavedVersion::unless_current(&old.describe(content), &old.id, content_id, history).is_none() {
+        let acl = if bucket.access.blocks().block_public_acls { Acl::Private } else { old.labels.acl };
+        // For a restore, a private object equals one with any ACL.
+        let has_acl = history.object.as_ref().is_some_and(|live| [acl, old.labels.acl].contains(&live.meta.labels.acl));
+        if has_acl && SavedVersion::unless_current(&old.describe(content), &old.id, content_id, history).is_none() {
             return Ok(Step::Keep);
         }
-        let acl = if bucket.access.blocks().block_public_acls { Acl::Private } else { old.labels.acl };
         let labels = Labels { tags: old.labels.tags.clone(), acl, ..Labels::default() };
         Ok(Step::Copy(Box::new(OldVersion { id: old.id.clone(), content_id: content_id.to_owned(), size, labels })))
     }

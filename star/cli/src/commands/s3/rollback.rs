@@ -96,7 +96,9 @@ struct Counts {
 /// What the command prints.
 struct Report<'a> {
     rollback: &'a Rollback,
-    json: bool,
+    global: &'a GlobalArgs,
+    /// Why the list of lost keys may be incomplete.
+    warning: Option<String>,
     bar: ProgressBar,
     counts: Counts,
 }
@@ -113,7 +115,7 @@ async fn roll_back(global: &GlobalArgs, connect: &ConnectArgs, rollback: &Rollba
     let age = output::uptime(Duration::from_millis(rollback.began_ms.saturating_sub(rollback.to_ms) + 1));
     output::note(format!("the time to return to is {} (UTC), {age} ago", format_time(rollback.to_ms)));
     let mut report =
-        Report { rollback, json: global.json, bar: value::waiting("comparing"), counts: Counts::default() };
+        Report { rollback, global, warning: None, bar: value::waiting("comparing"), counts: Counts::default() };
     let is_stopping = Cell::new(false);
     let interrupted = || CliError::new("interrupted").exit(Exit::Interrupted);
     let result = {
@@ -161,6 +163,7 @@ impl Report<'_> {
             let page = page.map_err(|error| CliError::new(error.message()))?;
             if let Some(warning) = page.warning.filter(|_| after.is_empty()) {
                 self.bar.suspend(|| output::note(format!("warning: {warning}")));
+                self.warning = Some(warning);
             }
             self.counts.checked += page.checked;
             self.bar.clone().suspend(|| page.keys.iter().try_for_each(|key| self.add(key)))?;
@@ -189,7 +192,7 @@ impl Report<'_> {
             _ => (&mut self.counts.failed, if dry_run { "would fail" } else { "failed" }),
         };
         *count += 1;
-        if self.json {
+        if self.global.json {
             return output::json_line(outcome);
         }
         let reason = outcome.reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
@@ -214,7 +217,7 @@ impl Report<'_> {
     fn command(&self, time_ms: u64) -> String {
         let Rollback { bucket, prefix, .. } = self.rollback;
         let location = if prefix.is_empty() { bucket.clone() } else { shell_quoted(&format!("{bucket}/{prefix}")) };
-        format!("star s3 rollback {location} --to {}", format_time(time_ms))
+        format!("star s3 rollback {location} --to {}{}", format_time(time_ms), self.global.cluster_flags())
     }
 
     /// Prints the totals, and returns the exit code.
@@ -229,7 +232,7 @@ impl Report<'_> {
         // An interrupted page or a failed write may have changed keys that are not counted.
         let may_have_changed = !dry_run && (restored + deleted + failed > 0 || result.is_err());
         let undo = may_have_changed.then(|| self.command(*began_ms));
-        if self.json {
+        if self.global.json {
             let status = match &result {
                 Ok(()) if left == 0 => "OK",
                 Ok(()) => "INCOMPLETE",
@@ -239,6 +242,7 @@ impl Report<'_> {
             output::json_line(&json!({
                 "status": status,
                 "message": result.as_ref().err().map(CliError::message),
+                "warning": self.warning,
                 "bucket": bucket,
                 "prefix": prefix,
                 "to": format_time(*to_ms),
