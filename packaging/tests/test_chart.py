@@ -70,6 +70,9 @@ def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> No
         pod = job["jobTemplate"]["spec"]["template"]["spec"]
         containers = pod.get("initContainers", []) + pod["containers"]
         commands[name] = [" ".join(container["args"]) for container in containers]
+        if job["jobTemplate"]["spec"]["backoffLimit"] > 0:
+            [rule] = job["jobTemplate"]["spec"]["podFailurePolicy"]["rules"]
+            assert (rule["action"], rule["onExitCodes"]["containerName"]) == ("FailJob", pod["containers"][0]["name"])
         for container in containers:
             mounts = {mount["name"] for mount in container["volumeMounts"]}
             assert {"tmp", "repository"} <= mounts <= {volume["name"] for volume in pod["volumes"]}

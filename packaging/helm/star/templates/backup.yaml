@@ -45,6 +45,13 @@ spec:
     spec:
       # A further attempt resumes a backup.
       backoffLimit: {{ if $spec.first }}3{{ else }}0{{ end }}
+      {{- if $spec.first }}
+      # A failed verification must not repeat the backup.
+      podFailurePolicy:
+        rules:
+          - action: FailJob
+            onExitCodes: {containerName: repo, operator: NotIn, values: [0]}
+      {{- end }}
       template:
         metadata:
           labels: {{- include "star.backupLabels" $ | nindent 12 }}
