@@ -183,8 +183,19 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
     assert!(number(&repaired, "sent_bytes") < 400 * KIB, "{repaired}");
     assert_eq!(run(&place, &["repo", "verify", "--run", "3", "--json"]).expect(0).json()["status"], "OK");
 
+    assert_eq!(place.shell("rm repo/runs/3-*.end.1"), "");
+    for code in [1, 0] {
+        run(&place, &["repo", "verify", "--run", "3", "--quick"]).expect(code);
+    }
     assert_eq!(place.shell("rm repo/runs/3-*.end.*"), "");
+    assert!(run(&place, &["restore", "--dry-run"]).expect(1).stderr.contains("the later run 3-"));
     assert_eq!(run(&place, &["repo", "verify", "--json"]).expect(1).json()["unfinished"], json!([repaired["run"]]));
-    assert_eq!(place.shell("rm repo/keys/*"), "");
+    let packs = files(&place, "repo/packs");
+    for loss in ["rm repo/runs/*.end.*", "mv repo/runs ."] {
+        assert_eq!(place.shell(loss), "");
+        assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains("has data, but no finished run"));
+    }
+    assert_eq!(files(&place, "repo/packs"), packs);
+    assert_eq!(place.shell("mv runs repo && rm repo/keys/*"), "");
     assert!(run(&place, &["repo", "list"]).expect(1).stderr.contains("keys/ of"));
 }

@@ -126,6 +126,7 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     let keys =
         format!("restored 2 keys of the run of ...:\n  root (...): admin\n  app ({}): write \"photos/\"\n...", app[0]);
     assert!(is_match(&keys, &restored.stdout) && restored.stderr.contains("revoked after"), "{restored:#?}");
+    assert!(restored.stderr.contains("that is 1 object, and "), "{restored:#?}");
     assert_eq!(cluster.keys(&["list"]).stdout, listed);
     assert!(cluster.run(&["server", "settings"]).stdout.contains("replication.replace_after_ms = 1h"));
     assert_eq!(cluster.run(&["index", "--json"]).json()["key_index"], false);
@@ -174,13 +175,15 @@ fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
         json!([])
     );
     assert_eq!(repository.run(&old, &["repo", "list"]).expect(0).stdout.matches("no client keys").count(), 1);
-    assert!(repository.run(&new, &["repo", "site", "site"]).expect(0).stderr.contains("open to everyone"));
-    repository.assert_refuses(&new, &[], "required keys, and this one is open");
+    assert!(repository.run(&new, &["repo", "site", "site"]).expect(1).stderr.contains("unlike run 1-"));
+    repository.assert_refuses(&new, &[], "has no client keys, unlike run 1-");
+    assert!(repository.run(&new, &["repo", "site", "site", "--run=2"]).expect(0).stderr.contains("open to everyone"));
+    repository.assert_refuses(&new, &["--run=2"], "required keys, and this one is open");
 
     drop(new);
     new = KeysCluster::closed(1, "");
     repository.assert_refuses(&new, &["--run", "1"], "another key folder");
-    repository.assert_refuses(&new, &[], "the client keys were not restored");
+    repository.assert_refuses(&new, &["--run=2"], "the client keys were not restored");
     assert_eq!(new.run(&["get", "k"]).expect(0).stdout.trim(), "v");
 
     old.add_key("reader", &["--read=k"]);
@@ -233,7 +236,11 @@ fn a_deleted_single_process_site_comes_back_with_its_keys_and_its_port() {
     assert!(repository.run(&place, &["repo", "site", "data"]).expect(0).stdout.contains(&admin[0]));
     let gateway = Gateway::start(&place, SINGLE, &[]);
     assert_eq!(gateway.put(&admin, "/star/k"), 404, "the restore creates the bucket");
-    assert!(with_config(&["restore", "--site"]).expect(0).stdout.contains("restored 2 keys"));
+    let restored = with_config(&["restore", "--site"]).expect(0);
+    assert!(
+        restored.stdout.contains("restored 2 keys") && restored.stderr.contains("that is 1 object,"),
+        "{restored:#?}"
+    );
     assert!(gateway.get(&admin, "/star?versioning").contains("Enabled"));
     wait_until("the gateway has the key", || gateway.get(&key_in(&clients, "app"), "/star/k") == "/star/k");
     for name in ["app", "own"] {

@@ -75,7 +75,7 @@ impl Gateway {
         fs::read_to_string(&self.stderr).unwrap()
     }
 
-    fn report(&self) -> Value {
+    pub(crate) fn report(&self) -> Value {
         read_json(self.stdout.path())
     }
 

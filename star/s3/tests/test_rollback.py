@@ -82,6 +82,7 @@ def check_changes(gateway: Gateway) -> None:
     changes = dict.fromkeys([*restored, "large", "native", "null"], "RESTORED")
     changes |= dict.fromkeys(["created", "marker", "undeleted"], "DELETED")
     assert roll_back(gateway, bucket.name, then, "--dry-run")[:2] == (0, changes)
+    assert attempt(gateway, f"{bucket.name}/mistyped", "--to", then).returncode == 1
     assert current(bucket) == before
     done = roll_back(gateway, f"s3://{bucket.name}", then)
     assert (done.code, done.keys, done.last["status"]) == (0, changes, "OK")

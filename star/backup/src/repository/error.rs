@@ -53,6 +53,10 @@ pub enum RepositoryError {
     Running(RunId),
     #[error("run {0} has the highest possible number, so Star did not write it. Remove the files runs/{0}.*")]
     HighestRun(RunId),
+    #[error(
+        "{0} has data, but no finished run. Copy any missing files into runs/, finish a backup, or name the runs to give up with --remove"
+    )]
+    RunsMissing(String),
     #[error("that would remove the last run. To give up the repository, delete it")]
     LastRun,
     #[error(

@@ -130,6 +130,10 @@ impl Repository {
         if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
             return Err(RepositoryError::LastRun);
         }
+        // The records may only be missing, as in an unfinished copy of the repository.
+        if selected.is_empty() && named.is_empty() && !inventory.files.is_empty() {
+            return Err(RepositoryError::RunsMissing(self.location()));
+        }
         let is_useless = |run: &Run| {
             let has_its_keys = |later: &Run| {
                 run.header

@@ -136,6 +136,12 @@ impl Repository {
         })
     }
 
+    /// Returns the runs after `run` that have no record: they have not finished, or have lost both copies.
+    pub fn unfinished_after(&self, run: RunId) -> Result<Vec<RunId>> {
+        let listing = self.list_runs()?;
+        Ok(listing.into_iter().filter(|(id, files)| *id > run && files.is_resumable()).map(|(id, _)| id).collect())
+    }
+
     /// Returns the state of one run, without reading the others.
     pub fn state_of(&self, run: RunId) -> Result<RunState> {
         let files = self.files_of_run(run)?;

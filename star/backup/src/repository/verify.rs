@@ -205,9 +205,10 @@ impl Repository {
             return on_flaw(Flaw::Gap("both copies of its record are damaged".to_owned()))
                 .map(|()| (damaged, BTreeSet::new()));
         };
-        if files.files.ends_with(&END_FILES[..1]) && !damaged.is_empty() {
-            // Its process may have been killed between the copies. Without this one, the next verification reports the same.
-            let _ = self.write_run_file(id, END_FILES[1], &record);
+        // Otherwise the next verification reports the same. A second copy would make a cancelled run valid.
+        let is_missing = |file: &RunFile| !files.has(*file) && damaged.contains(&file.name(id));
+        for file in END_FILES.into_iter().filter(is_missing).filter(|_| !files.has(RunFile::Cancel)) {
+            let _ = self.write_run_file(id, file, &record);
         }
         record.gaps.iter().try_for_each(|reason| on_flaw(Flaw::Gap(reason.clone())))?;
         let mut needed = BTreeSet::new();

@@ -96,7 +96,7 @@ fn init(global: &GlobalArgs, place: &PlaceArgs) -> CliResult {
 }
 
 fn write_site(global: &GlobalArgs, repository: &Repository, run: Option<&str>, directory: &Path) -> CliResult {
-    let (_, record) = choose_run(repository, run, "")?;
+    let (_, record) = choose_site_run(repository, run)?;
     site::write_files(global, record.site.as_deref(), directory)
 }
 
@@ -113,6 +113,22 @@ pub(super) fn choose_run(
     output::note(format!("using run {id} of {started}, from cluster {cluster}: {}", state_name(state)));
     if state != RunState::Complete {
         output::note(format!("warning: run {id} may lack objects. `star repo list` shows the runs for --run"));
+    }
+    if let Some(later) = repository.unfinished_after(id)?.last().filter(|_| name.is_none()) {
+        output::note(format!("warning: the later run {later} has not finished, or has lost its record"));
+    }
+    Ok((id, record))
+}
+
+/// Like [`choose_run`], for a whole site. It does not choose a run without the client keys if another one has them.
+pub(super) fn choose_site_run(repository: &Repository, name: Option<&str>) -> Result<(RunId, RunRecord), CliError> {
+    let (id, record) = choose_run(repository, name, "")?;
+    if name.is_none()
+        && site::is_missing(&record)
+        && let Some(other) = site::last_with_keys(&repository.runs()?, &record)
+    {
+        return Err(CliError::new(format!("the latest run, {id}, has no client keys, unlike run {other}"))
+            .hint(format!("use --run {other}. A later restore without --site adds the newer objects")));
     }
     Ok((id, record))
 }

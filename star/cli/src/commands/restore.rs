@@ -5,7 +5,7 @@ mod report;
 mod repository;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeSet,
     fs::{self, File},
     io::{self, IsTerminal, Read},
@@ -20,7 +20,7 @@ use star_backup::{
     Flaw,
     restore::{CheckedFile, Options, Outcome, Restorer, Source, Status},
 };
-use star_core::Version;
+use star_core::{Version, object::is_system};
 use star_s3::restore::{Role, classify, is_match, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
@@ -223,7 +223,10 @@ fn restore(
     progress: &ProgressBar,
 ) -> Result<Option<Finished>, CliError> {
     let written_buckets = RefCell::new(BTreeSet::new());
+    let records = Cell::new(0);
     let mut on_outcome = |outcome: &Outcome| {
+        let is_counted = matches!(outcome.status, Status::Restored | Status::Replaced | Status::Unchanged);
+        records.set(records.get() + u64::from(is_counted && (is_system(&outcome.key) || outcome.version_id.is_some())));
         if matches!(outcome.status, Status::Restored | Status::SettingsWithheld(_)) {
             let info = classify(&outcome.key);
             written_buckets.borrow_mut().extend(info.bucket.filter(|_| info.role == Role::Bucket));
@@ -257,7 +260,7 @@ fn restore(
             unenforced_denies = Box::pin(rules.apply_restored(&client, written_buckets.take())).await;
         }
         done.map_err(explain)?;
-        Ok(Some(Finished { totals: restorer.totals(), unenforced_denies }))
+        Ok(Some(Finished { totals: restorer.totals(), records: records.get(), unenforced_denies }))
     });
     // Dropping the runtime would wait for the reads of a repository that are in flight.
     runtime.shutdown_background();

@@ -13,8 +13,8 @@ use std::{
 use serde_json::Value;
 use star_test_support::{Cluster, Place, Process, Signal, pause, wait_until};
 
-use super::{MIB, command, files, number, random_bytes, run};
-use crate::client::connect;
+use super::{MIB, command, files, number, output, random_bytes, run};
+use crate::{client::connect, s3_command::Gateway};
 
 /// A proxy for the server that passes on only so many bytes of responses. So a backup cannot end before the test has disturbed it.
 struct Proxy {
@@ -142,4 +142,26 @@ fn a_run_waits_for_a_cluster_that_stalls_or_restarts() {
     let line: Value = serde_json::from_str(&printed).expect("JSON");
     assert_eq!(number(&line, "objects"), 4);
     assert_latest_run_has(&place, 4);
+}
+
+#[test]
+fn a_run_says_that_it_waits_for_its_target_and_can_be_stopped() {
+    let place = Place::new(1).without_journals();
+    let _server = Cluster::serve(&place);
+    connect(&place).set("data/large", random_bytes(1, 2 * MIB)).expect("written");
+    let target_place = Place::empty();
+    let mut target = Gateway::start(&target_place, &["--single", "--data", "data"], &[]);
+    let url = format!("{}/backups", target.report()["endpoint"].as_str().expect("a URL"));
+    let [id, secret] = target.generated_key();
+    let variables = [("STAR_REPO", url), ("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)];
+    output(command(&place, &["repo", "init"]).envs(variables.clone())).expect(0);
+
+    let proxy = Proxy::new(&place, MIB);
+    let mut backup = command(&place, &["backup", "--prefix", "data/", "--connect", &proxy.addr]);
+    let mut backup = Process::spawn(backup.envs(variables).stderr(place.open_log("backup")));
+    proxy.wait_until_blocked();
+    target.process.kill();
+    proxy.unblock();
+    wait_until("the backup names its target", || place.log("backup").contains("/backups: "));
+    assert_eq!(backup.stop(Signal::TERM), Some(130));
 }

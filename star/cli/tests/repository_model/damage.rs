@@ -34,6 +34,8 @@ pub(super) struct DamagedPack {
 #[derive(Default)]
 pub(super) struct Damage {
     pub(super) files: BTreeSet<String>,
+    /// Those of the files that were deleted.
+    deleted: BTreeSet<String>,
     pub(super) packs: Vec<DamagedPack>,
     /// The last step that has damaged a file.
     pub(super) last_at: u64,
@@ -47,6 +49,12 @@ impl Damage {
 }
 
 impl World<'_> {
+    /// Returns the number of deleted copies of a run's record that a verification has written again.
+    pub(super) fn rewritten_copies(&self, run: &str) -> usize {
+        let is_copy = |name: &&String| name.starts_with(&format!("runs/{run}.end."));
+        self.damage.deleted.iter().filter(is_copy).filter(|name| self.has_file(name)).count()
+    }
+
     /// Returns the damaged packs that a run may need.
     pub(super) fn damage_of(&self, run: &str) -> Vec<&DamagedPack> {
         let run = &self.runs[run];
@@ -129,6 +137,7 @@ impl World<'_> {
 
         let path = self.directory.path().join(name);
         if fault == Fault::Delete {
+            self.damage.deleted.insert(name.to_owned());
             fs::remove_file(path).unwrap();
             return;
         }

@@ -93,7 +93,7 @@ impl World<'_> {
         let mut latest = None;
         for (name, model) in self.runs.iter().filter(|(_, model)| model.has_succeeded && !model.is_removed) {
             let run = listed.iter().find(|run| run.id.to_string() == *name);
-            let damaged_copies = self.damage.of_record(name);
+            let damaged_copies = self.damage.of_record(name) - self.rewritten_copies(name);
             require!(
                 run.is_some_and(|run| run.record.is_some() == (damaged_copies < 2)),
                 "{name} is listed as {run:?}"
@@ -171,7 +171,7 @@ impl World<'_> {
                 let seems_running = !self.runs[&run].has_succeeded || self.damage.of_record(&run) > 0;
                 was_paused || seems_running && !plan.options.abandoned_after.is_zero()
             }
-            (Task::Prune(plan), E::LastRun) => plan.of_all.is_empty() || was_paused,
+            (Task::Prune(plan), E::LastRun | E::RunsMissing(_)) => plan.of_all.is_empty() || was_paused,
             (Task::Prune(_), E::Removed(_) | E::NoSuchRun(_)) => was_paused,
             (Task::Prune(_), E::Lost(_)) => self.damage.last_at > operation.started_at,
             (Task::Restore(run), E::Removed(_) | E::NoSuchRun(_)) => was_paused && self.runs[run].is_removed,

@@ -20,7 +20,7 @@ use star_test_support::{Place, block_on, free_addr, run_on_tmpfs, wait_until};
 use super::{AWS, DURABLE, Gateway, Key, key, key_in};
 
 fn options(url: &str, [key_id, secret]: Key) -> S3Options {
-    S3Options { url: url.to_owned(), key_id, secret, session_token: None, region: None, ca_file: None }
+    S3Options { url: url.to_owned(), key_id, secret, session_token: None, region: None, ca_file: None, on_wait: |_| {} }
 }
 
 fn open(address: &str, path: &str, key: Key) -> S3Storage {

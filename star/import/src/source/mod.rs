@@ -113,7 +113,7 @@ impl Source {
             region: options.region,
             timeout: options.timeout,
             user_agent: concat!("star-import/", env!("CARGO_PKG_VERSION")),
-            may_retry,
+            may_retry: Box::new(may_retry),
             on_response: Box::new(move |headers| seen.set(Product::shown_by(headers).unwrap_or(seen.get()))),
         };
         Ok(Self { client: Client::new(endpoint, options), product })

@@ -81,7 +81,7 @@ pub struct ClientOptions {
     /// How long a request may make no progress.
     pub timeout: Duration,
     pub user_agent: &'static str,
-    pub may_retry: fn(&FailedAttempt<'_>) -> bool,
+    pub may_retry: Box<dyn Fn(&FailedAttempt<'_>) -> bool>,
     /// Sees the headers of every response.
     pub on_response: Box<dyn Fn(&HeaderMap)>,
 }

@@ -36,6 +36,8 @@ pub struct S3Options {
     pub region: Option<String>,
     /// A PEM file with CAs to trust beside the system's, or with the server's own certificate.
     pub ca_file: Option<PathBuf>,
+    /// Gets a message while requests fail and are repeated.
+    pub on_wait: fn(&str),
 }
 
 impl fmt::Debug for S3Options {
@@ -68,7 +70,7 @@ fn split_url(url: &str) -> Option<[&str; 3]> {
 impl S3Storage {
     /// Prepares a client. It does not connect yet.
     pub fn new(options: S3Options) -> Result<Self, StorageError> {
-        let S3Options { url, key_id, secret, session_token, region, ca_file } = options;
+        let S3Options { url, key_id, secret, session_token, region, ca_file, on_wait } = options;
         // An invalid URL may contain a secret.
         let invalid = |error| StorageError(format!("cannot use the repository: {}", failure::explain(&error)));
         let location = url.trim_end_matches('/');
@@ -78,13 +80,14 @@ impl S3Storage {
         let region = region.unwrap_or_else(|| endpoint.region().unwrap_or(DEFAULT_REGION).to_owned());
         let session_token = session_token.filter(|token| !token.is_empty()).map(Secret::new);
         let key = SigningKey { id: key_id, secret: Secret::new(secret), session_token };
+        let may_retry = failure::retry_rule(location.to_owned(), on_wait);
         let worker = Worker::start(move || {
             let options = ClientOptions {
                 key,
                 region,
                 timeout: TIMEOUT,
                 user_agent: concat!("star-backup/", env!("CARGO_PKG_VERSION")),
-                may_retry: failure::may_retry,
+                may_retry: Box::new(may_retry),
                 on_response: Box::new(|_| {}),
             };
             Writer { client: Client::new(endpoint, options) }

@@ -1,6 +1,6 @@
 //! `star backup --repo`: adds a run to a repository.
 
-use std::time::Duration;
+use std::{convert::Infallible, future::pending, time::Duration};
 
 use serde_json::json;
 use star::StarClient;
@@ -9,8 +9,12 @@ use star_backup::repository::{
     BackupEvent, BackupOptions, Repository, RepositoryError, RunId,
     format::{RunRecord, Totals},
 };
-use star_core::planted::test_variable;
-use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
+use star_core::{ErrorCode, planted::test_variable};
+use tokio::{
+    runtime::Handle,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use super::{
     connect::{Wait, waiting_message},
@@ -30,6 +34,8 @@ use crate::{
 
 /// The limit for a check that only leads to a warning.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an interrupted run may take for its checkpoint. The target may be unreachable.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A run that has its record.
 struct Finished {
@@ -75,12 +81,22 @@ async fn back_up(global: &GlobalArgs, args: &BackupArgs, repository: &Repository
             Err(error) => site_error = Some(error),
         }
     }
-    let finished = Finished { site_error, ..copy(repository, &client, options).await? };
+    let finished = tokio::select! {
+        copied = copy(repository, &client, options) => Finished { site_error, ..copied? },
+        error = stop_timeout(interrupt) => return Err(error),
+    };
     finished.print(global)?;
     if finished.record.is_complete() && !finished.record.totals.lacks_records && finished.site_error.is_none() {
         Box::pin(record_in_cluster(&client, repository, &finished)).await;
     }
     Ok(finished.exit())
+}
+
+async fn stop_timeout(interrupt: &Interrupt) -> CliError {
+    let Err(error) = interrupt.guard(pending::<Result<Infallible, CliError>>()).await;
+    output::note("stopping after a checkpoint; a second signal ends the run at once");
+    sleep(STOP_TIMEOUT).await;
+    error
 }
 
 /// Warns if the repository's files are objects of this cluster. `star s3` prints `AWS_` variables that lead there.
@@ -115,6 +131,9 @@ async fn copy(repository: &Repository, client: &StarClient, options: BackupOptio
         Ok::<_, RepositoryError>(Finished { id, record, flaws: events.flaws, site_error: None })
     });
     copying.await?.map_err(|error| match error {
+        RepositoryError::Cluster(error) if error.has_code(ErrorCode::Forbidden) => CliError::from(error)
+            .context("this key cannot list all that is selected")
+            .hint("use the key folder or an admin key, or select less with --bucket or --prefix"),
         // As the cause, a client's error gives `--json` its code.
         RepositoryError::Cluster(error) => {
             CliError::from(error).context("the backup has stopped, and the next one resumes it")
@@ -142,9 +161,7 @@ async fn record_in_cluster(client: &StarClient, repository: &Repository, finishe
 async fn has_run_with_keys(repository: &Repository, latest: &RunRecord) -> bool {
     let repository = repository.clone();
     let Ok(Ok(runs)) = spawn_blocking(move || repository.runs()).await else { return true };
-    runs.iter().filter_map(|run| run.record.as_ref()).any(|record| {
-        record.header.cluster == latest.header.cluster && record.site.is_some() && !site::is_missing(record)
-    })
+    site::last_with_keys(&runs, latest).is_some()
 }
 
 /// Prints the events of a backup, and keeps the flaws of its latest run.

@@ -14,7 +14,10 @@ use star_backup::repository::{
 use star_core::config::expand_home;
 
 use super::passphrase;
-use crate::error::{CliError, Exit};
+use crate::{
+    error::{CliError, Exit},
+    output,
+};
 
 const FORMS: &str = "name a directory, https://HOST[:PORT]/BUCKET[/PREFIX], or s3://BUCKET[/PREFIX]";
 
@@ -95,6 +98,7 @@ impl PlaceArgs {
             session_token: variable("AWS_SESSION_TOKEN"),
             region: region(variable),
             ca_file: path_or_variable(self.repo_ca_cert.as_deref(), "AWS_CA_BUNDLE"),
+            on_wait: |message| output::note(output::printable(message)),
         };
         S3Storage::new(options).map_err(|error| CliError::from(error).exit(Exit::Usage))
     }

@@ -11,7 +11,7 @@ mod survey;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use star_backup::repository::format::RunRecord;
+use star_backup::repository::{Run, RunId, format::RunRecord};
 use star_core::security::{ClusterSecret, Keyring, Secret};
 
 pub(crate) use self::{
@@ -75,6 +75,14 @@ pub(super) fn is_missing(record: &RunRecord) -> bool {
     // A record of a later release may have the keys.
     let lacks_keys = |saved| Site::decode(Some(saved)).is_ok_and(|site| site.lacks_keys);
     record.header.prefix.is_empty() && record.site.as_deref().is_none_or(lacks_keys)
+}
+
+/// Returns the latest run that has the settings and keys of the cluster of `other`.
+pub(super) fn last_with_keys(runs: &[Run], other: &RunRecord) -> Option<RunId> {
+    let has_keys = |record: &RunRecord| {
+        record.header.cluster == other.header.cluster && record.site.is_some() && !is_missing(record)
+    };
+    runs.iter().rfind(|run| run.record.as_ref().is_some_and(has_keys)).map(|run| run.id)
 }
 
 impl Site {

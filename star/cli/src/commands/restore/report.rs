@@ -2,6 +2,7 @@
 
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
+use star_admin::format::counted;
 use star_backup::{
     describe,
     restore::{Options, Outcome, Status, Totals},
@@ -16,6 +17,8 @@ use crate::{
 /// The result of a restore that has run to its end.
 pub(super) struct Finished {
     pub(super) totals: Totals,
+    /// How many of the restored and unchanged objects are records of the S3 gateway.
+    pub(super) records: u64,
     /// The restored buckets whose denies may not bind native clients.
     pub(super) unenforced_denies: Vec<String>,
 }
@@ -124,6 +127,7 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
             "status": status,
             "restored": restored,
             "unchanged": unchanged,
+            "s3_records": finished.records,
             "others": conflicts,
             "not_current": not_current,
             "unchecked": unchecked,
@@ -141,6 +145,13 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
     } else {
         output::line(summary(options, totals))
     };
+    if finished.records > 0 && !global.json {
+        let objects = output::objects((restored + unchanged).saturating_sub(finished.records));
+        output::note(format!(
+            "that is {objects}, and {} of S3 buckets and versions",
+            counted(finished.records, "record")
+        ));
+    }
     print_advice(global, options, totals);
     // A closed stdout must not hide that keys were skipped.
     if exit == Exit::Done {

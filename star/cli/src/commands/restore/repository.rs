@@ -13,7 +13,7 @@ use super::{RestoreArgs, print_flaw, report, require_match, restore};
 use crate::{
     args::GlobalArgs,
     backup_report::{FlawList, explain},
-    commands::repo::{choose_run, progress::Progress, site},
+    commands::repo::{choose_run, choose_site_run, progress::Progress, site},
     connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
@@ -22,7 +22,9 @@ use crate::{
 
 pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) -> CliResult {
     let repository = args.place.open()?;
-    let (id, record) = choose_run(&repository, args.run.as_deref(), &options.prefix)?;
+    let name = args.run.as_deref();
+    let (id, record) =
+        if args.site { choose_site_run(&repository, name) } else { choose_run(&repository, name, &options.prefix) }?;
     warn_of_narrow_run(id, &record, &options.prefix);
     let progress = Progress::new("restoring");
     let total_bytes = Cell::new(0);

@@ -228,6 +228,10 @@ impl Report<'_> {
         if checked == 0 && result.is_err() && !is_interrupted {
             return result.map(|()| Exit::Done);
         }
+        if checked == 0 && result.is_ok() && !prefix.is_empty() {
+            let text = format!("no key of {bucket} starts with {prefix:?}, so nothing was rolled back");
+            return Err(CliError::new(text).hint("check the prefix"));
+        }
         let left = lost + unknown + failed;
         // An interrupted page or a failed write may have changed keys that are not counted.
         let may_have_changed = !dry_run && (restored + deleted + failed > 0 || result.is_err());

@@ -1,13 +1,17 @@
 //! Decides which failed requests are repeated, and explains the others.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
+use star_core::{Clock, Time};
 use star_s3::remote::{FailedAttempt, RequestError};
 
 /// Enough for a restart of the server. It is below the time after which a prune takes a silent backup for abandoned.
 const RETRY_PERIOD: Duration = Duration::from_secs(300);
 /// A server gives this error for a damaged object, too.
 const INTERNAL_ERRORS_MAX: u32 = 8;
+/// How long a request fails before that is reported, and the least time between two reports.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// Returns whether the server's disks or the bucket's quota are exhausted. Servers have no common code for that.
 fn is_full(error: &RequestError) -> bool {
@@ -20,7 +24,22 @@ fn is_full(error: &RequestError) -> bool {
         || [400, 403].contains(status) && names_quota
 }
 
-pub(super) fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
+/// Returns the rule for retries. It tells `on_wait` why the repository at `location` is slow.
+pub(super) fn retry_rule(location: String, on_wait: fn(&str)) -> impl Fn(&FailedAttempt<'_>) -> bool {
+    let reported = Cell::new(None::<Time>);
+    move |attempt| {
+        let retries = may_retry(attempt);
+        let is_due = reported.get().is_none_or(|last| Clock.now().since(last) >= REPORT_EVERY);
+        if retries && attempt.elapsed >= REPORT_AFTER && is_due {
+            reported.set(Some(Clock.now()));
+            let seconds = RETRY_PERIOD.saturating_sub(attempt.elapsed).as_secs();
+            on_wait(&format!("waiting up to {seconds} s for {location}: {}", explain(attempt.error)));
+        }
+        retries
+    }
+}
+
+fn may_retry(attempt: &FailedAttempt<'_>) -> bool {
     let error = attempt.error;
     // Proxies use 520 and above if they cannot reach the server.
     let is_transient = error.is_transient()
