@@ -206,6 +206,7 @@ s3/model s3_tests -k agrees_with_the_model
 s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/quotas s3_tests -m soak -k a_periodic_scan
+s3/retries s3_tests -m soak -k drops_the_receipt
 s3/cost measured_tests the_cost_of_small_requests
 s3/memory s3_memory_tests
 s3/import import_tests

@@ -69,6 +69,7 @@ pub const TARGETS: &[Target] = &[
     target("model_record", models::record, models::record_seeds, 50_000),
     target("triton", models::response, models::response_seeds, 50_000),
     target("s3_request", star_s3::decoders::request, s3::request_seeds, 20_000),
+    target("s3_forwarded", star_s3::decoders::forwarded, s3::forwarded_seeds, 10_000),
     target("s3_chunks", star_s3::decoders::chunks, s3::chunk_seeds, 20_000),
     target("s3_form", star_s3::decoders::form, s3::form_seeds, 20_000),
     target("s3_xml", star_s3::decoders::xml, s3::xml_seeds, 20_000),

@@ -11,6 +11,8 @@ pub(crate) fn xml_seeds() -> Vec<Vec<u8>> {
          </Filter><Expiration><Days>2147483647</Days></Expiration></Rule><Rule><Status>Enabled</Status><Expiration>\
          <Date>2026-01-01T00:00:00Z</Date></Expiration><NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays>\
          </NoncurrentVersionExpiration></Rule></L>",
+        "<L><Rule><Status>Enabled</Status><NoncurrentVersionExpiration><NewerNoncurrentVersions>3</NewerNoncurrentVersions>\
+         </NoncurrentVersionExpiration></Rule></L>",
         "<C><CORSRule><AllowedOrigin>http://*.a</AllowedOrigin><AllowedMethod>GET</AllowedMethod></CORSRule></C>",
     ])
 }
@@ -47,6 +49,15 @@ pub(crate) fn request_seeds() -> Vec<Vec<u8>> {
         "/bucket/k?AWSAccessKeyId=id&Expires=1767225660&Signature=AA%3D%3D&x-amz-meta-a=%C3%BC&response-expires=a%26b\nrange: bytes=-3",
         "/bucket?acl\nauthorization: AWS id:AA==\ndate: Thu, 01 Jan 2026 00:00:00 GMT\nx-amz-trailer: x-amz-checksum-crc32c\n\
          content-md5: 1B2M2Y8AsgTpgAmY7PhCfg==\nif-modified-since: Thu, 01 Jan 2026 00:00:00 +0100",
+        "/bucket/%2F/a//b?1712345678&w=1&w=2&v=&%FC=%zz&&Signature=x&versionId=1",
+    ])
+}
+
+pub(crate) fn forwarded_seeds() -> Vec<Vec<u8>> {
+    seeds([
+        "10.0.0.0/8\nunknown, 198.51.100.7:4711\n10.0.0.2, ::ffff:10.0.0.3",
+        "2001:db8::/32\n[2001:db9::1]:443, [2001:db8::2]",
+        "::ffff:10.0.0.1/128\n::1",
     ])
 }
 
@@ -62,6 +73,12 @@ pub(crate) fn policy_seeds() -> Vec<Vec<u8>> {
             {"Sid":"a","Effect":"Deny","Principal":{"AWS":["id"]},"NotAction":["s3:PutObject"],"NotResource":"arn:aws:s3:::b/p?iv*/${*}"}]}"#,
         r#"{"Statement":{"Effect":"Deny","NotPrincipal":{"AWS":"arn:aws:iam::1:user/x"},"Action":"s3:*","Resource":"*",
             "Condition":{"StringNotLikeIfExists":{"s3:prefix":["a*",1],"aws:Referer":"r"},"Bool":{"aws:SecureTransport":true}}}}"#,
+        r#"{"Statement":[{"Effect":"Allow","Principal":"*","Action":["s3:ListAllMyBuckets","s3:Replicate*"],"Resource":"arn:aws:s3:::*"},
+            {"Effect":"Deny","Principal":"*","Action":"s3:Get*","Resource":"*","Condition":{"NotIpAddress":{"aws:SourceIp":["10.0.0.0/8","::1"]},
+            "StringEquals":{"s3:ExistingObjectTag/a":"b"},"DateLessThan":{"aws:CurrentTime":["2999-01-01T00:00:00Z","2999-01-01"]}}}]}"#,
+        r#"{"Statement":{"Effect":"Deny","Principal":"*","Action":"s3:*","Resource":"*","Condition":{"Null":{"s3:VersionId":true},
+            "ForAllValues:StringLike":{"s3:RequestObjectTagKeys":["a*"]},"NumericLessThanIfExists":{"s3:max-keys":10},
+            "StringNotEquals":{"s3:authType":"POST","s3:RequestObjectTag/a":"b","s3:object-lock-mode":"COMPLIANCE"}}}}"#,
         r#"{"Statement":[{"Effect":"Allow","Action":["kms:Decrypt","s3:ListBucket"],"Resource":["arn:aws:kms:r","arn:aws:s3:::b"]}]}"#,
     ])
 }

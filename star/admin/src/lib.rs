@@ -60,6 +60,9 @@ pub struct Options {
     default_port: DefaultPort,
     /// The metrics of the process's gateway.
     pub s3_metrics: Option<Arc<star_s3::Metrics>>,
+    /// The access log of the process's gateway, which also gets the console's S3 requests.
+    #[doc(hidden)]
+    pub s3_access_log: Option<Arc<star_s3::AccessLog>>,
     /// The URL of the process's gateway, which share links use by default.
     pub s3_endpoint: Option<String>,
     /// The gateway's admin key, which the servers do not know.
@@ -110,6 +113,7 @@ impl Options {
             own_servers: Vec::new(),
             default_port,
             s3_metrics: None,
+            s3_access_log: None,
             s3_endpoint: None,
             s3_key: None,
             is_s3_key_provisional: false,

@@ -1,22 +1,24 @@
 //! Entry points for the fuzzer. Each parses any input, panics if a property is violated, and returns whether the input was valid.
 
+use std::net::{IpAddr, Ipv4Addr};
+
 use bytes::Bytes;
 use star_client::ObjectInfo;
 use star_core::security::{Rights, Secret, Verb};
 
 use crate::{
-    AccessKey, Keys,
+    AccessKey, Keys, Network, Settings,
     api::cors,
     auth::{self, post_policy, v4::Chain},
     body::{Digests, chunked, form},
     http::{
-        Request,
+        PeerAddress, Request,
         conditions::{is_modified, parse_range},
         xml::Element,
     },
     lifecycle::rules,
-    policy::{Action, Attempt, Policy, Subject},
-    store::Object,
+    policy::{Action, Attempt, Fact, Policy, Subject},
+    store::{Object, remove_receipt},
 };
 
 /// 2026-01-01 at midnight.
@@ -87,9 +89,14 @@ pub fn request(input: &[u8]) -> bool {
     let head = hyper::Request::get(text.lines().next().unwrap_or_default());
     let headers = text.lines().skip(1).filter_map(|line| line.split_once(": "));
     let head = headers.fold(head, |head, (name, value)| head.header(name, value)).body(());
-    let Ok(Ok(mut request)) = head.map(|head| Request::new(head.into_parts().0, &["localhost".to_owned()])) else {
-        return false;
-    };
+    let Ok((head, ())) = head.map(hyper::Request::into_parts) else { return false };
+    let trimming = Settings { trims_leading_slashes: true, ..Settings::default() };
+    let trimmed = Request::new(head.clone(), &trimming);
+    let Ok(mut request) = Request::new(head, &Settings::default()) else { return false };
+    assert!(request.query.is_sorted_by(|one, next| one.0 < next.0));
+    if let Ok(Request { key, .. }) = trimmed {
+        assert!(!key.starts_with('/') && key.is_empty() == request.key.is_empty());
+    }
     assert!(auth::authenticate(&mut request, &Keys::fixed(vec![key()]), NOW_MS).ok().and_then(|it| it.key).is_none());
     assert!(request.header("range").and_then(parse_range).is_none_or(|range| range.within(10).end <= 10));
     is_modified(&request, "", "etag", Some(NOW_MS)).ok();
@@ -97,13 +104,47 @@ pub fn request(input: &[u8]) -> bool {
     true
 }
 
+/// A line with a trusted range, and then lines of `X-Forwarded-For`. A client cannot choose its address by sending such lines.
+pub fn forwarded(input: &[u8]) -> bool {
+    const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+    let text = String::from_utf8_lossy(input);
+    let Ok(network) = text.lines().next().unwrap_or_default().parse::<Network>() else { return false };
+    let shown = network.to_string();
+    assert_eq!(shown.parse::<Network>().ok(), Some(network));
+    let proxy: IpAddr = shown.split('/').next().and_then(|first| first.parse().ok()).expect("a range has an address");
+    assert!(network.contains(proxy));
+    let client_ip = |peer: IpAddr, appended: Option<&str>| {
+        let head = hyper::Request::get("/").extension(PeerAddress(peer));
+        let head = text.lines().skip(1).chain(appended).fold(head, |head, line| head.header("x-forwarded-for", line));
+        head.body(()).ok().map(|head| crate::http::forwarded::client_ip(&head.into_parts().0, &[network]))
+    };
+    let Some(named) = client_ip(proxy, None) else { return false };
+    assert_eq!(named.map(|address| address.to_canonical()), named);
+    if !network.contains(CLIENT) {
+        assert_eq!(client_ip(CLIENT, None), Some(Some(CLIENT)));
+        assert_eq!(client_ip(proxy, Some(&CLIENT.to_string())), Some(Some(CLIENT)));
+    }
+    named.is_some()
+}
+
 /// The attribute that describes an S3 object. A native client can write any.
 pub fn attribute(input: &[u8]) -> bool {
     let mut info = ObjectInfo::default();
     info.attributes.metadata.insert("s3:".to_owned(), String::from_utf8_lossy(input).into_owned());
-    let object = Object::new("key", info);
+    remove_receipt(&mut info.attributes.clone());
+    let mut object = Object::new("key", info);
     assert!(object.parts().iter().all(|part| part.start <= part.end));
     assert_eq!(object.options().attributes.metadata.len(), 1);
+    // Only the receipt is removed, whatever the tags and headers contain. Without parts, its length changes nothing else.
+    object.meta.parts.clear();
+    object.meta.receipt = None;
+    let expected = object.options().attributes;
+    for receipt in [None, Some("0a".to_owned())] {
+        object.meta.receipt = receipt;
+        let mut attributes = object.options().attributes;
+        remove_receipt(&mut attributes);
+        assert_eq!(attributes, expected);
+    }
     !object.meta.is_native
 }
 
@@ -114,7 +155,7 @@ pub fn policy(input: &[u8]) -> bool {
     let Ok(policy) = Policy::parse(&text, Subject::Bucket("b")) else { return is_of_session };
     assert_eq!(policy.describe_public("b").is_empty(), !policy.is_public());
     let head = hyper::Request::get("/b").header("x-forwarded-proto", "https").body(()).expect("a valid request");
-    let request = Request::new(head.into_parts().0, &[]).expect("a valid request");
+    let request = Request::new(head.into_parts().0, &Settings::default()).expect("a valid request");
     let rules = policy.deny_rules("b", false);
     for resource in ["b/k", "b/private/k", "b/*"] {
         for (action, verb) in [
@@ -124,7 +165,7 @@ pub fn policy(input: &[u8]) -> bool {
             (Action::ListBucket, Verb::List),
         ] {
             let name = if action.is_on_object() { resource } else { "b" };
-            let attempt = Attempt { key_id: Some("id"), action, resource: name, request: &request };
+            let attempt = Attempt { new_labels: Fact::Absent, ..Attempt::new(Some("id"), action, name, &request) };
             let mut binding = rules.iter().filter(|rule| rule.key_ids.selects(|id| id == "id"));
             assert!(!policy.denies(attempt) || binding.any(|rule| rule.forbids(verb, resource)));
             assert!(policy.is_public() || !policy.allows(Attempt { key_id: None, ..attempt }, false));

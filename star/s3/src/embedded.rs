@@ -1,6 +1,6 @@
 //! The gateway's operations without a port, for a program that has authenticated its user by itself.
 
-use std::{rc::Rc, sync::Arc};
+use std::{net::IpAddr, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use hyper::body::Body;
@@ -11,6 +11,7 @@ use crate::{
     AccessKey, Keys, S3Error, Settings, StartError, api,
     auth::Identity,
     buckets::{self, Summary},
+    http::PeerAddress,
     rollback::{Page, Rollback},
     server::{Shared, Worker},
 };
@@ -18,7 +19,10 @@ use crate::{
 /// Answers S3 requests on the current thread, which must run a tokio `LocalSet`. Rights, policies and quotas apply as in a gateway.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Service(Rc<Worker>);
+pub struct Service {
+    worker: Rc<Worker>,
+    client_ip: Option<IpAddr>,
+}
 
 impl Service {
     /// Connects to the cluster at `addrs`. The credentials in `options` need all rights. Policies may name the ids of `keys`.
@@ -29,24 +33,32 @@ impl Service {
         mut settings: Settings,
     ) -> Result<Self, StartError> {
         settings.threads = 1;
-        Ok(Self(Worker::connect(Arc::new(Shared::new(settings, keys)?), addrs, options).await?))
+        let worker = Worker::connect(Arc::new(Shared::new(settings, keys)?), addrs, options).await?;
+        Ok(Self { worker, client_ip: None })
+    }
+
+    /// Returns the same service for the user at this address, which policies may compare. Without one, the address is unknown.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_client(self, address: IpAddr) -> Self {
+        Self { client_ip: Some(address.to_canonical()), ..self }
     }
 
     /// Describes all buckets, whatever a caller may see.
     pub async fn summaries(&self) -> Result<Vec<Summary>, S3Error> {
-        buckets::summaries(&self.0.store.client).await
+        buckets::summaries(&self.worker.store.client).await
     }
 
     /// Rolls back the next keys behind `after`, with the rights of `caller`. The first page is behind the empty text.
     #[doc(hidden)]
     pub async fn roll_back(&self, caller: &Arc<AccessKey>, rollback: &Rollback, after: &str) -> Result<Page, S3Error> {
-        Box::pin(api::rollback::page(&self.0, caller, rollback, after)).await
+        Box::pin(api::rollback::page(&self.worker, caller, self.client_ip, rollback, after)).await
     }
 
     /// Waits briefly until the recorded usage of a bucket includes this service's writes. Call it before the process ends.
     #[doc(hidden)]
     pub async fn await_usage_report(&self, bucket: &str) {
-        self.0.store.await_report(bucket).await;
+        self.worker.store.await_report(bucket).await;
     }
 
     /// Responds to a request in path style, as if `caller` had signed it.
@@ -58,7 +70,11 @@ impl Service {
         if let Some(length) = request.body().size_hint().exact() {
             request.headers_mut().insert("content-length", length.into());
         }
+        if let Some(address) = self.client_ip {
+            request.extensions_mut().insert(PeerAddress(address));
+        }
         let identity = Identity { key: Some(caller), chain: None };
-        hyper::Response::<crate::http::Body>::from(api::respond(Rc::clone(&self.0), request, Some(identity)).await)
+        let response = api::respond(Rc::clone(&self.worker), request, Some(identity), None).await;
+        hyper::Response::<crate::http::Body>::from(response)
     }
 }

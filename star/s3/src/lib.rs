@@ -15,6 +15,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod access_log;
 mod api;
 mod auth;
 mod body;
@@ -46,12 +47,14 @@ use star_client::StarClient;
 
 #[doc(hidden)]
 pub use self::{
+    access_log::AccessLog,
     auth::v4::presign,
     server::{monitor::Monitor, starting::StartingGateway},
 };
 pub use self::{
     auth::{AccessKey, Keys},
     error::S3Error,
+    http::Network,
     server::{Gateway, StartError, metrics::Metrics},
     store::check_bucket_name,
 };
@@ -78,12 +81,19 @@ pub struct Settings {
     pub spool_directory: Option<PathBuf>,
     /// Where requests are counted and timed, if at all.
     pub metrics: Option<Arc<Metrics>>,
+    /// The log that gets one line for each request, if any.
+    #[doc(hidden)]
+    pub access_log: Option<Arc<AccessLog>>,
     /// The origins whose web pages may use buckets that have no CORS rules. Each may have one `*`.
     pub cors_origins: Vec<String>,
     /// Whether the buckets that are created through this gateway have ACLs enabled.
     pub enables_acls: bool,
     /// What makes the servers enforce denies. Without it, a policy that has one is refused.
     pub deny_store: Option<Arc<dyn buckets::DenyStore>>,
+    /// The proxies whose `X-Forwarded-For` header names the client. Any other peer is the client itself.
+    pub trusted_proxies: Vec<Network>,
+    /// Whether the key `/a.png` means `a.png`, as in `MinIO`. Of listings, only that of uploads has its prefix trimmed.
+    pub trims_leading_slashes: bool,
 }
 
 impl Default for Settings {
@@ -98,9 +108,12 @@ impl Default for Settings {
             lifecycle_day: Duration::from_millis(http::text::DAY_MS),
             spool_directory: None,
             metrics: None,
+            access_log: None,
             cors_origins: Vec::new(),
             enables_acls: false,
             deny_store: None,
+            trusted_proxies: Vec::new(),
+            trims_leading_slashes: false,
         }
     }
 }

@@ -23,6 +23,8 @@ pub use self::{
     contents::{content_of_copy, relocate, stored_etag},
     current::{CurrentOutcome, CurrentStatus},
 };
+#[doc(hidden)]
+pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
     store::{

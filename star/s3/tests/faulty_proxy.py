@@ -1,4 +1,4 @@
-"""A loopback proxy before a gateway, which records requests and changes responses."""
+"""A loopback proxy before a gateway, which records requests, and changes or drops responses."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ class Exchange:
     status: int
     headers: dict[str, str]
     body: bytes
+    #: Whether the proxy closes the connection instead.
+    is_dropped: bool = False
 
     def downloads(self, key: str) -> bool:
         path, _, query = self.target.partition("?")
@@ -64,13 +66,17 @@ class Handler(BaseHTTPRequestHandler):
     def forward(self) -> None:
         request = {name.lower(): value for name, value in self.headers.items()}
         upstream = http.client.HTTPConnection("127.0.0.1", self.server.gateway.port, timeout=TIMEOUT)
-        upstream.request(self.command, self.path, headers=request)
+        body = self.rfile.read(int(request.get("content-length", 0)))
+        upstream.request(self.command, self.path, body or None, request)
         response = upstream.getresponse()
         headers = {name.lower(): value for name, value in response.getheaders()}
         exchange = Exchange(self.command, self.path, request, response.status, headers, response.read())
         upstream.close()
         self.server.exchanges.append(exchange)
         self.server.change(exchange)
+        if exchange.is_dropped:
+            self.close_connection = True
+            return
         self.send_response_only(exchange.status)
         for name, value in exchange.headers.items():
             self.send_header(name, value)
@@ -81,12 +87,12 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def proxy_to(gateway: Gateway) -> Iterator[Proxy]:
-    """Runs a proxy for the duration of a `with` block, and then checks that nothing but reads went through it."""
+def proxy_to(gateway: Gateway, methods: tuple[str, ...] = ("GET", "HEAD")) -> Iterator[Proxy]:
+    """Runs a proxy for the duration of a `with` block, and then checks that only `methods` went through it."""
     with Proxy(gateway) as proxy:
         threading.Thread(target=proxy.serve_forever, args=(0.02,), daemon=True).start()
         try:
             yield proxy
         finally:
             proxy.shutdown()
-    assert {exchange.method for exchange in proxy.exchanges} <= {"GET", "HEAD"}
+    assert {exchange.method for exchange in proxy.exchanges} <= set(methods)

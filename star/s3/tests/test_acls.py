@@ -81,6 +81,36 @@ def test_the_acl_of_a_bucket(gateway: Gateway, bucket: Bucket) -> None:
     assert [fetch(gateway, f"/{bucket.name}/k", method).status for method in ("GET", "DELETE")] == [403, 403]
 
 
+def test_who_may_list_a_bucket_learns_that_a_key_is_missing(gateway: Gateway, bucket: Bucket) -> None:
+    def statuses() -> list[int]:
+        return [fetch(gateway, f"/{bucket.name}/{key}").status for key in ("absent", "private")]
+
+    set_ownership(bucket)
+    bucket.put("private")
+    bucket.put_bucket_acl(ACL="authenticated-read")
+    assert statuses() == [403, 403]
+    bucket.put_bucket_acl(ACL="public-read")
+    assert statuses() == [404, 403]
+    set_policy(bucket, statement("Deny", "ListBucket", bucket.name))
+    assert statuses() == [403, 403]
+
+
+def test_a_policy_for_listings_shows_missing_keys_only_under_its_prefix(gateway: Gateway, bucket: Bucket) -> None:
+    bucket.put("open/k")
+    condition = {"StringLike": {"s3:prefix": "open/*"}}
+    set_policy(bucket, statement("Allow", "ListBucket", bucket.name, Condition=condition))
+    targets = ("open/absent", "open/k", "absent", "absent?prefix=open/")
+    assert [fetch(gateway, f"/{bucket.name}/{target}").status for target in targets] == [404, 403, 403, 403]
+
+
+def test_an_unsigned_request_may_expect_an_owner(gateway: Gateway, bucket: Bucket) -> None:
+    set_ownership(bucket)
+    bucket.put("k", ACL="public-read")
+    for owner, status in [("000000000000", 200), ("123456789012", 403)]:
+        assert fetch(gateway, f"/{bucket.name}/k", headers={"x-amz-expected-bucket-owner": owner}).status == status
+        assert bucket.read("k", ExpectedBucketOwner=owner) == b"data"
+
+
 def test_only_an_admin_enables_acls_in_a_new_bucket(gateway: Gateway) -> None:
     writer = gateway.client(gateway.add_key("--write", "test-"))
     for client, expected in [(writer, []), (gateway.client(), ["k"])]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from xml.etree import ElementTree
 
 from buckets import Bucket
 from checks import data, etag
@@ -34,7 +35,7 @@ def test_no_request_names_the_gateways_own_metadata_entry(gateway: Gateway, buck
 
 def test_a_form_chooses_its_answer(gateway: Gateway, bucket: Bucket) -> None:
     answer = send(gateway, form(gateway, bucket, signed_fields(bucket, "k", success_action_status="201")))
-    assert answer.status == 201 and b"<Key>k</Key>" in answer.body
+    assert answer.status == 201 and ElementTree.fromstring(answer.body).findtext("Key") == "k"
     page = f"{gateway.endpoint}/done"
     answer = send(gateway, form(gateway, bucket, signed_fields(bucket, "k", success_action_redirect=page)))
     assert answer.status == 303

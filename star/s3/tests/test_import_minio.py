@@ -25,6 +25,7 @@ from checks import MIB, data, from_now, refused
 from gateway import single
 from importing import LightClient, differences, finish, start_import
 from other_servers import OLD_KEY, minio, succeeds
+from policies import set_policy, statement
 from times import wait_until
 
 OBJECTS = int(os.environ.get("IMPORT_OBJECTS", "20000"))
@@ -71,9 +72,7 @@ def fill(locked: Bucket, plain: Bucket) -> None:
     upload.complete(upload.part(1, data(5 * MIB + 1), "CRC32"), upload.part(3, b"end", "CRC32"))
     for bucket in (locked, plain):
         bucket.put("folder/", b"")
-    statement = {"Effect": "Allow", "Principal": {"AWS": ["*"]}, "Action": ["s3:GetObject"]}
-    public = {**statement, "Resource": [f"arn:aws:s3:::{plain.name}/public/*"]}
-    plain.put_bucket_policy(Policy=json.dumps({"Version": "2012-10-17", "Statement": [public]}))
+    set_policy(plain, statement("Allow", "GetObject", f"{plain.name}/public/*", principal={"AWS": ["*"]}))
     plain.put_bucket_tagging(Tagging=tag_set(team="web"))
     rule = {"ID": "tmp", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Days": 30}}
     plain.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
@@ -227,6 +226,32 @@ def test_callers_keep_the_access_that_a_minio_gives(tmp_path: Path) -> None:
         for server in (source, target):
             with refused(403):
                 Bucket(server.client(signature_version=UNSIGNED), "media").delete("open", VersionId="null")
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("minio"), reason="minio is not installed")
+def test_the_conditions_and_version_limits_of_a_minio_are_imported(tmp_path: Path) -> None:
+    with minio(tmp_path) as source, single(tmp_path, "--data", "data") as target:
+        bucket = Bucket.create(source.client(OLD_KEY), "media").set_versioning()
+        keys = ["near", "far", "tagged", "other"]
+        for key in keys:
+            bucket.put(key, Tagging=f"name={key}")
+        allows = [
+            statement("Allow", "ListAllMyBuckets GetBucketNotification", "*"),
+            statement("Allow", "GetObject", "media/near", Condition={"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}),
+            statement("Allow", "GetObject", "media/far", Condition={"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}),
+            statement("Allow", "GetObject", "*", Condition={"StringEquals": {"s3:ExistingObjectTag/name": "tagged"}}),
+        ]
+        set_policy(bucket, *allows)
+        limit = {"NoncurrentVersionExpiration": {"NewerNoncurrentVersions": 2}}
+        rule = {"ID": "newest", "Status": "Enabled", "Filter": {"Prefix": "logs/"}, **limit}
+        bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
+        done = finish(start_import(target, source.endpoint, key=OLD_KEY))
+        assert (done.code, done.problems) == (0, []) and "--trusted-proxy" in done.errors, done.errors
+        assert Bucket(target.client(), "media").get_bucket_lifecycle_configuration()["Rules"] == [rule]
+        for server in (source, target):
+            anonymous = Bucket(server.client(signature_version=UNSIGNED), "media")
+            assert [key for key in keys if succeeds(partial(anonymous.read, key))] == ["near", "tagged"]
 
 
 @pytest.mark.soak

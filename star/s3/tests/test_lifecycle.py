@@ -125,6 +125,18 @@ def test_a_native_change_starts_the_noncurrent_days(lifecycle_gateway: Gateway, 
     assert versioned.versions(Prefix="k")[1:] == [old]
 
 
+def test_only_the_newest_versions_and_locked_ones_stay(s3: S3) -> None:
+    bucket = Bucket.create(s3, ObjectLockEnabledForBucket=True)
+    held = bucket.put("k", ObjectLockLegalHoldStatus="ON")["VersionId"]
+    newest = [bucket.put("k")["VersionId"] for _ in range(5)][:1:-1]
+    few = [bucket.put("few")["VersionId"] for _ in range(3)][::-1]
+    for invalid in ({}, {"NewerNoncurrentVersions": 0}, {"NoncurrentDays": 0}, {"NewerNoncurrentVersions": -1}):
+        with refused(400):
+            set_rules(bucket, rule("", NoncurrentVersionExpiration=invalid))
+    set_rules(bucket, rule("", NoncurrentVersionExpiration={"NewerNoncurrentVersions": 2}))
+    wait_until(lambda: bucket.versions() == [*few, *newest, held])
+
+
 def test_unfinished_uploads_expire(bucket: Bucket) -> None:
     bucket.put("old/object")
     kept, old = Upload(bucket, "kept"), Upload(bucket, "old/k")

@@ -88,7 +88,7 @@ def test_a_refused_policy_leaves_the_previous_one(gateway: Gateway, bucket: Buck
     before = bucket.get_bucket_policy()["Policy"]
     objects = f"{bucket.name}/*"
     for wrong, status, name in [
-        (statement("Allow", "GetObject", objects, Condition={"IpAddress": {"aws:SourceIp": "::1"}}), 501, "SourceIp"),
+        (statement("Allow", "GetObject", objects, Condition={"Null": {"aws:SourceVpc": True}}), 501, "SourceVpc"),
         (statement("Deny", "GetObject", objects, principal={"AWS": "NOBODY"}), 400, "NOBODY"),
         (statement("Deny", "GetObject", objects, principal={"AWS": ADMIN.id}), 400, "admin key"),
         (statement("Allow", "GetObject", objects, Sid="x" * 21_000), 400, "20480 bytes"),

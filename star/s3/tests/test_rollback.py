@@ -184,6 +184,25 @@ def test_a_version_that_differs_only_in_its_acl_is_rolled_back(gateway: Gateway,
         then = done.last["undo_to"]
 
 
+def test_a_deny_compares_the_tags_of_the_restored_version(gateway: Gateway, versioned: Bucket) -> None:
+    bucket, name = versioned, unique_name()
+    keys = ["free", "no-put", "no-read"]
+    for key in keys:
+        bucket.put(key, b"old", Tagging=f"t={key}")
+    then = now()
+    for key in keys:
+        bucket.put(key, b"new", Tagging="t=no-read" if key == "free" else "t=free")
+    gateway.add_key("--admin", name=name)
+    objects = f"{bucket.name}/*"
+    set_policy(
+        bucket,
+        statement("Deny", "GetObject", objects, Condition={"StringEquals": {"s3:ExistingObjectTag/t": "no-read"}}),
+        statement("Deny", "PutObject", objects, Condition={"StringEquals": {"s3:RequestObjectTag/t": "no-put"}}),
+    )
+    done = roll_back(gateway, bucket.name, then, "--key-file", f"{name}.key")
+    assert done.keys == {"free": "RESTORED", "no-put": "FAILED", "no-read": "FAILED"}
+
+
 def test_locks_acls_denies_and_quotas_apply(gateway: Gateway, s3: S3) -> None:
     bucket, name = Bucket.create(s3, ObjectLockEnabledForBucket=True), unique_name()
     set_ownership(bucket)

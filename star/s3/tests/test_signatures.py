@@ -77,6 +77,13 @@ def test_a_signature_is_valid_for_15_minutes(gateway: Gateway, bucket: Bucket, m
     assert send(gateway, signer.request_v2("PUT", path, "x-amz-date")).error == expected
 
 
+def test_the_weekday_of_a_date_is_ignored(gateway: Gateway, signer: Signer) -> None:
+    for date, code in [("Mon, 07 Jul 2010 12:00:00 GMT", "RequestTimeTooSkewed"), ("Mon, noon", "AccessDenied")]:
+        request = signer.request_v2("GET", "/")
+        request.headers["date"] = date
+        assert send(gateway, request).error == (403, code)
+
+
 def test_an_unsigned_date_does_not_renew_a_v2_signature(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
     old = Signer(gateway, minutes=-60).request_v2("PUT", f"/{bucket.name}/k", "x-amz-date")
     old.headers["date"] = signer.request_v2("GET", "/").headers["date"]

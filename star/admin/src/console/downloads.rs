@@ -44,7 +44,7 @@ pub(super) async fn issue(state: &State, caller: Caller, request: &Request) -> R
     let key = request.required("key")?;
     let s3_target = request.parameter("bucket").map(|_| gateway::target(request)).transpose()?;
     if let Some(target) = &s3_target {
-        s3::successful(Session::open(state, &caller).await?.send(Method::HEAD, target).await?).await?;
+        s3::successful(Session::open(state, &caller, request).await?.send(Method::HEAD, target).await?).await?;
     } else {
         caller.connect(state).await?.stat(&key).await?.ok_or_else(deleted)?;
     }
@@ -65,7 +65,7 @@ pub(super) async fn send(state: &State, request: &Request) -> Result<Response, E
         ticket.ok_or(Error::new(StatusCode::FORBIDDEN, "this link is used or expired. Start the download again"))?;
     let name = key.rsplit('/').find(|part| !part.is_empty()).unwrap_or("object");
     if let Some(target) = s3_target {
-        let found = Session::open(state, &caller).await?.send(Method::GET, &target).await?;
+        let found = Session::open(state, &caller, request).await?.send(Method::GET, &target).await?;
         let (head, body) = s3::successful(found).await?.into_parts();
         let mut response = http::attachment(name, body.into_data_stream());
         if let Some(size) = head.headers.get("content-length") {

@@ -45,7 +45,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(state: &State, caller: &Caller) -> Result<Self, Error> {
+    pub(super) async fn open(state: &State, caller: &Caller, request: &Request) -> Result<Self, Error> {
         let gateway = &state.console.gateway;
         let mut keyring = gateway.keyring.get(read_keyring(state)).await.as_ref().clone()?;
         let mut admin = Rights::default();
@@ -74,6 +74,7 @@ impl Session {
             all.map(|(id, secret, rights)| AccessKey::new(id.clone(), secret.clone(), rights.clone())).collect(),
         );
         keys.confirm(Clock.now() + KEYS_VALID_FOR);
+        let service = service.for_client(request.peer);
         Ok(Self { service, key: Arc::new(AccessKey::new(id, secret, rights.clone())), rights })
     }
 
@@ -97,6 +98,7 @@ impl Gateway {
         }
         let mut settings = Settings::default();
         settings.deny_store = Some(state.options.program.deny_store());
+        settings.access_log.clone_from(&state.options.s3_access_log);
         let keys = Keys::default();
         let options = state.client_options(access::GIVE_UP_AFTER, state.credentials());
         let service = Box::pin(Service::connect(&state.seed_addrs(), options, keys.clone(), settings)).await;
@@ -135,19 +137,25 @@ pub(super) fn s3_request(
         .map_err(|error| Error::bad_request(error.to_string()))
 }
 
-/// Returns the S3 path and query for the parameters `bucket`, `key` and `query`. Browsers would change some keys in a path.
-pub(super) fn target(request: &Request) -> Result<String, Error> {
+/// Returns the S3 path for the parameter `bucket`, with a final slash.
+pub(super) fn bucket_path(request: &Request) -> Result<String, Error> {
     let bucket = request.required("bucket")?;
     if bucket.is_empty() || bucket.contains('/') {
         return Err(Error::bad_request("a bucket's name is not empty, and has no slash"));
     }
+    Ok(format!("/{}/", utf8_percent_encode(&bucket, NON_ALPHANUMERIC)))
+}
+
+/// Returns the S3 path and query for the parameters `bucket`, `key` and `query`. Browsers would change some keys in a path.
+pub(super) fn target(request: &Request) -> Result<String, Error> {
+    let bucket = bucket_path(request)?;
     let key = request.parameter("key");
     if key.as_deref() == Some("") {
         // The request would be about the bucket itself.
         return Err(Error::bad_request("the object's key is empty"));
     }
     let key = key.unwrap_or_default();
-    let [bucket, key] = [&bucket, &key].map(|part| utf8_percent_encode(part, NON_ALPHANUMERIC));
+    let key = utf8_percent_encode(&key, NON_ALPHANUMERIC);
     let query = request.parameter("query").unwrap_or_default();
-    Ok(format!("/{bucket}/{key}?{query}"))
+    Ok(format!("{bucket}{key}?{query}"))
 }

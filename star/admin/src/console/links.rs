@@ -27,8 +27,8 @@ const SHOWN_TYPES: [&str; 11] = [
 ];
 
 /// Returns the address of this process's gateway, if it has one, and whether the caller has a key to sign with.
-pub(super) async fn defaults(state: &State, caller: &Caller) -> Result<Value, Error> {
-    Session::open(state, caller).await?;
+pub(super) async fn defaults(state: &State, caller: &Caller, request: &Request) -> Result<Value, Error> {
+    Session::open(state, caller, request).await?;
     Ok(json!({"endpoint": state.options.s3_endpoint, "has_key": !matches!(caller, Caller::Anonymous)}))
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn create(state: &State, caller: &Caller, request: &Request) ->
             "a link is signed with a key, and this cluster has none. Use the console of `star s3`",
         ));
     }
-    let session = Session::open(state, caller).await?;
+    let session = Session::open(state, caller, request).await?;
     let seconds =
         request.required("seconds")?.parse().map_err(|_| Error::bad_request("the lifetime is not a number"))?;
     let object = s3::successful(session.send(Method::HEAD, &target(request)?).await?).await?;

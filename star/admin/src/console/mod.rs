@@ -12,6 +12,7 @@ mod objects;
 mod overview;
 mod rollback;
 mod s3;
+mod usage;
 
 use hyper::StatusCode;
 
@@ -30,7 +31,7 @@ use super::{
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 23] = [
+const ASSETS: [(&str, &str, &str); 27] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
@@ -44,6 +45,8 @@ const ASSETS: [(&str, &str, &str); 23] = [
     ("/format.js", SCRIPT, include_str!("assets/format.js")),
     ("/forms.js", SCRIPT, include_str!("assets/forms.js")),
     ("/keys.js", SCRIPT, include_str!("assets/keys.js")),
+    ("/lifecycle-rule.js", SCRIPT, include_str!("assets/lifecycle-rule.js")),
+    ("/lifecycle.js", SCRIPT, include_str!("assets/lifecycle.js")),
     ("/main.js", SCRIPT, include_str!("assets/main.js")),
     ("/object.js", SCRIPT, include_str!("assets/object.js")),
     ("/objects.js", SCRIPT, include_str!("assets/objects.js")),
@@ -54,6 +57,8 @@ const ASSETS: [(&str, &str, &str); 23] = [
     ("/s3.js", SCRIPT, include_str!("assets/s3.js")),
     ("/share.js", SCRIPT, include_str!("assets/share.js")),
     ("/uploads.js", SCRIPT, include_str!("assets/uploads.js")),
+    ("/usage.js", SCRIPT, include_str!("assets/usage.js")),
+    ("/xml-tree.js", SCRIPT, include_str!("assets/xml-tree.js")),
 ];
 
 #[derive(Default)]
@@ -74,15 +79,16 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         }
         ("GET", "/download") => return downloads::send(state, request).await,
         ("GET", "/api/overview") => return Ok(http::json(&*state.console.overview.get(overview::get(state)).await)),
-        ("GET", "/api/folders") => folders::get(&Session::open(state, &caller?).await?).await,
+        ("GET", "/api/folders") => folders::get(&Session::open(state, &caller?, request).await?).await,
         ("DELETE", "/api/folders") => objects::delete_folder(&caller?.connect(state).await?, request).await,
-        ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?).await?).await,
+        ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?, request).await?).await,
         ("GET" | "PUT" | "POST" | "DELETE", "/api/s3") => {
-            return s3::forward(&Session::open(state, &caller?).await?, request).await;
+            return s3::forward(&Session::open(state, &caller?, request).await?, request).await;
         }
-        ("GET", "/api/s3/head") => return s3::head(&Session::open(state, &caller?).await?, request).await,
-        ("POST", "/api/rollback") => rollback::page(&Session::open(state, &caller?).await?, request).await,
-        ("GET", "/api/links") => links::defaults(state, &caller?).await,
+        ("GET", "/api/usage") => return usage::get(Session::open(state, &caller?, request).await?, request),
+        ("GET", "/api/s3/head") => return s3::head(&Session::open(state, &caller?, request).await?, request).await,
+        ("POST", "/api/rollback") => rollback::page(&Session::open(state, &caller?, request).await?, request).await,
+        ("GET", "/api/links") => links::defaults(state, &caller?, request).await,
         ("POST", "/api/links") => links::create(state, &caller?, request).await,
         ("GET", "/api/objects") => objects::list(&caller?.connect(state).await?, request).await,
         ("GET", "/api/object") => objects::describe(&caller?.connect(state).await?, request).await,

@@ -30,12 +30,16 @@ use crate::status::{
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub(super) async fn respond(state: &State) -> Response {
-    let Options { config, own_servers, s3_metrics, .. } = &state.options;
+    let Options { config, own_servers, s3_metrics, s3_access_log, .. } = &state.options;
     let mut out = Exposition::default();
     out.common.push(("cluster", config.cluster.name.clone()));
     add_process(&mut out);
     if let Some(metrics) = s3_metrics {
         add_requests(&mut out, "star_s3", &metrics.snapshot());
+    }
+    if s3_metrics.is_some() || s3_access_log.is_some() {
+        let lines = s3_access_log.as_ref().map_or(0, |log| log.dropped_lines());
+        out.add("star_s3_access_log_dropped_lines_total", "Requests that the access log has omitted.", lines);
     }
     if let Some(gateway) = state.gateway.get()
         && let Some(expires_s) = gateway.monitor.certificate_expires_s()

@@ -7,7 +7,7 @@ use star_client::{
 use star_core::object::{CHUNK_BYTES, is_system};
 use star_s3::{
     S3Error,
-    restore::{Merger, NoncurrentVersion, Plan, relocate},
+    restore::{Merger, NoncurrentVersion, Plan, relocate, remove_receipt},
 };
 
 use super::{Status, Value, sharing::Original, source::fetch_all};
@@ -82,8 +82,14 @@ pub(super) enum Found {
 
 /// Returns whether two objects are equal if their bytes are. Versions and modification times only tell when they were written.
 pub(super) fn is_same_description(one: &ObjectInfo, other: &ObjectInfo) -> bool {
+    // The cluster's object may still have the receipt of its conditional write, which a restore drops.
+    let without_receipt = |info: &ObjectInfo| {
+        let mut attributes = info.attributes.clone();
+        remove_receipt(&mut attributes);
+        attributes
+    };
     (one.size, one.encoding, one.expires_ms) == (other.size, other.encoding, other.expires_ms)
-        && one.attributes == other.attributes
+        && (one.attributes == other.attributes || without_receipt(one) == without_receipt(other))
 }
 
 /// Returns whether an object has neither attributes nor an expiry time, so that it can be stored as by a SET.

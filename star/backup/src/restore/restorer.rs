@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use star_client::{ObjectInfo, StarClient};
 use star_core::{Clock, Version, compat::Feature};
-use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify};
+use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify, remove_receipt};
 use tokio::task::LocalSet;
 
 use super::{
@@ -128,6 +128,7 @@ impl<'a> Restorer<'a> {
     /// Restores an object, now or in a later batch.
     pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
         let ObjectHeader { key, mut info } = header;
+        remove_receipt(&mut info.attributes);
         if let Some(status) = self.admit(&mut info) {
             self.target.merger.iter().for_each(|merger| merger.skip_object(&key));
             self.report(&Outcome::new(key, status));

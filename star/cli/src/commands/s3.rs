@@ -21,7 +21,7 @@ use star_core::{
     config::{Config, Located},
     security::DenyRule,
 };
-use star_s3::{Gateway, Keys, Metrics, S3Error, StartingGateway};
+use star_s3::{AccessLog, Gateway, Keys, Metrics, S3Error, StartingGateway};
 use tokio::{
     runtime::Runtime,
     sync::watch,
@@ -74,6 +74,7 @@ struct Process {
     runtime: Runtime,
     signals: Signals,
     until_stdin_closes: bool,
+    access_log: Option<Arc<AccessLog>>,
 }
 
 impl Process {
@@ -93,7 +94,19 @@ impl Process {
         star_core::server::make_room(0);
         let runtime = connection::runtime()?;
         let signals = runtime.block_on(async { Signals::new() })?;
-        Ok(Self { runtime, signals, until_stdin_closes: args.until_stdin_closes })
+        Ok(Self { runtime, signals, until_stdin_closes: args.until_stdin_closes, access_log: None })
+    }
+
+    /// Opens the file of `--access-log`, which [`Self::serve`] closes.
+    fn open_access_log(&mut self, args: &S3Args) -> Result<Option<Arc<AccessLog>>, CliError> {
+        if let Some(path) = &args.access_log {
+            let log = AccessLog::open(path).map_err(|error| {
+                CliError::new(format!("cannot open the access log {}: {error}", path.display()))
+                    .hint("give --access-log a file that this user can write, in a directory that exists")
+            })?;
+            self.access_log = Some(Arc::new(log));
+        }
+        Ok(self.access_log.clone())
     }
 
     /// Runs the gateway that `start` returns, until the process is asked to stop or `failure` completes.
@@ -116,6 +129,9 @@ impl Process {
                 report
                     .print(json, admin.console_url.as_deref())
                     .unwrap_or_else(|error| warn!(%error, "cannot write to stdout"));
+                if let Some(log) = &self.access_log {
+                    log.release_stdout();
+                }
                 std::future::pending().await
             };
             let result = tokio::select! {
@@ -133,6 +149,9 @@ impl Process {
             }
             result
         });
+        if let Some(log) = &self.access_log {
+            log.close();
+        }
         // An interrupted start may still be connecting.
         self.runtime.shutdown_background();
         result
@@ -150,6 +169,7 @@ struct Backend {
     options: Options,
     keys: Keys,
     metrics: Option<Arc<Metrics>>,
+    access_log: Option<Arc<AccessLog>>,
     deny_rules: DenyRules,
     /// The deny rules in the keys' document. It changes with every change of the document.
     stored_rules: watch::Receiver<Vec<DenyRule>>,
@@ -166,10 +186,11 @@ impl Backend {
         args: &S3Args,
         buckets: &[String],
     ) -> Result<Running, CliError> {
-        let Self { addrs, options, keys, metrics, deny_rules, stored_rules } = self;
+        let Self { addrs, options, keys, metrics, access_log, deny_rules, stored_rules } = self;
         let options = connection::without_frame_limit(options);
         let mut settings = args.settings();
         settings.metrics = metrics;
+        settings.access_log = access_log;
         settings.spool_directory.clone_from(&args.data);
         settings.deny_store = Some(Arc::new(deny_rules.clone()));
         // It reads only the buckets' records, so it needs no mapped store.

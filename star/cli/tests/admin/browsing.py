@@ -6,7 +6,7 @@ import itertools
 import os
 
 from deployment import eventually
-from playwright.sync_api import Page
+from playwright.sync_api import Locator, Page
 
 FOLDER = '<script>alert(1)</script>"><svg onload=alert(2)>&amp;#?%2F+`ü/'
 NAME = "<img src=x onerror=alert(3)> '{{7*7}}'.html"
@@ -15,6 +15,10 @@ MARKUP = b"<h1 id=injected>x</h1><script>alert(4)</script>"
 
 def click(page: Page, name: str, within: str = "body") -> None:
     page.locator(within).get_by_role("button", name=name, exact=True).click()
+
+
+def panel(page: Page, title: str) -> Locator:
+    return page.get_by_role("form", name=title, exact=True)
 
 
 def upload(page: Page, name: str, content: bytes) -> None:

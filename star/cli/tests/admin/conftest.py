@@ -8,6 +8,7 @@ from typing import Iterator
 import pytest
 from deployment import Deployment, program
 from playwright.sync_api import Browser, Page, expect, sync_playwright
+from s3_site import Site
 from times import TIMEOUT
 
 
@@ -15,6 +16,11 @@ from times import TIMEOUT
 def star(tmp_path: Path) -> Iterator[Deployment]:
     with Deployment(tmp_path) as deployment:
         yield deployment
+
+
+@pytest.fixture
+def site(star: Deployment) -> Site:
+    return Site(star)
 
 
 @pytest.fixture

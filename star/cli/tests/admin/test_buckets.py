@@ -11,14 +11,14 @@ import threading
 import time
 import zlib
 from datetime import datetime
-from typing import Any, Iterator
+from typing import Iterator
 from urllib.parse import quote, urlencode, urlsplit
 
-import boto3
 import pytest
-from browsing import FOLDER, MARKUP, NAME, check_layouts, click, upload
+from browsing import FOLDER, MARKUP, NAME, check_layouts, click, panel, upload
 from deployment import Deployment, eventually, metric, request
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Page, expect
+from s3_site import Site
 
 # It reports what it could do to the console, whose address follows the # in its own.
 PROBE = b"""<script type="module">
@@ -37,47 +37,6 @@ const reached = [];
 for (const [name, attempt] of Object.entries(attempts)) try { if (await attempt()) reached.push(name); } catch {}
 document.body.textContent = `reached: [${reached}]`;
 </script><body>"""
-
-
-class Site:
-    """`star s3 --single`, with an S3 client that has its admin key."""
-
-    def __init__(self, star: Deployment) -> None:
-        self.star = star
-        self.ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
-        self.console, self.endpoint = self.ready["console"], self.ready["endpoint"]
-        session = boto3.Session(self.ready["access_key"], self.ready["secret_key"])
-        self.s3: Any = session.client("s3", endpoint_url=self.endpoint)
-
-    def run(self, *arguments: str, stdin: bytes = b"") -> str:
-        return self.star.run(*arguments, "--config", self.ready["config"], stdin=stdin).decode()
-
-    def sign_in(self, page: Page, where: str, console: str = "") -> None:
-        page.goto(f"{console or self.console}/#{where}")
-        page.get_by_label("Access key ID").fill(self.ready["access_key"])
-        page.get_by_label("Secret").fill(self.ready["secret_key"])
-        click(page, "Sign in")
-
-    def fetch(self, url: str) -> tuple[int, str]:
-        """Reads a path or a URL at the gateway, without a key."""
-        return request(urlsplit(self.endpoint).netloc, url.removeprefix(self.endpoint))
-
-    def read(self, bucket: str, key: str) -> bytes:
-        return bytes(self.s3.get_object(Bucket=bucket, Key=key)["Body"].read())
-
-    def open_to_all(self, bucket: str, pattern: str) -> None:
-        resource = f"arn:aws:s3:::{bucket}/{pattern}"
-        statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource}
-        self.s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": statement}))
-
-
-@pytest.fixture
-def site(star: Deployment) -> Site:
-    return Site(star)
-
-
-def panel(page: Page, title: str) -> Locator:
-    return page.get_by_role("form", name=title, exact=True)
 
 
 def save(page: Page, title: str, confirm: str = "", button: str = "Save", outcome: str = "Saved") -> None:
@@ -150,11 +109,9 @@ def test_a_bucket_is_created_configured_and_deleted(site: Site, page: Page) -> N
     assert rule == {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 30}}
     add_tag(page, NAME, "<b>&amp;ü")
     assert site.s3.get_bucket_tagging(Bucket="photos")["TagSet"] == [{"Key": NAME, "Value": "<b>&amp;ü"}]
-    for title in ("CORS", "Lifecycle"):
-        panel(page, title).get_by_role("button", name="Insert an example").click()
-        save(page, title)
+    click(page, "Insert an example")
+    save(page, "CORS")
     assert site.s3.get_bucket_cors(Bucket="photos")["CORSRules"][0]["AllowedMethods"] == ["GET"]
-    assert site.s3.get_bucket_lifecycle_configuration(Bucket="photos")["Rules"][0]["Expiration"] == {"Days": 30}
     page.get_by_label("Enable ACLs").check()
     save(page, "ACLs")
     expect(panel(page, "Public access")).to_contain_text("public ACL")
@@ -164,7 +121,6 @@ def test_a_bucket_is_created_configured_and_deleted(site: Site, page: Page) -> N
     upload(page, "third", b"x")
     expect(page.locator("#uploads")).to_contain_text("has 2 of its 2 objects")
     page.get_by_role("link", name="Buckets").click()
-    click(page, "Measure")
     expect(page.locator("#buckets-page")).to_contain_text(re.compile("1 of 2 is public.*read photos/a.*0 B, 0 objects"))
     check_layouts(page, "buckets")
 
@@ -264,7 +220,19 @@ def test_folders_previews_and_large_files(site: Site, page: Page) -> None:
     for key in ("old/\x01\r\n<&", "old/../a.png", "older"):
         site.run("set", f"star/{key}", "v")
     site.s3.put_bucket_versioning(Bucket="star", VersioningConfiguration={"Status": "Enabled"})
+    site.s3.put_object(Bucket="star", Key="old/", Body=b"")
+    page.goto(f"{site.console}/#objects?prefix=star/old/")
+    expect(page.locator("#entries")).to_contain_text("100")
+    expect(page.locator("#entries")).not_to_contain_text("old/")
+    page.get_by_label("Show deleted").check()
+    expect(page.locator("#entries tr:has-text('folder marker')")).to_contain_text("0 B")
+    site.s3.put_object(Bucket="star", Key="old/", Body=b"content")
+    page.get_by_label("Show deleted").uncheck()
+    page.locator("#entries tr:has-text('7 B')").get_by_role("link", name="star/old/").click()
+    expect(panel(page, "Preview")).to_contain_text("content")
+
     page.goto(f"{site.console}/#objects?prefix=star/")
+    expect(page.locator("#entries")).to_contain_text("older")
     click(page, "Delete folder")
     expect(page.locator("dialog")).to_contain_text("you can undo this")
     check_layouts(page, "delete-folder")
@@ -296,9 +264,14 @@ def test_a_limited_key_sees_and_does_only_what_s3_allows(site: Site, page: Page)
         site.s3.put_object(Bucket="backups", Key=key, Body=b"first")
     site.open_to_all("backups", "hidden-name/*")
     site.run("keys", "add", "limited", "--read", "backups/mine/", "--add", "backups/mine/")
-    page.goto(f"{site.console}/#buckets")
+    # The usage that the admin measured must not reach the tab's next key.
+    site.sign_in(page, "buckets")
+    expect(page.locator("tr:has-text('backups')")).to_contain_text("10 B, 2 objects")
+    click(page, "Sign out")
     page.get_by_label("Key file").set_input_files(site.star.directory / "limited.key")
     expect(page.locator("#buckets-page tbody tr")).to_have_text([re.compile("^backupsnot shown")])
+    expect(page.locator("#buckets-page .usage")).to_have_text("\N{EN DASH}")
+    expect(page.locator("#error")).to_be_empty()
     page.get_by_role("link", name="Settings").click()
     expect(panel(page, "Policy")).to_contain_text("may not do s3:GetBucketPolicy")
     panel(page, "Versioning").get_by_role("checkbox").check()

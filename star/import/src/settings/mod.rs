@@ -240,6 +240,13 @@ impl BucketImport<'_> {
             let users = translation.denied_users.join(", ");
             self.warn("deny", &format!("MinIO ignores the policy's Deny for {users}, so it is left out"));
         }
+        if translation.text.as_ref().is_some_and(|text| text.to_lowercase().contains("aws:sourceip")) {
+            self.warn(
+                "addresses",
+                "its policy compares addresses. Behind a proxy, start the gateways with --trusted-proxy, \
+                or every client has the proxy's address",
+            );
+        }
         Ok(translation.text.map(Document::Policy))
     }
 

@@ -106,6 +106,17 @@ fn restrict_to_anonymous(statement: &mut Value) -> Option<()> {
     Some(())
 }
 
+/// `MinIO` negates the result of a set operator, where Star negates each comparison. So its "any" is Star's "all", and the reverse.
+fn translate_set_operators(statement: &mut Value) {
+    let Some(Value::Object(operators)) = statement.get_mut("Condition") else { return };
+    let swapped = |operator: String| match operator.split_once(":StringNot") {
+        Some(("ForAnyValue", rest)) => format!("ForAllValues:StringNot{rest}"),
+        Some(("ForAllValues", rest)) => format!("ForAnyValue:StringNot{rest}"),
+        _ => operator,
+    };
+    *operators = std::mem::take(operators).into_iter().map(|(operator, keys)| (swapped(operator), keys)).collect();
+}
+
 /// Returns `None` if the text is no policy that `MinIO` could have.
 pub(super) fn translate(text: &str) -> Option<Translation> {
     let mut policy: Value = serde_json::from_str(text).ok()?;
@@ -123,6 +134,7 @@ pub(super) fn translate(text: &str) -> Option<Translation> {
             if users != ["*"] {
                 statement["Principal"] = json!("*");
             }
+            translate_set_operators(&mut statement);
             kept.push(statement);
         } else {
             let named =
@@ -197,6 +209,22 @@ mod tests {
     fn an_allow_to_read_versions_includes_the_current_one() {
         let (kept, _) = translated(&[&statement("Allow", "*", GET_VERSION)]);
         assert_eq!(kept[0]["Action"], json!([GET_VERSION, GET]));
+    }
+
+    #[test]
+    fn a_negated_set_operator_keeps_its_meaning() {
+        let with_operator = |operator: &str| {
+            let mut allow = statement("Allow", "*", "s3:PutObject");
+            allow["Condition"] = json!({operator: {"s3:RequestObjectTagKeys": ["a"]}});
+            allow
+        };
+        for (in_minio, in_star) in [
+            ("ForAnyValue:StringNotEquals", "ForAllValues:StringNotEquals"),
+            ("ForAllValues:StringNotLike", "ForAnyValue:StringNotLike"),
+            ("ForAllValues:StringLike", "ForAllValues:StringLike"),
+        ] {
+            assert_eq!(translated(&[&with_operator(in_minio)]).0, [with_operator(in_star)]);
+        }
     }
 
     #[test]

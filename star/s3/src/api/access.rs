@@ -1,8 +1,8 @@
 //! Decides whether a caller may do an action.
 //!
 //! A deny wins, and so does the policy of a temporary key. Otherwise the key's own rights, the bucket's policy or an ACL must allow it.
+//! `label_access` completes the decisions that need a version's ACL, tags or lock.
 
-use star_client::ByteRange;
 use star_core::{
     planted::is_planted,
     security::{Rights, Verb},
@@ -13,7 +13,7 @@ use crate::{
     compat,
     error::{Code, Result, S3Error, ensure},
     policy::{Action, Attempt, Policy, Right},
-    store::{Acl, Bucket, Found, Labels, Name},
+    store::{Acl, Bucket, Name},
 };
 
 impl Call {
@@ -34,12 +34,17 @@ impl Call {
         self.identity.key.as_ref().map(|key| key.id.as_str())
     }
 
-    fn session_policy(&self) -> Option<&Policy> {
+    pub(super) fn session_policy(&self) -> Option<&Policy> {
         self.identity.key.as_ref()?.session.as_ref()?.policy.as_ref().filter(|_| !is_planted("ignore-session-policy"))
     }
 
     fn attempt<'a>(&'a self, action: Action, resource: &'a str) -> Attempt<'a> {
-        Attempt { key_id: self.key_id(), action, resource, request: &self.request }
+        Attempt::new(self.key_id(), action, resource, &self.request)
+    }
+
+    /// Returns the attempt of an action on the version that the target names.
+    pub(super) fn attempt_on<'a>(&'a self, target: &'a Target, action: Action) -> Attempt<'a> {
+        Attempt { version_id: target.version_id.as_deref(), ..self.attempt(action, target.name.as_str()) }
     }
 
     /// Checks an action on `resource`, which is `bucket/key` or `bucket`. `bucket` is `None` if that does not exist.
@@ -55,23 +60,32 @@ impl Call {
         action: Action,
         resource: &str,
     ) -> Result<()> {
-        self.check_limits(bucket, action, resource)?;
-        if self.has_right(right, resource) || bucket.is_some_and(|bucket| self.is_granted(bucket, action, resource)) {
+        self.authorize_attempt(right, bucket, self.attempt(action, resource))
+    }
+
+    /// Checks an attempt, for which a client key needs `right`.
+    pub(super) fn authorize_attempt(&self, right: Right, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
+        self.check_limits_of(bucket, attempt)?;
+        if self.has_right(right, attempt.resource) || bucket.is_some_and(|bucket| self.grants(bucket, attempt)) {
             return Ok(());
         }
-        Err(self.refusal(action, resource))
+        Err(self.refusal(attempt.action, attempt.resource))
     }
 
     /// Fails if the policy of a temporary key does not allow the action, or a policy denies it.
     pub(super) fn check_limits(&self, bucket: Option<&Bucket>, action: Action, resource: &str) -> Result<()> {
-        if self.session_policy().is_some_and(|policy| !policy.allows(self.attempt(action, resource), false)) {
-            return Err(denied("the policy of the temporary key does not allow", action, resource));
-        }
-        self.check_not_denied(bucket, action, resource)
+        self.check_limits_of(bucket, self.attempt(action, resource))
     }
 
-    pub(super) fn check_not_denied(&self, bucket: Option<&Bucket>, action: Action, resource: &str) -> Result<()> {
-        let attempt = self.attempt(action, resource);
+    pub(super) fn check_limits_of(&self, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
+        if self.session_policy().is_some_and(|policy| !policy.allows(attempt, false)) {
+            return Err(denied("the policy of the temporary key does not allow", attempt.action, attempt.resource));
+        }
+        self.check_not_denied(bucket, attempt)
+    }
+
+    pub(super) fn check_not_denied(&self, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
+        let Attempt { action, resource, .. } = attempt;
         if self.session_policy().is_some_and(|policy| policy.denies(attempt)) {
             return Err(denied("the policy of the temporary key denies", action, resource));
         }
@@ -88,6 +102,11 @@ impl Call {
 
     /// Returns whether the bucket's policy or its ACL allows the action.
     pub(super) fn is_granted(&self, bucket: &Bucket, action: Action, resource: &str) -> bool {
+        self.grants(bucket, self.attempt(action, resource))
+    }
+
+    fn grants(&self, bucket: &Bucket, attempt: Attempt<'_>) -> bool {
+        let action = attempt.action;
         let access = &bucket.access;
         let by_acl = match access.effective(access.acl) {
             acl if action.is_listing() => acl.lets_read(self.key_id().is_some()),
@@ -99,7 +118,20 @@ impl Call {
         };
         let ignores_public = access.blocks().restrict_public_buckets;
         let policy = bucket.policy().ok().flatten();
-        by_acl || policy.is_some_and(|policy| policy.allows(self.attempt(action, resource), ignores_public))
+        by_acl || policy.is_some_and(|policy| policy.allows(attempt, ignores_public))
+    }
+
+    /// Returns whether a refused read may tell that the key is missing, because a listing with it as the prefix would show that too.
+    pub(super) fn may_list_key(&self, bucket: &Bucket, action: Action, name: &Name) -> bool {
+        if action != Action::GetObject {
+            return false;
+        }
+        let mut listing = self.request.clone();
+        listing.query.retain(|(parameter, _)| parameter != "prefix");
+        listing.query.push(("prefix".to_owned(), name.key().to_owned()));
+        listing.query.sort();
+        let attempt = Attempt::new(self.key_id(), Action::ListBucket, &bucket.name, &listing);
+        self.grants(bucket, attempt) && self.check_limits_of(Some(bucket), attempt).is_ok()
     }
 
     pub(super) fn refusal(&self, action: Action, resource: &str) -> S3Error {
@@ -113,23 +145,40 @@ impl Call {
 
     /// Checks an action on an object, and finds its bucket.
     pub(super) async fn target(&self, action: Action, bucket: &str, key: &str) -> Result<Target> {
+        self.target_version(action, bucket, key, None).await
+    }
+
+    /// Checks an action on an object, or the corresponding action on one of its versions, and finds its bucket.
+    pub(super) async fn target_version(
+        &self,
+        action: Action,
+        bucket: &str,
+        key: &str,
+        version_id: Option<&str>,
+    ) -> Result<Target> {
+        let action = action.on_version(version_id);
         let name = Name::new(bucket, key)?;
         let found = self.store().find_bucket(bucket).await?;
-        let mut needs_acl = false;
-        if let Err(refusal) = self.authorize(found.as_deref(), action, name.as_str()) {
-            let has_acls = |bucket: &Bucket| bucket.access.has_acls() || is_planted("acls-always-on");
-            needs_acl = action == Action::GetObject && found.as_deref().is_some_and(has_acls);
-            if !needs_acl {
+        let attempt = Attempt { version_id, ..self.attempt(action, name.as_str()) }.deferring();
+        let of_bucket = found.as_deref().and_then(|bucket| bucket.policy().ok().flatten());
+        let mut is_deferred = of_bucket.into_iter().chain(self.session_policy()).any(Policy::compares_labels);
+        if let Err(refusal) = self.authorize_attempt(action.right(), found.as_deref(), attempt) {
+            let needs_lookup =
+                |bucket: &Bucket| may_allow_by_acl(bucket, action) || self.may_list_key(bucket, action, &name);
+            if !found.as_deref().is_some_and(needs_lookup) {
                 return Err(refusal);
             }
-            self.check_limits(found.as_deref(), action, name.as_str())?;
+            self.check_limits_of(found.as_deref(), attempt)?;
+            is_deferred = true;
         }
         let bucket = found.ok_or_else(|| Bucket::missing(bucket))?;
+        // Without the right to add, only a grant can allow the write, and that includes overwriting.
         let is_add_only = action == Action::PutObject
             && !self.has_right(Right::To(Verb::Overwrite), name.as_str())
+            && self.has_right(Right::To(Verb::Add), name.as_str())
             && !self.is_granted(&bucket, action, name.as_str())
             && !is_planted("add-overwrites");
-        Ok(Target { bucket, name, needs_acl, is_add_only })
+        Ok(Target { bucket, name, action, version_id: version_id.map(str::to_owned), is_deferred, is_add_only })
     }
 
     /// Fails if the caller may only add, and another key has begun the upload.
@@ -150,53 +199,20 @@ impl Call {
         Ok(())
     }
 
-    /// Finds a version of the target. If only its ACL can allow the read, that of the version which is returned decides.
-    pub(super) async fn open(
-        &self,
-        target: &Target,
-        version_id: Option<&str>,
-        range: Option<ByteRange>,
-    ) -> Result<Found> {
-        let found = self.store().find(&target.bucket, &target.name, version_id, range).await;
-        if !target.needs_acl {
-            return found;
+    pub(super) fn bypasses_governance(&self, target: &Target) -> bool {
+        let attempt = self.attempt_on(target, Action::BypassGovernanceRetention);
+        let bypasses = self.request.is_true("x-amz-bypass-governance-retention")
+            && self.authorize_attempt(attempt.action.right(), Some(&target.bucket), attempt).is_ok();
+        if bypasses && target.bucket.has_object_lock {
+            self.record.set_bypasses_governance();
         }
-        match found {
-            Ok(found) if found.object.meta.labels.acl.lets_read(self.key_id().is_some()) => Ok(found),
-            Err(error) if error.code == Code::SlowDown => Err(error),
-            _ => Err(self.refusal(Action::GetObject, target.name.as_str())),
-        }
+        bypasses
     }
+}
 
-    /// Checks the labels of a new object. Each is an action of its own, which the right to add the object includes.
-    pub(super) fn authorize_labels(&self, Target { bucket, name, .. }: &Target, labels: &Labels) -> Result<()> {
-        let actions = [
-            (!labels.tags.is_empty(), Action::PutObjectTagging),
-            (labels.retention.is_some(), Action::PutObjectRetention),
-            (labels.legal_hold.is_some(), Action::PutObjectLegalHold),
-            (labels.acl != Acl::Private, Action::PutObjectAcl),
-        ];
-        for (_, action) in actions.into_iter().filter(|(is_set, _)| *is_set) {
-            let is_open = bucket.access.effective(bucket.access.acl) == Acl::PublicReadWrite;
-            match action {
-                Action::PutObjectAcl if is_open => self.check_limits(Some(bucket), action, name.as_str())?,
-                _ => self.authorize_by(Right::To(Verb::Add), Some(bucket), action, name.as_str())?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the locks that the caller may not read.
-    pub(super) fn hide_labels(&self, Target { bucket, name, .. }: &Target, labels: &mut Labels) {
-        let is_hidden = |action| self.authorize(Some(bucket), action, name.as_str()).is_err();
-        labels.retention.take_if(|_| is_hidden(Action::GetObjectRetention));
-        labels.legal_hold.take_if(|_| is_hidden(Action::GetObjectLegalHold));
-    }
-
-    pub(super) fn bypasses_governance(&self, Target { bucket, name, .. }: &Target) -> bool {
-        self.request.is_true("x-amz-bypass-governance-retention")
-            && self.authorize(Some(bucket), Action::BypassGovernanceRetention, name.as_str()).is_ok()
-    }
+/// Returns whether an object's own ACL can allow the action.
+pub(super) fn may_allow_by_acl(bucket: &Bucket, action: Action) -> bool {
+    action == Action::GetObject && (bucket.access.has_acls() || is_planted("acls-always-on"))
 }
 
 fn denied(why: &str, action: Action, resource: &str) -> S3Error {

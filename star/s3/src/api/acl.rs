@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Call, call::Target, headers::VERSION_ID};
+use super::{Call, call::Target, headers::VERSION_ID, sts::ACCOUNT};
 use crate::{
     body::Source,
     error::{Code, Result, S3Error, ensure},
@@ -18,6 +18,19 @@ const ALL_KEYS: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUser
 
 pub(super) fn owner(element: &'static str) -> Element {
     Element::new(element).field("ID", OWNER).field("DisplayName", OWNER)
+}
+
+/// Refuses an unsigned request that is meant for a bucket of another owner.
+///
+/// A signed one has a key of this cluster, so it has reached the right owner. It may still name its former account at Amazon.
+pub(super) fn check_expected_owner(call: &Call) -> Result<()> {
+    if call.key_id().is_none() {
+        for header in ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"] {
+            let is_expected = call.request.header(header).is_none_or(|owner| ["", OWNER, ACCOUNT].contains(&owner));
+            ensure!(is_expected, AccessDenied, "{header} names another owner than the account {ACCOUNT}");
+        }
+    }
+    Ok(())
 }
 
 /// Returns the groups and their permissions.
@@ -125,7 +138,7 @@ pub(super) async fn set_on_object(call: &Call, target: &Target, source: &mut Sou
     // A change rewrites the object.
     if call.find(target).await?.object.meta.labels.acl != acl {
         check_may_grant(call, &target.bucket, acl)?;
-        call.store().change_labels(&target.bucket, &target.name, call.request.version_id()?, change).await?;
+        call.change_labels(target, &Labels { acl, ..Labels::default() }, change).await?;
     }
     Ok(Response::default())
 }

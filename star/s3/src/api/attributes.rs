@@ -15,8 +15,10 @@ pub(super) fn with_checksum(element: Element, checksum: Option<&Checksum>) -> El
 
 pub(super) async fn get(call: &Call, target: &Target) -> Result<Response> {
     let action = Action::GetObjectAttributes.on_version(call.request.version_id()?);
-    call.check_not_denied(Some(&target.bucket), action, target.name.as_str())?;
+    let attempt = call.attempt_on(target, action);
+    call.check_not_denied(Some(&target.bucket), attempt.deferring())?;
     let object = call.find(target).await?.object;
+    call.check_not_denied(Some(&target.bucket), attempt.with_tags(&object.meta.labels.tags))?;
     let mut root = Element::new("GetObjectAttributesResponse");
     let wanted = call.request.joined("x-amz-object-attributes");
     for name in wanted.split(',').map(str::trim).collect::<std::collections::BTreeSet<_>>() {

@@ -30,6 +30,7 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
+    call.record.set_changes_bucket(is_new);
     if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
         return Err(exists());
     }

@@ -4,10 +4,12 @@ use std::{cell::Cell, rc::Rc};
 
 use crate::{
     Settings,
+    access_log::Record,
     auth::Identity,
     body::{Digests, Payload, Source},
     error::{Result, ensure},
     http::{Request, conditions::Preconditions, xml::Element},
+    policy::Action,
     server::{Reservation, Worker},
     store::{Bucket, Found, Name, Store},
 };
@@ -24,6 +26,7 @@ pub(super) struct Call {
     pub(super) worker: Rc<Worker>,
     pub(super) request: Request,
     pub(super) identity: Identity,
+    pub(super) record: Record,
     /// The memory for the request's XML document, and for what is made from it.
     pub(super) document_memory: Cell<Option<Reservation>>,
 }
@@ -33,8 +36,12 @@ pub(super) struct Call {
 pub(super) struct Target {
     pub(super) bucket: Rc<Bucket>,
     pub(super) name: Name,
-    /// Whether only the object's own ACL can allow the read. [`Call::open`] checks that.
-    pub(super) needs_acl: bool,
+    pub(super) action: Action,
+    /// The version that the request names.
+    pub(super) version_id: Option<String>,
+    /// Whether the decision needs a version's ACL, tags or lock. [`Call::open`], [`Call::change_labels`] or
+    /// [`Call::authorize_labels`] then makes it.
+    pub(super) is_deferred: bool,
     /// Whether the request may write the object only if there is none.
     pub(super) is_add_only: bool,
 }
@@ -47,8 +54,8 @@ impl Target {
 }
 
 impl Call {
-    pub(super) fn new(worker: &Rc<Worker>, request: Request, identity: Identity) -> Self {
-        Self { worker: Rc::clone(worker), request, identity, document_memory: Cell::new(None) }
+    pub(super) fn new(worker: &Rc<Worker>, request: Request, identity: Identity, record: Record) -> Self {
+        Self { worker: Rc::clone(worker), request, identity, record, document_memory: Cell::new(None) }
     }
 
     pub(super) fn store(&self) -> &Store {

@@ -82,29 +82,55 @@ async fn complete(call: &Call, target: &Target, mut upload: Upload, named: &Name
         return Err(Upload::missing());
     }
     let store = call.store();
+    // The upload's id identifies the call, and the parts' entity tags its body.
+    let receipt = put::begin_receipt(call, target, &upload.id, &upload.object).map(|mut receipt| {
+        receipt.update(object_etag(named).as_bytes());
+        receipt.finish()
+    });
+    // An attempt may have stopped after its write. Joining the parts again could take so long that a wrong version id is announced.
+    let earlier = match (&receipt, &upload.state) {
+        (Some(receipt), UploadState::Completing { .. }) => store.find_attempt(&target.bucket, name, receipt).await?,
+        _ => None,
+    };
+    let Object { meta, .. } = match earlier {
+        Some(object) => object,
+        None => Box::pin(join_parts(call, target, &mut upload, named, receipt)).await?,
+    };
+    let completed = Completed { etag: meta.etag, checksum: meta.checksum, version_id: meta.version_id };
+    store.set_upload_state(name, &mut upload, UploadState::Completed(completed.clone())).await.map(|_| completed)
+}
+
+/// Writes the object, and returns its description.
+async fn join_parts(
+    call: &Call,
+    target: &Target,
+    upload: &mut Upload,
+    named: &Named,
+    receipt: Option<String>,
+) -> Result<Object> {
+    let name = &target.name;
+    let store = call.store();
     let parts = {
         let _memory = call.worker.shared.buffers.reserve(STORED_PARTS_BYTES).await?;
-        select(store.parts(name, &upload).await?, named)?
+        select(store.parts(name, upload).await?, named)?
     };
-    let mut object = describe(&call.request, &upload, &parts)?;
+    let mut object = describe(&call.request, upload, &parts)?;
     object.meta.etag = object_etag(named);
+    object.meta.receipt = receipt;
 
     let _memory = call.worker.shared.buffers.reserve(object.info.size).await?;
     let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();
     let staged = store.client.concatenate(name.as_str(), &sources).await?;
     // From here on, an abort is refused.
-    let is_marked =
-        store.set_upload_state(name, &mut upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
+    let is_marked = store.set_upload_state(name, upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
     ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
     if let Err(error) = store.put(name, &staged, &mut object, target.preconditions(&call.request)).await {
         if error.is_refusal() || error.is_no_space {
-            store.set_upload_state(name, &mut upload, UploadState::Open).await?;
+            store.set_upload_state(name, upload, UploadState::Open).await?;
         }
         return Err(error);
     }
-    let completed =
-        Completed { etag: object.meta.etag, checksum: object.meta.checksum, version_id: object.meta.version_id };
-    store.set_upload_state(name, &mut upload, UploadState::Completed(completed.clone())).await.map(|_| completed)
+    Ok(object)
 }
 
 /// Returns the stored parts that the client names.

@@ -38,7 +38,8 @@ async fn open(call: &Call, range: ByteRange) -> Result<(Found, Origin<'_>)> {
     let path = decode(path)?;
     let parts = path.strip_prefix('/').unwrap_or(&path).split_once('/');
     let (bucket, key) = parts.ok_or_else(|| Code::InvalidArgument.because(format!("{SOURCE} must be BUCKET/KEY")))?;
-    let target = call.target(Action::GetObject.on_version(version_id), bucket, key).await?;
+    let key = call.request.stored_key(key);
+    let target = call.target_version(Action::GetObject, bucket, &key, version_id).await?;
     let mut found = call.open(&target, version_id, Some(range)).await?;
     found.reader.iter_mut().for_each(|reader| reader.unpin());
     let holds =
@@ -96,7 +97,7 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     if !replaces("x-amz-tagging-directive")? {
         if !meta.labels.tags.is_empty() {
             let action = Action::GetObjectTagging.on_version(origin.version_id);
-            call.authorize(Some(&origin.target.bucket), action, origin.target.name.as_str())?;
+            call.authorize_version(&origin.target, action, &meta.labels.tags)?;
         }
         copy.meta.labels.tags = meta.labels.tags;
     }

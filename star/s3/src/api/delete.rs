@@ -1,6 +1,6 @@
 //! `DeleteObject` and `DeleteObjects`.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use futures_util::{StreamExt, stream};
 
@@ -65,7 +65,7 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
         "a request deletes 1 to {KEYS_MAX} objects"
     );
     // The versions of one key are deleted in turn, because they would conflict.
-    let mut by_key = BTreeMap::<&str, Vec<_>>::new();
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
     for (index, object) in list.all("Object").enumerate() {
         let delete = Delete {
             version_id: object.text_of("VersionId").filter(|id| !id.is_empty()),
@@ -74,7 +74,9 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
             size: object.parsed("Size")?,
             modified_ms: time(object.text_of("LastModifiedTime"))?,
         };
-        by_key.entry(object.required("Key")?).or_default().push((index, delete));
+        let key = call.request.stored_key(object.required("Key")?);
+        call.record.add_deletion(&key, delete.version_id);
+        by_key.entry(key).or_default().push((index, delete));
     }
     let of_key = |(key, deletes)| Box::pin(delete_of_key(call, key, deletes));
     let mut results = stream::iter(by_key).map(of_key).buffer_unordered(KEYS_IN_FLIGHT).concat().await;
@@ -89,23 +91,28 @@ pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {
 }
 
 /// Returns the results of one key's deletes, with their indexes in the request.
-async fn delete_of_key(call: &Call, key: &str, indexed: Vec<(usize, Delete<'_>)>) -> Vec<(usize, Element)> {
+async fn delete_of_key(call: &Call, key: Cow<'_, str>, indexed: Vec<(usize, Delete<'_>)>) -> Vec<(usize, Element)> {
+    let key = &*key;
+    let finish = |index, delete: Delete<'_>, result: Result<Deleted>| {
+        call.record.set_deletion_result(index, &result);
+        (index, describe(key, delete, result))
+    };
     let mut described = Vec::new();
     let mut allowed = Vec::new();
     let mut found = None;
     for (index, delete) in indexed {
-        match call.target(Action::DeleteObject.on_version(delete.version_id), &call.request.bucket, key).await {
+        match call.target_version(Action::DeleteObject, &call.request.bucket, key, delete.version_id).await {
             Ok(target) => {
                 allowed.push((index, Delete { bypasses_governance: call.bypasses_governance(&target), ..delete }));
                 found = Some(target);
             }
-            Err(error) => described.push((index, describe(key, delete, Err(error)))),
+            Err(error) => described.push(finish(index, delete, Err(error))),
         }
     }
     if let Some(Target { bucket, name, .. }) = found {
         let deletes: Vec<_> = allowed.iter().map(|(_, delete)| *delete).collect();
         let results = allowed.into_iter().zip(call.store().delete_each(&bucket, &name, &deletes).await);
-        described.extend(results.map(|((index, delete), result)| (index, describe(key, delete, result))));
+        described.extend(results.map(|((index, delete), result)| finish(index, delete, result)));
     }
     described
 }

@@ -120,11 +120,12 @@ async fn read<T>(call: &Call, target: &Target, part: impl Fn(Labels) -> Option<T
 
 async fn write(
     call: &Call,
-    Target { bucket, name, .. }: &Target,
+    target: &Target,
+    new: &Labels,
     change: impl Fn(&mut Labels) -> Result<()>,
 ) -> Result<Response> {
-    check_enabled(bucket)?;
-    call.store().change_labels(bucket, name, call.request.version_id()?, change).await.map(|_| Response::default())
+    check_enabled(&target.bucket)?;
+    call.change_labels(target, new, change).await.map(|_| Response::default())
 }
 
 pub(super) async fn retention(call: &Call, target: &Target) -> Result<Response> {
@@ -141,7 +142,7 @@ pub(super) async fn set_retention(call: &Call, target: &Target, source: &mut Sou
         let old = std::mem::replace(&mut labels.retention, new);
         old.map_or(Ok(()), |old| old.check_change(new, call.bypasses_governance(target), Clock.unix_ms()))
     };
-    write(call, target, change).await
+    write(call, target, &Labels { retention: new, ..Labels::default() }, change).await
 }
 
 pub(super) async fn legal_hold(call: &Call, target: &Target) -> Result<Response> {
@@ -157,5 +158,5 @@ pub(super) async fn set_legal_hold(call: &Call, target: &Target, source: &mut So
         ensure!(!is_lifted || call.is_admin(), AccessDenied, "only an admin key may lift a legal hold");
         Ok(())
     };
-    write(call, target, change).await
+    write(call, target, &Labels { legal_hold: Some(is_on), ..Labels::default() }, change).await
 }

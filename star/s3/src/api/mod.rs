@@ -12,10 +12,12 @@ mod delete;
 mod get;
 mod headers;
 pub(crate) mod health;
+mod label_access;
 mod lifecycle;
 mod list;
 mod lock;
 mod multipart;
+mod operation;
 mod policy;
 mod post;
 mod public_access;
@@ -37,10 +39,11 @@ use tracing::{debug, warn};
 use self::call::Call;
 pub(crate) use self::routes::SUBRESOURCES;
 use crate::{
+    access_log::{Record, Unsent},
     auth::{self, Identity},
     body::{RequestBody, Source},
     error::{Code, Result},
-    http::{Request, Response},
+    http::{PeerAddress, Request, Response},
     server::{Worker, metrics},
 };
 
@@ -48,41 +51,49 @@ use crate::{
 const LISTED_ENTRIES_MAX: u64 = 1000;
 const LISTED_ENTRY_BYTES: u64 = 8 << 10;
 
-/// Responds to a request. With a `caller`, it needs no signature.
+/// Responds to a request. With a `caller`, it needs no signature. `unsent` belongs to its connection, if it has one.
 pub(crate) async fn respond(
     worker: Rc<Worker>,
     request: hyper::Request<RequestBody>,
     caller: Option<Identity>,
+    unsent: Option<&Unsent>,
 ) -> Response {
     let (head, incoming) = request.into_parts();
     let settings = &worker.shared.settings;
     let mut source = Source::new(incoming, &head.headers, settings.idle_timeout);
-    let id = format!("{:016X}", random_number());
+    let number = random_number();
+    let id = format!("{number:016X}");
     let method = head.method.clone();
     let uri = head.uri.clone();
     let mut cors_headers = hyper::HeaderMap::new();
     let start = Clock.now();
+    let peer = head.extensions.get::<PeerAddress>().map(|peer| peer.0.to_canonical());
+    let record = Record::new(settings.access_log.clone(), number, start, method.clone(), peer);
+    record.set_user_agent(&head.headers);
     let mut operation = metrics::OTHER;
     let mut code = None;
     let mut is_for_sts = false;
     let handle = async {
-        let mut request = Request::new(head, &settings.domains)?;
+        let mut request = Request::new(head, settings)?;
         request.is_secure |= settings.tls.is_some() || caller.is_some();
+        let name = operation::name(&request);
+        record.set_request(&request, name);
         if request.method == Method::OPTIONS {
             return Box::pin(cors::preflight(&worker, &request)).await;
         }
         if let Some(probe) = health::Probe::of(&request).filter(|_| caller.is_none()) {
+            record.omit();
             return Box::pin(probe.respond(&worker)).await;
         }
-        operation = metrics::operation(&request);
+        operation = metrics::label(name);
         if request.header("origin").is_some() {
             cors_headers = Box::pin(cors::headers(&worker, &request)).await;
         }
         is_for_sts = request.is_for_sts();
         if is_for_sts {
-            return Box::pin(sts::respond(&worker, request, &mut source)).await;
+            return Box::pin(sts::respond(&worker, request, &mut source, &record)).await;
         }
-        authenticate_and_route(&worker, request, caller, &mut source).await
+        authenticate_and_route(&worker, request, caller, &mut source, &record).await
     };
     // The query is never logged, because it may contain a signature.
     let mut response = handle.await.unwrap_or_else(|error| {
@@ -106,9 +117,24 @@ pub(crate) async fn respond(
             move |bytes| worker.record(|metrics| metrics.operations.entry(operation).or_default().sent_bytes += bytes);
         rest.inspect_ok(move |bytes| count(bytes.len() as u64)).boxed_local()
     });
+    record.set_response(&mut response, code, source.received_bytes);
+    if let Some(unsent) = unsent {
+        unsent.add(record);
+    }
     debug!(id, %method, path = uri.path(), status = response.status.as_u16(), "responded");
     response.headers.extend(cors_headers);
     response.with("x-amz-request-id", id).with_optional("connection", (!source.finish()).then_some("close"))
+}
+
+/// Verifies a request's signature, and records its key.
+async fn authenticate(worker: &Worker, request: &mut Request, record: &Record) -> Result<Identity> {
+    let keys = &worker.shared.keys;
+    let result = keys.with_current(|keys| auth::authenticate(request, keys, Clock.unix_ms())).await;
+    match &result {
+        Ok(identity) => record.set_verified(identity.key.clone()),
+        Err(_) => record.set_refused(auth::claim::of_request(request, keys)),
+    }
+    result
 }
 
 async fn authenticate_and_route(
@@ -116,24 +142,28 @@ async fn authenticate_and_route(
     mut request: Request,
     caller: Option<Identity>,
     source: &mut Source,
+    record: &Record,
 ) -> Result<Response> {
     if request.method == Method::POST
         && !request.bucket.is_empty()
         && request.key.is_empty()
         && request.query.is_empty()
     {
-        return Box::pin(post::upload(worker, request, source)).await;
+        return Box::pin(post::upload(worker, request, source, record)).await;
     }
     let identity = match caller {
-        Some(identity) => identity,
-        None => worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?,
+        Some(identity) => {
+            record.set_verified(identity.key.clone());
+            identity
+        }
+        None => authenticate(worker, &mut request, record).await?,
     };
     let budget = if identity.key.is_some() { &worker.shared.buffers } else { &worker.shared.anonymous };
     let memory = match listed_entries(&request) {
         Some(entries) => Some(Box::pin(budget.reserve(entries * LISTED_ENTRY_BYTES)).await?),
         None => None,
     };
-    let mut response = routes::route(&Rc::new(Call::new(worker, request, identity)), source).await?;
+    let mut response = routes::route(&Rc::new(Call::new(worker, request, identity, record.clone())), source).await?;
     if let Some(memory) = memory {
         response.body.first = memory.shrink_to(response.body.first);
     }
@@ -144,9 +174,7 @@ async fn authenticate_and_route(
 fn listed_entries(request: &Request) -> Option<u64> {
     let is_of_bucket = request.key.is_empty() && !request.bucket.is_empty();
     let is_listing = request.method == Method::GET
-        && (request.parameter("uploadId").is_some()
-            || is_of_bucket
-                && (request.parameter("uploads").is_some() || metrics::operation(request) == "ListObjects"));
+        && (request.parameter("uploadId").is_some() || is_of_bucket && operation::name(request).starts_with("List"));
     let limit = || {
         ["max-keys", "max-uploads", "max-parts"]
             .into_iter()

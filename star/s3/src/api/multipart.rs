@@ -50,8 +50,8 @@ pub(super) async fn upload_and_number(call: &Call, target: &Target) -> Result<(U
 pub(super) async fn put_part(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let (upload, number) = upload_and_number(call, target).await?;
     let mut part = Object::default();
-    let staged =
-        put::receive(call, &target.name, source, upload.checksum.map(|method| method.algorithm), &mut part).await?;
+    let algorithm = upload.checksum.map(|method| method.algorithm);
+    let staged = put::receive(call, &target.name, source, algorithm, None, &mut part).await?;
     call.store().put_part(&target.name, (&upload, number), &staged, &mut part).await?;
     Ok(put::written(&part))
 }

@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use tracing::warn;
+
 use super::Call;
 use crate::{
     body::Source,
@@ -65,7 +67,15 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
             .await
             .map_err(|why| refused(&why.to_string()))?;
     }
-    replace(call, Some((text, &policy))).await.map(|()| Response::no_content())
+    replace(call, Some((text, &policy))).await?;
+    if policy.has_wider_native_deny() {
+        warn!(
+            bucket = name,
+            "servers cannot evaluate a condition of the policy's Deny, such as an address or a tag. \
+             So for native clients without an admin key, that Deny applies whatever the condition"
+        );
+    }
+    Ok(Response::no_content())
 }
 
 /// Sets or removes the policy.

@@ -11,7 +11,11 @@ use super::{
     tagging, unsupported,
 };
 use crate::{
-    auth::post_policy::{self, Fields},
+    access_log::Record,
+    auth::{
+        claim,
+        post_policy::{self, Fields},
+    },
     body::{
         Digests, Source,
         form::{Decoder, malformed},
@@ -28,7 +32,12 @@ use crate::{
     store::{Name, Object, STORED_HEADERS},
 };
 
-pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &mut Source) -> Result<Response> {
+pub(super) async fn upload(
+    worker: &Rc<Worker>,
+    mut request: Request,
+    source: &mut Source,
+    record: &Record,
+) -> Result<Response> {
     let mut form = Decoder::new(request.header("content-type").unwrap_or_default())?;
     let length = source.remaining();
     let read_fields = async {
@@ -45,9 +54,14 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         .ok_or_else(|| Code::InvalidArgument.because("the form needs a field named key before its file"))?;
     let key = key.replacen("${filename}", &form.file_name, 4);
     fields.extend([("key".to_owned(), key.clone()), ("bucket".to_owned(), request.bucket.clone())]);
-    let (identity, sizes) =
-        worker.shared.keys.with_current(|keys| post_policy::verify(&fields, keys, Clock.unix_ms())).await?;
+    record.set_names(&request.bucket, &request.stored_key(&key));
+    let keys = &worker.shared.keys;
+    let verified = keys.with_current(|keys| post_policy::verify(&fields, keys, Clock.unix_ms())).await;
+    let (identity, sizes) = verified.inspect_err(|_| record.set_refused(claim::of_form(&fields, keys)))?;
+    record.set_verified(identity.key.clone());
 
+    // The form's policy is about the key as it was signed, and the bucket's policy about the stored one.
+    let key = request.stored_key(&key);
     let location = format!("{}/{}", request.url().trim_end_matches('/'), encode_path(&key));
     // Only the fields are signed. A bucket's policy may compare these two headers.
     let kept = ["referer", "user-agent"].map(|name| Some((name, request.headers.remove(name)?)));
@@ -64,7 +78,7 @@ pub(super) async fn upload(worker: &Rc<Worker>, mut request: Request, source: &m
         }
     }
     unsupported::check(&request)?;
-    let call = Call::new(worker, request, identity);
+    let call = Call::new(worker, request, identity, record.clone());
     let target = call.target(Action::PutObject, &call.request.bucket, &key).await?;
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     if let Some(document) = fields.get("tagging") {

@@ -5,13 +5,15 @@ use star_client::{SpoolingWriter, Staged, WriteOptions};
 use super::{Call, call::Target, headers, lifecycle};
 use crate::{
     body::{Digests, Payload, Source, checksum::Algorithm},
-    error::{Result, ensure},
+    error::{Code, Result, ensure},
     http::Response,
-    store::{Name, Object},
+    store::{Name, Object, ReceiptHasher},
 };
 
 /// The limit of one request's object or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 << 30;
+/// Amazon's SDKs send a random id in this header, and repeat it in all attempts of one call.
+const INVOCATION_ID: &str = "amz-sdk-invocation-id";
 
 /// Hashes a stream and sends it to the servers. No key changes.
 pub(super) struct Sink {
@@ -59,6 +61,7 @@ pub(super) async fn receive(
     name: &Name,
     source: &mut Source,
     algorithm: Option<Algorithm>,
+    mut receipt: Option<ReceiptHasher>,
     object: &mut Object,
 ) -> Result<Staged> {
     let request = &call.request;
@@ -68,21 +71,38 @@ pub(super) async fn receive(
     let digests = Digests::of_request(request, !call.settings().fast_etags, algorithm)?;
     let mut sink = Sink::new(call, name, payload.length, digests)?;
     while let Some(bytes) = payload.next().await? {
+        receipt.iter_mut().for_each(|receipt| receipt.update(&bytes));
         sink.write(&bytes).await?;
     }
+    object.meta.receipt = receipt.map(ReceiptHasher::finish);
     sink.finish(&payload.finish()?, object).await
+}
+
+/// Begins the receipt of a write. An unconditional one needs none, because its retry succeeds anyway.
+pub(super) fn begin_receipt(call: &Call, target: &Target, call_id: &str, object: &Object) -> Option<ReceiptHasher> {
+    let conditions = target.preconditions(&call.request);
+    (!conditions.is_empty()).then(|| ReceiptHasher::new(call_id, call.key_id(), &target.name, conditions, object))
+}
+
+/// Refuses a write beyond the quota before its body is sent. A retry needs no space, but only its body shows that it is one.
+async fn check_quota(call: &Call, target: &Target, length: u64, receipt: Option<&ReceiptHasher>) -> Result<()> {
+    let Target { bucket, name, .. } = target;
+    let Err(error) = call.store().reserve_object(bucket, name, length).await else { return Ok(()) };
+    let Some(receipt) = receipt.filter(|_| error.code == Code::QuotaExceeded) else { return Err(error) };
+    call.store().find_attempt(bucket, name, receipt.prefix()).await?.map(drop).ok_or(error)
 }
 
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     ensure!(call.request.version_id()?.is_none(), InvalidArgument, "a write cannot name a version");
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     call.authorize_labels(target, &object.meta.labels)?;
+    let call_id = call.request.header(INVOCATION_ID).filter(|id| !id.is_empty());
+    let receipt = call_id.and_then(|id| begin_receipt(call, target, id, &object));
     if target.bucket.quota.is_some() {
-        // A write beyond the quota fails before its body is sent.
         let length = Payload::new(&call.request, &call.identity, source)?.length;
-        call.store().reserve_object(&target.bucket, &target.name, length.unwrap_or(0)).await?;
+        Box::pin(check_quota(call, target, length.unwrap_or(0), receipt.as_ref())).await?;
     }
-    let staged = receive(call, &target.name, source, None, &mut object).await?;
+    let staged = receive(call, &target.name, source, None, receipt, &mut object).await?;
     call.store().put(&target.name, &staged, &mut object, target.preconditions(&call.request)).await?;
     Ok(lifecycle::add_header(written(&object), call, target, &object))
 }

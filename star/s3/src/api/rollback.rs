@@ -1,14 +1,15 @@
 //! Rolls back a page of keys. Each change is authorized as the `CopyObject` or `DeleteObject` that would have its effect.
 
-use std::{cell::OnceCell, rc::Rc, sync::Arc};
+use std::{cell::OnceCell, net::IpAddr, rc::Rc, sync::Arc};
 
 use futures_util::{StreamExt, stream};
-use hyper::{HeaderMap, Method, Uri};
-use star_core::Clock;
+use hyper::{HeaderMap, Method, StatusCode, Uri};
+use star_core::{Clock, session::random_number};
 
 use super::{Call, copy, list};
 use crate::{
     AccessKey,
+    access_log::Record,
     auth::Identity,
     error::{Code, Result, ensure},
     http::{
@@ -30,6 +31,7 @@ const ASSUMED: &str = "a native client changed it next, and an earlier native ch
 struct Run<'a> {
     worker: &'a Rc<Worker>,
     caller: &'a Arc<AccessKey>,
+    client_ip: Option<IpAddr>,
     rollback: &'a Rollback,
 }
 
@@ -37,10 +39,24 @@ struct Run<'a> {
 pub(crate) async fn page(
     worker: &Rc<Worker>,
     caller: &Arc<AccessKey>,
+    client_ip: Option<IpAddr>,
     rollback: &Rollback,
     after: &str,
 ) -> Result<Page> {
-    let run = Run { worker, caller, rollback };
+    let log = worker.shared.settings.access_log.clone();
+    let record = Record::new(log, random_number(), Clock.now(), Method::POST, client_ip);
+    record.set_verified(Some(Arc::clone(caller)));
+    record.set_operation(if rollback.dry_run { "RollbackDryRun" } else { "Rollback" });
+    record.set_names(&rollback.bucket, &rollback.prefix);
+    record.set_changes_bucket(!rollback.dry_run);
+    let result = Box::pin(run_page(Run { worker, caller, client_ip, rollback }, after)).await;
+    let code = result.as_ref().err().map(|error| error.code);
+    record.set_result(code.map_or(StatusCode::OK, Code::status), code);
+    result
+}
+
+async fn run_page(run: Run<'_>, after: &str) -> Result<Page> {
+    let Run { worker, rollback, .. } = run;
     let Rollback { bucket: name, prefix, .. } = rollback;
     let mut listing = run.call(Method::GET);
     listing.request.query.push(("prefix".to_owned(), prefix.clone()));
@@ -121,8 +137,11 @@ impl Run<'_> {
             key: String::new(),
             is_virtual_host: false,
             is_secure: true,
+            client_ip: self.client_ip,
+            trims_leading_slashes: false,
         };
-        Call::new(self.worker, request, Identity { key: Some(Arc::clone(self.caller)), chain: None })
+        let identity = Identity { key: Some(Arc::clone(self.caller)), chain: None };
+        Call::new(self.worker, request, identity, Record::default())
     }
 
     /// Limits the time that the caller has chosen, because lifecycle rules count from it.
@@ -178,9 +197,10 @@ impl Run<'_> {
         if let Some(acl) = acl {
             call.request.set_header("x-amz-acl", acl)?;
         }
-        let source = call.target(Action::GetObjectVersion, name.bucket(), name.key()).await?;
+        let source = call.target_version(Action::GetObject, name.bucket(), name.key(), Some(&old.id)).await?;
+        call.authorize_version(&source, Action::GetObjectVersion, &old.labels.tags)?;
         if !old.labels.tags.is_empty() {
-            call.authorize(Some(&source.bucket), Action::GetObjectVersionTagging, name.as_str())?;
+            call.authorize_version(&source, Action::GetObjectVersionTagging, &old.labels.tags)?;
         }
         Ok(call)
     }

@@ -47,6 +47,7 @@ type Operation<'a> = (&'a str, &'a str);
 pub(super) async fn route(call: &Rc<Call>, source: &mut Source) -> Result<Response> {
     let request = &call.request;
     unsupported::check(request)?;
+    acl::check_expected_owner(call)?;
     let mut named = SUBRESOURCES.into_iter().filter(|name| request.parameter(name).is_some());
     let operation = (request.method.as_str(), named.next().unwrap_or_default());
     ensure!(named.next().is_none(), InvalidArgument, "the query names more than one operation");
@@ -184,7 +185,7 @@ fn object_action(operation: Operation<'_>) -> Option<Action> {
 async fn on_object(call: &Rc<Call>, operation: Operation<'_>, source: &mut Source) -> Result<Response> {
     let request = &call.request;
     let action = object_action(operation).ok_or_else(|| not_allowed(call, operation))?;
-    let target = &call.target(action.on_version(request.parameter("versionId")), &request.bucket, &request.key).await?;
+    let target = &call.target_version(action, &request.bucket, &request.key, request.parameter("versionId")).await?;
     if let Some(id) = request.parameter("uploadId") {
         call.authorize_upload(target, action, id)?;
     }

@@ -7,7 +7,8 @@ use star_core::Clock;
 
 use crate::{
     AccessKey,
-    auth::{self, TemporaryKey, v4::PAYLOAD_HEADER},
+    access_log::Record,
+    auth::{TemporaryKey, v4::PAYLOAD_HEADER},
     body::Source,
     error::{Code, Result, S3Error, ensure},
     http::{
@@ -16,7 +17,7 @@ use crate::{
         xml::Element,
     },
     policy::{Policy, Subject},
-    server::Worker,
+    server::{Worker, metrics::OTHER},
 };
 
 const FORM_BYTES_MAX: usize = 64 << 10;
@@ -25,7 +26,7 @@ const POLICY_BYTES_MAX: usize = 8 << 10;
 const DEFAULT_SECONDS: u64 = 3600;
 const SECONDS: RangeInclusive<u64> = 1..=7 * 86_400;
 /// Star has one account.
-const ACCOUNT: &str = "000000000000";
+pub(super) const ACCOUNT: &str = "000000000000";
 
 /// The parameters of `AssumeRole` that cannot limit a key, because Star has no roles.
 const WITHOUT_EFFECT: [&str; 7] =
@@ -33,16 +34,21 @@ const WITHOUT_EFFECT: [&str; 7] =
 
 type Parameters = BTreeMap<String, String>;
 
-pub(super) async fn respond(worker: &Worker, mut request: Request, source: &mut Source) -> Result<Response> {
+pub(super) async fn respond(
+    worker: &Worker,
+    mut request: Request,
+    source: &mut Source,
+    record: &Record,
+) -> Result<Response> {
     // Nobody is authenticated yet, so single bytes must not keep the connection open.
     let form = tokio::time::timeout(worker.shared.settings.idle_timeout, read_form(source)).await;
     let form = form.unwrap_or_else(|_| Err(Code::RequestTimeout.because("the form took too long")))?;
+    record.set_operation(operation_name(&request, &form));
     // With this hash, the signature covers the form.
     request.set_header(PAYLOAD_HEADER, &hex(&digest(&SHA256, &form)))?;
     let is_signed = request.header("authorization").is_some_and(|value| !value.starts_with("AWS "));
     ensure!(is_signed, AccessDenied, "a request to STS needs a signature of version 4 in its headers");
-    let identity =
-        worker.shared.keys.with_current(|keys| auth::authenticate(&mut request, keys, Clock.unix_ms())).await?;
+    let identity = super::authenticate(worker, &mut request, record).await?;
     let key = identity.key.ok_or_else(|| Code::AccessDenied.because("the request is not signed"))?;
 
     let mut parameters = Parameters::new();
@@ -51,12 +57,21 @@ pub(super) async fn respond(worker: &Worker, mut request: Request, source: &mut 
         parameters.insert(name, value);
     }
     let root = match parameters.remove("Action").as_deref() {
-        Some("AssumeRole") => Element::new("AssumeRoleResponse").with(assume_role(&key, parameters)?),
+        Some("AssumeRole") => Element::new("AssumeRoleResponse").with(assume_role(&key, parameters, record)?),
         Some("GetCallerIdentity") => Element::new("GetCallerIdentityResponse").with(caller_identity(&key)),
         Some(action) => return Err(S3Error::unsupported(format_args!("the action {action:?}"))),
         None => return Err(Code::InvalidArgument.because("a POST without a bucket needs the parameter Action")),
     };
     Ok(Response::xml(&root.with(Element::new("ResponseMetadata").field("RequestId", ""))))
+}
+
+/// Returns the name of the action for the logs, also if the request is refused.
+fn operation_name(request: &Request, form: &[u8]) -> &'static str {
+    let is_asked = |name: &&str| {
+        let mut values = form.split(|byte| *byte == b'&').filter_map(|pair| pair.strip_prefix(b"Action="));
+        request.parameter("Action") == Some(*name) || values.any(|value| value == name.as_bytes())
+    };
+    ["AssumeRole", "GetCallerIdentity"].into_iter().find(is_asked).unwrap_or(OTHER)
 }
 
 async fn read_form(source: &mut Source) -> Result<Vec<u8>> {
@@ -68,7 +83,7 @@ async fn read_form(source: &mut Source) -> Result<Vec<u8>> {
     Ok(form)
 }
 
-fn assume_role(issuer: &AccessKey, mut parameters: Parameters) -> Result<Element> {
+fn assume_role(issuer: &AccessKey, mut parameters: Parameters, record: &Record) -> Result<Element> {
     ensure!(issuer.session.is_none(), AccessDenied, "a temporary key cannot get another one");
     let seconds = parameters.remove("DurationSeconds").map_or(Some(DEFAULT_SECONDS), |text| text.parse().ok());
     let seconds = seconds.filter(|seconds| SECONDS.contains(seconds)).ok_or_else(|| {
@@ -81,6 +96,7 @@ fn assume_role(issuer: &AccessKey, mut parameters: Parameters) -> Result<Element
     }
     let expires_ms = Clock.unix_ms() + seconds * 1000;
     let TemporaryKey { id, secret, token } = TemporaryKey::issue(issuer, expires_ms, policy);
+    record.set_issued_key(&id);
     let user = Element::new("AssumedRoleUser").field("Arn", arn(issuer)).field("AssumedRoleId", &id);
     let credentials = Element::new("Credentials")
         .field("AccessKeyId", id)

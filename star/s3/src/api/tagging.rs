@@ -58,19 +58,15 @@ pub(super) async fn of_object(call: &Call, target: &Target) -> Result<Response> 
 }
 
 /// Replaces the tags by those in a body, or by none.
-pub(super) async fn set_on_object(
-    call: &Call,
-    Target { bucket, name, .. }: &Target,
-    body: Option<&mut Source>,
-) -> Result<Response> {
+pub(super) async fn set_on_object(call: &Call, target: &Target, body: Option<&mut Source>) -> Result<Response> {
     let (tags, response) = match body {
         Some(source) => (from_xml(&call.read_xml(source).await?, ON_OBJECT_MAX)?, Response::default()),
         None => (Tags::new(), Response::no_content()),
     };
+    let new = Labels { tags, ..Labels::default() };
     let change = |labels: &mut Labels| {
-        labels.tags.clone_from(&tags);
+        labels.tags.clone_from(&new.tags);
         Ok(())
     };
-    Ok(response
-        .with_optional(VERSION_ID, call.store().change_labels(bucket, name, call.request.version_id()?, change).await?))
+    Ok(response.with_optional(VERSION_ID, call.change_labels(target, &new, change).await?))
 }

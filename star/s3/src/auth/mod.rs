@@ -1,5 +1,6 @@
 //! Authentication: signatures in headers, URLs and forms.
 
+pub(crate) mod claim;
 mod keys;
 pub(crate) mod post_policy;
 mod session;

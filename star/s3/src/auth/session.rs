@@ -19,6 +19,8 @@ pub(super) const ID_PREFIX: &str = "STMP";
 /// What limits a temporary key, beyond the rights of its issuer.
 #[derive(Debug)]
 pub(crate) struct Session {
+    /// The temporary key's own id, for the logs.
+    pub(crate) id: String,
     pub(crate) policy: Option<Policy>,
 }
 
@@ -73,6 +75,6 @@ pub(super) fn open(keys: &Keys, id: &str, token: &str, now_ms: u64) -> Result<Ac
     );
     let policy = claims.policy.map(|text| Policy::parse(&text, Subject::Session)).transpose()?;
     let mut key = AccessKey::new(issuer.id.clone(), derived.secret, issuer.rights.clone());
-    key.session = Some(Session { policy });
+    key.session = Some(Session { id: derived.id, policy });
     Ok(key)
 }

@@ -7,8 +7,39 @@ use super::{AccessKey, Identity, Keys, check_signature, check_skew, token};
 use crate::{
     api::SUBRESOURCES,
     error::{Code, Result, ensure},
-    http::{Request, text::parse_http_time},
+    http::{
+        Request,
+        text::{parse_http_time, query_pairs},
+    },
 };
+
+/// The parameters that botocore signs even where Star ignores or refuses them.
+const ALWAYS_SIGNED: &[&str] = &[
+    "accelerate",
+    "analytics",
+    "cors",
+    "defaultObjectAcl",
+    "delete",
+    "inventory",
+    "lifecycle",
+    "location",
+    "logging",
+    "metrics",
+    "notification",
+    "object-lock",
+    "policy",
+    "replication",
+    "requestPayment",
+    "restore",
+    "select",
+    "select-type",
+    "storageClass",
+    "torrent",
+    "uploads",
+    "versioning",
+    "versions",
+    "website",
+];
 
 pub(super) fn sign(key: &AccessKey, text: &str) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret.expose().as_bytes());
@@ -33,6 +64,26 @@ pub(super) fn verify_url(request: &Request, keys: &Keys, now_ms: u64) -> Result<
     verify(request, keys, (id, signature), expires, now_ms)
 }
 
+/// Returns whether a signature can cover a parameter. It covers all that select an operation, so that a URL allows only one.
+fn may_be_signed(name: &str) -> bool {
+    SUBRESOURCES.contains(&name)
+        || ["partNumber", "versionId"].contains(&name)
+        || name.starts_with("response-")
+        || ALWAYS_SIGNED.contains(&name)
+}
+
+/// Returns the signed parameters, sorted by name. Repeated ones keep their order.
+fn signed_parameters(request: &Request) -> Vec<(String, String)> {
+    let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
+    let is_used = |name: &str| request.query.binary_search_by(|(found, _)| found.as_str().cmp(name)).is_ok();
+    let mut signed: Vec<_> = query_pairs(request.uri.query().unwrap_or_default())
+        .map(|(name, value)| (text(&name), text(&value)))
+        .filter(|(name, _)| ALWAYS_SIGNED.contains(&name.as_str()) || may_be_signed(name) && is_used(name))
+        .collect();
+    signed.sort_by(|one, other| one.0.cmp(&other.0));
+    signed
+}
+
 fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &str, now_ms: u64) -> Result<Identity> {
     let key = keys.signer(id, token(request), now_ms)?;
     let mut text =
@@ -45,14 +96,10 @@ fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &
     }
     text.push_str(request.uri.path());
 
-    // Every parameter that selects an operation is signed, so that a URL allows only one.
-    let is_signed = |name: &str| {
-        SUBRESOURCES.contains(&name) || ["partNumber", "versionId"].contains(&name) || name.starts_with("response-")
-    };
     let mut query = String::new();
-    for (name, value) in request.query.iter().filter(|(name, _)| is_signed(name)) {
+    for (name, value) in &signed_parameters(request) {
         // Values are signed decoded, so one could contain the parameter that follows it.
-        let is_ambiguous = value.split('&').skip(1).any(|rest| rest.split('=').next().is_some_and(is_signed));
+        let is_ambiguous = value.split('&').skip(1).any(|rest| rest.split('=').next().is_some_and(may_be_signed));
         ensure!(
             !is_ambiguous && !name.contains(['&', '=']),
             InvalidArgument,

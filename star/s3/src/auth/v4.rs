@@ -12,10 +12,11 @@ use star_core::{
 
 use super::{AccessKey, Identity, Keys, SKEW_MS_MAX, URL_LIFETIME_MS_MAX, check_signature, check_skew, token};
 use crate::{
+    Settings,
     error::{Code, Result, ensure},
     http::{
         Request,
-        text::{decode, encode, encode_path, hex, parse_http_time},
+        text::{decode, encode, encode_bytes, encode_path, hex, parse_http_time, query_pairs},
     },
 };
 
@@ -177,12 +178,13 @@ fn as_received(request: &Request, canonical: &str) -> Option<Vec<u8>> {
 }
 
 /// Encodes a query in the order that a signature needs.
-pub(crate) fn encode_query<'a>(parameters: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let mut query: Vec<_> = parameters.map(|(name, value)| (encode(name), encode(value))).collect();
+pub(crate) fn encode_query<T: AsRef<[u8]>>(parameters: impl Iterator<Item = (T, T)>) -> String {
+    let mut query: Vec<_> =
+        parameters.map(|(name, value)| (encode_bytes(name.as_ref()), encode_bytes(value.as_ref()))).collect();
     query.sort();
     let mut text = String::new();
     for (index, (name, value)) in query.iter().enumerate() {
-        text.extend([if index == 0 { "" } else { "&" }, name, "=", value]);
+        text.extend([if index == 0 { "" } else { "&" }, name.as_str(), "=", value.as_str()]);
     }
     text
 }
@@ -205,8 +207,10 @@ fn canonical(
 }
 
 fn canonical_of(request: &Request, path: &str, signed: &str, payload: &str) -> String {
-    let parameters = request.query.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    let query = encode_query(parameters.filter(|(name, _)| *name != "X-Amz-Signature"));
+    // The signature also covers the parameters that a read ignores.
+    let is_in_url = request.parameter("X-Amz-Signature").is_some();
+    let parameters = query_pairs(request.uri.query().unwrap_or_default());
+    let query = encode_query(parameters.filter(|(name, _)| !(is_in_url && name[..] == *b"X-Amz-Signature")));
     canonical([request.method.as_str(), path, &query], signed, payload, |name, text| {
         for (index, value) in request.values(name).enumerate() {
             text.push_str(if index == 0 { "" } else { "," });
@@ -278,7 +282,7 @@ pub(crate) fn sign_target(
     );
     let head = hyper::Request::builder().method(method).uri(&target).header("host", host).body(());
     let head = head.map_err(|error| Code::InvalidURI.because(error.to_string()))?;
-    let request = Request::new(head.into_parts().0, &[])?;
+    let request = Request::new(head.into_parts().0, &Settings::default())?;
     let canonical = canonical_of(&request, request.uri.path(), "host", UNSIGNED_PAYLOAD);
     Ok(format!("{target}&X-Amz-Signature={}", Chain::new(key, &time, &scope, "").sign_request(canonical.as_bytes())))
 }

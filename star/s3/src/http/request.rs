@@ -1,6 +1,6 @@
 //! A request without its body.
 
-use std::str::FromStr;
+use std::{borrow::Cow, net::IpAddr, str::FromStr};
 
 use hyper::{
     HeaderMap, Method, Uri,
@@ -8,8 +8,11 @@ use hyper::{
     http::request::Parts,
 };
 
-use super::text::{decode, parse_query};
-use crate::error::{Code, Result, ensure};
+use super::{forwarded, query, text::decode};
+use crate::{
+    Settings,
+    error::{Code, Result, ensure},
+};
 
 /// The limit of the URL and all headers together.
 const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -22,7 +25,7 @@ pub(crate) struct Request {
     pub(crate) headers: HeaderMap,
     /// The headers that arrived in Latin-1.
     pub(crate) latin1_headers: Vec<HeaderName>,
-    /// No name occurs twice.
+    /// Sorted by name, and no name occurs twice. The parameters that a read ignores are only in `uri`.
     pub(crate) query: Vec<(String, String)>,
     /// Empty if the request is about all buckets.
     pub(crate) bucket: String,
@@ -32,11 +35,17 @@ pub(crate) struct Request {
     pub(crate) is_virtual_host: bool,
     /// Whether the client uses HTTPS, to the gateway or to a proxy that says so.
     pub(crate) is_secure: bool,
+    /// The client's address in canonical form; `None` if it is unknown.
+    pub(crate) client_ip: Option<IpAddr>,
+    /// See [`Settings::trims_leading_slashes`].
+    pub(crate) trims_leading_slashes: bool,
 }
 
 impl Request {
-    /// Finds the bucket in the host's name if that is below one of `domains`, and otherwise in the path.
-    pub(crate) fn new(Parts { method, uri, mut headers, .. }: Parts, domains: &[String]) -> Result<Self> {
+    /// Finds the bucket in the host's name if that is below one of the gateway's domains, and otherwise in the path.
+    pub(crate) fn new(head: Parts, settings: &Settings) -> Result<Self> {
+        let client_ip = forwarded::client_ip(&head, &settings.trusted_proxies);
+        let Parts { method, uri, mut headers, .. } = head;
         let mut bytes = uri.path_and_query().map_or(0, |target| target.as_str().len());
         let mut latin1_headers = Vec::new();
         for (name, value) in &mut headers {
@@ -53,17 +62,7 @@ impl Request {
             "the URL and headers exceed {HEAD_BYTES_MAX} bytes"
         );
 
-        // A signature does not cover the order of parameters, so the order must not matter.
-        let mut query = parse_query(uri.query().unwrap_or_default())?;
-        query.sort();
-        query.dedup();
-        if let Some(pair) = query.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            return Err(crate::S3Error::unsupported(format_args!(
-                "operations that repeat the parameter {:?}",
-                pair[0].0
-            )));
-        }
-
+        let domains = &settings.domains;
         let host = headers.get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
         let host = host.rsplit_once(':').map_or(host, |(name, _)| name).to_ascii_lowercase();
         let below = domains.iter().filter_map(|domain| host.strip_suffix(domain)?.strip_suffix('.'));
@@ -72,11 +71,34 @@ impl Request {
         let (bucket, key) =
             in_host.map(|bucket| (bucket, &*path)).or_else(|| path.split_once('/')).unwrap_or((&path, ""));
         ensure!(!bucket.is_empty() || key.is_empty(), InvalidBucketName, "the bucket's name is empty");
+        let is_on_object = !key.is_empty();
+        let trims_leading_slashes = settings.trims_leading_slashes;
+        let key = if trims_leading_slashes { trim_leading_slashes(key).into_owned() } else { key.to_owned() };
+        // With an empty key, the request would be about the bucket.
+        ensure!(!(is_on_object && key.is_empty()), InvalidArgument, "the key has nothing but slashes");
         let bucket = bucket.to_owned();
-        let key = key.to_owned();
-        let is_virtual_host = in_host.is_some();
-        let is_secure = is_forwarded_https(&headers);
-        Ok(Self { method, uri, headers, latin1_headers, query, bucket, key, is_virtual_host, is_secure })
+        let mut query = query::parse(uri.query().unwrap_or_default(), &method, is_on_object)?;
+        if trims_leading_slashes {
+            trim_prefix_of_uploads(&mut query);
+        }
+        Ok(Self {
+            is_virtual_host: in_host.is_some(),
+            is_secure: forwarded::is_https(&headers),
+            method,
+            uri,
+            headers,
+            latin1_headers,
+            query,
+            bucket,
+            key,
+            client_ip,
+            trims_leading_slashes,
+        })
+    }
+
+    /// Returns the stored form of a key that the request names in its body or in a header.
+    pub(crate) fn stored_key<'a>(&self, key: &'a str) -> Cow<'a, str> {
+        if self.trims_leading_slashes { trim_leading_slashes(key) } else { key.into() }
     }
 
     /// Returns its URL, without the query.
@@ -139,14 +161,24 @@ impl Request {
     }
 }
 
-/// Returns whether the first proxy has received the request over HTTPS. A client that claims this exposes only its own requests.
-fn is_forwarded_https(headers: &HeaderMap) -> bool {
-    let first = |name| headers.get(name)?.to_str().ok()?.split(',').next();
-    let in_forwarded = || {
-        let mut pairs = first("forwarded")?.split(';').filter_map(|pair| pair.trim().split_once('='));
-        pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, value)| value.trim_matches('"'))
-    };
-    first("x-forwarded-proto").or_else(in_forwarded).is_some_and(|scheme| scheme.trim().eq_ignore_ascii_case("https"))
+/// Removes a key's leading slashes. As in `MinIO`, such a key also loses its repeated slashes, and other keys stay as they are.
+fn trim_leading_slashes(key: &str) -> Cow<'_, str> {
+    if key.starts_with('/') {
+        Cow::Owned(key.split_inclusive('/').filter(|segment| *segment != "/").collect())
+    } else {
+        Cow::Borrowed(key)
+    }
+}
+
+/// Trims the prefix in a listing of uploads, with which clients find the uploads of one key. `MinIO` trims that of no other listing.
+fn trim_prefix_of_uploads(query: &mut [(String, String)]) {
+    if query.iter().any(|(name, _)| name == "uploads")
+        && let Some((_, prefix)) = query.iter_mut().find(|(name, _)| name == "prefix")
+        // The empty prefix would select every upload.
+        && prefix.bytes().any(|byte| byte != b'/')
+    {
+        *prefix = trim_leading_slashes(prefix).into_owned();
+    }
 }
 
 fn number(name: &str, text: Option<&str>) -> Result<Option<u64>> {

@@ -82,8 +82,8 @@ impl Element {
         let mut out = String::with_capacity(SHORT_DOCUMENT_BYTES + more_bytes);
         out.push_str(DECLARATION);
         let namespace = match &*self.name {
-            // SDKs do not recognize an error of S3 that has a namespace.
-            "Error" => "",
+            // Amazon's have no namespace. With one, SDKs do not recognize an error, and scripts do not find a form's result.
+            "Error" | "PostResponse" => "",
             "AssumeRoleResponse" | "ErrorResponse" | "GetCallerIdentityResponse" => {
                 r#" xmlns="https://sts.amazonaws.com/doc/2011-06-15/""#
             }

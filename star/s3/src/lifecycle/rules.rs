@@ -26,6 +26,7 @@ pub(crate) struct Rule {
     days: Option<u64>,
     date_ms: Option<u64>,
     removes_markers: bool,
+    /// With 0, only `newer_versions` decides.
     noncurrent_days: Option<u64>,
     /// How many noncurrent versions stay at any age.
     pub(super) newer_versions: u64,
@@ -99,11 +100,16 @@ impl Rule {
             rule.removes_markers = action.parsed("ExpiredObjectDeleteMarker")?.unwrap_or(false);
         }
         if let Some(action) = noncurrent {
-            action
-                .allow_only(&["NoncurrentDays", "NewerNoncurrentVersions"], &[])
-                .and(action.required("NoncurrentDays"))?;
-            rule.noncurrent_days = positive(action, "NoncurrentDays")?;
+            action.allow_only(&["NoncurrentDays", "NewerNoncurrentVersions"], &[])?;
             rule.newer_versions = action.parsed("NewerNoncurrentVersions")?.unwrap_or(0);
+            let has_no_days = action.parsed::<i32>("NoncurrentDays")?.is_none_or(|days| days == 0);
+            rule.noncurrent_days =
+                if has_no_days && rule.newer_versions > 0 { Some(0) } else { positive(action, "NoncurrentDays")? };
+            ensure!(
+                rule.noncurrent_days.is_some(),
+                MalformedXML,
+                "NoncurrentVersionExpiration needs NoncurrentDays, or NewerNoncurrentVersions of at least 1"
+            );
         }
         if let Some(action) = uploads {
             action.required("DaysAfterInitiation")?;
@@ -174,15 +180,18 @@ impl Rule {
         now_ms: u64,
         day_ms: u64,
     ) -> bool {
-        self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, day_ms) <= now_ms)
+        self.noncurrent_days.is_some_and(|days| days == 0 || after_days(replaced_ms, days, day_ms) <= now_ms)
             && self.covers_entry(key, entry)
             && entry.check_unlocked(false).is_ok()
     }
 
     /// Returns whether it may have removed a version of this key that became noncurrent at `replaced_ms`.
     pub(crate) fn may_have_removed(&self, key: &str, replaced_ms: u64) -> bool {
+        // A gateway that knows rules without days also records its removals.
         key.starts_with(&self.prefix)
-            && self.noncurrent_days.is_some_and(|days| after_days(replaced_ms, days, DAY_MS) <= Clock.unix_ms())
+            && self
+                .noncurrent_days
+                .is_some_and(|days| days > 0 && after_days(replaced_ms, days, DAY_MS) <= Clock.unix_ms())
     }
 
     /// Returns whether an entry is a delete marker that has expired, if it is the key's only entry.

@@ -159,6 +159,32 @@ impl Action {
         matches!(self.right(), Right::Any | Right::List | Right::ReadOrAdd | READ)
     }
 
+    /// Returns whether its operations read the tags of the version that they return or change.
+    pub(super) fn reads_tags(self) -> bool {
+        let has_no_version = matches!(
+            self,
+            Self::AbortMultipartUpload | Self::BypassGovernanceRetention | Self::ListMultipartUploadParts
+        );
+        self.is_on_object() && !self.replaces_or_deletes() && !has_no_version
+    }
+
+    /// Returns whether it can remove an object without reading its tags.
+    pub(super) fn replaces_or_deletes(self) -> bool {
+        matches!(self, Self::DeleteObject | Self::DeleteObjectVersion | Self::PutObject)
+    }
+
+    /// Returns whether its requests can carry tags or a lock.
+    pub(super) fn sets_labels(self) -> bool {
+        matches!(
+            self,
+            Self::PutObject
+                | Self::PutObjectLegalHold
+                | Self::PutObjectRetention
+                | Self::PutObjectTagging
+                | Self::PutObjectVersionTagging
+        )
+    }
+
     /// Returns whether it manages the bucket's policy. No policy denies that to an admin key.
     pub(crate) fn manages_policy(self) -> bool {
         matches!(self, Self::GetBucketPolicy | Self::PutBucketPolicy | Self::DeleteBucketPolicy)

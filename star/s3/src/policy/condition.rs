@@ -1,90 +1,128 @@
 //! The conditions of a statement.
 
-use std::borrow::Cow;
+use std::{
+    borrow::Cow,
+    cmp::Ordering::{self, Equal, Greater, Less},
+    net::IpAddr,
+};
 
-use hyper::Method;
-use star_core::security::Pattern;
+use star_core::{planted::is_planted, security::Pattern};
 
 use super::{
-    Action, Attempt, Effect,
+    Attempt, Effect, Fact,
     json::Json,
+    key::{ANONYMOUS, Key, Kind, Values},
     parse::{malformed, pattern},
 };
 use crate::{
+    Network,
     error::{Result, S3Error},
-    http::text::decode,
+    http::text::parse_iso_time,
 };
 
 /// A longer value counts as absent. It is no valid key or ACL, and a client could omit the other headers anyway.
 const VALUE_BYTES_MAX: usize = 2048;
-const ANONYMOUS: &str = "Anonymous";
-const SIGNED: &str = "User";
-
-/// What a condition compares.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Key {
-    /// A parameter of a listing.
-    Parameter(&'static str),
-    Header(&'static str),
-    CopySource,
-    SecureTransport,
-    /// Only compared with [`ANONYMOUS`], because Star has no accounts or roles.
-    PrincipalType,
-}
-
-impl Key {
-    const NAMES: [(&str, Self); 10] = [
-        ("aws:PrincipalType", Self::PrincipalType),
-        ("aws:Referer", Self::Header("referer")),
-        ("aws:SecureTransport", Self::SecureTransport),
-        ("aws:UserAgent", Self::Header("user-agent")),
-        ("s3:delimiter", Self::Parameter("delimiter")),
-        ("s3:prefix", Self::Parameter("prefix")),
-        ("s3:x-amz-acl", Self::Header("x-amz-acl")),
-        ("s3:x-amz-copy-source", Self::CopySource),
-        ("s3:x-amz-metadata-directive", Self::Header("x-amz-metadata-directive")),
-        ("s3:x-amz-storage-class", Self::Header("x-amz-storage-class")),
-    ];
-
-    fn parse(name: &str) -> Result<Self> {
-        let found = Self::NAMES.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-        found.map(|(_, key)| key).ok_or_else(|| S3Error::unsupported(format_args!("the condition key {name:?}")))
-    }
-
-    fn value(self, Attempt { key_id, action, request, .. }: Attempt<'_>) -> Option<Cow<'_, str>> {
-        match self {
-            Self::PrincipalType => Some(if key_id.is_some() { SIGNED } else { ANONYMOUS }.into()),
-            Self::Parameter(_) if !action.is_listing() => None,
-            // A listing without a prefix equals one with the empty prefix.
-            Self::Parameter("prefix") => Some(request.parameter("prefix").unwrap_or_default().into()),
-            Self::Parameter(name) => request.parameter(name).map(Into::into),
-            Self::Header(name) => request.header(name).map(Into::into),
-            Self::CopySource => {
-                let text = request.header("x-amz-copy-source").filter(|_| request.method == Method::PUT)?;
-                let source = decode(text.rsplit_once("?versionId=").map_or(text, |(path, _)| path)).ok()?;
-                Some(source.strip_prefix('/').unwrap_or(&source).to_owned().into())
-            }
-            Self::SecureTransport => Some(if request.is_secure { "true" } else { "false" }.into()),
-        }
-    }
-}
 
 #[derive(Clone, Debug)]
 enum Test {
     Equals(Vec<String>),
     EqualsIgnoringCase(Vec<String>),
     Like(Vec<Pattern>),
+    /// The request's number must have one of these orders to one of these numbers.
+    Compares(&'static [Ordering], Vec<u64>),
+    IsWithin(Vec<Network>),
     /// Whether the key must be absent.
     IsAbsent(bool),
 }
 
+impl Test {
+    /// Parses an operator without its `Not`, its qualifier and its `IfExists`. Returns `None` if it cannot compare this kind of key.
+    fn parse(operator: &str, kind: Kind, values: Vec<String>) -> Result<Option<Self>> {
+        let boolean = || match &values[..] {
+            [only] if let Ok(value) = only.to_ascii_lowercase().parse::<bool>() => Ok(value),
+            _ => Err(malformed(format_args!("{operator} needs true or false"))),
+        };
+        let literal = |values: Vec<String>| match values.iter().find(|value| value.contains("${")) {
+            Some(value) => Err(S3Error::unsupported(format_args!("the policy variable in {value:?}"))),
+            None => Ok(values),
+        };
+        // An address or a time has several spellings, so a comparison of texts could miss a deny.
+        let is_text = matches!(kind, Kind::Text | Kind::Number);
+        Ok(Some(match operator {
+            "StringEquals" if is_text => Self::Equals(literal(values)?),
+            "StringEqualsIgnoreCase" if is_text => Self::EqualsIgnoringCase(literal(values)?),
+            "StringLike" if is_text => Self::Like(values.iter().map(|value| pattern(value)).collect::<Result<_>>()?),
+            "Bool" if kind == Kind::Text => Self::EqualsIgnoringCase(vec![boolean()?.to_string()]),
+            "Null" => Self::IsAbsent(boolean()?),
+            "IpAddress" if kind == Kind::Address => {
+                Self::IsWithin(parse_each(&values, "an address or a range like 10.0.0.0/8", |text| text.parse().ok())?)
+            }
+            _ => match (orders(operator, "Numeric"), orders(operator, "Date"), kind) {
+                (Some(orders), _, Kind::Number | Kind::Time) => {
+                    Self::Compares(orders, parse_each(&values, "a whole number", |text| text.parse().ok())?)
+                }
+                (_, Some(orders), Kind::Time) => {
+                    Self::Compares(orders, parse_each(&values, "a time like 2030-01-31T12:00:00Z", parse_seconds)?)
+                }
+                _ => return Ok(None),
+            },
+        }))
+    }
+
+    fn matches(&self, value: &str) -> bool {
+        match self {
+            Self::Equals(values) => values.iter().any(|one| one == value),
+            Self::EqualsIgnoringCase(values) => values.iter().any(|one| one.to_lowercase() == value.to_lowercase()),
+            Self::Like(patterns) => patterns.iter().any(|pattern| pattern.matches(value)),
+            Self::Compares(orders, numbers) => {
+                value.parse::<u64>().is_ok_and(|value| numbers.iter().any(|number| orders.contains(&value.cmp(number))))
+            }
+            Self::IsWithin(networks) => {
+                value.parse::<IpAddr>().is_ok_and(|address| networks.iter().any(|network| network.contains(address)))
+            }
+            Self::IsAbsent(expected) => !expected,
+        }
+    }
+}
+
+/// Returns the orders that an operator such as `DateLessThan` accepts.
+fn orders(operator: &str, prefix: &str) -> Option<&'static [Ordering]> {
+    match operator.strip_prefix(prefix)? {
+        "Equals" => Some(&[Equal]),
+        "LessThan" => Some(&[Less]),
+        "LessThanEquals" => Some(&[Less, Equal]),
+        "GreaterThan" => Some(&[Greater]),
+        "GreaterThanEquals" => Some(&[Greater, Equal]),
+        _ => None,
+    }
+}
+
+fn parse_each<T>(values: &[String], expected: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>> {
+    values.iter().map(|text| parse(text).ok_or_else(|| malformed(format_args!("{text:?} is not {expected}")))).collect()
+}
+
+/// Parses a time or a day in ISO 8601, or seconds since 1970.
+fn parse_seconds(text: &str) -> Option<u64> {
+    let ms = parse_iso_time(text).or_else(|| parse_iso_time(&format!("{text}T00:00:00Z")));
+    // Four digits could also be a year.
+    ms.map(|ms| ms / 1000).or_else(|| text.parse().ok().filter(|_| text.len() != 4))
+}
+
+/// How the results for a key's values are combined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Qualifier {
+    ForAllValues,
+    ForAnyValue,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Condition {
-    key: Key,
+    pub(super) key: Key,
     test: Test,
+    qualifier: Qualifier,
     is_negated: bool,
     /// Whether it holds if the request lacks the key.
-    is_optional: bool,
+    holds_if_absent: bool,
 }
 
 impl Condition {
@@ -99,36 +137,41 @@ impl Condition {
             };
             for (key, values) in keys {
                 let values = values.into_texts().ok_or_else(|| malformed(format_args!("{key:?} needs strings")))?;
-                conditions.push(Self::parse(&operator, Key::parse(&key)?, values)?);
+                conditions.push(Self::parse(&operator, &key, values)?);
             }
         }
         Ok(conditions)
     }
 
-    fn parse(operator: &str, key: Key, values: Vec<String>) -> Result<Self> {
+    fn parse(operator: &str, key_name: &str, values: Vec<String>) -> Result<Self> {
+        let key = Key::parse(key_name)?;
         if key == Key::PrincipalType && values != [ANONYMOUS] {
             return Err(S3Error::unsupported(format_args!("other values of aws:PrincipalType than {ANONYMOUS}")));
         }
-        let (name, is_optional) = operator.strip_suffix("IfExists").map_or((operator, false), |name| (name, true));
-        let boolean = || match &values[..] {
-            [only] if let Ok(value) = only.to_ascii_lowercase().parse::<bool>() => Ok(value),
-            _ => Err(malformed(format_args!("{operator} needs true or false"))),
+        let unsupported = || S3Error::unsupported(format_args!("the condition operator {operator:?} on {key_name:?}"));
+        let (qualifier, name) = match operator.split_once(':') {
+            Some(("ForAllValues", name)) => (Some(Qualifier::ForAllValues), name),
+            Some(("ForAnyValue", name)) => (Some(Qualifier::ForAnyValue), name),
+            _ => (None, operator),
         };
-        let literal = |values: Vec<String>| match values.iter().find(|value| value.contains("${")) {
-            Some(value) => Err(S3Error::unsupported(format_args!("the policy variable in {value:?}"))),
-            None => Ok(values),
+        let (name, is_optional) = name.strip_suffix("IfExists").map_or((name, false), |name| (name, true));
+        let positive = match name {
+            "StringNotEquals" => "StringEquals",
+            "StringNotEqualsIgnoreCase" => "StringEqualsIgnoreCase",
+            "StringNotLike" => "StringLike",
+            "NumericNotEquals" => "NumericEquals",
+            "DateNotEquals" => "DateEquals",
+            "NotIpAddress" => "IpAddress",
+            "Null" if operator != name => return Err(unsupported()),
+            _ => name,
         };
-        let test = match name {
-            "StringEquals" | "StringNotEquals" => Test::Equals(literal(values)?),
-            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => Test::EqualsIgnoringCase(literal(values)?),
-            "StringLike" | "StringNotLike" => {
-                Test::Like(values.iter().map(|value| pattern(value)).collect::<Result<_>>()?)
-            }
-            "Bool" => Test::EqualsIgnoringCase(vec![boolean()?.to_string()]),
-            "Null" if !is_optional => Test::IsAbsent(boolean()?),
-            _ => return Err(S3Error::unsupported(format_args!("the condition operator {operator:?}"))),
-        };
-        Ok(Self { key, test, is_negated: name.starts_with("StringNot"), is_optional })
+        let is_negated = positive != name;
+        let test = Test::parse(positive, key.kind(), values)?.ok_or_else(unsupported)?;
+        // Without a qualifier, some value must match, or with `Not` none.
+        let qualifier = qualifier.unwrap_or(if is_negated { Qualifier::ForAllValues } else { Qualifier::ForAnyValue });
+        let holds_if_absent =
+            is_optional || qualifier == Qualifier::ForAllValues || matches!(test, Test::IsAbsent(true));
+        Ok(Self { key, test, qualifier, is_negated, holds_if_absent })
     }
 
     pub(super) fn patterns(&self) -> &[Pattern] {
@@ -137,34 +180,32 @@ impl Condition {
 
     /// Evaluates it in a statement with this effect.
     pub(super) fn holds(&self, attempt: Attempt<'_>, effect: Effect) -> bool {
-        // Only the start of a multipart upload has these headers, and that was checked.
-        let is_of_start = matches!(self.key, Key::Header("x-amz-acl" | "x-amz-storage-class"));
-        if is_of_start && attempt.action == Action::PutObject && attempt.request.parameter("uploadId").is_some() {
-            return effect == Effect::Allow;
-        }
-        self.holds_for(self.key.value(attempt).as_deref().filter(|value| value.len() <= VALUE_BYTES_MAX))
+        self.evaluate(self.key.values(attempt), effect)
     }
 
-    /// Returns whether it may hold for a request of the native protocol, which has TLS and no headers.
+    /// Returns whether it may hold for a request of the native protocol.
     pub(super) fn may_hold_natively(&self) -> bool {
-        match self.key {
-            Key::Parameter(_) => true,
-            Key::Header(_) | Key::CopySource => self.holds_for(None),
-            Key::SecureTransport => self.holds_for(Some("true")),
-            Key::PrincipalType => self.holds_for(Some(SIGNED)),
-        }
+        self.evaluate(self.key.native_values(), Effect::Deny)
     }
 
-    fn holds_for(&self, value: Option<&str>) -> bool {
-        let is_match = match (&self.test, value) {
-            (Test::IsAbsent(expected), _) => return value.is_none() == *expected,
-            (_, None) => return self.is_optional || self.is_negated,
-            (Test::Equals(values), Some(value)) => values.iter().any(|one| one == value),
-            (Test::EqualsIgnoringCase(values), Some(value)) => {
-                values.iter().any(|one| one.to_lowercase() == value.to_lowercase())
-            }
-            (Test::Like(patterns), Some(value)) => patterns.iter().any(|pattern| pattern.matches(value)),
+    /// Returns whether it holds only for requests without a signature.
+    pub(super) fn is_only_for_anonymous(&self) -> bool {
+        self.key == Key::PrincipalType && !self.may_hold_natively()
+    }
+
+    fn evaluate(&self, values: Values<'_>, effect: Effect) -> bool {
+        let mut values = match values {
+            Fact::Known(values) => values,
+            Fact::Absent => return self.holds_if_absent,
+            Fact::Unknown => return effect == Effect::Deny && !is_planted("unknown-avoids-deny"),
+            Fact::Deferred => return effect == Effect::Allow,
         };
-        is_match != self.is_negated
+        values.retain(|value| value.len() <= VALUE_BYTES_MAX);
+        let holds = |value: &Cow<'_, str>| self.test.matches(value) != self.is_negated;
+        match self.qualifier {
+            _ if values.is_empty() => self.holds_if_absent,
+            Qualifier::ForAllValues => values.iter().all(holds),
+            Qualifier::ForAnyValue => values.iter().any(holds),
+        }
     }
 }

@@ -1,9 +1,12 @@
 //! The policies of buckets and of temporary keys, in Amazon's policy language.
 
 mod action;
+mod attempt;
 mod condition;
 mod json;
+mod key;
 mod native;
+mod other_actions;
 mod parse;
 #[cfg(test)]
 mod tests;
@@ -13,9 +16,9 @@ use star_core::security::{Pattern, Selection, Verb};
 use self::condition::Condition;
 pub(crate) use self::{
     action::{Action, Actions, Right},
+    attempt::{Attempt, Fact},
     parse::Subject,
 };
-use crate::http::Request;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
@@ -26,6 +29,7 @@ pub(crate) enum Effect {
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     statements: Vec<Statement>,
+    compares_labels: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -33,21 +37,11 @@ struct Statement {
     effect: Effect,
     /// An exception also selects anonymous callers.
     key_ids: Selection<String>,
+    /// Empty if the statement has no effect.
     actions: Actions,
     /// Matched against `bucket/key`, or `bucket`.
     resources: Selection<Pattern>,
     conditions: Vec<Condition>,
-}
-
-/// What a caller wants to do.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Attempt<'a> {
-    /// `None` for an anonymous caller.
-    pub(crate) key_id: Option<&'a str>,
-    pub(crate) action: Action,
-    /// `bucket/key`, or `bucket`.
-    pub(crate) resource: &'a str,
-    pub(crate) request: &'a Request,
 }
 
 impl Statement {
@@ -57,15 +51,24 @@ impl Statement {
 
     fn applies(&self, attempt: Attempt<'_>) -> bool {
         let Attempt { key_id, action, resource, .. } = attempt;
-        self.actions.contains(action)
+        (self.actions.contains(action) || self.includes_tagging(attempt))
             && self.is_for(key_id)
             && self.resources.selects(|pattern| pattern.matches(resource))
             && self.conditions.iter().all(|condition| condition.holds(attempt, self.effect))
     }
 
-    /// A client chooses all that conditions compare, so they do not make a statement private.
+    /// An allow of writes that compares their tags includes setting these, because it could not be used otherwise.
+    fn includes_tagging(&self, attempt: Attempt<'_>) -> bool {
+        attempt.is_on_new_object
+            && attempt.action == Action::PutObjectTagging
+            && self.effect == Effect::Allow
+            && self.actions.contains(Action::PutObject)
+            && self.conditions.iter().any(|condition| condition.key.is_new_tag())
+    }
+
+    /// No condition makes a statement private. Even a single address may be that of a proxy, which everybody can use.
     fn is_public(&self) -> bool {
-        self.effect == Effect::Allow && self.is_for(None)
+        self.effect == Effect::Allow && self.is_for(None) && !self.actions.is_empty()
     }
 
     /// Returns its actions that apply to the bucket, or may apply to an object in it.
@@ -89,6 +92,11 @@ impl Policy {
     /// Returns whether a statement allows this caller the action on any resource.
     pub(crate) fn may_allow(&self, key_id: Option<&str>, action: Action, ignores_public: bool) -> bool {
         self.allowing(ignores_public).any(|statement| statement.actions.contains(action) && statement.is_for(key_id))
+    }
+
+    /// Returns whether a condition needs the tags or the lock of a version.
+    pub(crate) fn compares_labels(&self) -> bool {
+        self.compares_labels
     }
 
     pub(crate) fn has_deny(&self) -> bool {
@@ -153,7 +161,7 @@ impl Policy {
     }
 
     fn with_effect(&self, effect: Effect) -> impl Iterator<Item = &Statement> {
-        self.statements.iter().filter(move |statement| statement.effect == effect)
+        self.statements.iter().filter(move |statement| statement.effect == effect && !statement.actions.is_empty())
     }
 }
 

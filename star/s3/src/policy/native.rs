@@ -5,7 +5,7 @@ use star_core::{
     security::{DenyRule, Selection, Verb},
 };
 
-use super::{Action, Condition, Effect, Policy, Right};
+use super::{Action, Condition, Effect, Fact, Policy, Right};
 
 /// Returns the native verbs that can have an action's effect.
 fn verbs_of(action: Action, is_versioned: bool) -> &'static [Verb] {
@@ -21,6 +21,14 @@ fn verbs_of(action: Action, is_versioned: bool) -> &'static [Verb] {
 }
 
 impl Policy {
+    /// Returns whether a deny binds native clients in every request, because the servers cannot evaluate one of its conditions.
+    pub(crate) fn has_wider_native_deny(&self) -> bool {
+        self.with_effect(Effect::Deny).any(|statement| {
+            statement.conditions.iter().all(Condition::may_hold_natively)
+                && statement.conditions.iter().any(|condition| matches!(condition.key.native_values(), Fact::Unknown))
+        })
+    }
+
     /// Returns the rules that bind native clients as this policy of `bucket` binds those of S3.
     pub(crate) fn deny_rules(&self, bucket: &str, is_versioned: bool) -> Vec<DenyRule> {
         let mut rules = Vec::new();

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use star_core::security::{Pattern, Selection};
 
-use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json, listed};
+use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json, listed, other_actions};
 use crate::error::{Code, Result, S3Error, ensure};
 
 /// Amazon's limit for the policy of a bucket.
@@ -53,7 +53,9 @@ impl Policy {
             MalformedPolicy,
             "the patterns of a policy may have {SEARCH_LENGTH_MAX} characters in all behind their first *"
         );
-        Ok(Self { statements })
+        let compares_labels =
+            statements.iter().flat_map(|statement| &statement.conditions).any(|condition| condition.key.is_label());
+        Ok(Self { statements, compares_labels })
     }
 }
 
@@ -77,25 +79,49 @@ fn statement(value: Json, subject: Subject<'_>) -> Result<Statement> {
         Subject::Bucket(_) => principals(take_either(&mut fields, "Principal")?, effect)?,
         Subject::Session => Selection::Except(Vec::new()),
     };
-    let actions = actions(take_either(&mut fields, "Action")?, effect, subject)?;
+    let Named { actions, has_others } = actions(take_either(&mut fields, "Action")?, effect, subject)?;
     let resources = take_either(&mut fields, "Resource")?;
     let conditions = fields.remove("Condition");
     refuse_rest(&fields)?;
     if actions.is_empty() {
-        // It is about another service, and so are its resources and conditions.
+        // It is about another service or feature, and so are its resources and conditions.
         let resources = Selection::Only(Vec::new());
         return Ok(Statement { effect, key_ids, actions, resources, conditions: Vec::new() });
     }
     let resources = self::resources(resources, subject)?;
     let conditions = conditions.map(Condition::parse_all).transpose()?.unwrap_or_default();
     let statement = Statement { effect, key_ids, actions, resources, conditions };
-    if let Subject::Bucket(bucket) = subject {
-        let why = format!(
-            "no action applies to its resources. Objects are arn:aws:s3:::{bucket}/*, and the bucket is that without /*"
-        );
-        statement.actions_in(bucket).iter().next().ok_or_else(|| malformed(why))?;
+    let effective = match subject {
+        Subject::Bucket(bucket) => match statement.actions_in(bucket) {
+            found if !found.is_empty() => found,
+            _ if has_others => return Ok(Statement { actions: Actions::default(), ..statement }),
+            _ => {
+                return Err(malformed(format_args!(
+                    "no action applies to its resources. Objects are arn:aws:s3:::{bucket}/*, and the bucket is that without /*"
+                )));
+            }
+        },
+        Subject::Session => actions,
+    };
+    check_existing_tags(&statement, effective).map(|()| statement)
+}
+
+/// Writes and deletes do not read an object's tags. So such a deny would stop all writes of keys, and such an allow would do nothing.
+fn check_existing_tags(statement: &Statement, actions: Actions) -> Result<()> {
+    let compares_tags = statement.conditions.iter().any(|condition| condition.key.is_existing_tag());
+    let Some(action) = actions.iter().find(|action| compares_tags && action.replaces_or_deletes()) else {
+        return Ok(());
+    };
+    let is_usable = match statement.effect {
+        Effect::Allow => actions.iter().any(Action::reads_tags),
+        Effect::Deny => statement.conditions.iter().any(Condition::is_only_for_anonymous),
+    };
+    if is_usable {
+        return Ok(());
     }
-    Ok(statement)
+    Err(S3Error::unsupported(format_args!(
+        "s3:ExistingObjectTag for s3:{action:?}. Name only actions that read objects, or change their tags, ACLs or locks"
+    )))
 }
 
 /// The value of a field such as `Action`, or of its opposite `NotAction`.
@@ -151,27 +177,36 @@ fn key_id(principal: &str) -> Result<&str> {
         .ok_or_else(|| S3Error::unsupported(format_args!("the principal {principal:?}. Name * or a client key's id")))
 }
 
-fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Actions> {
+/// The actions of a statement.
+struct Named {
+    /// Those on which it can have an effect.
+    actions: Actions,
+    /// Whether it also names one on which it cannot.
+    has_others: bool,
+}
+
+fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Named> {
     let is_inverted = field.is_inverted;
     let is_allow = effect == Effect::Allow && !is_inverted;
     let mut named = Vec::new();
+    let mut has_others = false;
     for text in field.texts()? {
-        let mut found = Actions::named(&text);
-        if is_allow && subject != Subject::Session {
-            found = found.filter(Action::is_grantable);
+        let found = Actions::named(&text);
+        let is_valid =
+            !found.is_empty() || is_allow && subject == Subject::Session || other_actions::has_match(&text, is_allow);
+        if !is_valid {
+            return Err(S3Error::unsupported(format_args!("the action {text:?}. Check its spelling")));
         }
-        if found.is_empty() && !(is_allow && subject == Subject::Session) {
-            let place = if is_allow { "in an Allow" } else { "in a policy" };
-            return Err(S3Error::unsupported(format_args!("the action {text:?} {place}")));
-        }
+        has_others |= !is_inverted && found.filter(|action| !is_allow || action.is_grantable()).is_empty();
         named.extend(found.iter());
     }
     let actions = Actions::all().filter(|action| named.contains(&action) != is_inverted);
-    Ok(match (effect, subject) {
+    let actions = match (effect, subject) {
         (Effect::Deny, _) => actions.with_versions(),
         (Effect::Allow, Subject::Bucket(_)) => actions.filter(Action::is_grantable),
         (Effect::Allow, Subject::Session) => actions,
-    })
+    };
+    Ok(Named { actions, has_others })
 }
 
 fn resources(field: Either, subject: Subject<'_>) -> Result<Selection<Pattern>> {

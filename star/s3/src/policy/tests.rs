@@ -2,7 +2,11 @@ use serde_json::{Value, json};
 use star_core::security::Verb;
 
 use super::{parse::POLICY_BYTES_MAX, *};
-use crate::error::{Code, Result};
+use crate::{
+    error::{Code, Result},
+    http::Request,
+    store::{Labels, Tags},
+};
 
 fn policy(statements: &Value) -> Result<Policy> {
     Policy::parse(&json!({"Version": "2012-10-17", "Statement": statements}).to_string(), Subject::Bucket("b"))
@@ -19,20 +23,45 @@ fn statement(changes: &Value) -> Value {
 
 fn request(target: &str, headers: &[(&str, &str)]) -> Request {
     let head = headers.iter().fold(hyper::Request::get(target), |head, (name, value)| head.header(*name, *value));
-    Request::new(head.body(()).unwrap().into_parts().0, &[]).unwrap()
+    Request::new(head.body(()).unwrap().into_parts().0, &crate::Settings::default()).unwrap()
+}
+
+/// Returns the fields of a statement that compares the tag `t` of existing objects.
+fn on_tag(effect: &str, action: &str) -> Value {
+    json!({"Effect": effect, "Action": action, "Condition": {"StringEquals": {"s3:ExistingObjectTag/t": "x"}}})
+}
+
+/// Returns whether a condition holds in an allow, and whether in a deny.
+fn evaluate(condition: &Value, attempt: Attempt<'_>) -> [bool; 2] {
+    let action = format!("s3:{:?}", attempt.action);
+    let with_effect = |effect: &str| {
+        let changes = json!({"Effect": effect, "Action": action, "Resource": "*", "Condition": condition});
+        policy(&statement(&changes)).unwrap()
+    };
+    [with_effect("Allow").allows(attempt, false), with_effect("Deny").denies(attempt)]
 }
 
 #[test]
 fn a_part_that_is_not_enforced_is_refused_by_name() {
     let condition = |operator: &str, key: &str| json!({"Condition": {operator: {key: "x"}}});
     for (changes, code, name) in [
-        (condition("IpAddress", "aws:SourceIp"), Code::NotImplemented, "aws:SourceIp"),
+        (condition("StringEquals", "aws:SourceVpc"), Code::NotImplemented, "aws:SourceVpc"),
+        (condition("IpAddress", "aws:SourceIp"), Code::MalformedPolicy, "\"x\" is not an address"),
+        (condition("StringEquals", "aws:SourceIp"), Code::NotImplemented, "StringEquals"),
+        (condition("NotIpAddress", "aws:Referer"), Code::NotImplemented, "NotIpAddress"),
+        (condition("DateLessThan", "aws:CurrentTime"), Code::MalformedPolicy, "\"x\" is not a time"),
+        (condition("NumericEquals", "s3:max-keys"), Code::MalformedPolicy, "\"x\" is not a whole number"),
+        (condition("StringEquals", "s3:ExistingObjectTag"), Code::NotImplemented, "s3:ExistingObjectTag"),
+        (condition("NullIfExists", "s3:prefix"), Code::NotImplemented, "NullIfExists"),
+        (on_tag("Deny", "s3:*"), Code::NotImplemented, "s3:ExistingObjectTag for s3:DeleteObject"),
+        (on_tag("Allow", "s3:PutObject"), Code::NotImplemented, "s3:ExistingObjectTag for s3:PutObject"),
         (condition("StringEquals", "aws:PrincipalType"), Code::NotImplemented, "aws:PrincipalType"),
-        (condition("ForAnyValue:StringLike", "s3:prefix"), Code::NotImplemented, "ForAnyValue:StringLike"),
+        (condition("ForSomeValues:StringLike", "s3:prefix"), Code::NotImplemented, "ForSomeValues:StringLike"),
         (condition("Bool", "aws:SecureTransport"), Code::MalformedPolicy, "Bool"),
         (json!({"Condition": {"DateLessThan": {}}}), Code::MalformedPolicy, "DateLessThan"),
         (json!({"Action": ["s3:GetObject", "s3:GetObjects"]}), Code::NotImplemented, "s3:GetObjects"),
-        (json!({"Action": "s3:PutBucketPolicy"}), Code::NotImplemented, "s3:PutBucketPolicy"),
+        (json!({"Effect": "Deny", "Action": "s3:ReplicateObjects"}), Code::NotImplemented, "s3:ReplicateObjects"),
+        (json!({"Effect": "Deny", "Action": "s3:DeleteBucketCors"}), Code::NotImplemented, "s3:DeleteBucketCors"),
         (json!({"Action": "s3:ListBucket"}), Code::MalformedPolicy, "no action applies"),
         (json!({"Action": []}), Code::MalformedPolicy, "Action"),
         (json!({"NotAction": "s3:PutObject"}), Code::MalformedPolicy, "NotAction"),
@@ -80,7 +109,7 @@ fn statements_select_callers_actions_and_resources() {
         (json!({"Resource": null, "NotResource": "arn:aws:s3:::b/p/*"}), None, Action::GetObject, "b/p/k", false),
     ] {
         let policy = policy(&statement(&changes)).unwrap();
-        let attempt = Attempt { key_id, action, resource, request: &request };
+        let attempt = Attempt::new(key_id, action, resource, &request);
         assert_eq!(policy.allows(attempt, false), is_allowed, "{changes} {attempt:?}");
     }
 }
@@ -103,9 +132,97 @@ fn conditions_follow_amazons_rules_for_absent_keys() {
     ] {
         let policy = policy(&statement(&json!({"Condition": {operator: {"aws:Referer": value}}}))).unwrap();
         let request = request("/b/k", &Vec::from_iter(referer.map(|referer| ("referer", referer))));
-        let attempt = Attempt { key_id: None, action: Action::GetObject, resource: "b/k", request: &request };
+        let attempt = Attempt::new(None, Action::GetObject, "b/k", &request);
         assert_eq!(policy.allows(attempt, false), holds, "{operator} {value} {referer:?}");
     }
+}
+
+#[test]
+fn an_unknown_address_satisfies_only_a_deny() {
+    let mut request = request("/b/k", &[]);
+    for (address, is_inside) in [("10.1.2.3", true), ("11.0.0.0", false), ("2001:db8::1", true), ("::2", false)] {
+        for operator in ["IpAddress", "IpAddressIfExists", "NotIpAddress", "NotIpAddressIfExists"] {
+            let condition = json!({operator: {"aws:SourceIp": ["10.0.0.0/8", "2001:DB8::/32", "::1"]}});
+            request.client_ip = Some(address.parse().unwrap());
+            let known = evaluate(&condition, Attempt::new(None, Action::GetObject, "b/k", &request));
+            assert_eq!(known, [is_inside != operator.starts_with("Not"); 2], "{operator} {address}");
+            request.client_ip = None;
+            assert_eq!(evaluate(&condition, Attempt::new(None, Action::GetObject, "b/k", &request)), [false, true]);
+        }
+    }
+}
+
+#[test]
+fn conditions_on_tags_fail_closed_unless_they_are_deferred() {
+    let request = request("/b/k", &[]);
+    let attempt = Attempt::new(None, Action::PutObjectTagging, "b/k", &request);
+    let tags = Tags::from(["a", "b"].map(|key| (key.to_owned(), "1".to_owned())));
+    let labels = Labels { tags, ..Labels::default() };
+    let empty = Labels::default();
+    for (operator, key, values, with_tags, without_tags) in [
+        ("StringEquals", "s3:ExistingObjectTag/a", json!("1"), true, false),
+        ("StringEquals", "S3:existingobjecttag/A", json!("1"), false, false),
+        ("StringNotEquals", "s3:RequestObjectTag/a", json!("1"), false, true),
+        ("Null", "s3:RequestObjectTagKeys", json!(true), false, true),
+        ("ForAllValues:StringEquals", "s3:RequestObjectTagKeys", json!(["a", "b", "c"]), true, true),
+        ("ForAllValues:StringLike", "s3:RequestObjectTagKeys", json!("a*"), false, true),
+        ("ForAllValues:StringNotEquals", "s3:RequestObjectTagKeys", json!("a"), false, true),
+        ("ForAnyValue:StringEquals", "s3:RequestObjectTagKeys", json!("b"), true, false),
+        ("ForAnyValue:StringNotEquals", "s3:RequestObjectTagKeys", json!("a"), true, false),
+        ("ForAnyValue:StringNotEquals", "s3:RequestObjectTagKeys", json!(["a", "b"]), false, false),
+    ] {
+        let condition = json!({operator: {key: values}});
+        for (labels, expected) in [(&labels, with_tags), (&empty, without_tags)] {
+            let known = Attempt { new_labels: Fact::Known(labels), ..attempt.with_tags(&labels.tags) };
+            assert_eq!(evaluate(&condition, known), [expected; 2], "{condition} {labels:?}");
+        }
+        assert_eq!(evaluate(&condition, attempt), [false, true], "{condition}");
+        assert_eq!(evaluate(&condition, attempt.deferring()), [true, false], "{condition}");
+    }
+    let unless_tagged = json!({"Action": "s3:*", "Condition": {"Null": {"s3:ExistingObjectTag/t": true}}});
+    let policy = policy(&statement(&unless_tagged)).unwrap();
+    for action in [Action::DeleteObject, Action::PutObject] {
+        assert!(!policy.allows(Attempt::new(None, action, "b/k", &request).deferring(), false), "{action:?}");
+    }
+}
+
+#[test]
+fn numbers_times_and_signatures_are_compared() {
+    for (operator, key, value, target, expected) in [
+        ("NumericLessThanEquals", "s3:max-keys", "10", "/b?max-keys=010", true),
+        ("NumericLessThan", "s3:max-keys", "10", "/b?max-keys=10", false),
+        ("NumericLessThan", "s3:max-keys", "10", "/b", false),
+        ("NumericNotEquals", "s3:max-keys", "10", "/b", true),
+        ("StringEquals", "s3:max-keys", "10", "/b?max-keys=%2B10", true),
+        ("DateGreaterThan", "aws:CurrentTime", "2020-01-01T00:00:00+01:00", "/b", true),
+        ("DateGreaterThanEquals", "aws:CurrentTime", "2999-01-01", "/b", false),
+        ("DateLessThan", "aws:EpochTime", "1600000000", "/b", false),
+        ("NumericGreaterThan", "aws:EpochTime", "1600000000", "/b", true),
+        ("StringEquals", "s3:authType", "REST-QUERY-STRING", "/b?Signature=x", true),
+        ("StringEquals", "s3:signatureversion", "AWS4-HMAC-SHA256", "/b?Signature=x", false),
+        ("StringEquals", "s3:x-amz-content-sha256", "UNSIGNED-PAYLOAD", "/b?X-Amz-Signature=x", true),
+        ("Null", "s3:x-amz-server-side-encryption", "true", "/b", true),
+    ] {
+        let request = request(target, &[]);
+        let attempt = Attempt::new(Some("ID"), Action::ListBucket, "b", &request);
+        assert_eq!(evaluate(&json!({operator: {key: value}}), attempt), [expected; 2], "{operator} {key} {target}");
+    }
+}
+
+#[test]
+fn a_statement_about_actions_that_cannot_apply_has_no_effect() {
+    for changes in [
+        json!({"Action": ["s3:ListAllMyBuckets", "s3:PutBucketPolicy"], "Resource": "arn:aws:s3:::*"}),
+        json!({"Action": ["s3:ListenBucketNotification", "s3:HeadBucket"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Action": ["s3:GetBucketNotification", "s3:GetObject"], "Resource": "arn:aws:s3:::b"}),
+        json!({"Effect": "Deny", "Action": "s3:replicate*", "Condition": {"Bool": {"aws:ViaAWSService": true}}}),
+    ] {
+        let policy = policy(&statement(&changes)).unwrap();
+        assert!(!policy.is_public() && !policy.has_deny() && policy.deny_rules("b", true).is_empty(), "{changes}");
+        assert!(Action::ALL.iter().all(|action| !policy.may_allow(None, *action, false)), "{changes}");
+    }
+    let mixed = statement(&json!({"Effect": "Deny", "Action": ["s3:RestoreObject", "s3:GetObject"]}));
+    assert!(policy(&mixed).unwrap().denies(Attempt::new(None, Action::GetObject, "b/k", &request("/b/k", &[]))));
 }
 
 #[test]
@@ -122,6 +239,12 @@ fn a_deny_becomes_rules_for_native_clients() {
     assert!(forbids(json!({"Action": "s3:DeleteObject"}), Verb::Overwrite, "b/k"));
     assert!(forbids(json!({"Action": "s3:ListBucket", "Resource": "arn:aws:s3:::b"}), Verb::List, "b/k"));
     assert!(forbids(json!({"Condition": {"StringNotLike": {"aws:Referer": "https://*"}}}), Verb::Read, "b/k"));
+    assert!(forbids(json!({"Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.1"}}}), Verb::Read, "b/k"));
+    assert!(forbids(on_tag("Deny", "s3:GetObject"), Verb::Read, "b/k"));
+    let on_new_tag =
+        |operator: &str| json!({"Action": "s3:PutObject", "Condition": {operator: {"s3:RequestObjectTag/t": "x"}}});
+    assert!(forbids(on_new_tag("StringNotEquals"), Verb::Add, "b/k"));
+    assert!(!forbids(on_new_tag("StringEquals"), Verb::Add, "b/k"));
     let only_insecure = rules(json!({"Condition": {"Bool": {"aws:SecureTransport": false}}}));
     assert!(matches!(&only_insecure[..], [rule] if rule.verbs.is_empty()));
 }

@@ -8,8 +8,6 @@ use star_core::{
     metrics::{History, OperationMetrics, RequestMetrics, Traffic},
 };
 
-use crate::{api::SUBRESOURCES, http::Request};
-
 /// The name of the operations that have no metrics of their own.
 pub(crate) const OTHER: &str = "Other";
 const READS: [&str; 2] = ["GetObject", "HeadObject"];
@@ -76,22 +74,14 @@ impl Metrics {
     }
 }
 
-/// Returns the label `op` of a request.
-pub(crate) fn operation(request: &Request) -> &'static str {
-    let subresource = SUBRESOURCES.into_iter().find(|name| request.parameter(name).is_some()).unwrap_or_default();
-    match (!request.key.is_empty(), request.method.as_str(), subresource) {
-        (true, "GET", "") => "GetObject",
-        (true, "HEAD", "") => "HeadObject",
-        (true, "PUT", "") if request.header("x-amz-copy-source").is_some() => "CopyObject",
-        (true, "PUT", "") | (false, "POST", "") => "PutObject",
-        (true, "DELETE", "") => "DeleteObject",
-        (true, "POST", "uploads") => "CreateMultipartUpload",
-        (true, "PUT", "uploadId") => "UploadPart",
-        (true, "POST", "uploadId") => "CompleteMultipartUpload",
-        (true, "DELETE", "uploadId") => "AbortMultipartUpload",
-        (false, "GET", "") if request.bucket.is_empty() => "ListBuckets",
-        (false, "GET", "" | "versions") => "ListObjects",
-        (false, "POST", "delete") => "DeleteObjects",
+/// Returns the label `op` for the name of an operation.
+pub(crate) fn label(operation: &'static str) -> &'static str {
+    match operation {
+        "PostObject" => "PutObject",
+        "UploadPartCopy" => "UploadPart",
+        "ListObjects" | "ListObjectsV2" | "ListObjectVersions" => "ListObjects",
+        "AbortMultipartUpload" | "CreateMultipartUpload" | "ListBuckets" => operation,
+        _ if READS.contains(&operation) || WRITES.contains(&operation) => operation,
         _ => OTHER,
     }
 }

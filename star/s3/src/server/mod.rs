@@ -33,7 +33,7 @@ use self::{
     monitor::Monitor,
     tls::Certificate,
 };
-use crate::{Keys, Settings, api::cors, http::xml::Element, lifecycle, store::Ledger};
+use crate::{Keys, Settings, access_log::audit, api::cors, http::xml::Element, lifecycle, store::Ledger};
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
@@ -195,5 +195,6 @@ impl Drop for Gateway {
         for thread in self.threads.drain(..) {
             thread.join().unwrap_or_else(|_| error!("a thread of the gateway panicked"));
         }
+        audit::log_total();
     }
 }

@@ -134,7 +134,7 @@ impl Responder {
         if !head.headers.contains_key("expect") && timeout(DISCARD_FOR, discard).await.is_err() {
             debug!("answering before the end of a request");
         }
-        if Request::new(head, &[]).is_ok_and(|request| Probe::of(&request) == Some(Probe::Live)) {
+        if Request::new(head, &Settings::default()).is_ok_and(|request| Probe::of(&request) == Some(Probe::Live)) {
             return Response::default().into();
         }
         let message =

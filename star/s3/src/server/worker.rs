@@ -16,7 +16,9 @@ use tracing::debug;
 
 use super::{Shared, accept::Accepted, budget::Budget, metrics::ThreadMetrics};
 use crate::{
+    access_log::Unsent,
     api,
+    http::PeerAddress,
     http_server::{self, Connection},
     store::Store,
 };
@@ -63,12 +65,14 @@ impl Worker {
     /// Serves connections until no more can come.
     pub(super) async fn run(self: Rc<Self>, mut accepted: mpsc::UnboundedReceiver<Accepted>) {
         let mut connections = JoinSet::new();
-        while let Some(Accepted { connection: Connection { socket, slot, .. }, thread_count }) = accepted.recv().await {
+        while let Some(Accepted { connection, thread_count }) = accepted.recv().await {
+            let Connection { socket, peer, slot } = connection;
             while connections.try_join_next().is_some() {}
             let worker = Rc::clone(&self);
             connections.spawn_local(async move {
                 worker.record(|metrics| metrics.connections += 1);
-                worker.serve_socket(socket).await.unwrap_or_else(|error| debug!(%error, "a connection failed"));
+                let served = worker.serve_socket(socket, PeerAddress(peer.ip())).await;
+                served.unwrap_or_else(|error| debug!(%error, "a connection failed"));
                 worker.record(|metrics| metrics.connections -= 1);
                 drop((slot, thread_count));
             });
@@ -76,7 +80,7 @@ impl Worker {
         timeout(STOP_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
     }
 
-    async fn serve_socket(self: &Rc<Self>, socket: TcpStream) -> io::Result<()> {
+    async fn serve_socket(self: &Rc<Self>, socket: TcpStream, peer: PeerAddress) -> io::Result<()> {
         let idle_timeout = self.shared.settings.idle_timeout;
         let socket = http_server::register(socket, idle_timeout)?;
         match &self.shared.certificate {
@@ -85,18 +89,27 @@ impl Worker {
                 let accept =
                     certificate.acceptor().accept_with(socket, |session| session.set_buffer_limit(Some(bytes)));
                 // On the heap, because a session would be part of every plain connection's task.
-                Box::pin(async { self.serve_http(timeout(idle_timeout, accept).await??).await }).await
+                Box::pin(async { self.serve_http(timeout(idle_timeout, accept).await??, peer).await }).await
             }
-            None => self.serve_http(socket).await,
+            None => self.serve_http(socket, peer).await,
         }
     }
 
-    async fn serve_http(self: &Rc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    async fn serve_http(
+        self: &Rc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        peer: PeerAddress,
+    ) -> io::Result<()> {
         let mut options = http_server::options(self.shared.settings.idle_timeout);
         options.max_buf_size(BUFFER_BYTES_MAX).max_headers(HEADERS_MAX);
-        let respond = |request: hyper::Request<Incoming>| async {
-            hyper::Response::from(api::respond(Rc::clone(self), request.map(Either::Left), None).await)
+        let unsent = Unsent::default();
+        let respond = |mut request: hyper::Request<Incoming>| {
+            request.extensions_mut().insert(peer);
+            async {
+                let request = request.map(Either::Left);
+                hyper::Response::from(api::respond(Rc::clone(self), request, None, Some(&unsent)).await)
+            }
         };
-        http_server::serve(stream, &options, respond, self.shared.stopping()).await
+        http_server::serve(unsent.watch(stream), &options, respond, self.shared.stopping()).await
     }
 }

@@ -118,6 +118,7 @@ impl Store {
         object.meta.labels = labels;
         object.meta.version_id = None;
         object.meta.content_id = None;
+        object.meta.receipt = None;
         Box::pin(self.put_version(&bucket, name, (None, &staged, &object), conditions)).await.map(drop)
     }
 

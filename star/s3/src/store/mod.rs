@@ -15,6 +15,7 @@ mod object;
 mod position;
 mod quota;
 mod read;
+mod receipt;
 mod restrictions;
 mod retention;
 mod rollback;
@@ -47,6 +48,7 @@ pub(crate) use self::{
     position::{Position, hash},
     quota::{Changes, Ledger},
     read::Found,
+    receipt::ReceiptHasher,
     restrictions::Restriction,
     retention::{DefaultRetention, Mode, Retention},
     rollback::{OldVersion, Step},
@@ -56,6 +58,7 @@ pub(crate) use self::{
 pub use self::{
     names::check_bucket_name,
     quota::{Quota, Usage},
+    receipt::remove_receipt,
 };
 use crate::error::{Code, Result, ensure};
 

@@ -14,7 +14,7 @@ use crate::{
 
 /// The name of [`Meta`] in the metadata. No header's name has a colon.
 const ATTRIBUTE: &str = Attributes::S3_ENTRY;
-/// The space for what is added after [`Object::check_size`]: digests, ids and a retention.
+/// The space for what is added after [`Object::check_size`]: digests, ids, a retention and a receipt.
 const RESERVED_BYTES: usize = 512;
 /// The standard headers that are stored beside the content type.
 pub(crate) const STORED_HEADERS: [&str; 5] =
@@ -70,6 +70,9 @@ pub(crate) struct Meta {
     /// The version's content that this object is a copy of.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) content_id: Option<String>,
+    /// Identifies the conditional request that wrote it. It must stay the last field, where `remove_receipt` finds it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) receipt: Option<String>,
 }
 
 /// The size of an object, and its modification time or 0.

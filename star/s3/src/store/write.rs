@@ -11,8 +11,18 @@ use crate::{
     http::conditions::Preconditions,
 };
 
+/// The result of [`Store::put_version`].
+pub(super) enum Added {
+    /// The id of the new version.
+    Version(String),
+    /// Nothing, because an earlier attempt of the same call has written this object.
+    Earlier(Box<Object>),
+}
+
 impl Store {
     /// Makes `staged` the key's object. Sets the size, time and version id of `object`, which may propose the id.
+    ///
+    /// If the key's object has the receipt of `object` already, nothing is written, and `object` becomes its description.
     pub(crate) async fn put(
         &self,
         name: &Name,
@@ -22,19 +32,42 @@ impl Store {
     ) -> Result<()> {
         // Versioning may have been enabled during the upload.
         let bucket = self.bucket(name.bucket()).await?;
+        let result = self.put_into(&bucket, name, staged, object, conditions).await;
+        // An earlier attempt may have taken the last space.
+        let lacks_space = result.as_ref().is_err_and(|error| error.code == Code::QuotaExceeded || error.is_no_space);
+        if let Some(receipt) = object.meta.receipt.as_deref().filter(|_| lacks_space)
+            && let Some(earlier) = Box::pin(self.find_attempt(&bucket, name, receipt)).await?
+        {
+            *object = earlier;
+            return Ok(());
+        }
+        result
+    }
+
+    async fn put_into(
+        &self,
+        bucket: &Bucket,
+        name: &Name,
+        staged: &Staged,
+        object: &mut Object,
+        conditions: Preconditions<'_>,
+    ) -> Result<()> {
         let now_ms = Clock.unix_ms();
         object.info.size = staged.size();
         object.info.modified_ms = Some(now_ms);
         // The bytes of an upload count since its parts were written.
         let new_bytes = if object.meta.parts.is_empty() { staged.size() } else { 0 };
-        let reservation = self.reserve_object(&bucket, name, new_bytes).await?;
+        let reservation = self.reserve_object(bucket, name, new_bytes).await?;
         let proposed = object.meta.version_id.take();
         let labels = &mut object.meta.labels;
         labels.retention = labels.retention.or(bucket.default_retention.map(|default| default.starting_at(now_ms)));
         if bucket.is_versioned() {
             let id = bucket.fixed_version_id().or(proposed.as_deref());
-            let id = Box::pin(self.put_version(&bucket, name, (id, staged, object), conditions)).await?;
-            object.meta.version_id = Some(id).filter(|id| id != NULL_VERSION);
+            let added = Box::pin(self.put_version(bucket, name, (id, staged, object), conditions)).await?;
+            match added {
+                Added::Version(id) => object.meta.version_id = Some(id).filter(|id| id != NULL_VERSION),
+                Added::Earlier(earlier) => *object = *earlier,
+            }
             return Ok(());
         }
         let mut backoff = Backoff::default();
@@ -43,7 +76,14 @@ impl Store {
             let mut condition = Condition::Always;
             let mut removed = Usage::default();
             if !conditions.is_empty() || bucket.quota.is_some() {
-                let old = self.stat(name.as_str()).await?;
+                let mut old = self.stat(name.as_str()).await?;
+                // This comes before the conditions, which may still hold after an earlier attempt.
+                if let Some(receipt) = &object.meta.receipt
+                    && let Some(earlier) = old.take_if(|old| old.has_receipt(receipt))
+                {
+                    *object = earlier;
+                    return self.confirm_bucket(bucket).await;
+                }
                 removed = Usage::of(old.as_ref());
                 conditions.check(old.as_ref().map(|old| old.meta.etag.as_str()))?;
                 condition = Condition::IfVersion(old.unwrap_or_default().info.version);
@@ -52,28 +92,31 @@ impl Store {
                 break (version, removed);
             }
         };
-        self.count(&bucket, Changes { added: Usage::object(staged.size()), removed }).await;
+        self.count(bucket, Changes { added: Usage::object(staged.size()), removed }).await;
         drop(reservation);
-        let confirmed = self.confirm_bucket(&bucket).await;
+        let confirmed = self.confirm_bucket(bucket).await;
         if confirmed.as_ref().is_err_and(|error| error.code == Code::NoSuchBucket) {
             self.delete_version(name.as_str(), version).await?;
         }
         confirmed
     }
 
-    /// Returns the version's id.
+    /// Adds a version, unless the key's object has the receipt of `object`.
     pub(super) async fn put_version(
         &self,
         bucket: &Bucket,
         name: &Name,
         (id, staged, object): (Option<&str>, &Staged, &Object),
         conditions: Preconditions<'_>,
-    ) -> Result<String> {
+    ) -> Result<Added> {
         let content_id = self.store_content(name, staged, object.clone(), Space::Ordinary).await?;
         let add = async |history: &History<'_>| {
             // An attempt that seemed refused has taken effect. Two versions must not share a content.
             if let Some(own) = history.newest().filter(|newest| newest.content_id() == Some(&content_id)) {
-                return Ok((Change::default(), own.id.clone()));
+                return Ok((Change::default(), Added::Version(own.id.clone())));
+            }
+            if let Some(earlier) = object.meta.receipt.as_deref().and_then(|receipt| history.find_attempt(receipt)) {
+                return Ok((Change::default(), Added::Earlier(Box::new(earlier))));
             }
             conditions.check(history.newest().and_then(Entry::etag))?;
             let entry = history.next_entry(id).with_content(Some(content_id.clone()), object);
@@ -83,15 +126,19 @@ impl Store {
             let change = Change { space, ..history.push(entry).await? };
             // While versioning is suspended, it replaces a null version below a delete marker.
             conditions.check_may_replace(change.removed.iter().any(|entry| entry.content.is_some()))?;
-            Ok((change, id))
+            Ok((change, Added::Version(id)))
         };
         let added = self.change_versions(bucket, name, add).await;
         // After any other error, the history may name the content.
-        if added.as_ref().is_err_and(crate::S3Error::is_refusal) {
+        if added.as_ref().map_or_else(crate::S3Error::is_refusal, |added| matches!(added, Added::Earlier(_))) {
             self.client.delete(&name.content(&content_id), Condition::Always).await?;
         }
-        let id = added?;
-        self.confirm_version(bucket, name, &id).await.map(|()| id)
+        let added = added?;
+        match &added {
+            Added::Version(id) => self.confirm_version(bucket, name, id).await?,
+            Added::Earlier(_) => self.confirm_bucket(bucket).await?,
+        }
+        Ok(added)
     }
 
     /// Removes a new version again if its bucket was deleted meanwhile.

@@ -1,6 +1,8 @@
 // Calls the console's API. The key is in sessionStorage and not in a cookie, which browsers would also send to other ports.
 
 const STORED_KEY = "star-key";
+/** The usage that was measured with that key. The next key may not have the right to see it. */
+export const STORED_USAGE = "star-usage";
 const TIMEOUT_MS = 30_000;
 
 export class SignInNeeded extends Error {}
@@ -13,7 +15,7 @@ export const isSignedIn = () => sessionStorage.getItem(STORED_KEY) !== null;
 export const signIn = (id, secret) =>
   sessionStorage.setItem(STORED_KEY, btoa(String.fromCharCode(...new TextEncoder().encode(`${id}:${secret}`))));
 
-export const signOut = () => sessionStorage.removeItem(STORED_KEY);
+export const signOut = () => [STORED_KEY, STORED_USAGE].forEach((name) => sessionStorage.removeItem(name));
 
 /**
  * @typedef {{

@@ -1,11 +1,14 @@
 // The page with a bucket's settings.
 
 import { aclForm, blockForm, policyForm, publicForm } from "./bucket-access.js";
-import { removeBucket, setVersioning, usageOf } from "./buckets.js";
+import { removeBucket, setVersioning } from "./buckets.js";
 import { byId, clearPage, dialog, html, update } from "./dom.js";
 import { checkbox, columns, field, note, panel, select, tagsForm } from "./forms.js";
+import { lifecycleForm } from "./lifecycle.js";
 import { folderLink } from "./places.js";
 import * as s3 from "./s3.js";
+import { usageOf } from "./usage.js";
+import { indented, parse } from "./xml-tree.js";
 
 /** @typedef {import("./forms.js").Form} Form */
 
@@ -16,13 +19,6 @@ const CORS_EXAMPLE = `<CORSConfiguration>
     <AllowedMethod>GET</AllowedMethod>
   </CORSRule>
 </CORSConfiguration>`;
-const LIFECYCLE_EXAMPLE = `<LifecycleConfiguration>
-  <Rule>
-    <Status>Enabled</Status>
-    <Filter><Prefix>logs/</Prefix></Filter>
-    <Expiration><Days>30</Days></Expiration>
-  </Rule>
-</LifecycleConfiguration>`;
 
 /** @type {(bucket: string) => Promise<Form>} */
 async function versioningForm(bucket) {
@@ -80,18 +76,13 @@ async function quotaForm(bucket) {
   return { body: [used, fields, note("Old versions count too. Saving needs an admin key, and scans the bucket.")], save };
 }
 
-/** @type {(element: Element, indent?: string) => string} */
-function indented(element, indent = "") {
-  const children = [...element.children].map((child) => `\n${indented(child, `${indent}  `)}`);
-  return indent + s3.xml(element.localName, children.length ? [...children, `\n${indent}`] : (element.textContent ?? ""));
-}
-
-/** Edits a subresource as XML. @type {(bucket: string, name: string, example: string, remark: string) => Promise<Form>} */
-async function rulesForm(bucket, name, example, remark) {
-  const rules = await s3.readXml({ bucket }, name);
-  const text = html("textarea", { class: "code", rows: rules ? 9 : 3, spellcheck: "false", placeholder: "No rules" }, rules && indented(rules.documentElement));
-  const insert = html("button", { type: "button", class: "link accent", onclick: () => Object.assign(text, { value: text.value || example, rows: 9 }) }, "Insert an example");
-  return { body: [field("Rules in S3's XML", text), note(`${remark} `, !rules && insert)], save: () => s3.write({ bucket }, name, text.value.trim()) };
+/** @type {(bucket: string) => Promise<Form>} */
+async function corsForm(bucket) {
+  const rules = await s3.read({ bucket }, "cors");
+  const text = html("textarea", { class: "code", rows: rules ? 9 : 3, spellcheck: "false", placeholder: "No rules" }, rules && indented(parse(rules.responseText)));
+  const insert = html("button", { type: "button", class: "link accent", onclick: () => Object.assign(text, { value: text.value || CORS_EXAMPLE, rows: 9 }) }, "Insert an example");
+  const remark = note("They let web pages of other origins use the bucket. ", !rules && insert);
+  return { body: [field("Rules in S3's XML", text), remark], save: () => s3.write({ bucket }, "cors", text.value.trim()) };
 }
 
 export const clear = () => clearPage("bucket-page");
@@ -107,13 +98,15 @@ export async function show(query) {
   const reads = panel("Public access", () => publicForm(bucket), () => policy.reload());
   const policy = panel("Policy", () => policyForm(bucket), reads.reload);
   const access = [reads, policy, panel("Public access block", () => blockForm(bucket), reads.reload), panel("ACLs", () => aclForm(bucket), reads.reload)];
-  const cors = panel("CORS", () => rulesForm(bucket, "cors", CORS_EXAMPLE, "They let web pages of other origins use the bucket."));
+  const cors = panel("CORS", () => corsForm(bucket));
+  /** @type {ReturnType<typeof panel>} */
+  const lifecycle = panel("Lifecycle", () => lifecycleForm(bucket, () => lifecycle.reload()));
   const data = [
     panel("Usage and quota", () => quotaForm(bucket)),
     panel("Versioning", () => versioningForm(bucket)),
     panel("Object lock", () => lockForm(bucket)),
     panel("Tags", () => tagsForm({ bucket })),
-    panel("Lifecycle", () => rulesForm(bucket, "lifecycle", LIFECYCLE_EXAMPLE, "They delete objects or old versions by age, including existing ones.")),
+    lifecycle,
   ];
   const remove = async () => (await removeBucket(bucket)) && location.assign("#buckets");
   const heading = html(

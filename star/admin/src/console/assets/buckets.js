@@ -2,16 +2,16 @@
 
 import { call } from "./api.js";
 import { byId, clearPage, dialog, html, table, tag, update, userText } from "./dom.js";
-import { bytes, count, objects, time } from "./format.js";
+import { count, time } from "./format.js";
 import { checkbox, field, note } from "./forms.js";
 import { folderLink, settingsLink } from "./places.js";
 import * as s3 from "./s3.js";
+import { cancelScans, usageOf } from "./usage.js";
 
 /**
- * @typedef {{bytes: number, objects: number}} Usage
  * @typedef {{
  *   name: string, created_ms: number, is_versioned: boolean, has_object_lock: boolean, public: string[] | null,
- *   quota: {bytes: number | null, objects: number | null} | null, usage: Usage | null,
+ *   quota: import("./usage.js").Quota | null, usage: import("./usage.js").Usage | null,
  * }} Summary
  */
 
@@ -35,7 +35,8 @@ async function create() {
   };
   const rules = note("Use lower-case letters, digits, dots and hyphens. A new bucket is private. Existing keys that begin with its name and a slash become its objects.");
   const body = [field("Name", name), rules, versioning.element, lock.element];
-  if (await dialog({ title: "Create a bucket", body, confirm: "Create", submit })) await show();
+  const isCreated = await dialog({ title: "Create a bucket", body, confirm: "Create", submit });
+  if (isCreated && !byId("buckets-page").hidden) await show();
 }
 
 /** Asks, and deletes a bucket. @param {string} bucket */
@@ -57,33 +58,6 @@ export function removeBucket(bucket) {
   return dialog({ title: `Delete the bucket ${bucket}?`, body, confirm: "Delete", isDestructive: true, submit });
 }
 
-/** Shows a bucket's usage. Without a quota that takes a scan, which the user starts. @param {Pick<Summary, "name" | "quota" | "usage">} bucket */
-export function usageOf({ name, quota, usage }) {
-  const element = html("div", { class: "usage" });
-  const fill = (/** @type {Usage} */ used) => {
-    const size = typeof quota?.bytes === "number" ? `${bytes(used.bytes)} of ${bytes(quota.bytes)}` : bytes(used.bytes);
-    const number = typeof quota?.objects === "number" ? `${count(used.objects)} of ${objects(quota.objects)}` : objects(used.objects);
-    const part = (/** @type {keyof Usage} */ unit) => (quota?.[unit] === 0 ? 1 : used[unit] / (quota?.[unit] ?? Infinity));
-    const value = Math.max(part("bytes"), part("objects"));
-    const bar = quota && html("progress", { value, class: value >= 0.9 ? "bad" : "accent", "aria-label": "Quota in use" });
-    update(element, html("p", {}, `${size}, `, html("span", { class: "muted" }, number)), bar);
-  };
-  const measure = async () => {
-    update(element, note("Measuring…"));
-    try {
-      const found = (await s3.request("GET", { bucket: name }, { usage: "" }, { timeoutMs: 0 })).responseXML;
-      fill({ bytes: Number(s3.text(found, "Bytes")), objects: Number(s3.text(found, "Objects")) });
-    } catch (error) {
-      update(element, button);
-      throw error;
-    }
-  };
-  const button = html("button", { type: "button", class: "link accent", onclick: measure }, "Measure");
-  if (usage) fill(usage);
-  else element.append(button);
-  return element;
-}
-
 /** @param {Summary} bucket */
 function row(bucket) {
   const { name, public: allowed } = bucket;
@@ -94,7 +68,7 @@ function row(bucket) {
     html("td", {}, html("a", { href: folderLink(`${name}/`) }, html("b", {}, name))),
     html("td", {}, html("div", { class: "row" }, access, !!allowed?.length && html("span", { class: "muted" }, userText(allowed.join("; "))))),
     html("td", {}, html("div", { class: "row" }, bucket.is_versioned && tag("versioned", "accent"), bucket.has_object_lock && tag("object lock", "second"))),
-    html("td", {}, usageOf(bucket)),
+    html("td", {}, usageOf(bucket, true)),
     html("td", { class: "wide muted" }, time(bucket.created_ms)),
     html("td", { class: "actions" }, html("a", { class: "button quiet accent", href: settingsLink(name) }, "Settings")),
   );
@@ -104,8 +78,9 @@ export const clear = () => clearPage("buckets-page");
 
 export async function show() {
   const isLatestLoad = clear();
+  const left = cancelScans();
   const buckets = await summaries();
-  if (!isLatestLoad()) return;
+  if (!isLatestLoad() || left.aborted) return;
   const open = buckets.filter((bucket) => bucket.public?.length).length;
   const isKnown = buckets.length > 0 && buckets.every((bucket) => bucket.public);
   const verdict = open ? `${open} of ${buckets.length} ${open === 1 ? "is" : "are"} public.` : isKnown && "None is public.";
@@ -113,5 +88,6 @@ export async function show() {
   const heading = html("div", { class: "heading" }, html("h2", {}, "Buckets"), html("span", { class: "muted" }, verdict), button);
   const list = table(["Name", "Access", "Protection", "Usage", "Created.wide", ""], buckets.map(row));
   const empty = buckets.length === 0 && html("p", { class: "empty" }, "No buckets yet. S3 clients keep their objects in buckets.");
-  update(byId("buckets-page"), heading, html("div", { class: "card list" }, list, empty));
+  const remark = !empty && html("p", { class: "muted small footnote" }, "Usage includes old versions and unfinished uploads.");
+  update(byId("buckets-page"), heading, html("div", { class: "card list" }, list, empty), remark);
 }

@@ -103,6 +103,7 @@ export function dialog({ title, body, confirm, cancel = "Cancel", isDestructive 
       // A request that is in flight may still succeed.
       if (!button.disabled) resolve(false);
     };
+    element.oninput = () => update(problem);
     element.onsubmit = async (event) => {
       event.preventDefault();
       button.disabled = true;

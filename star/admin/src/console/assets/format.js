@@ -30,6 +30,13 @@ export const time = (unixMs) => (unixMs ? new Date(unixMs).toLocaleString([], { 
 /** @param {number} unixMs */
 export const exactTime = (unixMs) => new Date(unixMs).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 
+/** @param {number} unixMs */
+export function age(unixMs) {
+  const minutes = Math.floor((Date.now() - unixMs) / 60_000);
+  if (minutes < 1) return "just now";
+  return minutes < 120 ? `${minutes} min ago` : `${count(Math.floor(minutes / 60))} h ago`;
+}
+
 /** Escapes the characters that are invisible or reorder text, so that one name cannot pass for another. @param {string} text */
 export const printable = (text) =>
   text.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]|^ | $/gu, (character) => `\\u{${character.charCodeAt(0).toString(16)}}`);

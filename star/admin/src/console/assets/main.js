@@ -8,6 +8,7 @@ import * as keys from "./keys.js";
 import * as object from "./object.js";
 import * as objects from "./objects.js";
 import { poll } from "./overview.js";
+import { cancelScans } from "./usage.js";
 
 const KEY_FILE_BYTES_MAX = 1 << 20;
 
@@ -28,6 +29,7 @@ async function navigate() {
   // The page of one bucket or object belongs to the list's link.
   for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.getAttribute("href")?.startsWith(`#${page}`) ? "page" : null;
   reveal(page);
+  cancelScans();
   try {
     await pages[page](new URLSearchParams(query));
   } catch (error) {

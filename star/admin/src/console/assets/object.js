@@ -22,6 +22,12 @@ function decodeWord(value) {
   return base64 ? new TextDecoder().decode(Uint8Array.from(atob(base64), (character) => character.charCodeAt(0))) : value;
 }
 
+/** Shows the header `x-amz-expiration`. @param {string | undefined} header */
+function expiry(header) {
+  const [, date, rule] = header?.match(/^expiry-date="(.*)", rule-id="(.*)"$/) ?? [];
+  return date !== undefined && html("span", {}, `Expires on ${time(Date.parse(date)) || date}, by the rule `, html("b", {}, userText(decodeURIComponent(rule))));
+}
+
 /** @param {Record<string, string>} headers */
 function details(headers) {
   const shown = (/** @type {string | undefined} */ value) => value !== undefined && userText(decodeWord(value));
@@ -33,7 +39,7 @@ function details(headers) {
     ["Modified", time(Date.parse(headers["last-modified"]))],
     ["ETag", shown(headers.etag.replaceAll('"', ""))],
     ["Version", shown(headers["x-amz-version-id"])],
-    ["Lifecycle", shown(headers["x-amz-expiration"])],
+    ["Lifecycle", expiry(headers["x-amz-expiration"])],
   ];
   for (const name of STORED_HEADERS) pairs.push([name, shown(headers[name.toLowerCase()])]);
   for (const name of metadata) pairs.push([userText(name.slice(METADATA.length)), shown(headers[name])]);

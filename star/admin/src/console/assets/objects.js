@@ -23,6 +23,11 @@ let typing = 0;
 /** @param {string} key */
 const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 
+const showsDeleted = () => !byId("deleted-switch").hidden && inputById("show-deleted").checked;
+
+/** S3 clients create a folder as an object whose key ends with the slash. @param {import("./places.js").Entry} entry */
+const isFolderMarker = ({ key, object }) => !!object && key.endsWith("/");
+
 const refresh = () => attempt(list);
 
 /** Shows an object outside buckets. @param {string} key */
@@ -62,10 +67,11 @@ function row(place, { key, object }) {
   const name = userText(key.slice(folderOf(prefix).length) || key);
   const link = !object ? html("a", { href: folderLink(key) }, name) : place instanceof Bucket && html("a", { class: "plain", href: objectLink(key) }, name);
   const present = !object?.isDeleted && object;
+  const marker = isFolderMarker({ key, object }) && tag("folder marker");
   return html(
     "tr",
     {},
-    html("td", {}, link || html("button", { class: "link", onclick: () => describe(key) }, name), " ", !!object?.isDeleted && tag("deleted")),
+    html("td", {}, link || html("button", { class: "link", onclick: () => describe(key) }, name), " ", marker, " ", !!object?.isDeleted && tag("deleted")),
     html("td", { class: "number" }, present && bytes(present.size)),
     html("td", { class: "wide muted type" }, object ? userText(object.content_type ?? "") : "folder"),
     html("td", { class: "wide muted" }, object && time(object.modified_ms)),
@@ -83,7 +89,9 @@ function row(place, { key, object }) {
 /** @type {(place: Native | Bucket, page: Page) => void} */
 function append(place, { entries, next }) {
   const number = listing;
-  byId("entries").append(...entries.map((entry) => row(place, entry)));
+  // An empty marker can have old versions with content, so "Show deleted" lists it.
+  const shown = entries.filter((entry) => !isFolderMarker(entry) || entry.object?.size || showsDeleted());
+  byId("entries").append(...shown.map((entry) => row(place, entry)));
   byId("more").hidden = !next;
   byId("more").onclick = () =>
     attempt(async () => {
@@ -114,7 +122,7 @@ async function list() {
     const place = await placeOf(prefix);
     if (number !== listing) return;
     showControls(place);
-    const page = await place.list(prefix, !byId("deleted-switch").hidden && inputById("show-deleted").checked);
+    const page = await place.list(prefix, showsDeleted());
     if (number !== listing) return;
     update(byId("entries"));
     append(place, page);

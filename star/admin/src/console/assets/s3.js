@@ -38,8 +38,16 @@ function checked(response) {
   throw Object.assign(failure(status, message), { cause });
 }
 
+/** Each is called after a request that may have changed a bucket's objects. @type {((bucket: string) => void)[]} */
+export const objectWriteListeners = [];
+
 /** @type {(method: string, target: Target, query?: Record<string, string>, options?: Options) => Promise<XMLHttpRequest>} */
-export const request = async (method, target, query, options) => checked(await send(method, "s3", parameters(target, query), options));
+export async function request(method, target, query, options) {
+  const response = await send(method, "s3", parameters(target, query), options);
+  const writesObjects = method === "POST" || (method !== "GET" && target.key !== undefined);
+  if (writesObjects) for (const listener of objectWriteListeners) listener(target.bucket);
+  return checked(response);
+}
 
 /** Returns an object's headers, with names in lower case. @type {(target: Target, options?: Options) => Promise<Record<string, string>>} */
 export const head = async (target, options) => JSON.parse(checked(await send("GET", "s3/head", parameters(target), options)).responseText);

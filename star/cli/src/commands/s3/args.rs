@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
-use star_s3::Settings;
+use star_s3::{Network, Settings};
 
 use super::{
     buckets::{BucketsArgs, QuotaArgs},
@@ -72,6 +72,15 @@ pub(crate) struct S3Args {
     /// Enable ACLs such as public-read in the buckets of --bucket, and in those created through this gateway
     #[arg(long, env = "STAR_S3_ACLS", value_parser = BoolishValueParser::new())]
     pub(super) acls: bool,
+    /// Take the client's address from the X-Forwarded-For header of these proxies, such as 10.0.0.0/24; can be repeated
+    #[arg(long = "trusted-proxy", env = "STAR_S3_TRUSTED_PROXY", value_name = "CIDR", value_delimiter = ',', value_parser = parse_network)]
+    trusted_proxies: Vec<Network>,
+    /// Remove the leading slashes of keys: store and serve /a.png as a.png
+    #[arg(long, env = "STAR_S3_TRIM_LEADING_SLASHES", value_parser = BoolishValueParser::new())]
+    trim_leading_slashes: bool,
+    /// Append one line of JSON for each request to this file; `-` is stdout
+    #[arg(long, env = "STAR_S3_ACCESS_LOG", value_name = "FILE")]
+    pub(super) access_log: Option<PathBuf>,
     /// The number of gateway threads; 0 is automatic
     #[arg(long, env = "STAR_S3_THREADS", value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=256))]
     threads: u16,
@@ -152,6 +161,8 @@ impl S3Args {
         settings.lifecycle_day = self.lifecycle_day;
         settings.cors_origins.clone_from(&self.cors_origins);
         settings.enables_acls = self.acls;
+        settings.trusted_proxies.clone_from(&self.trusted_proxies);
+        settings.trims_leading_slashes = self.trim_leading_slashes;
         settings
     }
 }
@@ -159,6 +170,10 @@ impl S3Args {
 pub(super) fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {
     let name = text.trim();
     star_s3::check_bucket_name(name).map(|()| name.to_owned())
+}
+
+fn parse_network(text: &str) -> Result<Network, &'static str> {
+    text.trim().parse().map_err(|_| "expected an IP address, or a range such as 10.0.0.0/24")
 }
 
 fn parse_origin(text: &str) -> Result<String, &'static str> {

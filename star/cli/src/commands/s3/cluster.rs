@@ -35,7 +35,8 @@ const RIGHTS_HINT: &str =
 
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let located = settings::locate(global, &[])?;
-    let process = Process::new(&located, args)?;
+    let mut process = Process::new(&located, args)?;
+    let access_log = process.open_access_log(args)?;
     let mut config = located.config;
     let has_folder = config.key_folder().is_readable();
     let key = if has_folder {
@@ -61,6 +62,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let mut admin = admin_options(global, args, &config, key.as_ref());
     admin.s3_endpoint = Some(endpoint.clone());
     admin.is_s3_key_provisional = is_provisional;
+    admin.s3_access_log.clone_from(&access_log);
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let start = async {
@@ -73,7 +75,7 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         }
         let region = args.region.clone();
         let buckets = args.buckets.clone();
-        let backend = Backend { addrs, options, keys, metrics, deny_rules, stored_rules };
+        let backend = Backend { addrs, options, keys, metrics, access_log, deny_rules, stored_rules };
         let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
         Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false, is_ready: true }))
     };

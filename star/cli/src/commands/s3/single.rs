@@ -62,7 +62,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let server_listener = bind_server(args.data.as_deref())?;
     let addr = server_listener.local_addr()?.to_string();
     let located = config::load(global, &addr, is_temporary)?;
-    let process = Process::new(&located, args)?;
+    let mut process = Process::new(&located, args)?;
     let given_key = AdminKey::from_environment()?;
     let (listener, endpoint) = listen::bind(args)?;
     let starting = StartingGateway::start(&listener, &args.settings(), "its server is starting")?;
@@ -72,6 +72,8 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let consent = args.consent();
     let data = args.data.as_deref().map_or_else(DataDirectory::temporary, |path| DataDirectory::open(path, consent))?;
     earlier_failure.into_iter().for_each(FailureFile::remove);
+    // The file may be in the data directory, which exists only now.
+    let access_log = process.open_access_log(args)?;
     let store = TemporaryDirectory::create(&place_for_stores(&config))?;
     data.path().clone_into(&mut config.service.directory);
     store.path().clone_into(&mut config.store.directory);
@@ -85,6 +87,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let mut admin = admin_options(global, args, &config, Some(&key));
     admin.s3_endpoint = Some(endpoint.clone());
     admin.own_servers.push((config::SERVER_NAME.to_owned(), addr.clone()));
+    admin.s3_access_log.clone_from(&access_log);
     let metrics = admin.s3_metrics.clone();
     let admin = AdminPort::start(admin)?;
     let lose_objects = consent == Consent::LoseObjects;
@@ -110,7 +113,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         }
         let options = Options { network: config.client_options(), give_up_after: GIVE_UP_AFTER, ..Options::default() };
         let deny_rules = DenyRules::new(global, &config);
-        let backend = Backend { addrs: vec![addr], options, keys, metrics, deny_rules, stored_rules };
+        let backend = Backend { addrs: vec![addr], options, keys, metrics, access_log, deny_rules, stored_rules };
         let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
         data.set_initialized()?;
         // The report names the key file, so the server must accept that by then.

@@ -8,8 +8,8 @@ use tracing::warn;
 
 use super::{Changes, Usage};
 use crate::{
-    error::Result,
-    store::{Bucket, Store},
+    error::{Result, S3Error},
+    store::{Backoff, Bucket, Store},
 };
 
 /// How often a gateway reports its changes, and reads those of the others.
@@ -72,16 +72,25 @@ impl Ledger {
 
 impl Store {
     /// Fails with `QuotaExceeded` unless the bucket has this much space left. `None` if it has no quota.
+    ///
+    /// It waits for writes in flight that hold the missing space. They may fail, or be an earlier attempt of the same call.
     pub(crate) async fn reserve(&self, bucket: &Bucket, growth: Usage) -> Result<Option<Reservation>> {
         let Some((quota, ledger)) = bucket.quota.zip(self.ledger.as_ref()) else { return Ok(None) };
-        let reserve = |account: &mut Account| {
+        let reserve = |account: &mut Account| -> Result<bool> {
+            quota.check(&bucket.name, account.usage(), growth)?;
             let in_flight =
                 if is_planted("quota-ignores-writes-in-flight") { Usage::default() } else { account.reserved };
-            quota
-                .check(&bucket.name, account.usage() + in_flight, growth)
-                .map(|()| account.reserved = account.reserved + growth)
+            let fits = quota.check(&bucket.name, account.usage() + in_flight, growth).is_ok();
+            if fits {
+                account.reserved = account.reserved + growth;
+            }
+            Ok(fits)
         };
-        Box::pin(self.with_account(ledger, &bucket.name, reserve)).await??;
+        let mut backoff = Backoff::default();
+        while !Box::pin(self.with_account(ledger, &bucket.name, reserve)).await?? {
+            let slow = |error: S3Error| error.map_message(|_| "writes in flight hold the rest of the quota".to_owned());
+            Box::pin(backoff.wait()).await.map_err(slow)?;
+        }
         Ok(Some(Reservation { ledger: Arc::clone(ledger), bucket: bucket.name.clone(), growth }))
     }
 

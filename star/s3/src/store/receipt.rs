@@ -1,0 +1,98 @@
+//! Recognizes the retry of a conditional write that has succeeded. Its object keeps a *receipt*: a hash of the request and its body.
+
+use star_client::Attributes;
+use star_core::planted::is_planted;
+
+use super::{Bucket, History, NULL_VERSION, Name, Object, Store, encode};
+use crate::{
+    error::Result,
+    http::{conditions::Preconditions, text::hex},
+};
+
+/// The bytes of a receipt's prefix. It only decides whether a body is worth reading, so it can be short.
+const PREFIX_BYTES: usize = 4;
+/// The bytes of the rest. The space that [`Object::check_size`] reserves limits them.
+const HASH_BYTES: usize = 12;
+
+/// The receipt of a write whose body is still arriving.
+pub(crate) struct ReceiptHasher {
+    prefix: String,
+    /// The entity tag cannot stand for the body, because a gateway may make it random.
+    hasher: Box<blake3::Hasher>,
+}
+
+impl ReceiptHasher {
+    /// Hashes all that a request asks for, except for its body. `call_id` is the same in all attempts of one call.
+    pub(crate) fn new(
+        call_id: &str,
+        key_id: Option<&str>,
+        name: &Name,
+        conditions: Preconditions<'_>,
+        Object { info, meta }: &Object,
+    ) -> Self {
+        let caller = (call_id, key_id.filter(|_| !is_planted("retry-ignores-key")));
+        let target = (name.as_str(), conditions.if_match, conditions.if_none_match);
+        let mut hasher = Box::new(blake3::Hasher::new());
+        hasher.update(encode(&(caller, target, &info.attributes, &meta.headers, &meta.labels)).as_bytes());
+        Self { prefix: hex(&hasher.finalize().as_bytes()[..PREFIX_BYTES]), hasher }
+    }
+
+    /// Returns what the receipt begins with, whatever the body is.
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        if !is_planted("retry-ignores-body") {
+            self.hasher.update(bytes);
+        }
+    }
+
+    pub(crate) fn finish(self) -> String {
+        self.prefix + &hex(&self.hasher.finalize().as_bytes()[..HASH_BYTES])
+    }
+}
+
+impl Object {
+    /// Returns whether it was written with this receipt, or with one that has this prefix.
+    pub(super) fn has_receipt(&self, receipt: &str) -> bool {
+        self.meta.receipt.as_ref().is_some_and(|own| own.starts_with(receipt))
+    }
+}
+
+impl History<'_> {
+    /// Returns the key's object if it has this receipt, with the version id that its write has returned.
+    pub(super) fn find_attempt(&self, receipt: &str) -> Option<Object> {
+        let mut object = self.object.as_ref().filter(|object| object.has_receipt(receipt))?.clone();
+        object.meta.version_id = Some(self.newest()?.id.clone()).filter(|id| id != NULL_VERSION);
+        Some(object)
+    }
+}
+
+impl Store {
+    /// Returns the key's object if it has this receipt, or one with this prefix.
+    pub(crate) async fn find_attempt(&self, bucket: &Bucket, name: &Name, receipt: &str) -> Result<Option<Object>> {
+        let found = if bucket.is_versioned() {
+            self.history(name).await?.find_attempt(receipt)
+        } else {
+            self.stat(name.as_str()).await?.filter(|object| object.has_receipt(receipt))
+        };
+        if found.is_some() {
+            // The attempt may still be in flight, and undoes itself if the bucket was deleted.
+            self.confirm_bucket(bucket).await?;
+        }
+        Ok(found)
+    }
+}
+
+/// Removes what lets the gateway recognize a retry of the object's write. A restored object is not the result of that request.
+#[doc(hidden)]
+pub fn remove_receipt(attributes: &mut Attributes) {
+    // The rest of the text must stay as it is: restores compare it, and it may have fields of a newer release.
+    if let Some(entry) = attributes.metadata.get_mut(Attributes::S3_ENTRY)
+        && let Some((start, receipt)) = entry.strip_suffix(r#""}"#).and_then(|text| text.rsplit_once(r#","receipt":""#))
+        && receipt.bytes().all(|byte| byte.is_ascii_hexdigit())
+    {
+        *entry = [start, "}"].concat();
+    }
+}
