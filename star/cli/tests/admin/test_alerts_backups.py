@@ -42,7 +42,15 @@ def test_the_age_of_the_last_backup_of_the_site_is_shown_and_alerts(star: Deploy
     eventually(lambda: metric(closed_server, METRIC), found["last"]["started_ms"] // 1000)
     prometheus.await_silent("StarBackupMissing", "StarBackupOld")
 
-    overview = request(closed_server, "/api/overview", headers={"X-Star-Console": "1"})[1]
+    overview = ""
+
+    def knows_the_backup() -> bool:
+        """The console omits it after a read that was too slow."""
+        nonlocal overview
+        overview = request(closed_server, "/api/overview", headers={"X-Star-Console": "1"})[1]
+        return json.loads(overview)["backup"] is not None
+
+    eventually(knows_the_backup)
     assert " ago " in json.loads(overview)["backup"]
     assert not any(word in overview + request(closed_server, "/metrics")[1] for word in ("offsite", "shop/"))
     assert backups(star, "--key-file=shop.key") is None
