@@ -20,6 +20,8 @@ package_of() {
         mkfs.btrfs) echo btrfs-progs ;;
         mkfs.ext4) echo e2fsprogs ;;
         systemd-analyze) echo systemd ;;
+        dbus-daemon) echo dbus ;;
+        dpkg-shlibdeps) echo dpkg-dev ;;
         c++) echo g++ ;;
         *) echo "$1" ;;
     esac

@@ -61,6 +61,12 @@ chaos_status() { "$cargo" build --quiet --release && "$target/release/star" chao
 
 python_libraries() { "$cargo" build --quiet --workspace --tests && scripts/python.sh soak "$target/debug/star"; }
 
+# The tests of the harness run nextest.
+long_python_tests() {
+    scripts/cargo-tool.sh cargo-nextest && scripts/need.sh mkfs.ext4 && build_tests || return
+    scripts/python.sh test "$target/debug/star" -m long
+}
+
 # s3_tests ARGUMENT...: the arguments go to pytest. The gate's seeds are below 1,000.
 s3_tests() {
     "$cargo" build --quiet --workspace --tests || return
@@ -94,7 +100,8 @@ conda_programs() {
 # Fails without MinIO, Garage and SeaweedFS, because pytest would only skip their tests.
 import_tests() {
     local PATH="$PATH:$target/s3-servers/bin"
-    conda_programs "$target/s3-servers" "minio garage weed" minio-server garage seaweedfs && measured_tests test_import
+    conda_programs "$target/s3-servers" "minio mc garage weed" minio-server minio-client garage seaweedfs &&
+        measured_tests test_import
 }
 
 # It compares CPU times, so it takes the optimized program.
@@ -128,6 +135,10 @@ fleet_test() {
     scripts/need.sh ip && "$cargo" build --quiet --release || return
     python3 -m venv --clear "$environment" && scripts/python.sh into "$environment" || return
     "$environment/bin/python" scripts/measure-fleet.py "$target/release/star"
+}
+
+site_test() {
+    scripts/need.sh systemd-analyze dbus-daemon haproxy rsync ip curl openssl dpkg-shlibdeps && s3_tests -m soak -k the_page_sets_up_a_site
 }
 
 alert_tests() {
@@ -207,7 +218,7 @@ s3/planted s3_tests -k a_planted_bug_is_found
 s3/versions s3_tests -m soak -k behind_many_versions
 s3/quotas s3_tests -m soak -k a_periodic_scan
 s3/retries s3_tests -m soak -k drops_the_receipt
-s3/cost measured_tests the_cost_of_small_requests
+s3/cost measured_tests test_request_cost
 s3/memory s3_memory_tests
 s3/import import_tests
 s3/backup backup_test
@@ -217,7 +228,9 @@ network/restarts measured_tests rolling_restarts
 network/overload measured_tests beside_busy_processes
 network/resize measured_tests growing_and_shrinking
 network/fleet fleet_test
+network/site site_test
 python python_libraries
+python/long long_python_tests
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
 dist/test submake test-dist DIST_DIR=${DIST_DIR:-dist}
 END

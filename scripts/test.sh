@@ -34,7 +34,7 @@ source scripts/runners.sh
 # For a run from an empty `target` on two Intel Xeon cores at 2.0 GHz, with the settings of .ci/run.
 [ -n "$is_quick" ] || budgets=(
     [build]=2000 [text-lints]=50 [install]=90 [rust-lints]=120 [requirements]=10 [simulations]=580 [wheel]=50 [doc-tests]=30
-    [python]=100 [s3]=380 [admin]=100 [harness]=60 [packages]=20 [rust]=980 [timed-rust]=380 [timed-python]=50
+    [python]=100 [s3]=380 [admin]=100 [harness]=60 [small]=25 [packages]=20 [rust]=980 [timed-rust]=380 [timed-python]=50
 )
 
 # A test that has a requirement carries a marker in its name, and fails if the requirement is missing. This table skips such tests
@@ -97,15 +97,20 @@ probe() {
 # rust_tests NAME FILTER [OPTION...]
 rust_tests() { allowing_reruns nextest "$1" "$(cat "$logs/filter") and ($2)" "${@:3}"; }
 
+small_tests() (
+    export "${small_sizes[@]}"
+    allowing_reruns nextest small "$scalable"
+)
+
 # The Python suites, by the names of their phases.
 declare -A suites=([python]=star/python/tests [s3]=star/s3/tests [admin]=star/cli/tests/admin [harness]=lab/test_support/tests)
 
-python_tests() { allowing_reruns pytest "$1" -m "not soak and not timed" "$PWD/${suites[$1]}"; }
+python_tests() { allowing_reruns pytest "$1" -m "not soak and not long and not timed" "$PWD/${suites[$1]}"; }
 
 timed_python_tests() {
     local name failed=0
     for name in python s3 admin; do
-        allowing_reruns pytest "timed-$name" -m "timed and not soak" "$PWD/${suites[$name]}" || failed=1
+        allowing_reruns pytest "timed-$name" -m "timed and not soak and not long" "$PWD/${suites[$name]}" || failed=1
     done
     return "$failed"
 }
@@ -172,10 +177,11 @@ if [ -z "$is_quick" ]; then
         done
     fi
     run_phase doc-tests "$cargo" test --workspace --doc --no-fail-fast --quiet || true
+    start_phase small small_tests
     start_phase packages packaging/tests/quick.sh "$target/debug/star"
 fi
 run_phase rust rust_tests rust "not ($computing) and not group(timed)" || true
-await_phases "${!suites[@]}" packages rust-lints
+await_phases "${!suites[@]}" small packages rust-lints
 
 # These depend on time, so only work at idle priority runs beside them.
 run_phase timed-rust rust_tests timed-rust "group(timed)" || true

@@ -23,9 +23,18 @@ fn assert_found(bug: &str, args: &[&str], kind: &str, text: &str) {
 
 #[test]
 fn the_status_is_true_with_a_slow_server_and_with_full_memory() {
-    let report = run(&["slow,memory"], None);
+    assert_true_with(&["slow", "memory"]);
+}
+
+#[test]
+fn the_status_is_true_with_full_memory() {
+    assert_true_with(&["memory"]);
+}
+
+fn assert_true_with(names: &[&str]) {
+    let report = run(&[&names.join(",")], None);
     let faults = report["faults"].as_array().expect("faults");
-    assert_eq!(faults.len(), 2, "{report:#}");
+    assert_eq!(faults.len(), names.len(), "{report:#}");
     for fault in faults {
         assert!(fault["due_checks"].as_u64() > Some(0) && fault["well_after_ms"].is_u64(), "{report:#}");
     }

@@ -231,9 +231,22 @@ fn are_found(stated: &[(Bug, Mode, &str, u64)], like: Campaign) {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
+/// The search for a bug that needs so many seeds takes too long for the gate.
+const RARE_SEEDS: u64 = 200;
+
 #[test]
-fn each_planted_bug_is_found_by_its_check() {
-    are_found(&STATED, Campaign::default());
+fn each_frequent_planted_bug_is_found_by_its_check() {
+    let (rare, frequent): (Vec<_>, Vec<_>) = STATED.into_iter().partition(|(.., seeds)| *seeds >= RARE_SEEDS);
+    for (bug, _, words, _) in rare {
+        assert!(frequent.iter().any(|(_, _, other, _)| *other == words), "only rare bugs test the check of {bug:?}");
+    }
+    are_found(&frequent, Campaign::default());
+}
+
+#[test]
+fn each_rare_planted_bug_is_found_by_its_check() {
+    let rare: Vec<_> = STATED.into_iter().filter(|(.., seeds)| *seeds >= RARE_SEEDS).collect();
+    are_found(&rare, Campaign::default());
 }
 
 #[test]

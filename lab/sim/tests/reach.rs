@@ -59,8 +59,17 @@ fn run(seed: u64, servers: u16, time_max: u64, script: Vec<ScriptedCut>) -> (Sum
 
 #[test]
 fn writes_come_back_while_a_link_stays_cut_one_way_or_both_ways() {
+    assert_writes_come_back(&[2, 3, 4, 5]);
+}
+
+#[test]
+fn three_servers_take_writes_again_while_a_link_stays_cut() {
+    assert_writes_come_back(&[3]);
+}
+
+fn assert_writes_come_back(cluster_sizes: &[u16]) {
     let at = 2 * SECOND;
-    for servers in 2..=5 {
+    for &servers in cluster_sizes {
         for (from, to) in [(0, 1), (1, 0), (servers - 1, 0)] {
             for both in [false, true] {
                 let mut script = vec![cut(at, 20 * LEASE, from, to)];

@@ -17,9 +17,21 @@ fn membership_changes_lose_no_entry_and_end() {
     assert!(changes > SEEDS && losses > SEEDS / 2, "only {changes} changes and {losses} lost disks of voters");
 }
 
+/// The search for these takes too long for the gate.
+const RARE_BUGS: [Bug; 3] = [Bug::MembershipSentBeforeSync, Bug::DemotionSentBeforeCommit, Bug::LearnersCountAsVoters];
+
 #[test]
-fn each_planted_bug_is_found_by_its_check() {
-    for bug in Bug::ALL {
+fn each_frequent_planted_bug_is_found_by_its_check() {
+    assert_found(Bug::ALL.into_iter().filter(|bug| !RARE_BUGS.contains(bug)));
+}
+
+#[test]
+fn each_rare_planted_bug_is_found_by_its_check() {
+    assert_found(RARE_BUGS);
+}
+
+fn assert_found(bugs: impl IntoIterator<Item = Bug>) {
+    for bug in bugs {
         let check = match bug {
             Bug::StoreIdReused | Bug::MembershipSentBeforeSync | Bug::LearnersCountAsVoters => "entry is lost",
             Bug::OlderReleaseIgnored => "older release",

@@ -32,12 +32,14 @@ def wait_until(
     condition: Callable[[], object], seconds: float = WAIT_SECONDS, explain: Callable[[], str] = str
 ) -> None:
     """Polls until a condition holds. After `seconds` it fails, with the text that `explain` returns."""
-    start = time.monotonic()
+    start = poll_start = time.monotonic()
     while not condition():
         waited = time.monotonic() - start
         if waited >= seconds:
             raise OutOfTime(f"waited {seconds} s. {explain()}")
-        time.sleep(min(max(waited / 5, 0.02), 0.4))
+        # A poll often starts a process. The pause is longer, so that polls leave the CPU to the servers.
+        time.sleep(min(max(waited / 5, 4 * (time.monotonic() - poll_start), 0.02), 0.4))
+        poll_start = time.monotonic()
 
 
 def assert_timed() -> None:

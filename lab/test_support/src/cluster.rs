@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{Place, Process, Signal, star, wait_until};
+use crate::{Place, Process, Signal, star, wait::wait_until_lasting};
 
 /// Named server processes in a [`Place`], which this dereferences to. Dropping it kills them.
 ///
@@ -77,7 +77,7 @@ impl Cluster {
     /// Waits until `star status` shows at least as many servers as are started, and all of them are up.
     #[track_caller]
     pub fn wait_until_up(&self) {
-        wait_until("all servers are up", || {
+        wait_until_lasting("all servers are up", || {
             let status = self.status();
             let is_up = |server: &Value| server["state"] == "up";
             status["servers"].as_array().is_some_and(|all| all.len() >= self.started_count() && all.iter().all(is_up))

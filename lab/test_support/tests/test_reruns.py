@@ -51,21 +51,26 @@ def test_a_test_gets_one_rerun(runner: str, tmp_path: Path) -> None:
     assert (done.returncode, runs) == (1, [2])
 
 
+FURTHER_FAULTS = [
+    *((runner, "waits_after_a_logged_panic_once") for runner in RUNNERS),
+    *((runner, "waits_for_a_failed_thread_once") for runner in RUNNERS),
+    *((runner, "waits_after_a_collected_failure_once") for runner in RUNNERS),
+    *((runner, "polls_with_a_crashing_client_once") for runner in RUNNERS),
+    ("pytest", "waits_for_a_failed_future_once"),
+    ("pytest", "waits_for_a_failed_task_once"),
+    ("pytest", "waits_for_a_failed_child_once"),
+    ("pytest", "waits_for_a_failed_pool_once"),
+    ("pytest", "waits_after_a_captured_traceback_once"),
+    ("pytest", "hangs_after_a_wrong_value_once"),
+]
+
+
 @pytest.mark.parametrize(
     ("runner", "name"),
     [
         *((runner, "reads_a_wrong_value_once") for runner in RUNNERS),
         *((runner, "waits_for_a_crashed_server_once") for runner in RUNNERS),
-        *((runner, "waits_after_a_logged_panic_once") for runner in RUNNERS),
-        *((runner, "waits_for_a_failed_thread_once") for runner in RUNNERS),
-        *((runner, "waits_after_a_collected_failure_once") for runner in RUNNERS),
-        *((runner, "polls_with_a_crashing_client_once") for runner in RUNNERS),
-        ("pytest", "waits_for_a_failed_future_once"),
-        ("pytest", "waits_for_a_failed_task_once"),
-        ("pytest", "waits_for_a_failed_child_once"),
-        ("pytest", "waits_for_a_failed_pool_once"),
-        ("pytest", "waits_after_a_captured_traceback_once"),
-        ("pytest", "hangs_after_a_wrong_value_once"),
+        *(pytest.param(*fault, marks=pytest.mark.long) for fault in FURTHER_FAULTS),
     ],
 )
 def test_a_fault_fails_the_gate_and_is_not_run_again(runner: str, name: str, tmp_path: Path) -> None:

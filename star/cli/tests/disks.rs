@@ -6,8 +6,12 @@ use std::{
     process::Command,
 };
 
+use bytes::Bytes;
 use serde_json::Value;
+use star::Condition;
 use star_test_support::{Cluster, Place, child_args, wait_until};
+
+use crate::client::connect;
 
 /// Returns the names of the servers that are full members of every star.
 fn members(place: &Place) -> Vec<String> {
@@ -78,25 +82,27 @@ fn fill_and_free_a_small_disk() {
     assert!(mounted.expect("mount runs").success());
     let _running = Cluster::serve(&place);
     wait_until("all are members", || members(&place) == ["a", "b", "c"]);
-    fs::write(place.path().join("value"), value(0).repeat(4)).expect("a file");
+    let client = connect(&place);
+    let large = Bytes::from(value(0).repeat(4));
     let mut keys = Vec::new();
     let mut write = || {
         keys.push(format!("key-{}", keys.len()));
-        place.run(&["set", &keys[keys.len() - 1], "@value"]);
+        // A write may be refused while c has no space and is still a member.
+        let _ = client.set(&keys[keys.len() - 1], large.clone());
     };
     wait_until("c has left all stars", || {
-        write();
+        (0..8).for_each(|_| write());
         members(&place) == ["a", "b"]
     });
     // These alone exceed the space that c has left.
     (0..25).for_each(|_| write());
     let (last, others) = keys.split_last().expect("keys");
     for key in &others[..others.len() - 5] {
-        place.run(&["del", key]);
+        client.delete(key, Condition::Always).expect("a delete");
     }
     wait_until("c is back", || members(&place) == ["a", "b", "c"]);
     place.run(&["get", last, "--connect", &place.addrs[2], "--output", "got"]).expect(0);
-    assert!(fs::read(place.path().join("got")).expect("a file") == value(0).repeat(4));
+    assert!(fs::read(place.path().join("got")).expect("a file") == large);
 }
 
 fn value(number: usize) -> Vec<u8> {

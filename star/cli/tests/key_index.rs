@@ -87,8 +87,14 @@ fn fill(place: &Place) {
     wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     for addr in &place.addrs {
-        assert!(index(addr)["cold_keys"].as_u64().unwrap() > KEYS as u64 * 2 / 3, "{}", index(addr));
+        wait_for_cold_keys(addr, KEYS * 2 / 3);
     }
+}
+
+/// Waits until more than `count` keys are only on disk. A server moves them there after it has acknowledged their writes.
+#[track_caller]
+fn wait_for_cold_keys(addr: &str, count: usize) {
+    wait_until("most keys are only on disk", || index(addr)["cold_keys"].as_u64() > Some(count as u64));
 }
 
 /// Returns the only server, once its indexes have keys that its log has no more.
@@ -191,7 +197,7 @@ fn writes_through_a_large_server_wait_for_the_checkpoints_of_a_small_one() {
     wait_until("the index is on", || place.addrs.iter().all(|addr| index(addr)["is_enabled"] == true));
     write(&connect(&place.addrs[0]), 0..KEYS, 0);
     assert_eq!(index(&place.addrs[0])["cold_keys"], 0);
-    assert!(index(&place.addrs[1])["cold_keys"].as_u64().unwrap() > KEYS as u64 / 2);
+    wait_for_cold_keys(&place.addrs[1], KEYS / 2);
     check(&place.addrs[1], |_| Some(0));
 }
 
@@ -445,10 +451,17 @@ fn a_restore_fills_the_gaps_of_an_index_from_a_damaged_one_that_a_former_member_
         let _running = Cluster::serve(&target);
         run_in_slices(&target, &["restore", member.to_str().unwrap(), former.to_str().unwrap()]).expect(1);
         let restored = connect(&target.addrs[0]);
-        let is_missing = |(key, value): &&(String, Bytes)| {
-            restored.get(key).unwrap().inspect(|object| assert_eq!(*object.value, **value, "{key}")).is_none()
-        };
-        objects.iter().filter(is_missing).count()
+        let mut missing = 0_usize;
+        for batch in objects.chunks(200) {
+            let keys: Vec<&str> = batch.iter().map(|(key, _)| key.as_str()).collect();
+            for ((key, value), found) in batch.iter().zip(restored.get_many(&keys).unwrap()) {
+                match found {
+                    Some(object) => assert_eq!(*object.value, **value, "{key}"),
+                    None => missing += 1,
+                }
+            }
+        }
+        missing
     };
     assert!(restore_and_count_missing() > 0);
     fs::rename(aside, former.join("index-0-0")).unwrap();

@@ -42,7 +42,8 @@ class Closed:
 def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
     closed = Closed(tmp_path_factory.mktemp("keys"))
     closed.keys("init")
-    with running(3, closed.folder) as cluster:
+    # A small array then has many chunks. A large one can take so long on a busy machine that its hold expires.
+    with running(3, closed.folder, "limits.value_bytes_max=256KiB") as cluster:
         closed.address = cluster.addresses[0]
         yield closed
 
@@ -51,7 +52,7 @@ def test_a_key_file_gives_addresses_and_rights(closed: Closed) -> None:
     admin = starstore.connect(key_file=closed.add("admin", "--admin"), timeout=TIMEOUT)
     admin["img/logo"], admin["private"] = b"logo", b"private"
     shop = starstore.connect(key_file=closed.add("shop", "--write", "shop/", "--read", "img/"), timeout=TIMEOUT)
-    array = np.arange(20 << 20, dtype=np.uint32)
+    array = np.arange(20 << 16, dtype=np.uint32)
     shop.set_array("shop/array", array)
     assert np.array_equal(shop.get_array("shop/array"), array)
     assert not shop["shop/array"].in_place

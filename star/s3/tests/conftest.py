@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,9 @@ import pytest
 from buckets import Bucket
 from gateway import S3, Gateway, single
 from signer import Signer
+
+# botocore's models are many small objects that live long. By default, the collector visits them again and again.
+gc.set_threshold(20_000)
 
 
 @pytest.fixture(scope="session")

@@ -175,6 +175,7 @@ def test_bursts_of_listings_and_of_transfers_over_https_fit_the_limit(tmp_path: 
         assert results - {(True, 0)} == {(True, 1000)} and max(heaps) < 160 * MIB
 
 
+@pytest.mark.long
 def test_a_burst_of_deletes_with_many_keys_fits_the_limit(tmp_path: Path, shm: Path) -> None:
     clients = 150
     keys = "".join(f"<Object><Key>{number:0900}</Key></Object>" for number in range(500))
@@ -197,6 +198,7 @@ def test_a_burst_of_deletes_with_many_keys_fits_the_limit(tmp_path: Path, shm: P
         assert deleted - {0} == {500} and max(heaps) < 100 * MIB
 
 
+@pytest.mark.long
 def test_a_burst_of_completions_of_an_upload_with_many_parts_fits_the_limit(tmp_path: Path, shm: Path) -> None:
     clients, command = 200, single_command(shm)
     with memory_limit(256 * MIB) as limit, running(limit.command(*command), tmp_path, ADMIN.environment()) as gateway:

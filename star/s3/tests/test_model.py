@@ -30,6 +30,9 @@ PLANTED_BUGS = {
     "set-without-time": {"write_natively"},
     "restore-replaces-history": {"restore"},
 }
+#: The search for these takes too long for the gate.
+RARE_BUGS = {"native-change-stays-young", "ignore-lock", "restore-replaces-history"}
+LONG = pytest.mark.long
 
 
 def chosen_seeds() -> range | None:
@@ -55,9 +58,11 @@ def complete(run: Run, finalizes: bool = False) -> None:
     run.compare_everything()
 
 
-def cases() -> list[tuple[str, int]]:
-    seeds = chosen_seeds()
-    return [(mode, seed) for mode in MODES for seed in seeds] if seeds else list(zip(MODES, range(len(MODES))))
+def cases() -> list[object]:
+    if seeds := chosen_seeds():
+        return [(mode, seed) for mode in MODES for seed in seeds]
+    # The gate runs the mode that has both kinds of records.
+    return [pytest.param(mode, seed, marks=() if mode == "finalized" else LONG) for seed, mode in enumerate(MODES)]
 
 
 @pytest.mark.parametrize(("mode", "seed"), cases())
@@ -76,7 +81,7 @@ def test_star_agrees_with_the_model(tmp_path: Path, mode: str, seed: int) -> Non
         assert run.cluster.s3_format() == (1 if mode == "old" else 2)
 
 
-@pytest.mark.parametrize("bug", PLANTED_BUGS)
+@pytest.mark.parametrize("bug", [pytest.param(bug, marks=LONG if bug in RARE_BUGS else ()) for bug in PLANTED_BUGS])
 def test_a_planted_bug_is_found(tmp_path: Path, bug: str) -> None:
     first = (chosen_seeds() or range(1)).start
     with runs(tmp_path, 1, {"STAR_PLANTED_BUG": bug}) as begin:

@@ -73,7 +73,7 @@ def test_writes_continue_while_one_server_resolves_a_name_to_another_server(tmp_
 
 @pytest.mark.parametrize(
     ("restarts", "stale_s", "lease_ms"),
-    [pytest.param(2, 3, 3000, id="short"), pytest.param(30, 30, 600, id="long", marks=SOAK)],
+    [pytest.param(2, 3, 3000, id="short", marks=pytest.mark.long), pytest.param(30, 30, 600, id="long", marks=SOAK)],
 )
 def test_rolling_restarts_with_new_addresses_fail_no_request(
     tmp_path: Path, restarts: int, stale_s: int, lease_ms: int

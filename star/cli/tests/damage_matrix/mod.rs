@@ -79,9 +79,18 @@ fn run_older_cells(cells: &[OlderCell]) {
     assert!(failed.is_empty(), "{} of {} cells failed:\n{}", failed.len(), cells.len(), failed.join("\n"));
 }
 
-/// Runs two cells for each kind of file, from three of the prepared clusters.
 #[test]
 fn a_seeded_sample_of_the_matrix() {
+    run_sample(2);
+}
+
+#[test]
+fn one_cell_for_each_kind_of_file() {
+    run_sample(1);
+}
+
+/// Runs so many cells for each kind of file, from three of the prepared clusters.
+fn run_sample(cells_per_file: usize) {
     let seed = number_from("DAMAGE_SEED", 1);
     let mut cells = Cell::all();
     cells.retain(|cell| !cell.has_large_files());
@@ -91,7 +100,7 @@ fn a_seeded_sample_of_the_matrix() {
         let template = templates[(index + mix(seed) as usize % 3 + index / File::ALL.len()) % 3];
         *cells.iter().find(|cell| cell.file == *file && cell.template() == template).unwrap()
     };
-    run(&File::ALL.iter().chain(&File::ALL).enumerate().map(pick).collect::<Vec<_>>(), seed);
+    run(&File::ALL.repeat(cells_per_file).iter().enumerate().map(pick).collect::<Vec<_>>(), seed);
 }
 
 /// Runs a small and a large hole in every server's snapshot.

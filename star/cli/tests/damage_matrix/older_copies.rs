@@ -301,6 +301,12 @@ fn cell(name: &str) -> OlderCell {
 const WITH_CONTROL: &str = "1/always/stopped/journal+control/older-directories/one";
 const RELEASED: &str = "1/always/stopped/journal/older-released/one";
 
+/// The planted bugs below are found in these cells, so they must pass without them.
+#[test]
+fn two_cells_with_older_directories() {
+    super::run_older_cells(&[WITH_CONTROL, RELEASED].map(cell));
+}
+
 #[test]
 fn a_few_cells_with_older_directories() {
     let names = [
