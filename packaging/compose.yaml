@@ -50,6 +50,21 @@ services:
       STAR_S3_SECRET_KEY:
     volumes: ["keys:/keys:ro"]
     ports: ["127.0.0.1:9000:9000"]
+  # Applies the buckets and keys of site.toml, and exits: `docker compose run --rm apply`.
+  apply:
+    <<: *container
+    profiles: [apply]
+    restart: "no"
+    entrypoint: [star, apply, /site.toml, --timeout=5min]
+    depends_on: [star-a, star-b, star-c]
+    environment: *environment
+    volumes:
+      - keys:/keys:ro
+      - type: bind
+        source: ${STAR_SITE_FILE:-./site.toml}
+        target: /site.toml
+        read_only: true
+        bind: {create_host_path: false}
 
 volumes:
   data-a:

@@ -13,9 +13,10 @@ install_tree "$root/usr"
 mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
 install -D -m 644 -t "$root/lib/systemd/system" "$packaging"/*.{service,timer}
 install -D -m 644 -t "$root/etc/star" "$packaging/config.toml"
+install -D -m 644 "$packaging/debian/logrotate" "$root/etc/logrotate.d/starstore"
 install -D -m 644 "$packaging/../LICENSE" "$documents/copyright"
 install -D -m 755 -t "$root/DEBIAN" "$packaging"/debian/{postinst,prerm,postrm}
-echo /etc/star/config.toml > "$root/DEBIAN/conffiles"
+printf '%s\n' /etc/logrotate.d/starstore /etc/star/config.toml > "$root/DEBIAN/conffiles"
 
 cd "$work"
 cp "$packaging/debian/control" debian

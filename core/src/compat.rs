@@ -70,6 +70,8 @@ pub enum Feature {
     Demotion,
     /// Tracks the heartbeats of S3 gateways.
     Gateways,
+    /// Follows changes of a client key's rights, its expiry and its second secret, and records its last use.
+    KeyChanges,
 }
 
 impl Feature {
@@ -94,7 +96,8 @@ impl Feature {
             | Self::Witnesses
             | Self::AckSummary
             | Self::Demotion
-            | Self::Gateways => 5,
+            | Self::Gateways
+            | Self::KeyChanges => 5,
         }
     }
 }

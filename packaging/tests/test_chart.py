@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,11 +13,12 @@ import yaml  # type: ignore[import-untyped]
 from engine import DIST, CommandError, Engine, eventually, package, run
 
 BACKUP = "backup.enabled=true,backup.secretName=backup"
+SITE = '[buckets.shop]\n[keys.shop]\nid = "shop"\nsecret_env = "SHOP_SECRET"\nwrite = ["shop/"]\n'
 
 
-def render(values: str) -> dict[str, Any]:
+def render(values: str, *flags: str) -> dict[str, Any]:
     """Returns the objects by KIND/NAME."""
-    text = run("helm", "template", "star", package("*-chart.tgz"), "--namespace=test", "--set", values)
+    text = run("helm", "template", "star", package("*-chart.tgz"), "--namespace=test", "--set", values, *flags)
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text)}
 
 
@@ -24,6 +27,7 @@ def render(values: str) -> dict[str, Any]:
     [
         "servers=3",
         "keys.enabled=false",
+        "apply.file=[buckets.a],apply.secretNames={site}",
         "s3.enabled=true,s3.tlsSecretName=tls,podMonitor.enabled=true",
         f"{BACKUP},backup.url=https://host/bucket,backup.caConfigMap=ca",
     ],
@@ -46,6 +50,7 @@ def test_lint(values: str) -> None:
         (f"{BACKUP},backup.url=/tmp/repository", "url"),
         (f"{BACKUP},backup.url=s3://bucket", "backup.caConfigMap"),
         ("backup.prune.keep.hourly=1", "hourly"),
+        ("apply.secretName=site", "secretName"),
     ],
 )
 def test_invalid_values_are_rejected(values: str, message: str) -> None:
@@ -85,6 +90,23 @@ def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> No
     }
 
 
+def test_the_apply_job_is_optional_gets_the_file_unchanged_and_prunes_only_if_asked(tmp_path: Path) -> None:
+    for values in ["servers=3", "apply=null"]:
+        assert "Job/star-apply" not in render(values)
+    text = "\ufeff# {{ .Release.Name }}, é \\ '\r\n" + SITE
+    (tmp_path / "site.toml").write_bytes(text.encode())
+    for prunes in [False, True]:
+        objects = render(
+            f"apply.prune={prunes},apply.secretNames={{a,b}}", f"--set-file=apply.file={tmp_path}/site.toml"
+        )
+        assert objects["ConfigMap/star-apply"]["data"] == {"site.toml": text}
+        job = objects["Job/star-apply"]
+        assert {"post-install", "post-upgrade"} <= set(job["metadata"]["annotations"]["helm.sh/hook"].split(","))
+        (container,) = job["spec"]["template"]["spec"]["containers"]
+        assert ("--prune" in container["args"]) == prunes
+        assert [source["secretRef"]["name"] for source in container["envFrom"]] == ["a", "b"]
+
+
 class Pods:
     """Stands in for the kubelet. Each start of a pod gets a new IP address."""
 
@@ -103,12 +125,10 @@ class Pods:
         spec = self.objects[workload]["spec"]
         pod = spec["template"]["spec"]
         (container,) = pod["containers"]
-        flags = [f"--name={name}", "--network=pods", f"--ip={address}", "--no-hosts", "--cap-drop=all", "--read-only"]
-        flags += ["--read-only-tmpfs=false", "--user={runAsUser}:{runAsGroup}".format(**pod["securityContext"])]
+        flags = [*self.flags(name, pod), f"--ip={address}"]
         if "serviceName" in spec:
             assert self.objects[f"Service/{spec['serviceName']}"]["spec"]["publishNotReadyAddresses"]
             flags.append(f"--network-alias={name}.{spec['serviceName']}.test.svc.cluster.local")
-        flags += [self.mount(name, pod, mount) for mount in container["volumeMounts"]]
         fields = {"metadata.name": name, "metadata.labels['topology.kubernetes.io/zone']": zone}
         arguments = container["args"]
         for variable in container["env"]:
@@ -121,6 +141,19 @@ class Pods:
         self.probes[name] = [f"http://{address}:{ports[probe['port']]}{probe['path']}" for probe in probes]
         eventually(lambda: self.podman.http(self.probes[name][0]))
         return address
+
+    def run_job(self, name: str, *variables: str) -> str:
+        """Runs a Job's pod with the variables of its Secrets, and returns its output."""
+        pod = self.objects[f"Job/{name}"]["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        flags = [*self.flags(name, pod), "--ip=10.89.7.200", *(f"--env={variable}" for variable in variables)]
+        return self.podman("run", "--rm", *flags, container["image"], *container["args"])
+
+    def flags(self, name: str, pod: dict[str, Any]) -> list[str]:
+        """Prepares a pod's volumes, and returns the flags for them, its network and its user."""
+        flags = [f"--name={name}", "--network=pods", "--no-hosts", "--cap-drop=all", "--read-only"]
+        flags += ["--read-only-tmpfs=false", "--user={runAsUser}:{runAsGroup}".format(**pod["securityContext"])]
+        return flags + [self.mount(name, pod, mount) for mount in pod["containers"][0]["volumeMounts"]]
 
     def mount(self, name: str, pod: dict[str, Any], mount: dict[str, Any]) -> str:
         """Prepares a volume, and returns the flag that mounts it."""
@@ -170,6 +203,13 @@ def test_pods_survive_new_addresses_a_lost_volume_and_scaling(podman: Engine) ->
     pods.wait_until_ready("s3")
     key = pods.star("keys add app --write models/ --output -")
     eventually(lambda: podman.s3(url, "-XPUT", "--data", "hello", key_file=key))
+
+    (podman.directory / "site.toml").write_text(SITE)
+    pods.objects = render("apply.secretNames={site}", f"--set-file=apply.file={podman.directory}/site.toml")
+    assert "+ key shop" in pods.run_job("star-apply", "SHOP_SECRET=shop-secret")
+    assert pods.run_job("star-apply", "SHOP_SECRET=shop-secret") == "no difference"
+    shop = json.dumps({"id": "shop", "secret": "shop-secret"})
+    eventually(lambda: podman.s3(url.replace("/models/", "/shop/"), "-XPUT", "--data", "hello", key_file=shop))
 
     podman("kill", *zones)
     for name, zone in zones.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 import pytest
@@ -35,8 +36,10 @@ def test_image_keeps_an_object_larger_than_its_shared_memory(podman: Engine, ima
 @pytest.mark.usefixtures("image")
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_compose(podman: Engine, has_keys: bool) -> None:
+    site = podman.directory / "site.toml"
+
     def compose(command: str) -> str:
-        variables = [f"DOCKER_HOST={podman.url}", *([] if has_keys else KEY)]
+        variables = [f"DOCKER_HOST={podman.url}", f"STAR_SITE_FILE={site}", *([] if has_keys else KEY)]
         return podman.host("env", *variables, "docker-compose", "--file", package("compose.yaml"), *command.split())
 
     def up() -> str:
@@ -51,6 +54,17 @@ def test_compose(podman: Engine, has_keys: bool) -> None:
     key = compose("exec -T star-a star keys add app --admin --output -") if has_keys else ""
     for port in (9700, 9701, 9702):
         podman.http("--retry", 10, f"http://127.0.0.1:{port}/readyz")
+
+    shop = '[keys.shop]\nid = "shop"\nsecret_env = "SHOP_SECRET"\nwrite = ["shop/"]\n'
+    site.write_text("[buckets.shop]\n" + (shop if has_keys else ""))
+    site.chmod(0o644)
+    apply = "run --rm -T -e SHOP_SECRET=shop-secret apply"
+    assert "would apply" in compose(f"{apply} --dry-run")
+    assert "+ bucket shop" in compose(apply)
+    assert compose(apply).endswith("no difference")
+    shop_key = json.dumps({"id": "shop", "secret": "shop-secret"}) if has_keys else ""
+    eventually(lambda: podman.s3(f"{S3}/shop/greeting", "-XPUT", "--data", "hello", key_file=shop_key))
+
     compose("kill star-a")
     eventually(lambda: podman.s3(f"{S3}/star/greeting", "-XPUT", "--data", "hello", key_file=key))
     compose("down")

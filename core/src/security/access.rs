@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use rustls::pki_types::CertificateDer;
 
 use super::{
-    DenyRule, KeyRecord, Refusal, Rights, Security, Session, Verb,
+    DenyRule, KeyRecord, RECORD_USE_EVERY, Refusal, Rights, Secret, Security, Session, Verb,
     login::Login,
     rules::{self, Caller},
     tls,
@@ -17,6 +17,9 @@ use crate::{
     planted::is_planted,
     time::{Clock, Time},
 };
+
+const REVOKED: &str = "the key was revoked. Ask for a new key file";
+const EXPIRED: &str = "the key or this secret of it has expired. Ask for a new key file";
 
 /// What a frame asks for.
 #[derive(Debug)]
@@ -49,7 +52,8 @@ enum Principal {
     Anonymous,
     /// A server, or a command that has the key folder, with its certificate and intermediates.
     Server(Vec<CertificateDer<'static>>),
-    Key(Arc<KeyRecord>),
+    /// A client key as it is now, and the secret that the client has presented.
+    Key(Arc<KeyRecord>, Secret),
 }
 
 /// The identity and rights of one connection. It follows changes of the server's [`Security`].
@@ -70,6 +74,8 @@ pub struct Access {
     from: Option<IpAddr>,
     /// Whether the connection counts among the anonymous clients.
     is_listed: bool,
+    /// When a request counts as a use of its key again.
+    next_use: Time,
 }
 
 /// A connection to an open server.
@@ -93,6 +99,7 @@ impl Access {
             is_tls: false,
             from: from.map(|ip| ip.to_canonical()),
             is_listed: false,
+            next_use: Time::ZERO,
         };
         access.evaluate();
         access
@@ -126,7 +133,7 @@ impl Access {
         }
         // Read first: a confirmation follows the keys that it confirms.
         let is_current = self.security.are_keys_current();
-        let key = self.security.policy().keys.get(&login.id).filter(|key| key.secret == login.secret).cloned();
+        let key = self.security.policy().keys.get(&login.id).filter(|key| key.has_secret(&login.secret)).cloned();
         let Some(key) = key else {
             if !is_current {
                 return Err(Denial { ends_connection: true, ..stale() });
@@ -137,10 +144,28 @@ impl Access {
                 "the key is unknown or revoked, or its secret is wrong. Ask for a new key file",
             ));
         };
-        self.principal = Principal::Key(key);
+        if !key.accepts(&login.secret, Clock.unix_ms()) {
+            if !is_current {
+                return Err(Denial { ends_connection: true, ..stale() });
+            }
+            self.count(Refusal::WrongKey);
+            return Err(end(ErrorCode::Unauthenticated, EXPIRED));
+        }
+        self.principal = Principal::Key(key, login.secret.clone());
         self.unlist();
         self.evaluate();
+        self.record_use(Clock.now());
         Ok(())
+    }
+
+    #[inline]
+    fn record_use(&mut self, now: Time) {
+        if let Principal::Key(key, secret) = &self.principal
+            && now >= self.next_use
+        {
+            self.next_use = now + RECORD_USE_EVERY;
+            self.security.uses().record(&key.id, secret);
+        }
     }
 
     /// Returns true if [`Self::authorize`] would allow and leave unchanged every action.
@@ -169,11 +194,12 @@ impl Access {
             let is_posing = refusal == Refusal::NoKey && matches!(action, Action::ServerFrame);
             return Err(self.deny(if is_posing { Refusal::ServerFrame } else { refusal }));
         }
+        self.record_use(now);
         let key = match (&self.principal, &action) {
             _ if self.is_unrestricted => return Ok(()),
             (_, Action::ServerFrame) => return Err(self.deny(Refusal::ServerFrame)),
             (_, Action::Any) => return Ok(()),
-            (Principal::Key(key), _) => key,
+            (Principal::Key(key, _), _) => key,
             _ => {
                 self.list();
                 return Ok(());
@@ -185,7 +211,12 @@ impl Access {
         }
         rules::apply(&Caller { key, deny_rules: &self.deny_rules }, action).map_err(|what| {
             self.count(Refusal::Forbidden);
-            let text = format!("the key {:?} may not {what}. `star keys list` shows its rights", key.name);
+            let hint = if key.policies.is_empty() {
+                "`star keys list` shows its rights"
+            } else {
+                "It has an S3 policy instead of rights, so it works only through a gateway"
+            };
+            let text = format!("the key {:?} may not {what}. {hint}", key.name);
             Denial { failure: Failure::new(ErrorCode::Forbidden, text), ends_connection: false }
         })
     }
@@ -194,7 +225,7 @@ impl Access {
     pub(crate) fn authorize_gateway(&mut self) -> Result<(), Denial> {
         self.authorize(Action::Any)?;
         match &self.principal {
-            Principal::Key(key) if !key.rights.admin => {
+            Principal::Key(key, _) if !key.rights.admin => {
                 self.count(Refusal::Forbidden);
                 let text =
                     format!("the key {:?} may not change the list of gateways, which needs an admin key", key.name);
@@ -233,9 +264,15 @@ impl Access {
         if !self.is_unrestricted && matches!(self.principal, Principal::Anonymous) {
             self.list();
         }
+        if matches!(self.principal, Principal::Key(..)) {
+            let now = Clock.now();
+            if self.has_rule_on_reads() || !self.security.are_keys_current_at(now) {
+                return None;
+            }
+            self.record_use(now);
+        }
         match &self.principal {
-            _ if self.has_rule_on_reads() => None,
-            Principal::Key(key) => self.security.are_keys_current().then_some(Some(&key.rights)),
+            Principal::Key(key, _) => Some(Some(&key.rights)),
             _ => Some(None),
         }
     }
@@ -250,13 +287,13 @@ impl Access {
         if let Some(refusal) = self.refusal() {
             return Some(ResponseBody::Error(self.deny(refusal).failure));
         }
-        let rights = if let Principal::Key(key) = &self.principal { Some(&key.rights) } else { None };
+        let rights = if let Principal::Key(key, _) = &self.principal { Some(&key.rights) } else { None };
         match body {
             ResponseBody::Notices { .. } if rights.is_some() && !self.security.are_keys_current() => {
                 Some(ResponseBody::Error(stale().failure))
             }
             ResponseBody::Notices { notices, missed, next } => {
-                let Principal::Key(key) = &self.principal else { return None };
+                let Principal::Key(key, _) = &self.principal else { return None };
                 let caller = Caller { key, deny_rules: &self.deny_rules };
                 // Notices without a key say which stars the server serves.
                 let visible = notices.iter().filter(|notice| notice.key.is_empty() || caller.may_see(&notice.key));
@@ -299,14 +336,23 @@ impl Access {
             Refusal::ServerFrame => format!(
                 "{KeyRequired}, and only its servers may send this. Copy the cluster's key folder to this machine"
             ),
-            Refusal::RevokedKey => "the key was revoked. Ask for a new key file".to_owned(),
+            Refusal::RevokedKey => self.describe_revocation().to_owned(),
             _ => CertificateRefused.to_string(),
         };
         Denial { failure: Failure::unauthenticated(self.is_tls, text), ends_connection: true }
     }
 
+    fn describe_revocation(&self) -> &'static str {
+        let Principal::Key(key, secret) = &self.principal else { return REVOKED };
+        match self.security.policy().keys.get(&key.id) {
+            Some(key) if key.has_secret(secret) => EXPIRED,
+            Some(_) => "this secret of the key was revoked. Ask for a new key file",
+            None => REVOKED,
+        }
+    }
+
     pub(crate) fn count(&self, refusal: Refusal) {
-        let name = if let Principal::Key(key) = &self.principal { Some(key.name.as_str()) } else { None };
+        let name = if let Principal::Key(key, _) = &self.principal { Some(key.name.as_str()) } else { None };
         self.security.count(refusal, self.from, name);
     }
 
@@ -328,16 +374,26 @@ impl Access {
     fn evaluate(&mut self) {
         let policy = self.security.policy();
         self.generation = self.security.generation();
-        self.refusal = match &self.principal {
+        self.refusal = match &mut self.principal {
             Principal::Anonymous => policy.is_required.then_some(Refusal::NoKey),
-            Principal::Key(key) => (policy.keys.get(&key.id) != Some(key)).then_some(Refusal::RevokedKey),
+            Principal::Key(key, secret) => match policy.keys.get(&key.id) {
+                Some(current)
+                    if current.accepts(secret, Clock.unix_ms()) || is_planted("connection-keeps-old-secret") =>
+                {
+                    if !is_planted("connection-keeps-old-rights") {
+                        *key = Arc::clone(current);
+                    }
+                    None
+                }
+                _ => Some(Refusal::RevokedKey),
+            },
             Principal::Server(chain) => match &policy.certificates {
                 Some(certificates) => certificates.verify_server(chain).err().map(|error| tls::refusal_of(&error)),
                 None => Some(Refusal::UnknownCertificate),
             },
         };
         self.deny_rules = match &self.principal {
-            Principal::Key(key) if !key.rights.admin && !is_planted("native-ignores-deny") => {
+            Principal::Key(key, _) if !key.rights.admin && !is_planted("native-ignores-deny") => {
                 let binds = |rule: &&Arc<DenyRule>| {
                     !rule.verbs.is_empty()
                         && rule.key_ids.selects(|id| *id == key.id)

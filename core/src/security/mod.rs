@@ -11,11 +11,17 @@ mod anonymous;
 mod authority;
 #[cfg(feature = "server")]
 mod certificates;
+#[cfg(feature = "server")]
+mod cluster_secret;
 mod credentials;
 mod deny_rule;
 #[cfg(feature = "server")]
 mod folder;
 mod key_file;
+#[cfg(feature = "server")]
+mod key_record;
+#[cfg(feature = "server")]
+mod key_use;
 #[cfg(feature = "server")]
 mod keyring;
 pub(crate) mod login;
@@ -32,13 +38,18 @@ pub(crate) mod tls;
 mod validity;
 
 #[cfg(feature = "server")]
-pub(crate) use self::keyring::PREFIXES_MAX;
+pub(crate) use self::key_record::PREFIXES_MAX;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use self::key_use::{KEY_USE_DOCUMENT, LastUses, RECORD_USE_EVERY, UseRecorder};
 #[cfg(feature = "server")]
 pub use self::{
     access::{Access, Action, Denial},
     certificates::Certificates,
+    cluster_secret::ClusterSecret,
     folder::{FolderContents, KeyFolder},
-    keyring::{ClusterSecret, KEYS_DOCUMENT, KeyRecord, Keyring},
+    key_record::{KeyRecord, OldSecret},
+    keyring::{KEYS_DOCUMENT, Keyring},
     state::{Security, ServerMode},
     validity::{EXPIRY_WARNING, Validity},
 };

@@ -16,11 +16,12 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{
-    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, anonymous::AnonymousClients,
-    credentials::TlsSetup, folder::write_private,
+    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, UseRecorder,
+    anonymous::AnonymousClients, credentials::TlsSetup, folder::write_private,
 };
 use crate::{
     durable_file::sync_parent,
+    planted::is_planted,
     time::{Clock, Time},
 };
 
@@ -92,6 +93,7 @@ pub struct Security {
     /// Until when the keys are known to be current, as a [`Time`].
     keys_valid_until: AtomicU64,
     is_undecided: watch::Sender<bool>,
+    uses: UseRecorder,
     /// Indexed by [`Refusal`].
     refusals: Mutex<[RefusalCount; Refusal::ALL.len()]>,
     pub(super) anonymous: Mutex<AnonymousClients>,
@@ -111,8 +113,17 @@ pub(super) struct Policy {
     /// By id.
     pub(super) keys: std::collections::BTreeMap<String, Arc<KeyRecord>>,
     pub(super) deny_rules: Vec<Arc<DenyRule>>,
+    /// When the next secret or key expires, in milliseconds since 1970.
+    next_expiry_ms: Option<u64>,
     revision: u64,
     note: Option<String>,
+}
+
+impl Policy {
+    fn find_next_expiry(&mut self, now_ms: u64) {
+        let expiries = self.keys.values().flat_map(|key| key.secrets().filter_map(|(_, expires_ms)| expires_ms));
+        self.next_expiry_ms = expiries.filter(|expires_ms| *expires_ms > now_ms).min();
+    }
 }
 
 /// Two are equal if they are the same server's.
@@ -152,6 +163,7 @@ impl Security {
         self.change(|policy| {
             policy.keys = keys.into_iter().map(|key| (key.id.clone(), Arc::new(key))).collect();
             policy.revision = revision;
+            policy.find_next_expiry(Clock.unix_ms());
             false
         });
     }
@@ -165,8 +177,24 @@ impl Security {
     }
 
     /// Confirms the keys. Without a further confirmation, requests with a key get `NO_LEASE` after `until`: it may have been revoked.
+    ///
+    /// Open connections lose the secrets that have expired since the last confirmation.
     pub fn confirm_keys(&self, until: Time) {
+        let now_ms = Clock.unix_ms();
+        let has_expired = self.policy().next_expiry_ms.is_some_and(|expires_ms| expires_ms <= now_ms);
+        if has_expired && !is_planted("connection-outlives-expiry") {
+            self.change(|policy| {
+                policy.find_next_expiry(now_ms);
+                false
+            });
+        }
         self.keys_valid_until.store(until.0, Ordering::Release);
+    }
+
+    /// Returns the uses of client keys that the control plane does not have yet.
+    #[doc(hidden)]
+    pub fn uses(&self) -> &UseRecorder {
+        &self.uses
     }
 
     /// Sets what the status says about a problem with the key folder.

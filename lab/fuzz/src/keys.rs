@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use star_core::security::{Certificates, ClusterSecret, KeyFile, KeyFolder, KeyRecord, Keyring, Rights};
+use star_core::security::{Certificates, ClusterSecret, KeyFile, KeyFolder, KeyRecord, Keyring, LastUses, Rights};
 
 use crate::parts;
 
@@ -13,14 +13,14 @@ fn secret() -> ClusterSecret {
     ClusterSecret::from_text(&"0".repeat(64)).expect("64 digits")
 }
 
-/// Decodes a key file, and a document.
+/// Decodes a key file, the document of the keys, and that of their last uses.
 pub(crate) fn documents(input: &[u8]) -> bool {
     let keyring = Keyring::decrypt(input, &secret());
     if let Ok(keyring) = &keyring {
         assert_eq!(Keyring::claims_required(input), keyring.is_required == Some(true));
         assert_eq!(Keyring::decrypt(&keyring.encrypt(&secret()), &secret()).as_ref(), Ok(keyring));
     }
-    keyring.is_ok() | KeyFile::parse(input).is_ok()
+    keyring.is_ok() | LastUses::decrypt(input, &secret()).is_some() | KeyFile::parse(input).is_ok()
 }
 
 pub(crate) fn document_seeds() -> Vec<Vec<u8>> {
@@ -28,7 +28,14 @@ pub(crate) fn document_seeds() -> Vec<Vec<u8>> {
     keyring.is_required = Some(true);
     keyring.keys.push(KeyRecord::generate("shop", Rights::default()).expect("a valid name"));
     let file = r#"{"id":"STAR1","secret":"s","addresses":["127.0.0.1:7000"],"server_name":"star.internal","ca":""}"#;
-    vec![keyring.encrypt(&secret()), file.into()]
+    let mut format_3 = keyring.clone();
+    format_3.probes.push(1);
+    let key = &mut format_3.keys[0];
+    key.expires_ms = Some(2);
+    key.policies.push(r#"{"Statement":[]}"#.into());
+    key.add_secret(None, Some(1), 0).expect("a key with one secret");
+    let uses = LastUses::default().encrypt(&secret());
+    vec![keyring.encrypt(&secret()), format_3.encrypt(&secret()), uses, file.into()]
 }
 
 /// Each part is one of [`FILES`].

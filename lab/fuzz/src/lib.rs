@@ -11,6 +11,7 @@ mod config;
 mod control;
 mod frames;
 mod history;
+mod iam;
 mod image;
 mod journal;
 mod keys;
@@ -24,6 +25,7 @@ mod store;
 use std::{fs, path::Path};
 
 use star_backup::repository::fuzzing as repository;
+use star_import::site::fuzzing as site;
 
 /// A decoder with its valid inputs.
 #[derive(Debug)]
@@ -62,6 +64,7 @@ pub const TARGETS: &[Target] = &[
     target("config", config::run, config::seeds, 2_000),
     target("keys", keys::documents, keys::document_seeds, 20_000),
     target("key_folder", keys::folder, keys::folder_seeds, 1_000),
+    target("minio_iam", iam::run, iam::seeds, 4_000),
     target("history", history::run, history::seeds, 20_000),
     target("npy", models::npy, models::npy_seeds, 50_000),
     target("onnx", models::onnx, models::onnx_seeds, 50_000),
@@ -75,6 +78,7 @@ pub const TARGETS: &[Target] = &[
     target("s3_xml", star_s3::decoders::xml, s3::xml_seeds, 20_000),
     target("s3_attribute", star_s3::decoders::attribute, s3::attribute_seeds, 20_000),
     target("s3_policy", star_s3::decoders::policy, s3::policy_seeds, 5_000),
+    target("site", site::file, site::samples, 4_000),
 ];
 
 impl Target {

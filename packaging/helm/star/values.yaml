@@ -61,6 +61,17 @@ s3:
   resources:
     requests: {cpu: 250m, memory: 256Mi}
 
+# A Job that runs `star apply` after each install and upgrade.
+apply:
+  # The TOML text that describes buckets and keys, as from `--set-file apply.file=site.toml`. Without it, there is no Job.
+  file: ""
+  # Existing Secrets, whose entries become variables for `secret_env`. A new key needs one: the Job cannot keep a generated key.
+  secretNames: []
+  # Whether to remove the settings, keys and empty buckets that the file omits.
+  prune: false
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
+
 # CronJobs for a backup repository. Schedules are in the time zone of the control plane.
 backup:
   enabled: false
@@ -94,7 +105,7 @@ clusterDomain: cluster.local
 # The address that pods bind. Use "::" if they have only IPv6.
 listen: 0.0.0.0
 
-# These apply to servers, gateways and backups.
+# These apply to servers, gateways and jobs.
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

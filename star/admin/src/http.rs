@@ -149,7 +149,7 @@ impl Error {
     }
 
     pub(super) fn wrong_key() -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, "the key is unknown or revoked, or its secret is wrong")
+        Self::new(StatusCode::UNAUTHORIZED, "the key is unknown or revoked, or its secret is wrong or has expired")
     }
 }
 

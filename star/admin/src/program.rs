@@ -1,10 +1,12 @@
 //! What the admin port needs from the program that runs it.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{error::Error, future::ready, sync::Arc, time::Duration};
 
 use futures_util::future::LocalBoxFuture;
-use star_core::security::{KeyFile, KeyRecord, Keyring};
+use star_core::security::{KeyFile, KeyRecord, Keyring, LastUses};
 use star_s3::buckets::DenyStore;
+
+const CANNOT_CHANGE_KEYS: &str = "this program cannot change client keys. Use `star keys`";
 
 /// An operation on the client keys. Users see the text of its error.
 pub type KeyOperation<'a, T> = LocalBoxFuture<'a, Result<T, Box<dyn Error>>>;
@@ -28,4 +30,22 @@ pub trait Program: Send {
 
     /// Returns what makes the servers enforce the denies of bucket policies.
     fn deny_store(&self) -> Arc<dyn DenyStore>;
+
+    /// Replaces a client key by `new` if it still equals `old`. Returns whether it equals `new` afterwards.
+    #[doc(hidden)]
+    fn replace_key<'a>(&'a self, _old: &'a KeyRecord, _new: &'a KeyRecord) -> KeyOperation<'a, bool> {
+        Box::pin(ready(Err(CANNOT_CHANGE_KEYS.into())))
+    }
+
+    /// Returns the file of a client key, with its newest secret.
+    #[doc(hidden)]
+    fn key_file<'a>(&'a self, _key: &'a KeyRecord) -> KeyOperation<'a, KeyFile> {
+        Box::pin(ready(Err(CANNOT_CHANGE_KEYS.into())))
+    }
+
+    /// Reads when the secrets of the client keys were last used.
+    #[doc(hidden)]
+    fn last_uses(&self) -> KeyOperation<'_, LastUses> {
+        Box::pin(ready(Ok(LastUses::default())))
+    }
 }

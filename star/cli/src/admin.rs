@@ -8,7 +8,7 @@ pub(crate) use star_admin::{AdminPort, DefaultPort, GATEWAY_PORT, Login, Options
 use star_admin::{KeyOperation, Program};
 use star_core::{
     config::Config,
-    security::{KeyFile, KeyRecord, Keyring},
+    security::{KeyFile, KeyRecord, Keyring, LastUses},
 };
 use star_s3::buckets::DenyStore;
 
@@ -35,7 +35,11 @@ impl ThisProgram {
         work: impl AsyncFnOnce(Admin<'a>) -> Result<T, CliError> + 'a,
     ) -> KeyOperation<'a, T> {
         let run = async move { work(Box::pin(Admin::connect(&self.global, self.config.clone())).await?).await };
-        run.map(|result| result.map_err(|error| error.message().into())).boxed_local()
+        let describe = |error: CliError| match error.hint_text() {
+            Some(hint) => format!("{}; {hint}", error.message()),
+            None => error.message(),
+        };
+        run.map(move |result| result.map_err(|error| describe(error).into())).boxed_local()
     }
 }
 
@@ -54,13 +58,34 @@ impl Program for ThisProgram {
 
     fn add_key<'a>(&'a self, key: &'a KeyRecord) -> KeyOperation<'a, KeyFile> {
         self.with_admin(async move |admin| {
-            admin.insert(key).await?;
-            admin.key_file(key).await
+            let file = admin.key_file(key).await?;
+            Box::pin(admin.insert(key)).await?;
+            Ok(file)
         })
     }
 
     fn revoke_key<'a>(&'a self, id: &'a str) -> KeyOperation<'a, ()> {
         self.with_admin(async move |admin| admin.remove(id).await.map(drop))
+    }
+
+    fn replace_key<'a>(&'a self, old: &'a KeyRecord, new: &'a KeyRecord) -> KeyOperation<'a, bool> {
+        self.with_admin(async move |admin| {
+            let replace = |keyring: &mut Keyring| {
+                if let Some(key) = keyring.keys.iter_mut().find(|key| **key == *old) {
+                    key.clone_from(new);
+                }
+                Ok(())
+            };
+            Ok(Box::pin(admin.change_keys(replace)).await?.keys.contains(new))
+        })
+    }
+
+    fn key_file<'a>(&'a self, key: &'a KeyRecord) -> KeyOperation<'a, KeyFile> {
+        self.with_admin(async move |admin| admin.key_file(key).await)
+    }
+
+    fn last_uses(&self) -> KeyOperation<'_, LastUses> {
+        self.with_admin(async |admin| admin.last_uses().await)
     }
 
     fn deny_store(&self) -> Arc<dyn DenyStore> {

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::{
     args::GlobalArgs,
     commands::{
+        apply::ApplyArgs,
         backup::BackupArgs,
         cache::CacheArgs,
         check::CheckArgs,
@@ -99,6 +100,8 @@ pub(crate) enum Command {
     Index(IndexArgs),
     /// Turn on TLS and client keys, and manage them
     Keys(KeysArgs),
+    /// Create or change the buckets and keys that a file describes
+    Apply(ApplyArgs),
     /// Store an object
     #[command(visible_alias = "put")]
     Set(SetArgs),

@@ -126,7 +126,7 @@ fn the_zones_examples_work() {
 #[test]
 fn the_deployment_configuration_is_valid() {
     let directory = tempfile::tempdir().expect("a directory");
-    fs::write(directory.path().join("config.toml"), &blocks("docs/operate/deploy.md", "toml")[0]).expect("a file");
+    fs::write(directory.path().join("config.toml"), &blocks("docs/operate/site.md", "toml")[0]).expect("a file");
     let config = run(directory.path(), &["config", "--json"]).expect(0).json();
     assert_eq!(config["cluster"]["servers"][2]["addr"], "10.0.0.3:7000");
     assert_eq!(config["service"]["directory"], "/var/lib/star");

@@ -75,6 +75,20 @@ fn site_line(run: &Run) -> Value {
     serde_json::from_str(run.stdout.lines().next().unwrap()).unwrap()
 }
 
+/// Returns the lines of `star keys list --json` without the times of last use, which a run does not save.
+fn listed_without_uses(cluster: &KeysCluster) -> Vec<Value> {
+    let without_uses = |line: &str| {
+        let mut key: Value = serde_json::from_str(line).unwrap();
+        for pointer in ["/last_used_ms", "/old_secret/last_used_ms"] {
+            if let Some(time) = key.pointer_mut(pointer) {
+                *time = Value::Null;
+            }
+        }
+        key
+    };
+    cluster.keys(&["list", "--json"]).stdout.lines().map(without_uses).collect()
+}
+
 #[test]
 fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     let repository = Repository::create();
@@ -97,7 +111,9 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     cluster.keys(&["revoke", "gone"]);
     cluster.run(&["server", "settings", "--replace-after", "1h"]).expect(0);
     cluster.run(&["index", "off"]).expect(0);
-    let listed = cluster.keys(&["list"]).stdout;
+    cluster.keys(&["edit", "root", "--expires", "2999-01-01"]);
+    cluster.keys(&["new-secret", "root"]);
+    let listed = listed_without_uses(&cluster);
 
     assert!(!repository.run(&place, &["backup"]).expect(0).stderr.contains("warning"));
     let read = |name: &str| fs::read_to_string(place.path().join("first").join(name)).unwrap();
@@ -123,11 +139,13 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     assert_eq!(cluster.keys(&["list"]).stdout, "no client keys\nkeys are required\n");
 
     let restored = repository.run(&place, &["restore", "--site"]).expect(0);
-    let keys =
-        format!("restored 2 keys of the run of ...:\n  root (...): admin\n  app ({}): write \"photos/\"\n...", app[0]);
+    let keys = format!(
+        "restored 2 keys of the run of ...:\n  root (...): admin; expires 2999-01-01T00:00:00Z; its old secret works too\n  app ({}): write \"photos/\"\n...",
+        app[0]
+    );
     assert!(is_match(&keys, &restored.stdout) && restored.stderr.contains("revoked after"), "{restored:#?}");
     assert!(restored.stderr.contains("that is 1 object, and "), "{restored:#?}");
-    assert_eq!(cluster.keys(&["list"]).stdout, listed);
+    assert_eq!(listed_without_uses(&cluster), listed);
     assert!(cluster.run(&["server", "settings"]).stdout.contains("replication.replace_after_ms = 1h"));
     assert_eq!(cluster.run(&["index", "--json"]).json()["key_index"], false);
     assert_eq!(cluster.status()["stars"].as_array().unwrap().len(), 2);

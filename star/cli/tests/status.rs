@@ -71,6 +71,19 @@ fn one_server_is_healthy_without_a_margin() {
 }
 
 #[test]
+fn wait_ends_when_all_is_well_or_the_time_is_over() {
+    let place = Place::new(1);
+    place.run(&["status", "--wait", "1s"]).expect(2);
+    let late = place.run(&["status", "--check", "--wait", "1s"]).expect(1).stdout;
+    assert_eq!(late.matches("Unavailable: no server answers").count(), 1, "{late}");
+
+    let mut servers = Cluster::new(&place);
+    servers.start("a", &[]);
+    let well = place.run(&["status", "--check", "--wait", "10m"]).expect(0).stdout;
+    assert!(well.starts_with("All is well: 1 server is up"), "{well}");
+}
+
+#[test]
 fn a_removed_server_in_the_configuration_is_no_fault() {
     let place = Place::new(4);
     let mut servers = Cluster::serve(&place);

@@ -13,6 +13,8 @@ mod compat;
 pub mod embedded;
 mod json_document;
 pub mod key_index;
+#[doc(hidden)]
+pub mod key_use;
 pub mod lease;
 pub mod machine;
 pub mod placement;

@@ -8,6 +8,7 @@ mod conformance;
 mod consent;
 mod extended_lease;
 mod first_lease;
+mod key_use;
 mod last_lease;
 mod late;
 mod leaving;

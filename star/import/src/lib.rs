@@ -7,10 +7,14 @@ mod acl;
 mod bucket;
 mod download;
 mod error;
+#[doc(hidden)]
+pub mod iam;
 mod job;
 mod key;
 mod report;
 mod settings;
+#[doc(hidden)]
+pub mod site;
 mod source;
 mod unlisted;
 mod walk;
@@ -146,6 +150,11 @@ impl<'a> Import<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a response has shown that the source is `MinIO`.
+    pub fn is_from_minio(&self) -> bool {
+        self.source.is_minio()
     }
 
     /// Returns the totals so far.

@@ -16,6 +16,7 @@ use crate::{
         conditions::{is_modified, parse_range},
         xml::Element,
     },
+    key_policy,
     lifecycle::rules,
     policy::{Action, Attempt, Fact, Policy, Subject},
     store::{Object, remove_receipt},
@@ -148,11 +149,16 @@ pub fn attribute(input: &[u8]) -> bool {
     !object.meta.is_native
 }
 
-/// A policy of the bucket `b`, or of a session. What it denies a plain S3 request, its native rules must forbid too.
+/// A policy of the bucket `b`, of a key or of a session. What it denies a plain S3 request, its native rules must forbid too.
 pub fn policy(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     let is_of_session = Policy::parse(&text, Subject::Session).is_ok();
-    let Ok(policy) = Policy::parse(&text, Subject::Bucket("b")) else { return is_of_session };
+    let of_key = key_policy::normalize(&text).ok();
+    if let Some(compact) = &of_key {
+        assert_eq!(key_policy::normalize(compact).ok(), of_key);
+        assert!(!key_policy::describe(compact).contains(char::is_control));
+    }
+    let Ok(policy) = Policy::parse(&text, Subject::Bucket("b")) else { return is_of_session || of_key.is_some() };
     assert_eq!(policy.describe_public("b").is_empty(), !policy.is_public());
     let head = hyper::Request::get("/b").header("x-forwarded-proto", "https").body(()).expect("a valid request");
     let request = Request::new(head.into_parts().0, &Settings::default()).expect("a valid request");

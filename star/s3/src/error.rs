@@ -87,7 +87,14 @@ codes! {
 
 impl Code {
     pub(crate) fn because(self, message: impl Into<String>) -> S3Error {
-        S3Error { code: self, message: message.into(), headers: Vec::new(), is_no_space: false, is_damaged: false }
+        S3Error {
+            code: self,
+            message: message.into(),
+            headers: Vec::new(),
+            is_no_space: false,
+            is_damaged: false,
+            may_be_new_secret: false,
+        }
     }
 }
 
@@ -115,6 +122,8 @@ pub struct S3Error {
     pub(crate) is_no_space: bool,
     /// Whether a value is damaged at every server.
     pub(crate) is_damaged: bool,
+    /// Whether a wrong signature names one of the cluster's keys, which may have got a secret since the last poll.
+    pub(crate) may_be_new_secret: bool,
 }
 
 impl S3Error {

@@ -29,6 +29,7 @@ mod http;
 #[doc(hidden)]
 pub mod http_server;
 pub mod import;
+pub mod key_policy;
 mod lifecycle;
 mod policy;
 #[doc(hidden)]
@@ -48,6 +49,7 @@ use star_client::StarClient;
 #[doc(hidden)]
 pub use self::{
     access_log::AccessLog,
+    api::bucket_settings,
     auth::v4::presign,
     server::{monitor::Monitor, starting::StartingGateway},
 };

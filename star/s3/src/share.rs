@@ -15,7 +15,7 @@ use crate::{
 /// The longest lifetime that signature version 4 allows.
 pub const LIFETIME_MAX: Duration = Duration::from_hours(7 * 24);
 
-/// Returns a URL that reads the object `key` in `bucket` with the rights of `signer`, until `lifetime` ends or the signer is revoked.
+/// Returns a URL that reads the object `key` in `bucket` with the rights of `signer`, until `lifetime` or the signer's secret ends.
 ///
 /// `endpoint` is the gateway's address as the link's holder reaches it, without a path. `parameters` are signed too.
 ///

@@ -7,12 +7,14 @@ use star_control::{
     ControlPlane, Plane, PlaneError,
     clock::{PlaneClock, PollTimer},
     document::CLUSTER_KEY,
+    key_use,
     plane::Revision,
 };
 use star_core::{
     Clock, Time,
     security::{
-        Certificates, EXPIRY_WARNING, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring, Security, ServerMode,
+        Certificates, ClusterSecret, EXPIRY_WARNING, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring,
+        Security, ServerMode,
     },
 };
 use star_host::ControlOptions;
@@ -125,6 +127,10 @@ impl ServerKeys {
         self.state.borrow().mode == ServerMode::Open
     }
 
+    fn secret(&self) -> Option<ClusterSecret> {
+        self.state.borrow().loaded.as_ref().map(|(contents, _)| contents.secret.clone())
+    }
+
     fn is_undecided(&self) -> bool {
         self.state.borrow().mode == ServerMode::Undecided
     }
@@ -140,6 +146,7 @@ impl ServerKeys {
                 tokio::select! {
                     _ = stopped => {}
                     () = self.follow_folder() => {}
+                    () = key_use::publish(self.security.uses(), || self.secret().map(|secret| (plane.clone(), secret))) => {}
                     why = self.follow_plane(&plane) => {
                         error!(why, "the server must stop");
                         failure.send_replace(Some(why));

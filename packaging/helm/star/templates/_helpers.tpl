@@ -27,6 +27,11 @@ app.kubernetes.io/component: s3
 app.kubernetes.io/component: backup
 {{- end -}}
 
+{{- define "star.applyLabels" -}}
+{{ include "star.labels" . }}
+app.kubernetes.io/component: apply
+{{- end -}}
+
 {{- define "star.host" -}}
 {{ ternary "[::]" .Values.listen (eq .Values.listen "::") }}
 {{- end -}}
@@ -64,7 +69,7 @@ servers = [
 {{ merge (dict "checksum/config" (include "star.config" . | sha256sum)) .Values.podAnnotations | toYaml }}
 {{- end -}}
 
-{{/* The rest is what the pods of servers, gateways and backups share. */}}
+{{/* The rest is what the pods of servers, gateways and jobs share. */}}
 {{- define "star.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false

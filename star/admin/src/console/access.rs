@@ -22,17 +22,27 @@ pub(super) enum Caller {
 }
 
 impl Caller {
-    pub(super) fn of(state: &State, request: &Request) -> Result<Self, Error> {
+    pub(super) async fn identify(state: &State, request: &Request) -> Result<Self, Error> {
+        if let Some(own) = gateway_key(state)
+            && presented_key(request).is_some_and(|login| login == *own)
+            && let Ok(keyring) = Box::pin(state.console.gateway.keyring(state)).await
+            && keyring.keys.iter().any(|key| key.id == own.id)
+        {
+            state.console.is_gateway_key_replaced.set(true);
+        }
+        Self::of(state, request)
+    }
+
+    fn of(state: &State, request: &Request) -> Result<Self, Error> {
         let has_folder = state.options.config.key_folder().exists();
-        let s3_key = gateway_key(state);
-        if !has_folder && s3_key.is_none() {
+        if !has_folder && state.options.s3_key.is_none() {
             // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
             let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";
             return request.peer.is_loopback().then_some(Self::Anonymous).ok_or(Error::new(StatusCode::FORBIDDEN, why));
         }
         match presented_key(request) {
             None => Err(Error::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")),
-            key if key.as_ref() == s3_key => Ok(Self::GatewayAdmin),
+            key if key.as_ref() == gateway_key(state) => Ok(Self::GatewayAdmin),
             Some(login) if has_folder => Ok(Self::Key(login)),
             Some(_) => Err(Error::wrong_key()),
         }
@@ -54,7 +64,9 @@ impl Caller {
 /// Returns the admin key of the process's gateway, while that is valid.
 pub(super) fn gateway_key(state: &State) -> Option<&Login> {
     let options = &state.options;
-    options.s3_key.as_ref().filter(|_| !(options.is_s3_key_provisional && options.config.key_folder().exists()))
+    let has_ended = state.console.is_gateway_key_replaced.get()
+        || options.is_s3_key_provisional && options.config.key_folder().exists();
+    options.s3_key.as_ref().filter(|_| !has_ended)
 }
 
 /// Decodes `ID:SECRET` in base64. It is not in `Authorization`, which a reverse proxy may use for its own login.

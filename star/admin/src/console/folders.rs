@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use star_core::security::Rights;
 
-use super::{Error, gateway::Session};
+use super::{Error, buckets, gateway::Session};
 
 pub(super) async fn get(session: &Session) -> Result<Value, Error> {
     let Rights { write, add, put, .. } = &session.rights;
     let writable: BTreeSet<_> = [write, add, put].into_iter().flatten().collect();
-    let summaries = Box::pin(session.service.summaries()).await.unwrap_or_default();
-    let names = summaries.into_iter().map(|summary| summary.name);
-    let buckets: Vec<_> = names.filter(|name| session.rights.has_any_under(&format!("{name}/"))).collect();
-    Ok(json!({"buckets": buckets, "writable": writable}))
+    let summaries = buckets::visible(session).await.unwrap_or_default();
+    let names: Vec<_> = summaries.into_iter().map(|summary| summary.name).collect();
+    Ok(json!({"buckets": names, "writable": writable, "has_policies": session.has_policies}))
 }

@@ -1,13 +1,13 @@
 //! The S3 gateway inside the console. It has no port, and exists only while it is used.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 use http_body_util::{Either, Full};
 use hyper::{Method, body::Body};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use star_core::{
     Clock, Time,
-    security::{KeyRecord, Keyring, Rights, Secret},
+    security::{Keyring, Rights, Secret},
 };
 use star_s3::{
     AccessKey, Keys, S3Error, Settings,
@@ -22,60 +22,66 @@ use crate::Login;
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// How long a request may look up the principals of a policy. The policy must arrive in this time.
 const KEYS_VALID_FOR: Duration = Duration::from_secs(60);
+/// The last use of a secret is published with this precision.
+const REPORT_USE_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Gateway {
     connected: Rc<Mutex<Option<Connected>>>,
     /// A revoked key works until this expires, as in any gateway.
     keyring: Cache<Result<Rc<Keyring>, Error>>,
+    /// The logins whose use the servers have seen recently, with that time.
+    reported_uses: RefCell<Vec<(Login, Time)>>,
 }
 
-#[derive(Clone)]
 struct Connected {
     service: Service,
     keys: Keys,
+    /// What `keys` was loaded from.
+    keyring: Option<Rc<Keyring>>,
     used_at: Time,
 }
 
 /// The gateway, with a caller whose key has been verified.
 pub(super) struct Session {
     pub(super) service: Service,
+    /// The caller's key, with only the secret that the caller has presented.
     pub(super) key: Arc<AccessKey>,
+    /// Empty for a key with policies, which only the gateway can evaluate.
     pub(super) rights: Rights,
+    pub(super) has_policies: bool,
+    /// When that secret ends.
+    pub(super) expires_ms: Option<u64>,
 }
 
 impl Session {
     pub(super) async fn open(state: &State, caller: &Caller, request: &Request) -> Result<Self, Error> {
         let gateway = &state.console.gateway;
-        let mut keyring = gateway.keyring.get(read_keyring(state)).await.as_ref().clone()?;
-        let mut admin = Rights::default();
-        admin.admin = true;
-        let (id, secret, rights) = match caller {
-            Caller::Anonymous => ("console".to_owned(), Secret::new(""), admin.clone()),
-            Caller::GatewayAdmin => {
-                let login = access::gateway_key(state).ok_or_else(Error::wrong_key)?;
-                (login.id.clone(), login.secret.clone(), admin.clone())
-            }
+        let mut keyring = gateway.keyring(state).await?;
+        let mut rights = admin_rights();
+        let mut has_policies = false;
+        let mut expires_ms = None;
+        let key = match caller {
+            Caller::Anonymous => AccessKey::new("console".to_owned(), Secret::new(""), admin_rights()),
+            Caller::GatewayAdmin => own_key(state).ok_or_else(Error::wrong_key)?,
             Caller::Key(login) => {
                 if login.find_in(&keyring).is_none() {
-                    // The servers count and log a wrong key. One that they accept has just been added.
+                    // The servers count and log a wrong key. One that they accept has just been added or changed.
                     caller.connect(state).await?;
                     keyring = read_keyring(state).await?;
+                } else if gateway.is_use_due(login) {
+                    // The servers record the last use of a secret, but the gateway's requests do not carry it to them.
+                    caller.connect(state).await.ok();
                 }
-                let KeyRecord { id, secret, rights, .. } =
-                    login.find_in(&keyring).ok_or_else(Error::wrong_key)?.clone();
-                (id, secret, rights)
+                let record = login.find_in(&keyring).ok_or_else(Error::wrong_key)?;
+                rights.clone_from(&record.rights);
+                has_policies = !record.policies.is_empty();
+                expires_ms = record.secrets().find(|(secret, _)| **secret == login.secret).and_then(|(_, ms)| ms);
+                AccessKey::for_secret(record, &login.secret)
             }
         };
-        let Connected { service, keys, .. } = gateway.connect(state).await?;
-        let own = access::gateway_key(state).map(|Login { id, secret }| (id, secret, &admin));
-        let all = keyring.keys.iter().map(|key| (&key.id, &key.secret, &key.rights)).chain(own);
-        keys.replace(
-            all.map(|(id, secret, rights)| AccessKey::new(id.clone(), secret.clone(), rights.clone())).collect(),
-        );
-        keys.confirm(Clock.now() + KEYS_VALID_FOR);
-        let service = service.for_client(request.peer);
-        Ok(Self { service, key: Arc::new(AccessKey::new(id, secret, rights.clone())), rights })
+        let service = gateway.connect(state, keyring).await?.for_client(request.peer);
+        Ok(Self { service, key: Arc::new(key), rights, has_policies, expires_ms })
     }
 
     /// Sends a request without a body. `target` is a path and a query.
@@ -90,12 +96,47 @@ impl Session {
 }
 
 impl Gateway {
-    async fn connect(&self, state: &State) -> Result<Connected, Error> {
-        let mut connected = self.connected.lock().await;
-        if let Some(connected) = connected.as_mut() {
-            connected.used_at = Clock.now();
-            return Ok(connected.clone());
+    pub(super) async fn keyring(&self, state: &State) -> Result<Rc<Keyring>, Error> {
+        self.keyring.get(read_keyring(state)).await.as_ref().clone()
+    }
+
+    /// Returns true for each login once in [`REPORT_USE_EVERY`].
+    fn is_use_due(&self, login: &Login) -> bool {
+        let now = Clock.now();
+        let mut reported = self.reported_uses.borrow_mut();
+        reported.retain(|(_, at)| now.since(*at) < REPORT_USE_EVERY);
+        let is_due = reported.iter().all(|(other, _)| other != login);
+        if is_due {
+            reported.push((Login::new(login.id.clone(), login.secret.clone()), now));
         }
+        is_due
+    }
+
+    /// Returns the service, whose policies may name the keys of `keyring`.
+    async fn connect(&self, state: &State, keyring: Rc<Keyring>) -> Result<Service, Error> {
+        let mut slot = self.connected.lock().await;
+        let connected = if let Some(connected) = slot.take() {
+            connected
+        } else {
+            let connected = Connected::new(state).await?;
+            spawn_local(drop_when_idle(Rc::clone(&self.connected)));
+            connected
+        };
+        let connected = slot.insert(connected);
+        connected.used_at = Clock.now();
+        // Loading the keys parses all their policies.
+        if connected.keyring.as_ref() != Some(&keyring) {
+            let of_cluster = keyring.keys.iter().map(AccessKey::from_record);
+            connected.keys.replace(own_key(state).into_iter().chain(of_cluster).collect());
+            connected.keyring = Some(keyring);
+        }
+        connected.keys.confirm(Clock.now() + KEYS_VALID_FOR);
+        Ok(connected.service.clone())
+    }
+}
+
+impl Connected {
+    async fn new(state: &State) -> Result<Self, Error> {
         let mut settings = Settings::default();
         settings.deny_store = Some(state.options.program.deny_store());
         settings.access_log.clone_from(&state.options.s3_access_log);
@@ -103,9 +144,19 @@ impl Gateway {
         let options = state.client_options(access::GIVE_UP_AFTER, state.credentials());
         let service = Box::pin(Service::connect(&state.seed_addrs(), options, keys.clone(), settings)).await;
         let service = service.map_err(|error| Error::unavailable(error.to_string()))?;
-        spawn_local(drop_when_idle(Rc::clone(&self.connected)));
-        Ok(connected.insert(Connected { service, keys, used_at: Clock.now() }).clone())
+        Ok(Self { service, keys, keyring: None, used_at: Clock.now() })
     }
+}
+
+fn admin_rights() -> Rights {
+    let mut rights = Rights::default();
+    rights.admin = true;
+    rights
+}
+
+/// Returns the admin key of the process's gateway.
+fn own_key(state: &State) -> Option<AccessKey> {
+    access::gateway_key(state).map(|Login { id, secret }| AccessKey::new(id.clone(), secret.clone(), admin_rights()))
 }
 
 /// Requests in flight keep their own reference to the service.

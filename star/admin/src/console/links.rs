@@ -1,4 +1,4 @@
-//! Signs share links with the caller's own key.
+//! Signs share links with the secret that the caller has signed in with. A link ends with that secret.
 
 use std::time::Duration;
 
@@ -59,5 +59,6 @@ pub(super) async fn create(state: &State, caller: &Caller, request: &Request) ->
     let bucket = request.required("bucket")?;
     let key = request.required("key")?;
     let url = star_s3::share::link(&session.key, &endpoint, &bucket, &key, &parameters, Duration::from_secs(seconds));
-    Ok(json!({"url": url.map_err(|error| Error::bad_request(error.message()))?}))
+    let url = url.map_err(|error| Error::bad_request(error.message()))?;
+    Ok(json!({"url": url, "secret_expires_ms": session.expires_ms}))
 }

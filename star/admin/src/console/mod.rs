@@ -14,6 +14,8 @@ mod rollback;
 mod s3;
 mod usage;
 
+use std::cell::Cell;
+
 use hyper::StatusCode;
 
 use self::{
@@ -31,7 +33,7 @@ use super::{
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path, type and content of each static file.
-const ASSETS: [(&str, &str, &str); 27] = [
+const ASSETS: [(&str, &str, &str); 28] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("/style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
@@ -44,6 +46,7 @@ const ASSETS: [(&str, &str, &str); 27] = [
     ("/folders.js", SCRIPT, include_str!("assets/folders.js")),
     ("/format.js", SCRIPT, include_str!("assets/format.js")),
     ("/forms.js", SCRIPT, include_str!("assets/forms.js")),
+    ("/key-form.js", SCRIPT, include_str!("assets/key-form.js")),
     ("/keys.js", SCRIPT, include_str!("assets/keys.js")),
     ("/lifecycle-rule.js", SCRIPT, include_str!("assets/lifecycle-rule.js")),
     ("/lifecycle.js", SCRIPT, include_str!("assets/lifecycle.js")),
@@ -67,18 +70,24 @@ pub(super) struct Console {
     charts: Charts,
     tickets: Tickets,
     gateway: Gateway,
+    key_versions: keys::Versions,
+    /// Whether a client key has had the id of the gateway's admin key. That ends the admin key, as it does in the gateway.
+    is_gateway_key_replaced: Cell<bool>,
 }
 
 pub(super) async fn route(state: &State, request: &mut Request) -> Result<Response, Error> {
     let method = request.head.method.clone();
     let uri = request.head.uri.clone();
-    let caller = Caller::of(state, request);
-    let result = match (method.as_str(), uri.path()) {
+    match (method.as_str(), uri.path()) {
         ("GET" | "HEAD", path) if let Some((_, kind, text)) = ASSETS.into_iter().find(|asset| asset.0 == path) => {
             return Ok(http::content(kind, text));
         }
         ("GET", "/download") => return downloads::send(state, request).await,
         ("GET", "/api/overview") => return Ok(http::json(&*state.console.overview.get(overview::get(state)).await)),
+        _ => {}
+    }
+    let caller = Caller::identify(state, request).await;
+    let result = match (method.as_str(), uri.path()) {
         ("GET", "/api/folders") => folders::get(&Session::open(state, &caller?, request).await?).await,
         ("DELETE", "/api/folders") => objects::delete_folder(&caller?.connect(state).await?, request).await,
         ("GET", "/api/buckets") => buckets::list(&Session::open(state, &caller?, request).await?).await,
@@ -97,7 +106,10 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
         ("POST", "/api/downloads") => downloads::issue(state, caller?, request).await,
         ("GET", "/api/keys") => keys::list(state, &caller?).await,
         ("POST", "/api/keys") => keys::add(state, &caller?, request).await,
+        ("PUT", "/api/keys") => keys::edit(state, &caller?, request).await,
         ("DELETE", "/api/keys") => keys::revoke(state, &caller?, request).await,
+        ("POST", "/api/secrets") => keys::add_secret(state, &caller?, request).await,
+        ("DELETE", "/api/secrets") => keys::revoke_old_secret(state, &caller?, request).await,
         _ => Err(Error::new(StatusCode::NOT_FOUND, "not found. This port has /, /metrics, /livez and /readyz")),
     };
     Ok(http::json(&result?))

@@ -1,5 +1,6 @@
 //! One module for each command.
 
+pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod cache;
 pub(crate) mod check;
@@ -51,6 +52,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Disk(args) => disk::run(&global, &args),
         Command::Index(args) => index::run(&global, &args),
         Command::Keys(args) => keys::run(&global, &args),
+        Command::Apply(args) => apply::run(&global, &args),
         Command::Set(args) => set::run(&global, &args),
         Command::Get(args) => get::run(&global, &args),
         Command::Del(args) => del::run(&global, &args),

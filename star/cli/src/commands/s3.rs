@@ -12,6 +12,7 @@ mod import;
 mod listen;
 mod report;
 mod rollback;
+pub(crate) mod service;
 mod single;
 
 use std::{net::TcpListener, sync::Arc, time::Duration};
@@ -32,6 +33,7 @@ use tracing::{info, warn};
 use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats, report::Report};
 pub(crate) use self::{
     args::S3Args,
+    cluster::check_admin,
     single::{SingleSite, is_single_directory},
 };
 use super::serve::stdin_closes;

@@ -13,11 +13,14 @@ use star_admin::{
     status::{LOADING, gateways::Gateways, judge, next_step::name_next_steps},
 };
 use star_core::{
+    Clock,
+    config::Config,
     health::{Assessment, Level},
     status::ServerStatus,
     storage::SettingsStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
 };
+use tokio::runtime::Runtime;
 
 use crate::{
     args::GlobalArgs,
@@ -60,6 +63,9 @@ const UNREPORTED_VERSION: &str = "<= 0.1.1";
 /// A longer next step is printed only once, however many problems share it.
 const REPEATED_BYTES_MAX: usize = 120;
 
+/// The pause between the attempts of `--wait`.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct StatusArgs {
@@ -69,6 +75,9 @@ pub(crate) struct StatusArgs {
     /// Exit with 0 only if all is well: with 5 if the cluster is degraded, and with 1 if keys are unavailable
     #[arg(long)]
     check: bool,
+    /// With --check: wait up to this long until all is well, and print only the last status
+    #[arg(long, value_name = "TIME", requires = "check", value_parser = star_core::config::units::parse_duration)]
+    wait: Option<Duration>,
 }
 
 /// The output of `--json`.
@@ -96,15 +105,33 @@ struct Report<'a> {
 
 pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let config = settings::load(global)?;
-    let known = connection::servers(&global.connect, &config);
     let runtime = connection::runtime()?;
+    let start = Clock.now();
+    loop {
+        let may_retry = args.wait.is_some_and(|wait| Clock.now().since(start) < wait);
+        if let Some(exit) = attempt(global, args, &config, &runtime, may_retry)? {
+            return Ok(exit);
+        }
+        runtime.block_on(async { tokio::time::sleep(RETRY_AFTER).await });
+    }
+}
+
+/// Gathers and prints the status. If `may_retry` is set and the cluster has a problem, it prints nothing and returns `None`.
+fn attempt(
+    global: &GlobalArgs,
+    args: &StatusArgs,
+    config: &Config,
+    runtime: &Runtime,
+    may_retry: bool,
+) -> Result<Option<Exit>, CliError> {
+    let known = connection::servers(&global.connect, config);
     let credentials = config.client_credentials();
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
     loading::mark(&mut cluster);
     let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
     if cluster.servers.iter().all(|server| server.own.is_none())
         && !is_loading
-        && stopped::failures(&cluster, &config).is_empty()
+        && stopped::failures(&cluster, config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
     {
@@ -114,7 +141,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     let strangers = if global.connect.is_empty() { cluster.take_out_strangers() } else { Vec::new() };
     cluster.sort_by_name();
     let details = Health::of(&cluster);
-    let options = connection::without_frame_limit(connection::options(&config, args.timeout, Transport::Tcp));
+    let options = connection::without_frame_limit(connection::options(config, args.timeout, Transport::Tcp));
     let (texts, buckets, backups) = runtime.block_on(futures_util::future::join3(
         status::status_texts(&cluster, args.timeout, &credentials),
         Buckets::gather(&cluster, options.clone(), args.timeout),
@@ -133,8 +160,11 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
     };
     let storage = Storage::of(&cluster, &texts);
     let mut health = judge(&cluster, &storage);
+    if may_retry && health.level != Level::Ok {
+        return Ok(None);
+    }
     name_next_steps(&mut health, &cluster, &storage, &restart::client_command(global));
-    stopped::name_next_steps(&mut health, &cluster, &config);
+    stopped::name_next_steps(&mut health, &cluster, config);
     let memory = Memory::of(&texts);
     let print_all = || {
         print(&cluster, &health)?;
@@ -174,26 +204,30 @@ pub(crate) fn run(global: &GlobalArgs, args: &StatusArgs) -> CliResult {
         printed => printed?,
     }
     if cluster.servers.iter().any(|server| server.own.is_some()) {
-        return Ok(match (args.check, health.level) {
+        return Ok(Some(match (args.check, health.level) {
             (false, _) if details.has_lost_star() => Exit::Error,
             (false, _) | (true, Level::Ok) => Exit::Done,
             (true, Level::Degraded) => Exit::Degraded,
             (true, _) => Exit::Error,
-        });
+        }));
     }
-    if is_loading {
-        return Ok(Exit::Error);
+    if !is_loading {
+        output::note(no_answer(global, config, &known));
     }
+    Ok(Some(Exit::Error))
+}
+
+/// Returns the advice for a cluster of which no server answers.
+fn no_answer(global: &GlobalArgs, config: &Config, known: &[(String, String)]) -> String {
     let addrs: Vec<&str> = known.iter().map(|(_, addr)| addr.as_str()).collect();
     let addrs = addrs.join(", ");
-    output::note(if global.connect.is_empty() && settings::uses_default_servers(global, &config) {
+    if global.connect.is_empty() && settings::uses_default_servers(global, config) {
         "no server answers at the default addresses, and no configuration file was found. Choose a cluster with --config \
          FILE or --connect HOST:PORT, or start one with `star up`"
             .to_owned()
     } else {
         format!("no server answers at {addrs}. {}", star_core::cluster::connect_hint(&addrs))
-    });
-    Ok(Exit::Error)
+    }
 }
 
 /// Prints the judgement, both tables, and the details of the control plane and of each server.

@@ -19,8 +19,10 @@ class Site:
         self.star = star
         self.ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
         self.console, self.endpoint = self.ready["console"], self.ready["endpoint"]
-        session = boto3.Session(self.ready["access_key"], self.ready["secret_key"])
-        self.s3: Any = session.client("s3", endpoint_url=self.endpoint)
+        self.s3 = self.client_of(self.ready["access_key"], self.ready["secret_key"])
+
+    def client_of(self, key_id: str, secret: str) -> Any:  # noqa: ANN401
+        return boto3.Session(key_id, secret).client("s3", endpoint_url=self.endpoint)
 
     def run(self, *arguments: str, stdin: bytes = b"") -> str:
         return self.star.run(*arguments, "--config", self.ready["config"], stdin=stdin).decode()

@@ -14,7 +14,7 @@ from deployment import Deployment, eventually, metric, request
 
 NEW_KEY = b'{"name": "new", "rights": {"admin": true}}'
 OBJECT_CALLS = ("GET objects", "GET object", "PUT object", "DELETE object", "POST downloads")
-KEY_CALLS = ("GET keys", "POST keys", "DELETE keys")
+KEY_CALLS = ("GET keys", "POST keys", "PUT keys", "DELETE keys", "POST secrets", "DELETE secrets")
 S3_CALLS = ("GET s3", "PUT s3", "POST s3", "DELETE s3", "GET s3/head", "POST links", "POST downloads")
 LIST_CALLS = ("GET buckets", "GET folders", "GET links")
 

@@ -118,6 +118,7 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     check_layouts(page, "add-key")
     with page.expect_download() as download:
         click(page, "Add and download")
+    click(page, "Close")
     viewer = f"--key-file={download.value.path()}"
     assert star.run("ls", viewer) == b"img/logo\n"
     expect(page.locator("#keys-page")).to_contain_text(NAME)

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod certificates;
+mod changes;
 pub(crate) mod cluster;
 mod connection;
 mod listings;

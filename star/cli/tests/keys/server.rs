@@ -36,8 +36,15 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(writers: usize, reader_io: &str, settings: &str) -> Self {
+        Self::start_with_bug(writers, reader_io, settings, None)
+    }
+
+    pub(crate) fn start_with_bug(writers: usize, reader_io: &str, settings: &str, bug: Option<&str>) -> Self {
         let threads = format!("[server]\nwriters = {writers}\nreaders = 1\nreader_io = \"{reader_io}\"");
-        let cluster = KeysCluster::closed(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
+        let mut cluster = KeysCluster::stopped(1, &format!("{SETTINGS}\n\n{threads}\n\n{settings}"));
+        cluster.keys(&["init"]);
+        cluster.start_with("a", |command| _ = command.envs(bug.map(|bug| ("STAR_PLANTED_BUG", bug))));
+        cluster.wait_until_up();
         let authority = Authority::load(&cluster.folder());
         let mut server = Self { identity: authority.server(), cluster, authority, ports: Vec::new() };
         let mut addrs = Vec::new();

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Either, Full};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, http::request::Builder};
 use star_core::security::{Rights, Secret};
-use star_s3::{AccessKey, import::Element};
+use star_s3::{AccessKey, embedded::Service, import::Element};
 
 use super::Setting;
 use crate::{Failure, Result, SourceError, acl, bucket::BucketImport};
 
 #[derive(Debug)]
-pub(super) enum Document {
+pub(crate) enum Document {
     Xml(Element),
     Policy(String),
     CannedAcl(&'static str),
@@ -20,7 +20,7 @@ pub(super) enum Document {
 
 impl Document {
     /// Returns `None` for a document that sets nothing. `key_id` is that of the key that has read it.
-    pub(super) fn parse(setting: Setting, body: &[u8], key_id: &str) -> Result<Option<Self>, SourceError> {
+    pub(crate) fn parse(setting: Setting, body: &[u8], key_id: &str) -> Result<Option<Self>, SourceError> {
         let text = String::from_utf8_lossy(body);
         if text.trim().is_empty() {
             return Ok(None);
@@ -85,7 +85,7 @@ fn canonical_xml(element: &Element) -> String {
     format!("{}({:?}{children})", element.name, element.text)
 }
 
-pub(super) fn canonical_json(value: &serde_json::Value) -> String {
+pub(crate) fn canonical_json(value: &serde_json::Value) -> String {
     match value {
         serde_json::Value::Array(items) => format!("[{}]", sorted(items.iter().map(canonical_json))),
         serde_json::Value::Object(fields) => {
@@ -114,30 +114,47 @@ impl BucketImport<'_> {
 
     /// Returns the body of the response, or `None` for status 404.
     async fn call_star(&self, method: Method, setting: Setting, document: Option<&Document>) -> Result<Option<Bytes>> {
-        let mut request = Request::builder().method(method).uri(format!("/{}?{}", self.name, setting.subresource()));
-        let body = match document {
-            Some(Document::Xml(root)) => root.to_document(),
-            Some(Document::Policy(text)) => text.clone(),
-            Some(Document::CannedAcl(name)) => {
-                request = request.header("x-amz-acl", *name);
-                String::new()
-            }
-            None => String::new(),
-        };
-        let request = request.body(Either::Right(Full::new(body.into())));
-        let request = request.map_err(|error| Failure::Refused(error.to_string()))?;
-        let mut rights = Rights::default();
-        rights.admin = true;
-        let caller = Arc::new(AccessKey::new("import".to_owned(), Secret::new(""), rights));
-        let (head, body) = Box::pin(self.import.service.respond(caller, request)).await.into_parts();
-        let body = body.collect().await.map_err(|error| Failure::Target(error.into()))?.to_bytes();
-        match head.status {
-            StatusCode::NOT_FOUND => Ok(None),
-            status if status.is_success() => Ok(Some(body)),
-            status => {
-                let error = Element::parse(&body).unwrap_or_default();
-                Err(Failure::Refused(error.text_of("Message").unwrap_or(status.as_str()).to_owned()))
-            }
+        let head = Request::builder().method(method).uri(format!("/{}?{}", self.name, setting.subresource()));
+        send(&self.import.service, "import", head, document).await.map_err(|refusal| Failure::Refused(refusal.message))
+    }
+}
+
+/// The error response to a request.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
+}
+
+/// Sends a request as an admin key with this id. Returns the body of the response, or `None` for status 404.
+pub(crate) async fn send(
+    service: &Service,
+    key_id: &str,
+    mut head: Builder,
+    document: Option<&Document>,
+) -> Result<Option<Bytes>, Refusal> {
+    let body = match document {
+        Some(Document::Xml(root)) => root.to_document(),
+        Some(Document::Policy(text)) => text.clone(),
+        Some(Document::CannedAcl(name)) => {
+            head = head.header("x-amz-acl", *name);
+            String::new()
+        }
+        None => String::new(),
+    };
+    let failed = |message| Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, message };
+    let request = head.body(Either::Right(Full::new(body.into()))).map_err(|error| failed(error.to_string()))?;
+    let mut rights = Rights::default();
+    rights.admin = true;
+    let caller = Arc::new(AccessKey::new(key_id.to_owned(), Secret::new(""), rights));
+    let (head, body) = Box::pin(service.respond(caller, request)).await.into_parts();
+    let body = body.collect().await.map_err(|error| failed(error.to_string()))?.to_bytes();
+    match head.status {
+        StatusCode::NOT_FOUND => Ok(None),
+        status if status.is_success() => Ok(Some(body)),
+        status => {
+            let error = Element::parse(&body).unwrap_or_default();
+            Err(Refusal { status, message: error.text_of("Message").unwrap_or(status.as_str()).to_owned() })
         }
     }
 }

@@ -72,12 +72,12 @@ impl Setting {
     }
 
     /// Returns the query parameter of its operations.
-    pub(super) fn subresource(self) -> &'static str {
+    pub(crate) fn subresource(self) -> &'static str {
         self.names().1
     }
 
     /// Returns the root element of its document.
-    pub(super) fn root(self) -> &'static str {
+    pub(crate) fn root(self) -> &'static str {
         self.names().2
     }
 

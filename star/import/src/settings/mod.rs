@@ -7,7 +7,7 @@ mod policy;
 
 use star_s3::import::{Element, fingerprint};
 
-use self::document::Document;
+pub(crate) use self::document::{Document, Refusal, canonical_json, send};
 pub use self::kinds::Setting;
 use crate::{Failure, ProblemKind, Result, acl, bucket::BucketImport, download::NOT_ENCRYPTED, source::parse_xml};
 

@@ -98,6 +98,11 @@ impl Entry {
         self.signer().filter(|key| key.session.is_some()).map(|key| key.id.as_str())
     }
 
+    /// Returns whether the request is signed with the older of two secrets, or with a temporary key from that one.
+    pub(super) fn has_old_secret(&self) -> bool {
+        matches!(&self.caller, Caller::Verified(key) if key.is_old)
+    }
+
     /// Returns why the operation has failed, or has no known result.
     pub(super) fn failure(&self) -> Option<String> {
         let cancelled = || self.status.is_none().then(|| CONNECTION_CLOSED.to_owned());

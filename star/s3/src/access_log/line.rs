@@ -23,6 +23,7 @@ pub(super) fn of_request(entry: &Entry) -> Vec<u8> {
     line.add("request_id", format_args!("{:016X}", entry.id));
     line.add_optional("access_key", entry.access_key());
     line.add_optional("issuer", entry.issuer());
+    line.add_optional("old_secret", entry.has_old_secret().then_some(true));
     line.add_optional("verified", is_unverified.then_some(false));
     line.add_optional("address", entry.address);
     line.add("method", &method[..method.floor_char_boundary(METHOD_BYTES_MAX)]);

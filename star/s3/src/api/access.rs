@@ -1,6 +1,7 @@
 //! Decides whether a caller may do an action.
 //!
 //! A deny wins, and so does the policy of a temporary key. Otherwise the key's own rights, the bucket's policy or an ACL must allow it.
+//! A key with policies has no rights. Each of its policies must allow the action, and nothing else can.
 //! `label_access` completes the decisions that need a version's ACL, tags or lock.
 
 use star_core::{
@@ -34,8 +35,31 @@ impl Call {
         self.identity.key.as_ref().map(|key| key.id.as_str())
     }
 
-    pub(super) fn session_policy(&self) -> Option<&Policy> {
+    /// Returns the policies that the caller's key has in place of rights.
+    pub(super) fn key_policies(&self) -> &[Policy] {
+        match self.identity.key.as_ref().map(|key| &*key.policies) {
+            Some(policies) if is_planted("ignore-second-key-policy") => &policies[..policies.len().min(1)],
+            policies => policies.unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn has_key_policy(&self) -> bool {
+        !self.key_policies().is_empty()
+    }
+
+    /// Returns whether the key has policies, and each allows the attempt. A deny may still apply.
+    pub(super) fn is_allowed_by_key_policies(&self, attempt: Attempt<'_>) -> bool {
+        self.has_key_policy() && self.key_policies().iter().all(|policy| policy.allows(attempt, false))
+    }
+
+    fn session_policy(&self) -> Option<&Policy> {
         self.identity.key.as_ref()?.session.as_ref()?.policy.as_ref().filter(|_| !is_planted("ignore-session-policy"))
+    }
+
+    /// Returns the policies that must each allow a request, with the words for their owner.
+    pub(super) fn limits(&self) -> impl Iterator<Item = (&'static str, &Policy)> {
+        let of_key = self.key_policies().iter().map(|policy| ("the key", policy));
+        of_key.chain(self.session_policy().map(|policy| ("the temporary key", policy)))
     }
 
     fn attempt<'a>(&'a self, action: Action, resource: &'a str) -> Attempt<'a> {
@@ -66,46 +90,54 @@ impl Call {
     /// Checks an attempt, for which a client key needs `right`.
     pub(super) fn authorize_attempt(&self, right: Right, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
         self.check_limits_of(bucket, attempt)?;
-        if self.has_right(right, attempt.resource) || bucket.is_some_and(|bucket| self.grants(bucket, attempt)) {
+        if self.has_right(right, attempt.resource)
+            || self.has_key_policy()
+            || bucket.is_some_and(|bucket| self.grants(bucket, attempt))
+        {
             return Ok(());
         }
         Err(self.refusal(attempt.action, attempt.resource))
     }
 
-    /// Fails if the policy of a temporary key does not allow the action, or a policy denies it.
+    /// Fails if one of the [`Self::limits`] does not allow the action, or a policy denies it.
     pub(super) fn check_limits(&self, bucket: Option<&Bucket>, action: Action, resource: &str) -> Result<()> {
         self.check_limits_of(bucket, self.attempt(action, resource))
     }
 
     pub(super) fn check_limits_of(&self, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
-        if self.session_policy().is_some_and(|policy| !policy.allows(attempt, false)) {
-            return Err(denied("the policy of the temporary key does not allow", attempt.action, attempt.resource));
+        if let Some((owner, _)) = self.limits().find(|(_, policy)| !policy.allows(attempt, false)) {
+            return Err(denied(&format!("the policy of {owner} does not allow"), attempt.action, attempt.resource));
         }
         self.check_not_denied(bucket, attempt)
     }
 
     pub(super) fn check_not_denied(&self, bucket: Option<&Bucket>, attempt: Attempt<'_>) -> Result<()> {
         let Attempt { action, resource, .. } = attempt;
-        if self.session_policy().is_some_and(|policy| policy.denies(attempt)) {
-            return Err(denied("the policy of the temporary key denies", action, resource));
+        if let Some((owner, _)) = self.limits().find(|(_, policy)| policy.denies(attempt))
+            && !is_planted("ignore-key-deny")
+        {
+            return Err(denied(&format!("the policy of {owner} denies"), action, resource));
         }
         // No policy can lock an admin out.
         let Some(bucket) = bucket.filter(|_| !(action.manages_policy() && self.is_admin())) else { return Ok(()) };
         if bucket.policy()?.is_some_and(|policy| policy.denies(attempt)) && !is_planted("ignore-deny") {
             // The text for a stranger does not show that the bucket exists.
-            let is_stranger = !self.has_right(Right::Any, &bucket.name);
+            let is_stranger = !self.has_right(Right::Any, &bucket.name) && !self.has_key_policy();
             let by_policy = || denied("the bucket's policy denies", action, resource);
             return Err(if is_stranger { self.refusal(action, resource) } else { by_policy() });
         }
         Ok(())
     }
 
-    /// Returns whether the bucket's policy or its ACL allows the action.
+    /// Returns whether the bucket's policy or its ACL allows the action. For a key with policies, only those count.
     pub(super) fn is_granted(&self, bucket: &Bucket, action: Action, resource: &str) -> bool {
         self.grants(bucket, self.attempt(action, resource))
     }
 
     fn grants(&self, bucket: &Bucket, attempt: Attempt<'_>) -> bool {
+        if self.has_key_policy() {
+            return self.is_allowed_by_key_policies(attempt);
+        }
         let action = attempt.action;
         let access = &bucket.access;
         let by_acl = match access.effective(access.acl) {
@@ -161,7 +193,8 @@ impl Call {
         let found = self.store().find_bucket(bucket).await?;
         let attempt = Attempt { version_id, ..self.attempt(action, name.as_str()) }.deferring();
         let of_bucket = found.as_deref().and_then(|bucket| bucket.policy().ok().flatten());
-        let mut is_deferred = of_bucket.into_iter().chain(self.session_policy()).any(Policy::compares_labels);
+        let mut is_deferred =
+            of_bucket.is_some_and(Policy::compares_labels) || self.limits().any(|(_, policy)| policy.compares_labels());
         if let Err(refusal) = self.authorize_attempt(action.right(), found.as_deref(), attempt) {
             let needs_lookup =
                 |bucket: &Bucket| may_allow_by_acl(bucket, action) || self.may_list_key(bucket, action, &name);

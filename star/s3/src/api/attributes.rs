@@ -16,9 +16,11 @@ pub(super) fn with_checksum(element: Element, checksum: Option<&Checksum>) -> El
 pub(super) async fn get(call: &Call, target: &Target) -> Result<Response> {
     let action = Action::GetObjectAttributes.on_version(call.request.version_id()?);
     let attempt = call.attempt_on(target, action);
-    call.check_not_denied(Some(&target.bucket), attempt.deferring())?;
+    // As in MinIO, a key's policy must allow this action beside the read.
+    let check = if call.has_key_policy() { Call::check_limits_of } else { Call::check_not_denied };
+    check(call, Some(&target.bucket), attempt.deferring())?;
     let object = call.find(target).await?.object;
-    call.check_not_denied(Some(&target.bucket), attempt.with_tags(&object.meta.labels.tags))?;
+    check(call, Some(&target.bucket), attempt.with_tags(&object.meta.labels.tags))?;
     let mut root = Element::new("GetObjectAttributesResponse");
     let wanted = call.request.joined("x-amz-object-attributes");
     for name in wanted.split(',').map(str::trim).collect::<std::collections::BTreeSet<_>>() {

@@ -5,7 +5,7 @@ use crate::{
     body::Source,
     error::{Code, Result, S3Error, ensure},
     http::{Response, text::iso_time, xml::Element},
-    policy::{Action, Right},
+    policy::{Action, Attempt, Right},
     store::{Acl, Bucket, Ownership, Restriction, Versioning},
 };
 
@@ -28,6 +28,16 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
         return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
     }
     let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
+    if call.has_key_policy() {
+        let settings = [
+            (has_object_lock, Action::PutBucketObjectLockConfiguration),
+            (has_object_lock, Action::PutBucketVersioning),
+            (acl != Acl::Private, Action::PutBucketAcl),
+        ];
+        for (_, action) in settings.into_iter().filter(|(is_asked, _)| *is_asked) {
+            call.authorize(found, action, name)?;
+        }
+    }
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
     call.record.set_changes_bucket(is_new);
@@ -59,19 +69,39 @@ pub(super) async fn delete(call: &Call, bucket: &Bucket) -> Result<Response> {
     Ok(Response::no_content())
 }
 
+/// Returns the names of the buckets that the caller may see.
+async fn visible_names(call: &Call) -> Result<Vec<String>> {
+    let may_list_all = call.check_limits(None, Action::ListAllMyBuckets, "*");
+    if !call.has_key_policy() {
+        may_list_all?;
+        let mut names = call.store().bucket_names().await?;
+        names.retain(|name| call.has_right(Right::Any, name));
+        return Ok(names);
+    }
+    let mut names = call.store().bucket_names().await?;
+    let Err(refusal) = may_list_all else { return Ok(names) };
+    // As in MinIO, the key then sees the buckets that it may locate, or whose top level it may list.
+    let mut listing = call.request.clone();
+    listing.query = vec![("delimiter".to_owned(), "/".to_owned()), ("prefix".to_owned(), String::new())];
+    names.retain(|name| {
+        let may = |action| call.check_limits_of(None, Attempt::new(call.key_id(), action, name, &listing)).is_ok();
+        may(Action::ListBucket) || may(Action::GetBucketLocation)
+    });
+    if names.is_empty() { Err(refusal) } else { Ok(names) }
+}
+
 pub(super) async fn list(call: &Call) -> Result<Response> {
     ensure!(call.key_id().is_some(), AccessDenied, "the request is not signed, and the list of buckets is not public");
-    call.check_limits(None, Action::ListAllMyBuckets, "*")?;
+    let names = visible_names(call).await?;
     let request = &call.request;
     let prefix = request.parameter("prefix");
     let after = request.parameter("continuation-token").unwrap_or_default();
     let limit = request.number_parameter("max-buckets")?.unwrap_or(u64::MAX).max(1);
     let mut buckets = Element::new("Buckets");
     let mut token = None;
-    for name in call.store().bucket_names().await? {
+    for name in names {
         let is_wanted = name.as_str() > after && name.starts_with(prefix.unwrap_or_default());
         if is_wanted
-            && call.has_right(Right::Any, &name)
             && let Some(bucket) = call.store().find_bucket(&name).await?
             && request.parameter("bucket-region").is_none_or(|wanted| wanted == region(call, &bucket))
         {

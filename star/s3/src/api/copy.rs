@@ -96,8 +96,7 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     }
     if !replaces("x-amz-tagging-directive")? {
         if !meta.labels.tags.is_empty() {
-            let action = Action::GetObjectTagging.on_version(origin.version_id);
-            call.authorize_version(&origin.target, action, &meta.labels.tags)?;
+            call.authorize_copy_of_tags(&origin.target, &meta.labels.tags)?;
         }
         copy.meta.labels.tags = meta.labels.tags;
     }

@@ -52,10 +52,13 @@ pub(super) fn check_any_allowed(call: &Call, bucket: Option<&Bucket>) -> Result<
             || by_policy(Action::DeleteObjectVersion)
             || bucket.access.effective(bucket.access.acl) == Acl::PublicReadWrite
     };
-    if call.has_right(Right::Any, name) || bucket.is_some_and(may_be_granted) {
-        return Ok(());
-    }
-    Err(call.refusal(Action::DeleteObject, name))
+    let may_be_allowed = if call.has_key_policy() {
+        let by_policies = |action| call.key_policies().iter().all(|policy| policy.may_allow_in(name, action));
+        by_policies(Action::DeleteObject) || by_policies(Action::DeleteObjectVersion)
+    } else {
+        call.has_right(Right::Any, name) || bucket.is_some_and(may_be_granted)
+    };
+    if may_be_allowed { Ok(()) } else { Err(call.refusal(Action::DeleteObject, name)) }
 }
 
 pub(super) async fn many(call: &Call, list: &Element) -> Result<Response> {

@@ -70,7 +70,8 @@ impl Call {
         }
         let Attempt { action, resource, .. } = attempt;
         let bucket = &*target.bucket;
-        let has_right = self.has_right(action.right(), resource);
+        // The attempt's existing tags are unknown so far, so only an allow for all tags counts.
+        let has_right = self.has_right(action.right(), resource) || self.is_allowed_by_key_policies(attempt);
         // Others must not be able to tell a missing version from one that its tags hide.
         let without_version = if has_right || is_planted("missing-has-no-tags") { Fact::Absent } else { Fact::Unknown };
         let existing_tags = labels.map_or(without_version, |labels| Fact::Known(&labels.tags));
@@ -89,6 +90,20 @@ impl Call {
         self.authorize_attempt(action.right(), Some(&target.bucket), self.attempt_on(target, action).with_tags(tags))
     }
 
+    /// Checks that a copy may take these tags from its source.
+    pub(super) fn authorize_copy_of_tags(&self, source: &Target, tags: &Tags) -> Result<()> {
+        let action = Action::GetObjectTagging.on_version(source.version_id.as_deref());
+        if self.includes_tags(source) {
+            return self.check_not_denied(Some(&source.bucket), self.attempt_on(source, action).with_tags(tags));
+        }
+        self.authorize_version(source, action, tags)
+    }
+
+    /// As in `MinIO`, a key's policy need not allow the tags of a write or a copy. But it must where tags can decide access.
+    fn includes_tags(&self, target: &Target) -> bool {
+        self.has_key_policy() && !target.is_deferred
+    }
+
     /// Checks the labels of a new object. Each is an action of its own, which the right to add the object includes.
     pub(super) fn authorize_labels(&self, target: &Target, labels: &Labels) -> Result<()> {
         let bucket = &*target.bucket;
@@ -104,6 +119,13 @@ impl Call {
             let is_open = bucket.access.effective(bucket.access.acl) == Acl::PublicReadWrite;
             match action {
                 Action::PutObjectAcl if is_open => self.check_limits_of(Some(bucket), attempt)?,
+                // Applications send this header to MinIO, which ignores it.
+                Action::PutObjectAcl if self.has_key_policy() && !bucket.access.has_acls() => {
+                    self.check_not_denied(Some(bucket), attempt)?;
+                }
+                Action::PutObjectTagging if self.includes_tags(target) => {
+                    self.check_not_denied(Some(bucket), attempt)?;
+                }
                 _ => self.authorize_attempt(Right::To(Verb::Add), Some(bucket), attempt)?,
             }
         }

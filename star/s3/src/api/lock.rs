@@ -153,9 +153,10 @@ pub(super) async fn legal_hold(call: &Call, target: &Target) -> Result<Response>
 pub(super) async fn set_legal_hold(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let is_on = parse_status(call.read_xml(source).await?.required("Status")?, Code::MalformedXML)?;
     let change = |labels: &mut Labels| {
-        // Otherwise every key that may delete could lift the hold first.
+        // Otherwise every key that may delete could lift the hold first. Unlike rights, a key's policy can withhold this action.
+        let may_lift = call.is_admin() || call.has_key_policy();
         let is_lifted = labels.legal_hold.replace(is_on) == Some(true) && !is_on;
-        ensure!(!is_lifted || call.is_admin(), AccessDenied, "only an admin key may lift a legal hold");
+        ensure!(!is_lifted || may_lift, AccessDenied, "only an admin key may lift a legal hold");
         Ok(())
     };
     write(call, target, &Labels { legal_hold: Some(is_on), ..Labels::default() }, change).await

@@ -3,6 +3,7 @@
 mod access;
 mod acl;
 mod attributes;
+pub mod bucket_settings;
 mod buckets;
 mod call;
 mod complete;
@@ -154,6 +155,7 @@ async fn authenticate_and_route(
     let identity = match caller {
         Some(identity) => {
             record.set_verified(identity.key.clone());
+            identity.key.iter().try_for_each(|key| key.check_expiry(Clock.unix_ms()))?;
             identity
         }
         None => authenticate(worker, &mut request, record).await?,

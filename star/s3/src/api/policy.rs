@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use star_core::planted::is_planted;
 use tracing::warn;
 
 use super::Call;
@@ -33,6 +34,9 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
     // Some editors begin a file with a byte order mark.
     let text = text.trim_start_matches('\u{feff}');
     let policy = Policy::parse(text, Subject::Bucket(name))?;
+    if call.has_key_policy() && !is_planted("key-publishes-anything") {
+        check_within_limits(call, &policy)?;
+    }
     for (id, is_denied) in policy.key_ids() {
         let key = match call.worker.shared.keys.with_current(|keys| keys.find(id)).await {
             Err(error) if error.code == Code::InvalidAccessKeyId => {
@@ -76,6 +80,16 @@ pub(super) async fn set(call: &Call, bucket: &Bucket, source: &mut Source) -> Re
         );
     }
     Ok(Response::no_content())
+}
+
+/// Fails if the policy allows everybody more than the caller's policies allow it. The caller could use that without a signature.
+fn check_within_limits(call: &Call, policy: &Policy) -> Result<()> {
+    match call.limits().find_map(|(_, limit)| limit.exceeded_by(policy, &call.request.bucket)) {
+        Some(action) => Err(Code::AccessDenied.because(format!(
+            "the key's own policy limits s3:{action:?} on these resources, so it may not allow that to everybody"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Sets or removes the policy.

@@ -58,6 +58,7 @@ pub(crate) async fn page(
 async fn run_page(run: Run<'_>, after: &str) -> Result<Page> {
     let Run { worker, rollback, .. } = run;
     let Rollback { bucket: name, prefix, .. } = rollback;
+    run.caller.check_expiry(Clock.unix_ms())?;
     let mut listing = run.call(Method::GET);
     listing.request.query.push(("prefix".to_owned(), prefix.clone()));
     let found = worker.store.find_bucket(name).await?;

@@ -16,7 +16,7 @@ use crate::{
         text::{hex, iso_time, parse_query},
         xml::Element,
     },
-    policy::{Policy, Subject},
+    policy::{self, Policy, Subject},
     server::{Worker, metrics::OTHER},
 };
 
@@ -94,7 +94,7 @@ fn assume_role(issuer: &AccessKey, mut parameters: Parameters, record: &Record) 
     if let Some((name, _)) = parameters.iter().find(|(name, value)| !is_ignored(name) && !value.is_empty()) {
         return Err(S3Error::unsupported(format_args!("the parameter {name:?} of AssumeRole")));
     }
-    let expires_ms = Clock.unix_ms() + seconds * 1000;
+    let expires_ms = (Clock.unix_ms() + seconds * 1000).min(issuer.expires_ms.unwrap_or(u64::MAX));
     let TemporaryKey { id, secret, token } = TemporaryKey::issue(issuer, expires_ms, policy);
     record.set_issued_key(&id);
     let user = Element::new("AssumedRoleUser").field("Arn", arn(issuer)).field("AssumedRoleId", &id);
@@ -109,7 +109,7 @@ fn assume_role(issuer: &AccessKey, mut parameters: Parameters, record: &Record) 
 /// Validates a session's policy, and returns it without white space.
 fn compact(text: &str) -> Result<String> {
     Policy::parse(text, Subject::Session)?;
-    let compact = serde_json::from_str::<serde_json::Value>(text).unwrap_or_default().to_string();
+    let compact = policy::compact(text)?;
     ensure!(compact.len() <= POLICY_BYTES_MAX, MalformedPolicy, "a session's policy may have {POLICY_BYTES_MAX} bytes");
     Ok(compact)
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 pub(super) const ON_OBJECT_MAX: usize = 10;
-const ON_BUCKET_MAX: usize = 50;
+pub(super) const ON_BUCKET_MAX: usize = 50;
 
 fn validate(pairs: Vec<(String, String)>, limit: usize) -> Result<Tags> {
     ensure!(pairs.len() <= limit, InvalidTag, "there may be at most {limit} tags");

@@ -2,54 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::{Mutex, RwLock};
-use ring::hmac;
-use star_core::{
-    Clock, Time,
-    security::{Rights, Secret},
-};
+use parking_lot::RwLock;
+use star_core::{Clock, Time, security::UseRecorder};
 
-use super::session::{self, Session};
-use crate::error::{Code, Result, ensure};
-
-/// A key with its rights, which apply to names of the form `bucket/key`.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct AccessKey {
-    pub(crate) id: String,
-    pub(super) secret: Secret,
-    pub(crate) rights: Rights,
-    /// Set for a temporary key, which has the id of its issuer here.
-    pub(crate) session: Option<Session>,
-    derived: Mutex<Option<DerivedKey>>,
-}
-
-/// The signing key for the scope of the last version 4 signature.
-#[derive(Debug)]
-struct DerivedKey {
-    scope: String,
-    key: hmac::Key,
-}
-
-impl AccessKey {
-    /// Creates a key.
-    pub fn new(id: String, secret: Secret, rights: Rights) -> Self {
-        Self { id, secret, rights, session: None, derived: Mutex::default() }
-    }
-
-    /// Returns the signing key for `date/region/s3/aws4_request`.
-    pub(super) fn signing_key(&self, scope: &str) -> hmac::Key {
-        let mut derived = self.derived.lock();
-        derived.take_if(|cached| cached.scope != scope);
-        let derive = || {
-            let new = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
-            let first = new(format!("AWS4{}", self.secret.expose()).as_bytes());
-            let key = scope.split('/').fold(first, |key, part| new(hmac::sign(&key, part.as_bytes()).as_ref()));
-            DerivedKey { scope: scope.to_owned(), key }
-        };
-        derived.get_or_insert_with(derive).key.clone()
-    }
-}
+use super::{AccessKey, session};
+use crate::error::{Code, Result, S3Error, ensure};
 
 /// A gateway's keys. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +19,7 @@ struct State {
     of_cluster: BTreeMap<String, Arc<AccessKey>>,
     confirmed_until: Option<Time>,
     confirmations: u64,
+    uses: UseRecorder,
 }
 
 impl State {
@@ -106,12 +64,21 @@ impl Keys {
         state.confirmations += 1;
     }
 
-    /// Runs `verify`. If the key is unknown or unconfirmed, runs it again after the next whole poll: the key may just have been added.
+    /// Returns what collects the uses of the cluster's keys.
+    #[doc(hidden)]
+    pub fn uses(&self) -> UseRecorder {
+        self.0.read().uses.clone()
+    }
+
+    /// Runs `verify`. If the key or its secret is unknown or unconfirmed, runs it again after the next whole poll: it may be new.
     pub(crate) async fn with_current<T>(&self, mut verify: impl FnMut(&Self) -> Result<T>) -> Result<T> {
         const WAIT_MAX: Duration = Duration::from_secs(3);
         let result = verify(self);
         let confirmations = || self.0.read().confirmations;
-        if !result.as_ref().is_err_and(|error| [Code::InvalidAccessKeyId, Code::SlowDown].contains(&error.code)) {
+        let may_be_new = |error: &S3Error| {
+            error.may_be_new_secret || [Code::InvalidAccessKeyId, Code::SlowDown].contains(&error.code)
+        };
+        if !result.as_ref().is_err_and(may_be_new) {
             return result;
         }
         let before = confirmations();
@@ -136,6 +103,30 @@ impl Keys {
             }
             (found, _) => found,
         }
+    }
+
+    /// Checks a signature with each secret of a [`Self::signer`]. Returns the key with the right secret, and the result of `check`.
+    pub(super) fn verify<T>(
+        &self,
+        mut key: Arc<AccessKey>,
+        now_ms: u64,
+        check: impl Fn(&AccessKey) -> Result<T>,
+    ) -> Result<(Arc<AccessKey>, T)> {
+        let mut result = check(&key);
+        if result.is_err()
+            && let Some(old) = key.with_old_secret.clone()
+        {
+            result = check(&old);
+            key = old;
+        }
+        let checked = result.map_err(|error| S3Error { may_be_new_secret: key.is_of_cluster(), ..error })?;
+        // Only the holder of the secret learns of the expiry.
+        key.check_expiry(now_ms)?;
+        let used = key.session.as_ref().map_or(&key, |session| &session.issuer);
+        if used.count_use(now_ms) {
+            self.uses().record(&used.id, &used.secret);
+        }
+        Ok((key, checked))
     }
 
     pub(crate) fn find(&self, id: &str) -> Result<Arc<AccessKey>> {

@@ -1,5 +1,6 @@
 //! Authentication: signatures in headers, URLs and forms.
 
+mod access_key;
 pub(crate) mod claim;
 mod keys;
 pub(crate) mod post_policy;
@@ -11,8 +12,8 @@ use std::sync::Arc;
 
 use subtle::ConstantTimeEq;
 
-pub use self::keys::{AccessKey, Keys};
 pub(crate) use self::session::TemporaryKey;
+pub use self::{access_key::AccessKey, keys::Keys};
 use crate::{
     body::checksum::{Algorithm, Hasher},
     error::{Code, Result, ensure},

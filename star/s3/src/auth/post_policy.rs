@@ -36,7 +36,7 @@ pub(crate) fn verify(fields: &Fields, keys: &Keys, now_ms: u64) -> Result<(Ident
     };
     let Some(policy) = fields.get("policy") else { return Ok((Identity::default(), 0..=u64::MAX)) };
     let signer = |id: &str| keys.signer(id, fields.get(TOKEN_HEADER).map(String::as_str), now_ms);
-    let key = if let Some(credential) = fields.get("x-amz-credential") {
+    let (key, ()) = if let Some(credential) = fields.get("x-amz-credential") {
         ensure!(
             field("x-amz-algorithm")? == v4::ALGORITHM,
             InvalidArgument,
@@ -45,12 +45,14 @@ pub(crate) fn verify(fields: &Fields, keys: &Keys, now_ms: u64) -> Result<(Ident
         );
         let (id, scope) = v4::parse_credential(credential, field("x-amz-date")?, false)?;
         let key = signer(id)?;
-        check_signature(&hex(&hmac::sign(&key.signing_key(scope), policy.as_bytes())), field("x-amz-signature")?)?;
-        key
+        let signature = field("x-amz-signature")?;
+        keys.verify(key, now_ms, |key| {
+            check_signature(&hex(&hmac::sign(&key.signing_key(scope), policy.as_bytes())), signature)
+        })?
     } else {
         let key = signer(field("awsaccesskeyid")?)?;
-        check_signature(&v2::sign(&key, policy), field("signature")?)?;
-        key
+        let signature = field("signature")?;
+        keys.verify(key, now_ms, |key| check_signature(&v2::sign(key, policy), signature))?
     };
     let document = STANDARD.decode(policy.replace(['\r', '\n'], "")).map_err(invalid)?;
     Ok((Identity { key: Some(key), chain: None }, check(&document, fields, now_ms)?))

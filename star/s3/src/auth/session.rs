@@ -1,5 +1,7 @@
 //! Temporary keys. Their token says whose they are and what limits them, and their secret derives from it. So no gateway stores one.
 
+use std::sync::Arc;
+
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,8 @@ pub(crate) struct Session {
     /// The temporary key's own id, for the logs.
     pub(crate) id: String,
     pub(crate) policy: Option<Policy>,
+    /// The issuer, with the secret from which the temporary key derives.
+    pub(super) issuer: Arc<AccessKey>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -57,16 +61,20 @@ impl TemporaryKey {
     }
 }
 
-/// Returns the key that signs with a temporary id. It has the id and the rights of its issuer.
+/// Returns the key that signs with a temporary id. It has the id, the present rights and the expiry of its issuer.
 pub(super) fn open(keys: &Keys, id: &str, token: &str, now_ms: u64) -> Result<AccessKey> {
-    let invalid = || Code::InvalidToken.because("the session token is damaged, or belongs to another temporary key");
+    let invalid = || {
+        Code::InvalidToken
+            .because("the session token is damaged, belongs to another temporary key, or comes from a revoked secret")
+    };
     let claims = URL_SAFE_NO_PAD.decode(token).ok().and_then(|text| serde_json::from_slice::<Claims>(&text).ok());
     let claims = claims.ok_or_else(invalid)?;
-    let issuer = keys.find(&claims.issuer)?;
-    let derived = TemporaryKey::derive(&issuer, token.to_owned());
-    if !bool::from(derived.id.as_bytes().ct_eq(id.as_bytes())) {
-        return Err(invalid());
-    }
+    let newest = keys.find(&claims.issuer)?;
+    let derive = |issuer: &Arc<AccessKey>| {
+        let derived = TemporaryKey::derive(issuer, token.to_owned());
+        bool::from(derived.id.as_bytes().ct_eq(id.as_bytes())).then(|| (Arc::clone(issuer), derived))
+    };
+    let (issuer, derived) = derive(&newest).or_else(|| derive(newest.with_old_secret.as_ref()?)).ok_or_else(invalid)?;
     ensure!(
         now_ms < claims.expires_ms || is_planted("token-never-expires"),
         ExpiredToken,
@@ -74,7 +82,5 @@ pub(super) fn open(keys: &Keys, id: &str, token: &str, now_ms: u64) -> Result<Ac
         iso_time(claims.expires_ms)
     );
     let policy = claims.policy.map(|text| Policy::parse(&text, Subject::Session)).transpose()?;
-    let mut key = AccessKey::new(issuer.id.clone(), derived.secret, issuer.rights.clone());
-    key.session = Some(Session { id: derived.id, policy });
-    Ok(key)
+    Ok(AccessKey::temporary(derived.secret, Session { id: derived.id, policy, issuer }))
 }

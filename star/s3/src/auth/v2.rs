@@ -107,9 +107,11 @@ fn verify(request: &Request, keys: &Keys, (id, signature): (&str, &str), date: &
         );
         query.extend([if query.is_empty() { "?" } else { "&" }, name, if value.is_empty() { "" } else { "=" }, value]);
     }
-    let check = |slash| check_signature(&sign(&key, &format!("{text}{slash}{query}")), signature);
     // botocore signs a bucket's path with a slash, and sends it without.
     let lacks_slash = request.key.is_empty() && !text.ends_with('/');
-    check("").or_else(|error| if lacks_slash { check("/") } else { Err(error) })?;
+    let (key, ()) = keys.verify(key, now_ms, |key| {
+        let check = |slash| check_signature(&sign(key, &format!("{text}{slash}{query}")), signature);
+        check("").or_else(|error| if lacks_slash { check("/") } else { Err(error) })
+    })?;
     Ok(Identity { key: Some(key), chain: None })
 }

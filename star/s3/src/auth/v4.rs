@@ -149,8 +149,7 @@ fn verify(
     for name in special.chain(["host"]) {
         ensure!(names.binary_search(&name).is_ok(), AccessDenied, "the header {name} is not signed");
     }
-    let chain = Chain::new(&key, time, scope, signature);
-    let check = |path: &str| {
+    let check = |chain: &Chain, path: &str| {
         let text = canonical_of(request, path, signed, payload);
         // A client that sends Latin-1 signs either the text or its bytes.
         check_signature(&chain.sign_request(text.as_bytes()), signature).or_else(|error| {
@@ -158,8 +157,12 @@ fn verify(
             check_signature(&chain.sign_request(&bytes), signature)
         })
     };
-    // Some clients and proxies encode fewer characters than were signed.
-    check(request.uri.path()).or_else(|_| check(&encode_path(&decode(request.uri.path())?)))?;
+    let (key, chain) = keys.verify(key, now_ms, |key| {
+        let chain = Chain::new(key, time, scope, signature);
+        // Some clients and proxies encode fewer characters than were signed.
+        check(&chain, request.uri.path()).or_else(|_| check(&chain, &encode_path(&decode(request.uri.path())?)))?;
+        Ok(chain)
+    })?;
     Ok(Identity { key: Some(key), chain: Some(chain) })
 }
 

@@ -123,6 +123,8 @@ pub(super) struct Condition {
     is_negated: bool,
     /// Whether it holds if the request lacks the key.
     holds_if_absent: bool,
+    /// See [`Self::compare_literally`].
+    is_literal: bool,
 }
 
 impl Condition {
@@ -171,7 +173,12 @@ impl Condition {
         let qualifier = qualifier.unwrap_or(if is_negated { Qualifier::ForAllValues } else { Qualifier::ForAnyValue });
         let holds_if_absent =
             is_optional || qualifier == Qualifier::ForAllValues || matches!(test, Test::IsAbsent(true));
-        Ok(Self { key, test, qualifier, is_negated, holds_if_absent })
+        Ok(Self { key, test, qualifier, is_negated, holds_if_absent, is_literal: false })
+    }
+
+    /// Makes a request that only implies the value pass only if it also would without one. `MinIO` compares what a request has.
+    pub(super) fn compare_literally(&mut self) {
+        self.is_literal = true;
     }
 
     pub(super) fn patterns(&self) -> &[Pattern] {
@@ -180,7 +187,14 @@ impl Condition {
 
     /// Evaluates it in a statement with this effect.
     pub(super) fn holds(&self, attempt: Attempt<'_>, effect: Effect) -> bool {
-        self.evaluate(self.key.values(attempt), effect)
+        let holds = self.evaluate(self.key.values(attempt), effect);
+        if !(self.is_literal && self.key.is_implied(attempt)) {
+            return holds;
+        }
+        match effect {
+            Effect::Allow => holds && self.holds_if_absent,
+            Effect::Deny => holds || self.holds_if_absent,
+        }
     }
 
     /// Returns whether it may hold for a request of the native protocol.

@@ -171,6 +171,20 @@ impl Key {
         }
     }
 
+    /// Returns whether the request itself lacks it, although it may have a value: a part has the tags of its upload, for example.
+    pub(super) fn is_implied(&self, Attempt { action, request, .. }: Attempt<'_>) -> bool {
+        let header = match self {
+            Self::Parameter("prefix") => return request.parameter("prefix").is_none(),
+            Self::Header(name) => *name,
+            Self::NewTag(_) | Self::NewTagKeys => "x-amz-tagging",
+            Self::LegalHold => "x-amz-object-lock-legal-hold",
+            Self::LockMode => "x-amz-object-lock-mode",
+            Self::RetainUntil | Self::RetentionDays => "x-amz-object-lock-retain-until-date",
+            _ => return false,
+        };
+        action == Action::PutObject && request.header(header).is_none()
+    }
+
     /// Returns its values in a request of the native protocol, which has TLS, and neither headers nor tags.
     pub(super) fn native_values(&self) -> Values<'static> {
         match self {

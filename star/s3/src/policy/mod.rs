@@ -1,4 +1,4 @@
-//! The policies of buckets and of temporary keys, in Amazon's policy language.
+//! The policies of buckets, of client keys and of temporary keys, in Amazon's policy language.
 
 mod action;
 mod attempt;
@@ -6,6 +6,7 @@ mod condition;
 mod json;
 mod key;
 mod native;
+mod of_key;
 mod other_actions;
 mod parse;
 #[cfg(test)]
@@ -17,7 +18,7 @@ use self::condition::Condition;
 pub(crate) use self::{
     action::{Action, Actions, Right},
     attempt::{Attempt, Fact},
-    parse::Subject,
+    parse::{Subject, compact},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +27,8 @@ pub(crate) enum Effect {
     Deny,
 }
 
-#[derive(Clone, Debug)]
+/// A parsed policy. The default allows nothing.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
     statements: Vec<Statement>,
     compares_labels: bool,

@@ -11,6 +11,9 @@ use crate::error::{Code, Result, S3Error, ensure};
 pub(super) const POLICY_BYTES_MAX: usize = 20 << 10;
 /// Bounds the time of a request's check, together with the lengths of the compared texts.
 const SEARCH_LENGTH_MAX: usize = 512;
+/// A key's policy may combine those of many groups, and only an admin can set it.
+const KEY_POLICY_BYTES_MAX: usize = 64 << 10;
+const KEY_SEARCH_LENGTH_MAX: usize = 4096;
 const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
 
 /// What a policy is attached to.
@@ -19,6 +22,8 @@ pub(crate) enum Subject<'a> {
     Bucket(&'a str),
     /// A temporary key. It can only take rights away, so it may allow actions that Star lacks.
     Session,
+    /// A client key, in place of its rights.
+    Key,
 }
 
 type Fields = BTreeMap<String, Json>;
@@ -27,9 +32,21 @@ pub(super) fn malformed(why: impl Display) -> S3Error {
     Code::MalformedPolicy.because(format!("the policy is not valid: {why}"))
 }
 
+/// Removes the white space of a policy, and sorts its fields.
+pub(crate) fn compact(text: &str) -> Result<String> {
+    // `Value` would hide a repeated name.
+    serde_json::from_str::<Json>(text).map_err(malformed)?;
+    let mut value: serde_json::Value = serde_json::from_str(text).map_err(malformed)?;
+    value.sort_all_objects();
+    Ok(value.to_string())
+}
+
 impl Policy {
     pub(crate) fn parse(text: &str, subject: Subject<'_>) -> Result<Self> {
-        ensure!(text.len() <= POLICY_BYTES_MAX, MalformedPolicy, "a policy may have at most {POLICY_BYTES_MAX} bytes");
+        let is_of_key = subject == Subject::Key;
+        let bytes_max = if is_of_key { KEY_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
+        let search_length_max = if is_of_key { KEY_SEARCH_LENGTH_MAX } else { SEARCH_LENGTH_MAX };
+        ensure!(text.len() <= bytes_max, MalformedPolicy, "a policy may have at most {bytes_max} bytes");
         let mut fields = object(serde_json::from_str(text).map_err(malformed)?, "a policy")?;
         match fields.remove("Version") {
             Some(Json::Text(version)) if VERSIONS.contains(&version.as_str()) => {}
@@ -49,9 +66,9 @@ impl Policy {
             listed(&statement.resources).iter().chain(statement.conditions.iter().flat_map(Condition::patterns))
         });
         ensure!(
-            patterns.map(Pattern::search_length).sum::<usize>() <= SEARCH_LENGTH_MAX,
+            patterns.map(Pattern::search_length).sum::<usize>() <= search_length_max,
             MalformedPolicy,
-            "the patterns of a policy may have {SEARCH_LENGTH_MAX} characters in all behind their first *"
+            "the patterns of a policy may have {search_length_max} characters in all behind their first *"
         );
         let compares_labels =
             statements.iter().flat_map(|statement| &statement.conditions).any(|condition| condition.key.is_label());
@@ -77,19 +94,26 @@ fn statement(value: Json, subject: Subject<'_>) -> Result<Statement> {
     };
     let key_ids = match subject {
         Subject::Bucket(_) => principals(take_either(&mut fields, "Principal")?, effect)?,
-        Subject::Session => Selection::Except(Vec::new()),
+        Subject::Session | Subject::Key => Selection::Except(Vec::new()),
     };
     let Named { actions, has_others } = actions(take_either(&mut fields, "Action")?, effect, subject)?;
-    let resources = take_either(&mut fields, "Resource")?;
+    let resources = match take_either(&mut fields, "Resource") {
+        // MinIO's statements about its other services have none.
+        Err(_) if subject == Subject::Key && actions.is_empty() => None,
+        found => Some(found?),
+    };
     let conditions = fields.remove("Condition");
     refuse_rest(&fields)?;
-    if actions.is_empty() {
+    let Some(resources) = resources.filter(|_| !actions.is_empty()) else {
         // It is about another service or feature, and so are its resources and conditions.
         let resources = Selection::Only(Vec::new());
         return Ok(Statement { effect, key_ids, actions, resources, conditions: Vec::new() });
-    }
+    };
     let resources = self::resources(resources, subject)?;
-    let conditions = conditions.map(Condition::parse_all).transpose()?.unwrap_or_default();
+    let mut conditions = conditions.map(Condition::parse_all).transpose()?.unwrap_or_default();
+    if subject == Subject::Key {
+        conditions.iter_mut().for_each(Condition::compare_literally);
+    }
     let statement = Statement { effect, key_ids, actions, resources, conditions };
     let effective = match subject {
         Subject::Bucket(bucket) => match statement.actions_in(bucket) {
@@ -101,7 +125,7 @@ fn statement(value: Json, subject: Subject<'_>) -> Result<Statement> {
                 )));
             }
         },
-        Subject::Session => actions,
+        Subject::Session | Subject::Key => actions,
     };
     check_existing_tags(&statement, effective).map(|()| statement)
 }
@@ -192,6 +216,12 @@ fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Named>
     let mut has_others = false;
     for text in field.texts()? {
         let found = Actions::named(&text);
+        if subject == Subject::Key && found.is_empty() && other_actions::is_of_other_service(&text, is_allow) {
+            if effect == Effect::Deny && !is_inverted && other_actions::has_assume_role(&text) {
+                return Err(S3Error::unsupported(format_args!("a Deny of {text:?}. Every key may get temporary keys")));
+            }
+            continue;
+        }
         let is_valid =
             !found.is_empty() || is_allow && subject == Subject::Session || other_actions::has_match(&text, is_allow);
         if !is_valid {
@@ -205,6 +235,7 @@ fn actions(field: Either, effect: Effect, subject: Subject<'_>) -> Result<Named>
         (Effect::Deny, _) => actions.with_versions(),
         (Effect::Allow, Subject::Bucket(_)) => actions.filter(Action::is_grantable),
         (Effect::Allow, Subject::Session) => actions,
+        (Effect::Allow, Subject::Key) => actions.filter(|action| action != Action::PutBucketQuota),
     };
     Ok(Named { actions, has_others })
 }
@@ -217,7 +248,7 @@ fn resources(field: Either, subject: Subject<'_>) -> Result<Selection<Pattern>> 
         let Some(name) = name else {
             let service = text.strip_prefix("arn:aws:").and_then(|rest| rest.split(':').next());
             let is_other = service.is_some_and(|name| name != "s3" && !name.contains(['*', '?']));
-            if subject == Subject::Session && is_other {
+            if matches!(subject, Subject::Session | Subject::Key) && is_other {
                 continue;
             }
             return Err(malformed(format_args!("the resource {text:?} must begin with arn:aws:s3:::")));

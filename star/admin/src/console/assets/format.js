@@ -30,6 +30,9 @@ export const time = (unixMs) => (unixMs ? new Date(unixMs).toLocaleString([], { 
 /** @param {number} unixMs */
 export const exactTime = (unixMs) => new Date(unixMs).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 
+/** Formats a time for a `datetime-local` field. @param {number} unixMs */
+export const localTime = (unixMs) => new Date(unixMs - new Date(unixMs).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+
 /** @param {number} unixMs */
 export function age(unixMs) {
   const minutes = Math.floor((Date.now() - unixMs) / 60_000);

@@ -1,82 +1,178 @@
 // The page of client keys.
 
-import { call } from "./api.js";
-import { byId, dialog, html, save, table, tag, update, userText, withCode } from "./dom.js";
+import { SignInNeeded, call } from "./api.js";
+import { byId, clearPage, dialog, facts, html, save, table, tag, update, userText, withCode } from "./dom.js";
 import { time } from "./format.js";
-import { field, note } from "./forms.js";
+import { field, note, select } from "./forms.js";
+import { RIGHTS, describeRight, indented, keyForm } from "./key-form.js";
 
-/** @typedef {"read" | "write" | "add" | "put" | "delete"} Right */
-/** @typedef {{name: string, id: string, created_ms: number, rights: Partial<Record<Right, string[]>> & {admin: boolean}}} Key */
+/**
+ * @typedef {import("./dom.js").Child} Child
+ * @typedef {import("./key-form.js").Values} Values
+ * @typedef {{expires_ms: number | null, has_expired: boolean, used_ms: number | null, is_signed_in: boolean}} Secret
+ * @typedef {{
+ *   name: string, id: string, version: string, created_ms: number, expires_ms: number | null, rights: Values["rights"],
+ *   policies: {text: string, summary: string}[], secrets: Secret[],
+ * }} Key
+ */
 
-/** @type {{name: Right, label: string, example: string, tone: string}[]} */
-const RIGHTS = [
-  { name: "read", label: "Prefixes to read, one per line", example: "images/", tone: "accent" },
-  { name: "write", label: "Prefixes to write, delete and read", example: "orders/", tone: "second" },
-  { name: "add", label: "Add: create objects, but never replace one", example: "backups/", tone: "good" },
-  { name: "put", label: "Put: create and replace objects", example: "uploads/", tone: "second" },
-  { name: "delete", label: "Delete objects and versions", example: "backups/locks/", tone: "bad" },
-];
+/** A change waits for the control plane and for every server. A response that is given up may contain a new secret. */
+const CHANGE = { timeoutMs: 120_000 };
+const UNTIL_REVOKED = "revoked";
+const OLD_SECRET_SECONDS = { 0: "No longer", 3600: "For 1 hour", 86400: "For 1 day", 604800: "For 7 days", [UNTIL_REVOKED]: "Until I revoke it" };
 
-/** @param {HTMLTextAreaElement} field */
-const prefixes = (field) => field.value.split("\n").filter((line) => line.trim());
+/** @param {string | false} text */
+const warning = (text) => html("p", { class: "warning", role: "status" }, text);
 
-async function add() {
-  const name = html("input", { required: "", spellcheck: "false", placeholder: "shop" });
-  const areas = RIGHTS.map((right) => ({ ...right, area: html("textarea", { placeholder: right.example, spellcheck: "false" }) }));
-  const labels = areas.map(({ label, area }) => field(label, area));
-  const single = html("details", {}, html("summary", {}, "Rights by action, which include no reads"), html("div", { class: "stack" }, ...labels.slice(2)));
-  const fields = [...labels.slice(0, 2), single];
-  /** @type {Record<string, () => Partial<Key["rights"]>>} */
-  const choices = {
-    "Some prefixes": () => Object.fromEntries(areas.map(({ name, area }) => [name, prefixes(area)])),
-    "Read everything": () => ({ read: [""] }),
-    "Read and add everywhere, but never replace or delete": () => ({ read: [""], add: [""] }),
-    "Read and write everything": () => ({ write: [""] }),
-    Admin: () => ({ admin: true }),
-  };
-  const choice = html("select", {}, ...Object.keys(choices).map((label) => html("option", {}, label)));
-  choice.onchange = () => fields.forEach((element) => element.toggleAttribute("hidden", choice.selectedIndex > 0));
-  const warning = note("Your browser saves the key file. It contains the secret, so keep it private.");
+/** @param {Key} key */
+const isSignedIn = (key) => key.secrets.some((secret) => secret.is_signed_in);
+
+/** Loads the list again. If a change has locked this tab out, the navigation shows the form for signing in. */
+const reload = () => show().catch((error) => (error instanceof SignInNeeded ? dispatchEvent(new Event("hashchange")) : Promise.reject(error)));
+
+/**
+ * Shows the dialog of a change. If `send` returns a key file, that is saved and shown. It reloads the list even after a refusal, which may be a conflict.
+ * @param {{title: string, body: Child[], confirm: string, isDestructive?: boolean, name?: () => string, send: () => Promise<any>}} options
+ */
+async function change({ body, name, send, ...options }) {
+  const progress = html("p", { class: "muted", role: "status" });
+  /** @type {{id: string, secret: string} | undefined} */
+  let file;
+  let wasSent = false;
   const submit = async () => {
-    const key = { name: name.value.trim(), rights: choices[choice.value]() };
-    const file = await call("POST", "keys", {}, { body: JSON.stringify(key) });
-    save(URL.createObjectURL(new Blob([JSON.stringify(file, null, 2), "\n"], { type: "application/octet-stream" })), `${key.name}.key`);
+    wasSent = true;
+    update(progress, "Checking the cluster, and waiting for its servers. This takes a few seconds…");
+    file = await send().finally(() => update(progress));
   };
-  const body = [field("Name", name), field("Rights", choice), ...fields, warning];
-  if (await dialog({ title: "Add a key", body, confirm: "Add and download", submit })) await show();
+  await dialog({ ...options, body: [...body, progress], submit });
+  if (file && name) await handOver(name(), file);
+  if (wasSent) await reload();
+}
+
+/** Saves a key file, and shows its secret. @type {(name: string, file: {id: string, secret: string}) => Promise<unknown>} */
+function handOver(name, file) {
+  const download = () => save(URL.createObjectURL(new Blob([JSON.stringify(file, null, 2), "\n"], { type: "application/octet-stream" })), `${name}.key`);
+  download();
+  const credentials = facts([
+    ["Access key ID", html("code", {}, file.id)],
+    ["Secret", html("code", {}, file.secret)],
+  ]);
+  credentials.className = "credentials";
+  const body = [credentials, note("The console shows this secret only now. Your browser saves it in a key file, so keep that private.")];
+  return dialog({ title: `The secret of ${name}`, body, confirm: "Download again", cancel: "Close", submit: download });
+}
+
+function add() {
+  const input = html("input", { required: "", spellcheck: "false", placeholder: "shop" });
+  const form = keyForm({ rights: {}, policies: [], expires_ms: null });
+  let name = "";
+  const send = () => {
+    name = input.value.trim();
+    return call("POST", "keys", {}, { ...CHANGE, body: JSON.stringify({ name, ...form.read() }) });
+  };
+  return change({ title: "Add a key", body: [field("Name", input), form.element], confirm: "Add and download", name: () => name, send });
 }
 
 /** @param {Key} key */
-async function revoke({ name, id }) {
-  const denies = `A Deny that names it in a bucket's policy does not bind its replacement. "star keys denies ${id}" lists those buckets.`;
-  const body = [html("p", {}, "Its clients lose their access at once. This cannot be undone."), html("p", {}, denies)];
-  const submit = () => call("DELETE", "keys", { id });
-  if (await dialog({ title: `Revoke the key ${name}?`, body, confirm: "Revoke", isDestructive: true, submit })) await show();
+function edit(key) {
+  const { name, id, version, rights, expires_ms } = key;
+  const warn = (/** @type {Values} */ values) => {
+    if (!isSignedIn(key)) return "";
+    if (!values.rights.admin) return "You are signed in with this key. Without admin rights it loses this page, and cannot undo the change.";
+    return values.expires_ms === null ? "" : `You are signed in with this key. It locks you out on ${time(values.expires_ms)}.`;
+  };
+  const form = keyForm({ rights, policies: key.policies.map(({ text }) => text), expires_ms }, warn);
+  const send = () => call("PUT", "keys", { id, version }, { ...CHANGE, body: JSON.stringify(form.read()) });
+  return change({ title: `Edit the key ${name}`, body: [form.element, note("Its secret stays the same. The change also applies to connected clients.")], confirm: "Save", send });
+}
+
+/** @param {Key} key */
+function addSecret(key) {
+  const { name, id, version } = key;
+  const lifetime = select(OLD_SECRET_SECONDS, UNTIL_REVOKED);
+  const lockout = warning(false);
+  const ends = () => lifetime.value !== UNTIL_REVOKED;
+  lifetime.onchange = () => update(lockout, isSignedIn(key) && ends() && "You are signed in with the present secret. When it ends, you need the new one.");
+  const help = note("Give the new secret to the key's clients. Share links and temporary keys end with the secret that created them.");
+  const send = () => call("POST", "secrets", { id, version, ...(ends() && { old_seconds: lifetime.value }) }, CHANGE);
+  const body = [field("The present secret works", lifetime), help, lockout];
+  return change({ title: `Give ${name} a new secret`, body, confirm: "Create and download", name: () => name, send });
+}
+
+/** @param {Key} key */
+function revokeOldSecret({ name, id, version, secrets: [, old] }) {
+  const body = [
+    html("p", {}, "Its clients, share links and temporary keys lose their access at once. This cannot be undone."),
+    note(`Old secret: ${describeUse(old)}.`),
+    warning(old.is_signed_in && "You are signed in with the old secret. Afterwards, you need the new one."),
+  ];
+  const send = () => call("DELETE", "secrets", { id, version }, CHANGE);
+  return change({ title: `Revoke the old secret of ${name}?`, body, confirm: "Revoke", isDestructive: true, send });
+}
+
+/** @param {Key} key */
+function revoke(key) {
+  const { name, id } = key;
+  const body = [
+    html("p", {}, "Its clients lose their access at once. This cannot be undone."),
+    html("p", {}, `A Deny that names it in a bucket's policy does not bind its replacement. "star keys denies ${id}" lists those buckets.`),
+    warning(isSignedIn(key) && "You are signed in with this key. Afterwards, this page needs another admin key."),
+  ];
+  const send = () => call("DELETE", "keys", { id }, CHANGE);
+  return change({ title: `Revoke the key ${name}?`, body, confirm: "Revoke", isDestructive: true, send });
+}
+
+/** @param {Secret} secret */
+const describeUse = ({ used_ms }) => (used_ms ? `last used ${time(used_ms)}` : "no use recorded");
+
+/** @param {...Child} children */
+const small = (...children) => html("p", { class: "muted small" }, ...children);
+
+/** @param {Key} key */
+function rightsOf({ rights, policies }) {
+  const tags = RIGHTS.flatMap(({ name, tone }) => (rights[name] ?? []).map((prefix) => tag(userText(describeRight(name, prefix)), tone)));
+  const details = policies.map(({ text, summary }) => html("details", {}, html("summary", {}, userText(summary)), html("pre", {}, indented(text))));
+  const kind = policies.length > 0 && tag(policies.length === 1 ? "S3 policy" : `${policies.length} S3 policies, which must all allow`);
+  return [html("div", { class: "row" }, !!rights.admin && tag("admin", "busy"), ...tags, kind), ...details];
+}
+
+/** @param {Key} key */
+function secretsOf(key) {
+  const [newest, old] = key.secrets;
+  if (!old) return [html("p", { class: newest.used_ms ? "" : "muted" }, newest.used_ms ? `Last used ${time(newest.used_ms)}` : "No use recorded")];
+  const end = old.expires_ms === null ? "Works until revoked" : `${old.has_expired ? "Ended" : "Works until"} ${time(old.expires_ms)}`;
+  const button = html("button", { class: "link accent", onclick: () => revokeOldSecret(key) }, "Revoke old secret");
+  return [
+    html("p", {}, tag("new secret", "good"), " ", describeUse(newest)),
+    html("p", {}, tag("old secret", old.has_expired ? "" : "busy"), " ", describeUse(old)),
+    small(end, " · ", button),
+  ];
 }
 
 /** @param {Key} key */
 function row(key) {
-  const tags = RIGHTS.flatMap(({ name, tone }) =>
-    (key.rights[name] ?? []).map((prefix) => tag(userText(`${name} ${prefix ? `“${prefix}”` : "everything"}`), tone)),
-  );
-  const rights = [key.rights.admin && tag("admin", "busy"), ...tags];
+  const [newest, old] = key.secrets;
+  const expiry = key.expires_ms !== null && tag(`${newest.has_expired ? "Expired" : "Expires"} ${time(key.expires_ms)}`, newest.has_expired ? "bad" : "busy");
+  /** @type {(label: string, run: (key: Key) => unknown, tone?: string) => HTMLElement} */
+  const action = (label, run, tone = "") => html("button", { class: `quiet ${tone}`, onclick: () => run(key) }, label);
+  const name = html("p", {}, html("b", {}, userText(key.name)), " ", isSignedIn(key) && tag("signed in", "accent"));
   return html(
     "tr",
     {},
-    html("td", {}, html("b", {}, userText(key.name))),
-    html("td", {}, html("div", { class: "row" }, ...rights)),
-    html("td", { class: "wide" }, html("code", {}, key.id)),
-    html("td", { class: "wide muted" }, time(key.created_ms)),
-    html("td", { class: "actions" }, html("button", { class: "quiet", onclick: () => revoke(key) }, "Revoke")),
+    html("td", {}, name, small(html("code", {}, key.id)), small(`Created ${time(key.created_ms)}`)),
+    html("td", {}, ...rightsOf(key)),
+    html("td", { class: "use" }, html("div", { class: "secrets" }, expiry, ...secretsOf(key))),
+    html("td", { class: "actions" }, action("Edit", edit, "accent"), (!old || old.has_expired) && action("New secret", addSecret, "accent"), action("Revoke", revoke)),
   );
 }
 
-export const clear = () => update(byId("keys-page"));
+export const clear = () => clearPage("keys-page");
 
 export async function show() {
-  clear();
+  const isLatestLoad = clear();
   /** @type {{keys: Key[], is_required: boolean} | null} */
   const keyring = await call("GET", "keys");
+  if (!isLatestLoad()) return;
   const heading = html("div", { class: "heading" }, html("h2", {}, "Client keys"));
   if (!keyring) {
     const why = "This process has no key folder. In a cluster without keys, anyone who reaches a server can read and change every object.";
@@ -86,6 +182,7 @@ export async function show() {
   }
   const mode = keyring.is_required ? "Clients without a key are refused." : "The cluster is still open: `star keys require` closes it.";
   heading.append(html("span", { class: "muted" }, ...withCode(mode)), html("button", { class: "primary", onclick: add }, "Add a key"));
-  const list = table(["Name", "Rights", "ID.wide", "Created.wide", ""], keyring.keys.map(row));
-  update(byId("keys-page"), heading, html("div", { class: "card list" }, list));
+  const list = table(["Name", "Rights", "Expiry and use", ""], keyring.keys.map(row));
+  const remark = html("p", { class: "muted small footnote" }, "The last use can be two minutes behind. Servers and gateways before 0.3.0 record none.");
+  update(byId("keys-page"), heading, html("div", { class: "card list" }, list), remark);
 }

@@ -2,7 +2,7 @@
 
 import { attempt, byId, clearPage, dialog, facts, html, save, table, tag, update, userText } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
-import { bytes, count, exactTime, time } from "./format.js";
+import { bytes, count, exactTime, localTime, time } from "./format.js";
 import { checkbox, columns, field, note, panel, select, tagsForm } from "./forms.js";
 import { remove } from "./objects.js";
 import { Bucket, folderLink, objectLink, placeOf } from "./places.js";
@@ -45,9 +45,6 @@ function details(headers) {
   for (const name of metadata) pairs.push([userText(name.slice(METADATA.length)), shown(headers[name])]);
   return html("div", { class: "card panel" }, html("h3", {}, "Details"), facts(pairs));
 }
-
-/** Formats a time for a `datetime-local` field. @param {number} unixMs */
-const localTime = (unixMs) => new Date(unixMs - new Date(unixMs).getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 
 /** @type {(target: s3.Target) => Promise<Form>} */
 async function lockForm(target) {

@@ -1,6 +1,6 @@
 // The two places of objects: an S3 bucket, and the keys outside buckets. Paths always include the bucket's name.
 
-import { call } from "./api.js";
+import { Forbidden, call } from "./api.js";
 import * as s3 from "./s3.js";
 
 /** @typedef {{version: string, size: number, modified_ms: number | null, content_type?: string | null, isDeleted?: boolean}} Info */
@@ -14,11 +14,24 @@ const PARTS_MAX = 10_000;
 const PAGE_ENTRIES = "200";
 const PERMANENT = "This cannot be undone.";
 
+/**
+ * Handles a refused listing. A key with policies has no rights outside buckets, so its top level consists of its buckets.
+ * @type {(prefix: string, error: unknown) => Promise<{entries: Entry[], more: boolean}>}
+ */
+async function bucketsAsFolders(prefix, error) {
+  if (!(error instanceof Forbidden) || prefix.includes("/")) throw error;
+  /** @type {{buckets: string[], has_policies: boolean}} */
+  const { buckets, has_policies } = await call("GET", "folders");
+  if (!has_policies) throw error;
+  if (buckets.length === 0) throw new Forbidden("no bucket is listed for your key. Type a bucket's name and a slash into the prefix field");
+  return { entries: buckets.filter((name) => name.startsWith(prefix)).map((name) => ({ key: `${name}/`, object: null })), more: false };
+}
+
 /** Keys outside buckets. `Info.version` is Star's version. */
 export class Native {
   /** @type {(prefix: string, withDeleted?: boolean, after?: string) => Promise<Page>} */
   list = async (prefix, withDeleted, after) => {
-    const { entries, more } = await call("GET", "objects", after ? { prefix, after } : { prefix });
+    const { entries, more } = await call("GET", "objects", after ? { prefix, after } : { prefix }).catch((error) => bucketsAsFolders(prefix, error));
     return { entries, next: more ? () => this.list(prefix, withDeleted, entries.at(-1).key) : null };
   };
 

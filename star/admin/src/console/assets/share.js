@@ -16,12 +16,11 @@ function guessEndpoint(own) {
   return url.origin;
 }
 
-/** @type {(url: string, seconds: number) => Promise<boolean>} */
-function showLink(url, seconds) {
+/** @type {(url: string, untilMs: number) => Promise<boolean>} */
+function showLink(url, untilMs) {
   const link = html("textarea", { class: "code", readonly: "", rows: 6 }, url);
   link.onfocus = () => link.select();
-  const until = time(Date.now() + seconds * 1000);
-  const body = [field("Link", link), note(`Anybody with this link can read the object until ${until}. To end that earlier, revoke your key.`)];
+  const body = [field("Link", link), note(`Anybody with this link can read the object until ${time(untilMs)}. It ends earlier if your key or its present secret does.`)];
   const submit = () => (isSecureContext ? navigator.clipboard.writeText(url) : Promise.reject(new Error("this browser copies only over HTTPS. Copy the link by hand")));
   return dialog({ title: "The link is ready", body, confirm: "Copy", cancel: "Close", submit });
 }
@@ -39,11 +38,13 @@ export async function share(target) {
     note(...withCode(`Enter the address at which the recipient reaches \`star s3\`.${defaults.endpoint ? "" : " This process runs no gateway, so the default is a guess."}`)),
     note(target.version ? "The link is for this version." : "The link always leads to the object's current version."),
   ];
-  let url = "";
+  /** @type {{url: string, secret_expires_ms: number | null}} */
+  let link = { url: "", secret_expires_ms: null };
   const submit = async () => {
-    ({ url } = await call("POST", "links", { ...s3.parameters(target), endpoint: new URL(endpoint.value).href, seconds: lifetime.value }));
+    link = await call("POST", "links", { ...s3.parameters(target), endpoint: new URL(endpoint.value).href, seconds: lifetime.value });
     if (endpoint.value === guess) localStorage.removeItem(STORED_ENDPOINT);
     else localStorage.setItem(STORED_ENDPOINT, endpoint.value);
   };
-  if (await dialog({ title: "Share this object", body, confirm: "Create link", submit })) await showLink(url, Number(lifetime.value));
+  if (!(await dialog({ title: "Share this object", body, confirm: "Create link", submit }))) return;
+  await showLink(link.url, Math.min(Date.now() + Number(lifetime.value) * 1000, link.secret_expires_ms ?? Infinity));
 }

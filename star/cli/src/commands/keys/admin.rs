@@ -1,13 +1,17 @@
 //! The access of `star keys` to a running cluster: its list of client keys, and what its servers report.
 
-use std::{fs::File, io::Read, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs::File, io::Read, path::Path, time::Duration};
 
 use star::{StarClient, Transport};
-use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
+use star_control::{CasOutcome, ClusterState, ControlPlane, Plane, document::CLUSTER_KEY, plane::Revision};
 use star_core::{
     Clock,
+    compat::Feature,
     config::Config,
-    security::{Certificates, FolderContents, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring, SecurityStatus},
+    security::{
+        Certificates, FolderContents, KEY_USE_DOCUMENT, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring,
+        LastUses, SecurityStatus,
+    },
 };
 
 use crate::{
@@ -60,9 +64,13 @@ impl<'a> Admin<'a> {
 
     /// Returns the encrypted document, if there is one.
     pub(super) async fn document(&self) -> Result<(Revision, Option<Vec<u8>>), CliError> {
+        self.get(KEYS_DOCUMENT).await
+    }
+
+    async fn get(&self, name: &str) -> Result<(Revision, Option<Vec<u8>>), CliError> {
         let deadline = Clock.now() + WAIT_MAX;
         loop {
-            match self.plane.get(KEYS_DOCUMENT).await {
+            match self.plane.get(name).await {
                 Ok(found) => {
                     return Ok(
                         found.map_or((Revision::ABSENT, None), |found| (found.revision, Some(found.value.into())))
@@ -86,21 +94,45 @@ impl<'a> Admin<'a> {
         Ok((revision, keyring))
     }
 
+    /// Returns when each secret was last used. That may be about a minute behind.
+    pub(crate) async fn last_uses(&self) -> Result<LastUses, CliError> {
+        let document = self.get(KEY_USE_DOCUMENT).await?.1;
+        // A document that the secret cannot decrypt is from before a change of the key folder.
+        Ok(document.and_then(|bytes| LastUses::decrypt(&bytes, &self.contents.secret)).unwrap_or_default())
+    }
+
+    /// Returns the names of the servers that lack [`Feature::KeyChanges`], also of stopped ones.
+    pub(super) async fn servers_without_key_changes(&self) -> Result<Vec<String>, CliError> {
+        let deadline = Clock.now() + WAIT_MAX;
+        loop {
+            // A new cluster writes the keys' document before its first server registers.
+            let document = self.get(CLUSTER_KEY).await?.1;
+            let state = document.map(|bytes| ClusterState::decode(&bytes)).transpose().map_err(CliError::new)?;
+            if let Some(state) = state.filter(|state| !state.servers.is_empty()) {
+                let older = state.present().filter(|server| !server.supports(Feature::KeyChanges));
+                let names: BTreeSet<_> = older.map(|server| server.machine_name().to_owned()).collect();
+                return Ok(names.into_iter().collect());
+            }
+            if Clock.now() >= deadline {
+                return Err(CliError::new("the cluster has not been created yet")
+                    .hint("start all servers of the configuration"));
+            }
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
     /// Adds a key, unless its name is taken.
     pub(crate) async fn insert(&self, key: &KeyRecord) -> Result<Keyring, CliError> {
-        if key.rights.has_single_actions() {
-            self.check_upgraded().await.map_err(|error| error.context("cannot give a key rights by action"))?;
-        }
         let insert = |keyring: &mut Keyring| {
             check_name(keyring, key)?;
             keyring.keys.extend((!keyring.keys.contains(key)).then(|| key.clone()));
             Ok(())
         };
-        self.update(insert).await
+        self.change_keys(insert).await
     }
 
     /// Connects a client with all rights, whose requests give up after `timeout`.
-    pub(super) async fn client(&self, timeout: Duration) -> Result<StarClient, CliError> {
+    pub(crate) async fn client(&self, timeout: Duration) -> Result<StarClient, CliError> {
         let mut options = connection::options(&self.config, timeout, Transport::Tcp);
         options.network.credentials = self.config.admin_credentials();
         let addrs: Vec<_> = self.known.iter().map(|(_, addr)| addr.clone()).collect();
@@ -148,6 +180,8 @@ impl<'a> Admin<'a> {
     }
 
     /// Changes the keyring, and waits until the servers enforce it. `change` may run several times, also on its own result.
+    ///
+    /// It checks nothing. To add or change a key, use [`Self::change_keys`].
     pub(super) async fn update(
         &self,
         mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
@@ -269,11 +303,11 @@ pub(super) fn check_name(keyring: &Keyring, key: &KeyRecord) -> Result<(), CliEr
     let KeyRecord { name, id, .. } = key;
     if let Some(other) = keyring.keys.iter().find(|other| other.id == *id && other.name != *name) {
         return Err(CliError::new(format!("the key {:?} has the id {id} already", other.name))
-            .hint("for other rights, revoke that key first"));
+            .hint(format!("`star keys edit {}` changes its rights", other.name)));
     }
     if keyring.keys.iter().any(|other| other.name == *name && other != key) {
         return Err(CliError::new(format!("the key {name:?} exists already")).hint(format!(
-            "`star keys file {name}` writes its file again. For other rights, add a new key and revoke this one"
+            "`star keys file {name}` writes its file again. `star keys edit {name}` changes its rights"
         )));
     }
     Ok(())

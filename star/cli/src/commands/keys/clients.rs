@@ -1,25 +1,46 @@
-//! Adds, lists, revokes and saves client keys.
+//! Adds, describes, revokes and saves client keys.
 
 use std::{
     io::Write,
     path::{Path, PathBuf},
 };
 
+use clap::Args;
 use serde_json::json;
 use star_core::{
+    Clock,
     config::GroupAccess,
-    security::{KeyFile, KeyRecord, Keyring, Rights, Secret},
+    security::{KeyFile, KeyRecord, Keyring, Rights},
 };
 
 use super::{
     admin::{Admin, check_name, read_small, security},
+    credentials,
     denies::Denies,
+    flags::{Expires, Grant, RightsArgs},
     import, report,
 };
 use crate::{atomic_file::AtomicFile, error::CliError, output};
 
+#[derive(Debug, Args)]
+pub(super) struct AddArgs {
+    /// A name for the key
+    name: String,
+    #[command(flatten)]
+    rights: RightsArgs,
+    /// Refuse the key from this time: a duration such as 90d, a date in UTC, or an RFC 3339 time [default: never]
+    #[arg(long, value_name = "TIME", value_parser = Expires::parse)]
+    expires: Option<Expires>,
+    /// Take the id and the secret from this file, or from stdin for `-`, instead of generating them
+    #[arg(long, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+    /// The key file; `-` is stdout [default: NAME.key]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
 /// A file that only its owner can read, or stdout for `-`. It is opened before the cluster is changed.
-struct PrivateOutput {
+pub(super) struct PrivateOutput {
     path: PathBuf,
     /// `None` for stdout.
     file: Option<AtomicFile>,
@@ -27,7 +48,7 @@ struct PrivateOutput {
 
 impl PrivateOutput {
     /// An existing file is replaced only if `may_replace` accepts its content.
-    fn open(path: &Path, may_replace: impl Fn(&[u8]) -> bool) -> Result<Self, CliError> {
+    pub(super) fn open(path: &Path, may_replace: impl Fn(&[u8]) -> bool) -> Result<Self, CliError> {
         if path == Path::new("-") {
             return Ok(Self { path: path.to_owned(), file: None });
         }
@@ -64,36 +85,52 @@ impl PrivateOutput {
     }
 }
 
-fn key_file_path(name: &str, output: Option<&Path>) -> PathBuf {
+pub(super) fn key_file_path(name: &str, output: Option<&Path>) -> PathBuf {
     output.map_or_else(|| format!("{name}.key").into(), Path::to_owned)
 }
 
-fn find<'a>(keyring: &'a Keyring, name: &str) -> Result<&'a KeyRecord, CliError> {
+pub(super) fn find<'a>(keyring: &'a Keyring, name: &str) -> Result<&'a KeyRecord, CliError> {
     let found = keyring.keys.iter().find(|key| key.name == name || key.id == name);
     found.ok_or_else(|| CliError::new(format!("there is no key {name:?}")).hint("`star keys list` shows the keys"))
 }
 
-pub(super) async fn add(
-    admin: &Admin<'_>,
-    name: &str,
-    rights: Rights,
-    credentials: Option<(String, Secret)>,
-    output: Option<&Path>,
-) -> Result<(), CliError> {
-    if rights == Rights::default() {
+/// Returns the present form of a key that was read earlier.
+pub(super) fn find_mut<'a>(keyring: &'a mut Keyring, key: &KeyRecord) -> Result<&'a mut KeyRecord, CliError> {
+    let found = keyring.keys.iter_mut().find(|present| present.id == key.id);
+    found.ok_or_else(|| CliError::new(format!("the key {:?} has just been revoked", key.name)))
+}
+
+pub(super) async fn add(admin: &Admin<'_>, args: &AddArgs) -> Result<(), CliError> {
+    let name = &args.name;
+    let credentials = args.credentials.as_deref().map(credentials::read).transpose()?;
+    let Some(Grant { rights, policies }) = args.rights.load()? else {
         return Err(CliError::usage("a key without rights is of no use")
-            .hint("add --read PREFIX, --write PREFIX, --add PREFIX or --admin"));
-    }
+            .hint("add --read PREFIX, --write PREFIX, --add PREFIX, --policy FILE or --admin"));
+    };
     let key = KeyRecord::generate(name, rights).and_then(|key| match credentials {
         Some((id, secret)) => key.with_credentials(id, secret),
         None => Ok(key),
     });
-    let key = key.map_err(|error| CliError::usage(error.to_string()))?;
+    let mut key = key.map_err(|error| CliError::usage(error.to_string()))?;
+    key.policies = policies;
+    key.expires_ms = args.expires.and_then(|expires| expires.0);
     check_name(&admin.read().await?.1, &key)?;
-    let file = PrivateOutput::open(&key_file_path(name, output), |_| false)?;
+    let file = PrivateOutput::open(&key_file_path(name, args.output.as_deref()), |_| false)?;
     let keyring = admin.insert(&key).await?;
     let again = format!("the key exists. `star keys file {name}` writes its file");
     write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
+    if let Some(expires_ms) = key.expires_ms {
+        output::note(format!("it works until {}", output::time(expires_ms)));
+    }
+    warn_of_rights(admin, &keyring, &key);
+    Ok(())
+}
+
+/// Names the ways in which a key's new rights may not mean what they seem to.
+pub(super) fn warn_of_rights(admin: &Admin<'_>, keyring: &Keyring, key: &KeyRecord) {
+    if !key.policies.is_empty() {
+        output::note("a key with a policy works only through S3 gateways");
+    }
     for prefix in key.rights.prefixes() {
         if prefix.contains(['*', ',']) || prefix.starts_with("star://") {
             output::note(format!(
@@ -113,7 +150,6 @@ pub(super) async fn add(
     if keyring.is_required != Some(true) {
         output::note("the cluster is still open to clients without a key: `star keys require` closes it");
     }
-    Ok(())
 }
 
 pub(super) async fn write_again(admin: &Admin<'_>, name: &str, output: Option<&Path>) -> Result<(), CliError> {
@@ -123,27 +159,41 @@ pub(super) async fn write_again(admin: &Admin<'_>, name: &str, output: Option<&P
     write_key_file(admin, key, PrivateOutput::open(&key_file_path(&key.name, output), is_same_key)?, "wrote").await
 }
 
-async fn write_key_file(admin: &Admin<'_>, key: &KeyRecord, file: PrivateOutput, text: &str) -> Result<(), CliError> {
+pub(super) async fn write_key_file(
+    admin: &Admin<'_>,
+    key: &KeyRecord,
+    file: PrivateOutput,
+    text: &str,
+) -> Result<(), CliError> {
     let content = serde_json::to_vec_pretty(&admin.key_file(key).await?)?;
-    file.finish(admin, &content, json!({"name": key.name, "id": key.id}), text)
+    file.finish(admin, &content, json!({"name": key.name, "id": key.id, "expires_ms": key.expires_ms}), text)?;
+    if is_expired(key) {
+        output::note(format!("warning: the key has expired. `star keys edit {} --expires TIME` renews it", key.name));
+    }
+    Ok(())
 }
 
-pub(super) async fn list(admin: &Admin<'_>) -> Result<(), CliError> {
-    let mut keyring = admin.read().await?.1;
-    keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
-    if admin.global.json {
-        return Ok(keyring.keys.iter().try_for_each(|key| output::json_line(&import::json(key)))?);
-    }
-    let mut table = output::table(&["name", "id", "created", "rights"], &[]);
-    for key in &keyring.keys {
-        table.add_row([key.name.clone(), key.id.clone(), output::time(key.created_ms), describe(&key.rights)]);
-    }
-    output::line(if keyring.keys.is_empty() { "no client keys".to_owned() } else { table.to_string() })?;
-    let is_required = keyring.is_required == Some(true);
-    Ok(output::line(if is_required { "keys are required" } else { "keys are not required: the cluster is open" })?)
+pub(super) fn is_expired(key: &KeyRecord) -> bool {
+    !key.accepts(&key.secret, Clock.unix_ms())
 }
 
-pub(super) fn describe(rights: &Rights) -> String {
+/// Describes a key's rights or policies, and its expiry, in one line without a secret.
+pub(crate) fn describe_key(key: &KeyRecord) -> String {
+    let verb = if is_expired(key) { "expired" } else { "expires" };
+    let expiry = key.expires_ms.map(|expires_ms| format!("; {verb} {}", output::time(expires_ms)));
+    format!("{}{}", describe_access(key), expiry.unwrap_or_default())
+}
+
+/// Describes a key's rights or policies.
+pub(super) fn describe_access(key: &KeyRecord) -> String {
+    if !key.policies.is_empty() {
+        let policies: Vec<_> = key.policies.iter().map(|policy| star_s3::key_policy::describe(policy)).collect();
+        return policies.join(", limited by ");
+    }
+    if key.rights == Rights::default() { "no rights".to_owned() } else { describe(&key.rights) }
+}
+
+fn describe(rights: &Rights) -> String {
     let rule = |verb: &'static str| {
         move |prefix: &String| {
             if prefix.is_empty() { format!("{verb} everything") } else { format!("{verb} {prefix:?}") }
@@ -181,7 +231,9 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
         let (revision, document) = admin.document().await?;
         let mut empty = Keyring::default();
         let old = document.as_ref().and_then(|bytes| Keyring::decrypt(bytes, &admin.contents.secret).ok());
-        empty.deny_rules = old.unwrap_or_default().deny_rules;
+        let old = old.unwrap_or_default();
+        empty.deny_rules = old.deny_rules;
+        empty.probes = old.probes;
         empty.is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
         if admin.write(revision, &empty).await? {
             let denies = Denies::find(admin, &empty, |_| true).await;
@@ -192,7 +244,8 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
 }
 
 pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
-    let keyring = admin.read().await?.1;
+    let mut keyring = admin.read().await?.1;
+    keyring.probes.clear();
     let secret = &admin.contents.secret;
     // An empty list may be the result of a loss, and the file the last copy of the keys.
     let may_replace =

@@ -24,7 +24,7 @@ pub(crate) fn read(path: &Path) -> Result<(String, Secret), CliError> {
 }
 
 /// Decodes UTF-8, or the UTF-16 that PowerShell writes.
-fn decode(bytes: &[u8]) -> Option<String> {
+pub(super) fn decode(bytes: &[u8]) -> Option<String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => {
             String::from_utf16(&rest.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect::<Vec<_>>()).ok()?

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::{Value, json};
-use star_core::security::{Keyring, Selection};
+use star_core::security::{KeyRecord, Keyring, Selection};
 use star_s3::buckets;
 
 use super::{admin::Admin, report};
@@ -95,6 +95,25 @@ impl Denies {
             ));
         }
     }
+}
+
+/// Warns of the denies that name a revoked key, because they do not bind its replacement.
+pub(crate) async fn warn_of_denies(admin: &Admin<'_>, keyring: &Keyring, id: &str) {
+    Denies::find(admin, keyring, |named| named == id).await.warn(Some(id));
+}
+
+/// Fails if a deny names a key that is to become an admin key. The deny would no longer bind it.
+pub(super) async fn check_new_admin(admin: &Admin<'_>, keyring: &Keyring, key: &KeyRecord) -> Result<(), CliError> {
+    let denies = Denies::find(admin, keyring, |named| *named == key.id).await;
+    let why = match denies.failures.first() {
+        _ if !denies.buckets.is_empty() => {
+            format!("these buckets have a Deny for it: {}", denies.buckets.into_iter().collect::<Vec<_>>().join(", "))
+        }
+        Some(failure) => format!("a bucket may have a Deny for it: {failure}"),
+        None => return Ok(()),
+    };
+    Err(CliError::new(format!("the key {:?} cannot become an admin key, because {why}", key.name))
+        .hint("nothing was changed. No Deny binds an admin key. Remove the key from the Deny, or add another key"))
 }
 
 /// Lists the buckets that deny a key something. A revoked key has only its id.

@@ -3,11 +3,14 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use star_core::security::{KeyRecord, Keyring, Rights};
+use star_core::{
+    Clock,
+    security::{KeyRecord, Keyring, Rights},
+};
 
 use super::{
     admin::{Admin, read_small},
-    clients::describe,
+    clients::{describe_key, is_expired},
     report,
 };
 use crate::{error::CliError, output};
@@ -16,29 +19,39 @@ pub(super) async fn run(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> 
     let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
     let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
     let before = admin.read().await?.1;
-    if saved.keys.iter().any(|key| key.rights.has_single_actions()) {
-        admin.check_upgraded().await.map_err(|error| error.context("cannot import keys with rights by action"))?;
-    }
     let merge = |keyring: &mut Keyring| {
         add_missing(keyring, &saved);
         Ok(())
     };
-    let after = admin.update(merge).await?;
-    let skipped: Vec<_> = saved.keys.iter().filter(|key| !has_key(&after, key)).map(|key| &*key.name).collect();
+    let after = admin.change_keys(merge).await?;
+    let mut changed = Vec::new();
+    let mut skipped = Vec::new();
+    for key in saved.keys.iter().filter(|key| !has_key(&after, key)) {
+        // The cluster's form of an edited key stays, because the export may have wider rights or a revoked secret.
+        let is_edited = after.keys.iter().any(|other| other.id == key.id && other.created_ms == key.created_ms);
+        if is_edited { changed.push(&*key.name) } else { skipped.push(&*key.name) }
+    }
+    for name in &changed {
+        output::note(format!(
+            "kept {name} as the cluster has it: the export has other rights, secrets or another expiry"
+        ));
+    }
     for name in &skipped {
         output::note(format!("skipped {name}: the cluster has another key of that name or id"));
     }
     let added: Vec<_> =
         saved.keys.iter().filter(|key| after.keys.contains(key) && !before.keys.contains(key)).collect();
     if !added.is_empty() {
-        output::note("warning: these keys work again, even if they were revoked after the export:");
+        output::note(
+            "warning: these keys have the export's rights and secrets again, even if they were revoked after it:",
+        );
         added.iter().for_each(|key| output::note(line(key)));
     }
     let added: Vec<_> = added.into_iter().map(|key| &*key.name).collect();
     let names = if added.is_empty() { String::new() } else { format!(": {}", added.join(" ")) };
     let text = format!("added {}{names}", counted(added.len()));
     if skipped.is_empty() {
-        return report(admin.global, json!({"added": added}), &text);
+        return report(admin.global, json!({"added": added, "kept": changed}), &text);
     }
     let error = CliError::new(format!("{text}; skipped {}: {}", counted(skipped.len()), skipped.join(" ")));
     Err(error.hint("clients with the skipped keys are refused. To use those, revoke the cluster's keys of these names, and import again"))
@@ -51,23 +64,36 @@ pub(crate) fn add_missing(keyring: &mut Keyring, saved: &Keyring) {
     keyring.keys.extend(missing);
 }
 
-/// Returns whether a client with this key gets its rights from the keyring.
+/// Returns whether the keyring has this key, with the same secrets, rights, policies and expiry.
 pub(crate) fn has_key(keyring: &Keyring, key: &KeyRecord) -> bool {
-    keyring.keys.iter().any(|other| (&other.id, &other.secret, &other.rights) == (&key.id, &key.secret, &key.rights))
+    keyring.keys.iter().any(|other| {
+        other.id == key.id
+            && other.secrets().eq(key.secrets())
+            && other.rights == key.rights
+            && other.policies == key.policies
+    })
 }
 
 /// Formats a key as an item of a list, without its secret.
 pub(crate) fn line(key: &KeyRecord) -> String {
-    output::printable(&format!("  {} ({}): {}", key.name, key.id, describe(&key.rights)))
+    let has_two = key.old_secret.as_ref().is_some_and(|old| key.accepts(&old.secret, Clock.unix_ms()));
+    let old_secret = if has_two { "; its old secret works too" } else { "" };
+    output::printable(&format!("  {} ({}): {}{old_secret}", key.name, key.id, describe_key(key)))
 }
 
 /// Returns the fields of a key for `--json`, without its secret.
 pub(crate) fn json(key: &KeyRecord) -> Value {
-    let KeyRecord { name, id, rights, created_ms, .. } = key;
+    let KeyRecord { name, id, rights, created_ms, expires_ms, .. } = key;
     let Rights { read, write, add, put, delete, admin, .. } = rights;
+    let policies: Vec<Value> = key.policies.iter().map(|text| serde_json::from_str(text).unwrap_or_default()).collect();
+    let old_secret = key
+        .old_secret
+        .as_ref()
+        .map(|old| json!({"expires_ms": old.expires_ms, "expired": !key.accepts(&old.secret, Clock.unix_ms())}));
     json!({
         "name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms,
-        "add": add, "put": put, "delete": delete,
+        "add": add, "put": put, "delete": delete, "policies": policies,
+        "expires_ms": expires_ms, "expired": is_expired(key), "old_secret": old_secret,
     })
 }
 

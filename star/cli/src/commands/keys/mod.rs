@@ -1,20 +1,27 @@
 //! `star keys`: the key folder, client keys, and the switch from an open to a closed cluster.
 
 pub(crate) mod admin;
-mod clients;
+mod change;
+pub(crate) mod clients;
 pub(crate) mod credentials;
-mod denies;
+pub(crate) mod denies;
+mod edit;
+mod flags;
 pub(crate) mod import;
+mod list;
+mod minio;
+mod probe;
 mod require;
 mod rotate;
+mod secrets;
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use star_core::{config::Config, security::Rights};
+use star_core::config::Config;
 
-use self::{admin::Admin, rotate::Step};
+use self::{admin::Admin, clients::AddArgs, edit::EditArgs, rotate::Step, secrets::NewSecretArgs};
 use crate::{
     args::GlobalArgs,
     connection,
@@ -28,7 +35,11 @@ Examples:
   star keys add shop --write shop/ --read img/    write shop.key for a client
   star keys add backup --read b/ --add b/         a key that can neither overwrite nor delete
   star keys add app --write app/ --credentials -  keep the ID:SECRET of another S3 server, from stdin
+  star keys add ci --read ci/ --expires 90d       a key that ends in 90 days
   STAR_KEY_FILE=shop.key star get img/logo        use it
+  star keys edit shop --keep --write orders/      add a right; the secret stays
+  star keys new-secret shop                       add a second secret, and write shop.key with it
+  star keys revoke shop --old-secret              end the first secret
   star keys require                               refuse clients without a key from now on
   star keys denies shop                           list the buckets whose policies deny it something
   star keys revoke shop                           cut that client off
@@ -55,35 +66,12 @@ enum What {
         server_name: Option<String>,
     },
     /// Create a client key, and write its key file
-    Add {
-        /// A name for the key
-        name: String,
-        /// Allow reads under this prefix; '' is everything. Can be repeated
-        #[arg(long, value_name = "PREFIX")]
-        read: Vec<String>,
-        /// Allow reads and writes under this prefix; '' is everything. Can be repeated
-        #[arg(long, value_name = "PREFIX")]
-        write: Vec<String>,
-        /// Allow creating objects under this prefix, but not reading, replacing or deleting them. Can be repeated
-        #[arg(long, value_name = "PREFIX")]
-        add: Vec<String>,
-        /// Allow creating and replacing objects under this prefix. Can be repeated
-        #[arg(long, value_name = "PREFIX")]
-        put: Vec<String>,
-        /// Allow deleting objects under this prefix. Can be repeated
-        #[arg(long, value_name = "PREFIX")]
-        delete: Vec<String>,
-        /// Allow all reads and writes, restores, and faults
-        #[arg(long, conflicts_with_all = ["read", "write", "add", "put", "delete"])]
-        admin: bool,
-        /// Take the id and the secret from this file, or from stdin for `-`, instead of generating them
-        #[arg(long, value_name = "FILE")]
-        credentials: Option<PathBuf>,
-        /// The key file; `-` is stdout [default: NAME.key]
-        #[arg(short, long, value_name = "FILE")]
-        output: Option<PathBuf>,
-    },
-    /// List the client keys and their rights
+    Add(AddArgs),
+    /// Change a key's rights or its expiry. The given rights replace all present ones, unless you add --keep
+    Edit(EditArgs),
+    /// Give a key a second secret, and write its key file. The old secret works until it expires or is revoked
+    NewSecret(NewSecretArgs),
+    /// List the client keys with their rights, their expiry and their last use
     #[command(visible_alias = "ls")]
     List,
     /// List the buckets whose policies have a Deny that names a key
@@ -99,6 +87,9 @@ enum What {
         /// Revoke every key, even if the list cannot be decrypted
         #[arg(long, conflicts_with = "name")]
         all: bool,
+        /// Revoke only the secret that the key had before `star keys new-secret`
+        #[arg(long, conflicts_with = "all")]
+        old_secret: bool,
     },
     /// Write a key's file again, with the current addresses and CAs
     File {
@@ -118,6 +109,8 @@ enum What {
         /// The export
         file: PathBuf,
     },
+    /// Add a key for each user and service account in an export of `mc admin cluster iam export`
+    ImportMinio(minio::MinioArgs),
     /// Refuse all connections without a key
     Require {
         /// Do it even though clients without a key are connected
@@ -139,22 +132,18 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
     if let What::Init { ca, server_name } = &args.what {
         return init(global, &config, ca.as_ref(), server_name.as_deref());
     }
+    if let What::ImportMinio(args) = &args.what {
+        return minio::run(global, config, args);
+    }
     connection::runtime()?.block_on(async {
         let admin = Admin::connect(global, config).await?;
         match &args.what {
-            What::Add { name, read, write, add, put, delete, admin: is_admin, credentials, output } => {
-                let mut rights = Rights::default();
-                rights.read = read.clone();
-                rights.write = write.clone();
-                rights.add = add.clone();
-                rights.put = put.clone();
-                rights.delete = delete.clone();
-                rights.admin = *is_admin;
-                let credentials = credentials.as_deref().map(credentials::read).transpose()?;
-                clients::add(&admin, name, rights, credentials, output.as_deref()).await
-            }
-            What::List => clients::list(&admin).await,
+            What::Add(args) => Box::pin(clients::add(&admin, args)).await,
+            What::Edit(args) => Box::pin(edit::run(&admin, args)).await,
+            What::NewSecret(args) => Box::pin(secrets::add(&admin, args)).await,
+            What::List => list::run(&admin).await,
             What::Denies { name } => denies::list(&admin, name).await,
+            What::Revoke { name: Some(name), old_secret: true, .. } => secrets::revoke_old(&admin, name).await,
             What::Revoke { name: Some(name), .. } => clients::revoke(&admin, name).await,
             What::Revoke { name: None, .. } => clients::revoke_all(&admin).await,
             What::File { name, output } => clients::write_again(&admin, name, output.as_deref()).await,
@@ -163,7 +152,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
             What::Require { undo: true, .. } => require::undo(&admin).await,
             What::Require { force, .. } => require::run(&admin, *force).await,
             What::Rotate { step } => rotate::run(&admin, *step).await,
-            What::Init { .. } => unreachable!("it needs no cluster"),
+            What::Init { .. } | What::ImportMinio(_) => unreachable!("they have returned above"),
         }
     })?;
     Ok(Exit::Done)

@@ -164,7 +164,7 @@ fn serves_all_stars(cluster: &ClusterStatus) -> bool {
 }
 
 /// Deletes a system key that never exists, which only an admin may do.
-pub(super) async fn check_admin(client: &StarClient) -> Result<(), CliError> {
+pub(crate) async fn check_admin(client: &StarClient) -> Result<(), CliError> {
     match client.delete(SYSTEM_PREFIX, Condition::Always).await {
         Err(ClientError::Refused(failure)) if failure.code == ErrorCode::Forbidden => {
             Err(CliError::new("the key in the key file is not an admin key").hint(RIGHTS_HINT))

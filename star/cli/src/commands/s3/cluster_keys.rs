@@ -1,15 +1,15 @@
-//! Copies the cluster's client keys from the control plane to the gateway.
+//! Copies the cluster's client keys from the control plane to the gateway, and publishes when they were last used.
 //!
 //! The times equal those of a server, so a revoked key stops working at both within the same bound.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use star_control::{ControlPlane, Plane};
+use star_control::{ControlPlane, Plane, key_use};
 use star_core::{
     Clock, Time,
     config::Config,
-    security::{DenyRule, FolderContents, KEYS_DOCUMENT, Keyring},
+    security::{ClusterSecret, DenyRule, FolderContents, KEYS_DOCUMENT, Keyring},
 };
 use star_s3::{AccessKey, Keys};
 use tokio::{sync::watch, time::sleep};
@@ -35,13 +35,18 @@ impl Followers {
     }
 }
 
-/// Loads the keys, and spawns the task that keeps them current. The fixed key `provisional` ends when the cluster requires keys.
+/// Loads the keys, and spawns the tasks that keep them current and publish their uses.
+///
+/// The fixed key `provisional` ends when the cluster requires keys.
 pub(super) async fn follow(config: Config, followers: Followers, provisional: Option<String>) -> Result<(), CliError> {
     let Followers { keys, deny_rules } = followers;
     let folder = config.key_folder().read()?;
     let plane = star::control_plane(&config)?;
     let reload_at = Clock.now() + RELOAD_EVERY;
-    let mut poller = Poller { config, keys, deny_rules, provisional, folder, plane, document: None, reload_at };
+    let (for_uses, connection) = watch::channel((star::control_plane(&config)?, folder.secret.clone()));
+    let uses = keys.uses();
+    let mut poller =
+        Poller { config, keys, deny_rules, provisional, folder, plane, for_uses, document: None, reload_at };
     while let Err(error) = poller.poll().await {
         if !error.is_plane_unreachable() {
             return Err(error);
@@ -50,6 +55,7 @@ pub(super) async fn follow(config: Config, followers: Followers, provisional: Op
         sleep(RELOAD_EVERY).await;
     }
     tokio::spawn(poller.run());
+    tokio::spawn(async move { Box::pin(key_use::publish(&uses, || Some(connection.borrow().clone()))).await });
     Ok(())
 }
 
@@ -60,6 +66,8 @@ struct Poller {
     provisional: Option<String>,
     folder: FolderContents,
     plane: Plane,
+    /// The connection and the secret with which the uses are published. A slow write on `plane` could delay a poll.
+    for_uses: watch::Sender<(Plane, ClusterSecret)>,
     /// The document in use, which is empty if the control plane has none.
     document: Option<Bytes>,
     reload_at: Time,
@@ -94,8 +102,10 @@ impl Poller {
         if let Ok(folder) = self.config.key_folder().read()
             && folder != self.folder
             && let Ok(plane) = star::control_plane(&self.config)
+            && let Ok(for_uses) = star::control_plane(&self.config)
         {
             info!("reloaded the key folder");
+            self.for_uses.send_replace((for_uses, folder.secret.clone()));
             self.folder = folder;
             self.plane = plane;
         }
@@ -117,7 +127,7 @@ impl Poller {
             self.deny_rules.send_replace(keyring.deny_rules);
             let records = keyring.keys;
             info!(count = records.len(), "loaded the client keys");
-            self.keys.replace(records.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)).collect());
+            self.keys.replace(records.iter().map(AccessKey::from_record).collect());
             self.document = Some(document);
         }
         let lease = Duration::from_millis(self.config.control.lease_ttl_ms);

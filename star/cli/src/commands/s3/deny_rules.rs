@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use crate::{args::GlobalArgs, commands::keys::admin::Admin, error::CliError, output};
 
 /// Every server reads the document four times a second.
-const RULES_BYTES_MAX: usize = 128 << 10;
+pub(crate) const RULES_BYTES_MAX: usize = 128 << 10;
 /// How often a gateway compares the copy with the buckets. A gateway may have stopped between the two writes.
 const COMPARE_EVERY: Duration = Duration::from_secs(60);
 

@@ -6,7 +6,6 @@ mod skip;
 use std::{
     cell::RefCell,
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
@@ -16,11 +15,11 @@ use serde_json::json;
 use star_admin::format::counted;
 use star_core::{Clock, config::units::parse_duration, security::Secret};
 use star_import::{Credentials, Event, Import, Options, Source, SourceOptions, Summary};
-use star_s3::{AccessKey, Keys, Settings, embedded::Service};
+use star_s3::embedded::Service;
 use tokio::task::LocalSet;
 
 use self::skip::{Skip, SkipParser};
-use super::{args::parse_bucket, cluster::check_admin, deny_rules::DenyRules};
+use super::{args::parse_bucket, cluster::check_admin};
 use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
     commands::keys::{admin::Admin, credentials},
@@ -175,6 +174,9 @@ async fn import(global: &GlobalArgs, args: &ImportArgs, source: Source, options:
         print_summary(global, args, summary, result.is_ok(), Clock.now().since(began)).ok();
     }
     result?;
+    if import.is_from_minio() && !global.json {
+        output::note("this command copies no users. `star keys import-minio` gives them their keys");
+    }
     if summary.problems == 0 {
         return Ok(Exit::Done);
     }
@@ -187,14 +189,9 @@ async fn service(global: &GlobalArgs, timeout: Duration) -> Result<Service, CliE
     let config = settings::load(global)?;
     let mut keys = Vec::new();
     if config.key_folder().is_readable() {
-        let (_, keyring) = Admin::connect(global, config.clone()).await?.read().await?;
-        keys.extend(keyring.keys.into_iter().map(|key| AccessKey::new(key.id, key.secret, key.rights)));
+        keys = Admin::connect(global, config.clone()).await?.read().await?.1.keys;
     }
-    let mut settings = Settings::default();
-    settings.deny_store = Some(Arc::new(DenyRules::new(global, &config)));
-    let addrs: Vec<_> = connection::servers(&global.connect, &config).into_iter().map(|(_, addr)| addr).collect();
-    let options = connection::without_frame_limit(connection::options(&config, timeout, star::Transport::Tcp));
-    Ok(Service::connect(&addrs, options, Keys::fixed(keys), settings).await?)
+    super::service::connect(global, &config, timeout, &keys).await
 }
 
 struct Progress {

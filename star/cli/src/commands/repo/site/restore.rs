@@ -77,7 +77,8 @@ pub(crate) async fn restore(
     }
     if !keyring.keys.is_empty() {
         output::note(format!(
-            "warning: keys that were revoked after {} {} back. Revoke them again with `star keys revoke NAME`",
+            "warning: keys that were revoked after {} {} back. Revoke them again with `star keys revoke NAME`. \
+             Repeat later changes of rights and secrets too",
             output::time(header.started_ms),
             if dry_run { "would be" } else { "are" }
         ));
@@ -151,30 +152,37 @@ async fn connect_admin<'a>(
 
 /// Adds all missing keys with one compare-and-set, and returns their number.
 async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: bool) -> Result<usize, CliError> {
-    loop {
-        let (revision, mut keyring) = admin.read().await?;
-        let missing = missing_keys(revision, &keyring, saved).map_err(|why| {
-            let mut hint = "nothing was changed. Omit --site to restore only objects and buckets".to_owned();
-            if site.keys.is_some() {
-                hint = format!("{hint}. `star keys import` adds all keys of the {EXPORT_FILE} from `star repo site`");
-            }
-            CliError::new(format!("--site needs a new cluster, and this one {why}")).hint(hint)
-        })?;
-        if missing == 0 {
-            return Ok(0);
+    let (revision, present) = admin.read().await?;
+    let not_new = |why: &str| {
+        let mut hint = "nothing was changed. Omit --site to restore only objects and buckets".to_owned();
+        if site.keys.is_some() {
+            hint = format!("{hint}. `star keys import` adds all keys of the {EXPORT_FILE} from `star repo site`");
         }
-        if saved.needs_new_release() {
-            Box::pin(admin.check_upgraded()).await.map_err(|error| error.context("cannot restore the client keys"))?;
+        CliError::new(format!("--site needs a new cluster, and this one {why}")).hint(hint)
+    };
+    let missing = missing_keys(revision, &present, saved).map_err(|why| not_new(&why))?;
+    if missing == 0 {
+        return Ok(0);
+    }
+    let add = |keyring: &mut Keyring| {
+        if keyring.keys != present.keys && !saved.keys.iter().all(|key| import::has_key(keyring, key)) {
+            return Err(not_new("has just changed its keys"));
         }
-        import::add_missing(&mut keyring, saved);
+        import::add_missing(keyring, saved);
         // The denies must bind these keys before the buckets' policies are back. From then on, they are derived from those.
         if keyring.deny_rules.is_empty() {
             keyring.deny_rules.clone_from(&saved.deny_rules);
         }
-        if dry_run || Box::pin(admin.write(revision, &keyring)).await? {
-            return Ok(missing);
-        }
-    }
+        Ok(())
+    };
+    let outcome = if dry_run {
+        let mut planned = present.clone();
+        add(&mut planned)?;
+        Box::pin(admin.check_change(&present, &planned)).await
+    } else {
+        Box::pin(admin.change_keys(add)).await.map(drop)
+    };
+    outcome.map(|()| missing).map_err(|error| error.context("cannot restore the client keys"))
 }
 
 /// Returns how many of the saved keys a new cluster lacks. The error says why the cluster is not new.
@@ -191,7 +199,8 @@ fn missing_keys(revision: Revision, present: &Keyring, saved: &Keyring) -> Resul
     let missing: Vec<_> = missing.collect();
     // A revocation leaves no record but the document's revision. It takes two writes to add a key and to revoke it, and one to set
     // `is_required`. All saved keys are added with one write, so a cluster that has only some has revoked the others.
-    let revision_after_revocation = 2 + u64::from(present.is_required.is_some());
+    // Each probe of an interrupted attempt has taken a write too.
+    let revision_after_revocation = 2 + u64::from(present.is_required.is_some()) + present.probes.len() as u64;
     let may_have_revoked = revision.0 >= revision_after_revocation || !present.keys.iter().all(is_automatic);
     if may_have_revoked && !missing.is_empty() {
         return Err(format!("has changed its keys, and may have revoked these: {}", missing.join(" ")));

@@ -13,7 +13,7 @@ use super::{DataDirectory, KEY_FILE};
 use crate::{commands::s3::admin_key::all_rights, error::CliError};
 
 /// The key's name in `star keys list`. If it is revoked, the next start adds a new one.
-pub(super) const NAME: &str = "s3-single";
+pub(super) const NAME: &str = star_import::site::SINGLE_KEY;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Writes the key file with the server's current address. Returns a revision of the keyring that has the key.

@@ -1,0 +1,148 @@
+//! `star apply`: gives a cluster the buckets, settings and keys that a file describes.
+
+mod cluster;
+mod execute;
+mod files;
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+use serde_json::json;
+use star_admin::format::counted;
+use star_core::config::units::parse_duration;
+use star_import::site::{Plan, Site};
+use tokio::task::LocalSet;
+
+use self::{cluster::Cluster, execute::Execution, files::SiteFile};
+use crate::{
+    args::GlobalArgs,
+    connection,
+    error::{CliError, CliResult, Exit},
+    output,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  star apply site.toml              print the difference, and apply it
+  star apply site.toml --dry-run    only print it
+  star apply site.toml --prune      also remove the settings, keys and empty buckets that the file omits
+  star apply --print > site.toml    describe the cluster as it is, without secrets
+
+A small file:
+  [buckets.photos]
+  versioning = true
+
+  [keys.shop]
+  id = \"shop\"
+  secret_file = \"shop.secret\"
+  write = [\"photos/\"]
+
+Keys need the key folder. With `star s3 --single`, add --config DATA/config.toml.
+Exit code 2: the file is invalid, and nothing was changed. Exit code 4: --check has found a difference.";
+
+const NOTHING_CHANGED: &str = "nothing was changed";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct ApplyArgs {
+    /// The TOML file; `-` is stdin
+    #[arg(required_unless_present = "print")]
+    file: Option<PathBuf>,
+    /// Print the difference, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Like --dry-run, but exit with code 4 if there is a difference
+    #[arg(long)]
+    check: bool,
+    /// Remove the settings, revoke the keys and delete the empty buckets that the file omits
+    #[arg(long)]
+    prune: bool,
+    /// Prune even if the file has no bucket, or lacks most keys
+    #[arg(long, requires = "prune")]
+    force: bool,
+    /// Print the cluster's buckets and keys as such a file, without secrets
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "check", "prune"])]
+    print: bool,
+    /// How long to wait for a cluster that does not serve yet
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
+    timeout: Duration,
+}
+
+pub(crate) fn run(global: &GlobalArgs, args: &ApplyArgs) -> CliResult {
+    let runtime = connection::runtime()?;
+    let Some(path) = &args.file else { return runtime.block_on(Box::pin(print(global, args))) };
+    let file = SiteFile::new(path);
+    let site = file.parse()?;
+    LocalSet::new().block_on(&runtime, Box::pin(apply(global, args, &file, &site)))
+}
+
+async fn print(global: &GlobalArgs, args: &ApplyArgs) -> CliResult {
+    let (cluster, snapshot) = Box::pin(Cluster::wait_for(global, args.timeout, false)).await?;
+    cluster.warn_of_hidden_keys();
+    output::result(global, &snapshot.state.to_json(), snapshot.state.print())
+}
+
+async fn apply(global: &GlobalArgs, args: &ApplyArgs, file: &SiteFile, site: &Site) -> CliResult {
+    let (cluster, mut snapshot) = Box::pin(Cluster::wait_for(global, args.timeout, site.has_keys())).await?;
+    if args.prune {
+        cluster.warn_of_hidden_keys();
+    }
+    let plan = Box::pin(cluster.plan(file, site, &mut snapshot, args.prune)).await?;
+    print_difference(global, &plan)?;
+    if site.is_empty() {
+        output::note(format!("warning: {file} describes neither a bucket nor a key"));
+    }
+    if let Some(why) = plan.objection.as_ref().filter(|_| !args.force && !args.check) {
+        return Err(CliError::usage(format!("refusing to prune by {file}, because {why}"))
+            .hint(format!("{NOTHING_CHANGED}. Check that the file is complete, and then add --force")));
+    }
+    let is_dry = args.dry_run || args.check;
+    let mut execution = Execution::new(&cluster, file, &plan, &snapshot.keyring);
+    Box::pin(execution.check(is_dry)).await?;
+    let count = counted(plan.changes.len() as u64, "change");
+    let mut summary = json!({"status": "OK", "dry_run": is_dry, "changes": plan.changes.len(), "kept": plan.kept});
+    if plan.changes.is_empty() {
+        return output::result(global, &summary, "no difference");
+    }
+    if is_dry {
+        output::result(global, &summary, format!("would apply {count}"))?;
+        return Ok(if args.check { Exit::Conflict } else { Exit::Done });
+    }
+
+    let result = Box::pin(execution.run()).await;
+    summary["key_files"] = json!(execution.key_files);
+    if let Err(error) = result {
+        execution.report_partial(summary)?;
+        let hint = error.hint_text().filter(|hint| !hint.starts_with(NOTHING_CHANGED)).map(str::to_owned);
+        return Err(error.hint(hint.unwrap_or_else(|| "remove the cause, and run the same command again".to_owned())));
+    }
+    let compare = async {
+        let mut snapshot = Box::pin(cluster.read()).await?;
+        Box::pin(cluster.plan(file, site, &mut snapshot, args.prune)).await
+    };
+    let left = compare
+        .await
+        .map_err(|error| error.exit(Exit::Error).context(format!("applied {count}, but cannot verify")))?;
+    if !left.changes.is_empty() {
+        let subjects: Vec<_> = left.changes.iter().map(|change| output::printable(&change.subject())).collect();
+        return Err(CliError::new(format!("applied {count}, but these still differ: {}", subjects.join("; ")))
+            .hint("another client may have changed them. Run the same command again"));
+    }
+    output::result(global, &summary, format!("applied {count}"))
+}
+
+fn print_difference(global: &GlobalArgs, plan: &Plan) -> std::io::Result<()> {
+    for change in &plan.changes {
+        if global.json {
+            output::json_line(&json!({"change": change}))?;
+        } else {
+            change.lines().iter().try_for_each(|line| output::line(output::printable(line)))?;
+        }
+    }
+    for name in &plan.kept {
+        output::note(format!(
+            "warning: the file omits the bucket {name}. It stays: it is not empty, or denies listings"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! `star keys import-minio`: adds a key for each user and service account of a `MinIO`.
+
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+use clap::Args;
+use serde_json::{Value, json};
+use star_admin::format::counted;
+use star_core::{
+    Clock,
+    config::Config,
+    security::{KeyRecord, Keyring},
+};
+use star_import::iam::{self, Account, Export, Outcome};
+
+use super::{admin::Admin, clients::describe_key};
+use crate::{
+    args::GlobalArgs,
+    commands::s3::SingleSite,
+    connection,
+    error::{CliError, CliResult, Exit},
+    output,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  mc admin cluster iam export old                            write old-iam-info.zip, which has all secrets
+  star keys import-minio old-iam-info.zip --dry-run          show the keys, and what would differ
+  star keys import-minio old-iam-info.zip --root-user admin  also import the root user's access keys
+A key keeps its id and secret, and never gets more rights than it had. With `star s3 --single`, add --config DATA/config.toml.
+Exit code 1: the import failed, or has listed a key that it skipped or gave fewer rights. The other keys are imported.";
+
+const CONFLICT: &str =
+    "Star has a key with this id, but with another secret, expiry or rights. --update replaces those";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct MinioArgs {
+    /// The archive of `mc admin cluster iam export`, or its unpacked directory; `-` is stdin
+    file: PathBuf,
+    /// The name of the root user, which the export lacks. Without it, that user's service accounts are skipped
+    #[arg(long, value_name = "NAME")]
+    root_user: Option<String>,
+    /// Replace the secret, expiry and rights of keys that differ from the export
+    #[arg(long)]
+    update: bool,
+    /// Show the result, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The result for one account.
+struct Row<'a> {
+    account: &'a Account,
+    outcome: Outcome,
+    /// The cluster's key with this id, after the import.
+    key: Option<&'a KeyRecord>,
+}
+
+impl Row<'_> {
+    fn name(&self) -> &str {
+        self.key.map_or(&self.account.id, |key| &key.name)
+    }
+
+    /// Returns the kind and the text of each difference that makes the command fail.
+    fn problems(&self) -> Vec<(&'static str, &str)> {
+        let kind = match self.outcome {
+            Outcome::Conflict => return vec![("conflict", CONFLICT)],
+            Outcome::Skipped => "skipped",
+            _ => "unsupported",
+        };
+        self.account.remarks.problems.iter().map(|text| (kind, text.as_str())).collect()
+    }
+
+    /// The warnings describe the translation, so they do not hold for a key with other contents.
+    fn warnings(&self) -> impl Iterator<Item = &String> {
+        self.account.remarks.warnings.iter().filter(|_| self.outcome != Outcome::Conflict)
+    }
+
+    fn json(&self) -> Value {
+        let problems: Vec<_> = self.problems().into_iter().map(|(_, text)| text).collect();
+        let warnings: Vec<_> = self.warnings().collect();
+        let mut fields =
+            json!({"id": self.account.id, "outcome": self.outcome, "problems": problems, "warnings": warnings});
+        if let Some(key) = self.key {
+            fields["name"] = json!(key.name);
+            fields["admin"] = json!(key.rights.admin);
+            fields["expires_ms"] = json!(key.expires_ms);
+            fields["policies"] = key.policies.iter().filter_map(|policy| policy.parse::<Value>().ok()).collect();
+        }
+        fields
+    }
+}
+
+pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliResult {
+    let export = Export::read(&args.file).map_err(|error| {
+        CliError::usage(output::printable(&format!("cannot import {}: {error}", args.file.display())))
+            .hint("pass the archive that `mc admin cluster iam export ALIAS` writes")
+    })?;
+    let folder = config.key_folder();
+    if !folder.exists() {
+        return Err(CliError::usage(format!("there is no key folder at {}", folder.path().display())).hint(
+            "with `star s3 --single`, add --config DATA/config.toml. Otherwise copy the folder from a server, \
+             or create the cluster's first one with `star keys init`",
+        ));
+    }
+    let now_ms = Clock.unix_ms();
+    let accounts = export.translate(args.root_user.as_deref(), now_ms);
+    let (keyring, outcomes) = connection::runtime()?.block_on(Box::pin(async {
+        let admin = Admin::connect(global, config).await?;
+        write(&admin, args, &accounts, now_ms).await
+    }))?;
+
+    let by_id: BTreeMap<_, _> = keyring.keys.iter().map(|key| (&key.id, key)).collect();
+    let rows: Vec<_> = accounts
+        .iter()
+        .zip(outcomes)
+        .map(|(account, outcome)| Row { account, outcome, key: by_id.get(&account.id).copied() })
+        .collect();
+    let differing = rows.iter().filter(|row| !row.problems().is_empty()).count();
+    // A closed stdout must not hide that the import is incomplete.
+    if global.json {
+        let status = if differing == 0 { "OK" } else { "INCOMPLETE" };
+        let keys: Vec<_> = rows.iter().map(Row::json).collect();
+        output::json_line(&json!({"status": status, "dry_run": args.dry_run, "keys": keys})).ok();
+    } else {
+        print(&rows, args.dry_run).ok();
+    }
+    if export.external_users() > 0 {
+        let users = counted(export.external_users() as u64, "user");
+        output::note(format!(
+            "warning: no key for {users} of LDAP or OpenID. Only their service accounts have secrets"
+        ));
+    }
+    if differing == 0 {
+        return Ok(Exit::Done);
+    }
+    let error = CliError::new(format!("Star differs from MinIO in {}", counted(differing as u64, "listed key")));
+    Ok(error
+        .hint("each line above has the reason. `star keys edit NAME --policy FILE` sets another policy")
+        .report(false))
+}
+
+async fn write(
+    admin: &Admin<'_>,
+    args: &MinioArgs,
+    accounts: &[Account],
+    now_ms: u64,
+) -> Result<(Keyring, Vec<Outcome>), CliError> {
+    let merge = |keyring: &mut Keyring| iam::merge(keyring, accounts, args.update, SingleSite::KEY_NAME, now_ms);
+    let before = admin.read().await?.1;
+    let mut planned = before.clone();
+    let mut outcomes = merge(&mut planned);
+    if args.dry_run {
+        Box::pin(admin.check_change(&before, &planned)).await?;
+        return Ok((planned, outcomes));
+    }
+    let change = |keyring: &mut Keyring| {
+        // After a lost response, this finds its own keys.
+        for (outcome, latest) in outcomes.iter_mut().zip(merge(keyring)) {
+            if latest != Outcome::Unchanged || *outcome == Outcome::Conflict {
+                *outcome = latest;
+            }
+        }
+        Ok(())
+    };
+    let after = Box::pin(admin.change_keys(change)).await?;
+    Ok((after, outcomes))
+}
+
+fn print(rows: &[Row<'_>], is_dry_run: bool) -> io::Result<()> {
+    let [add, update] = if is_dry_run { ["would add", "would update"] } else { ["added", "updated"] };
+    let mut warnings: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
+    for row in rows {
+        if let (Outcome::Added | Outcome::Updated, Some(key)) = (row.outcome, row.key) {
+            let verb = if row.outcome == Outcome::Added { add } else { update };
+            output::line(output::printable(&format!("{verb} {} ({}): {}", key.name, key.id, describe_key(key))))?;
+        }
+        row.warnings().for_each(|text| warnings.entry(text).or_default().push(row.name()));
+    }
+    for (text, names) in warnings {
+        output::note(output::printable(&format!("warning: {}: {text}", names.join(", "))));
+    }
+    for row in rows {
+        for (kind, text) in row.problems() {
+            output::line(output::printable(&format!("{kind}: {}: {text}", row.name())))?;
+        }
+    }
+    let count = |outcome: Outcome| rows.iter().filter(|row| row.outcome == outcome).count() as u64;
+    let mut parts = vec![format!("{add} {}", counted(count(Outcome::Added), "key"))];
+    parts.extend(output::nonzero(&[
+        (count(Outcome::Updated), if is_dry_run { "to update" } else { "updated" }),
+        (count(Outcome::Unchanged), "unchanged"),
+        (count(Outcome::Conflict), "in conflict"),
+        (count(Outcome::Skipped), "skipped"),
+    ]));
+    output::line(parts.join(", "))
+}

@@ -1,0 +1,210 @@
+//! Converts a bucket's settings between their values in the file and their S3 documents.
+//!
+//! [`to_value`] defines the normal form. The parser passes its values through both directions, so equal settings have equal values.
+
+use chrono::DateTime;
+use serde_json::{Map, Value, json};
+use star_core::config::units::parse_size;
+use star_s3::import::Element;
+
+use super::field::{self, Column, Field, Kind, SUSPENDED};
+use crate::{acl, settings::Document};
+
+const LIFECYCLE_ACTIONS: [&str; 6] =
+    ["expire_days", "expire_date", "expire_delete_markers", "noncurrent_days", "keep_noncurrent", "abort_uploads_days"];
+
+fn parent(name: &'static str, children: Vec<Element>) -> Element {
+    let mut element = Element::default();
+    element.name = name.into();
+    element.children = children;
+    element
+}
+
+fn leaf(name: &'static str, text: impl Into<String>) -> Element {
+    let mut element = parent(name, Vec::new());
+    element.text = text.into();
+    element
+}
+
+/// Returns the descendant at `path`, and adds the elements that are missing.
+fn descend<'a>(element: &'a mut Element, path: &[&'static str]) -> &'a mut Element {
+    let Some((&name, rest)) = path.split_first() else { return element };
+    let index = element.children.iter().position(|child| child.name == name).unwrap_or(element.children.len());
+    if index == element.children.len() {
+        element.children.push(parent(name, Vec::new()));
+    }
+    descend(&mut element.children[index], rest)
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Returns the items of an array, and none for any other value.
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn tag_elements(tags: &Value) -> Vec<Element> {
+    let tag = |(name, value): (&String, &Value)| parent("Tag", vec![leaf("Key", name), leaf("Value", text_of(value))]);
+    tags.as_object().into_iter().flatten().map(tag).collect()
+}
+
+fn tag_pair(tag: &Element) -> (&str, &str) {
+    (tag.text_of("Key").unwrap_or_default(), tag.text_of("Value").unwrap_or_default())
+}
+
+fn tags_value<'a>(tags: impl Iterator<Item = &'a Element>) -> Option<Value> {
+    let mut pairs: Vec<_> = tags.map(tag_pair).collect();
+    pairs.sort_unstable();
+    (!pairs.is_empty()).then(|| pairs.into_iter().collect())
+}
+
+/// Adds the fields of a table to an element.
+fn write_record(mut element: Element, columns: &[Column], record: &Value) -> Element {
+    for &(name, kind, path) in columns {
+        let Some((&last, parents)) = path.split_last() else { continue };
+        let value = &record[name];
+        let text = text_of(value);
+        let leaves = match kind {
+            Kind::Enabled => vec![leaf(last, if value.as_bool() == Some(false) { "Disabled" } else { "Enabled" })],
+            _ if value.is_null() => continue,
+            Kind::Text | Kind::Flag | Kind::Count => vec![leaf(last, text)],
+            Kind::Texts => items(value).iter().map(|item| leaf(last, text_of(item))).collect(),
+            Kind::Mode => vec![leaf(last, text.to_ascii_uppercase())],
+            Kind::Size => vec![leaf(last, parse_size(&text).map_or(text, |bytes| bytes.to_string()))],
+            Kind::Date => vec![leaf(last, format!("{text}T00:00:00Z"))],
+            Kind::Tags => tag_elements(value),
+        };
+        descend(&mut element, parents).children.extend(leaves);
+    }
+    element
+}
+
+fn read_column(element: &Element, kind: Kind, path: &[&'static str]) -> Option<Value> {
+    let (&last, parents) = path.split_last()?;
+    let holder = parents.iter().try_fold(element, |element, &name| element.child(name))?;
+    let text = holder.text_of(last)?;
+    let number = || text.trim().parse::<u64>().ok();
+    match kind {
+        Kind::Text => (!text.is_empty()).then(|| text.into()),
+        Kind::Texts => Some(holder.all(last).map(|child| child.text.trim()).collect()),
+        Kind::Flag => (text.trim() == "true").then_some(Value::Bool(true)),
+        Kind::Enabled => (text != "Enabled").then_some(Value::Bool(false)),
+        Kind::Mode => Some(text.to_ascii_lowercase().into()),
+        Kind::Count => number().map(Value::from),
+        Kind::Size => number().map(field::size_value),
+        Kind::Date => {
+            let ms = DateTime::parse_from_rfc3339(text.trim()).ok()?.timestamp_millis();
+            field::time_text(ms.try_into().ok()?).split('T').next().map(Value::from)
+        }
+        Kind::Tags => tags_value(holder.all(last)),
+    }
+}
+
+fn read_record(element: &Element, columns: &[Column]) -> Map<String, Value> {
+    columns
+        .iter()
+        .filter_map(|&(name, kind, path)| Some((name.to_owned(), read_column(element, kind, path)?)))
+        .collect()
+}
+
+fn write_rule(rule: &Value) -> Element {
+    let mut element = write_record(parent("Rule", Vec::new()), field::LIFECYCLE_RULE, rule);
+    let filter = descend(&mut element, &["Filter"]);
+    if filter.children.len() > 1 {
+        filter.children = vec![parent("And", std::mem::take(&mut filter.children))];
+    }
+    element
+}
+
+/// Reads a lifecycle rule. The gateway accepts its conditions in three places, and all of them apply.
+fn read_rule(index: usize, stored: &Element) -> Value {
+    let filter = stored.child("Filter");
+    let places = [Some(stored), filter, filter.and_then(|filter| filter.child("And"))];
+    let all = |name: &'static str| places.into_iter().flatten().flat_map(move |place| place.all(name));
+    let size = |limit: &&Element| limit.text.trim().parse::<u64>().ok();
+    let conditions = [
+        all("Prefix").find(|prefix| !prefix.text.is_empty()),
+        all("ObjectSizeGreaterThan").max_by_key(size),
+        all("ObjectSizeLessThan").min_by_key(size),
+    ];
+    let mut flat = stored.clone();
+    descend(&mut flat, &["Filter"]).children = conditions.into_iter().flatten().chain(all("Tag")).cloned().collect();
+    let mut rule = Map::from_iter([("id".to_owned(), Value::from(default_id(index)))]);
+    rule.extend(read_record(&flat, field::LIFECYCLE_RULE));
+    rule.retain(|name, value| !(LIFECYCLE_ACTIONS.contains(&name.as_str()) && value.as_u64() == Some(0)));
+    // A rule that wants two values for one tag matches nothing. With only one of them, it would delete objects.
+    let mut tags = all("Tag").map(tag_pair);
+    if tags.any(|(name, value)| rule.get("tags").is_some_and(|kept| kept[name].as_str() != Some(value))) {
+        rule.insert("enabled".to_owned(), false.into());
+    }
+    // The gateway accepts an action without effect, but no rule without an action.
+    if !LIFECYCLE_ACTIONS.iter().any(|name| rule.contains_key(*name)) {
+        rule.insert("expire_delete_markers".to_owned(), false.into());
+    }
+    rule.into()
+}
+
+/// Returns the id of a lifecycle rule that has none. The gateway would choose a random one, which differs from the file.
+pub(super) fn default_id(index: usize) -> String {
+    format!("rule-{}", index + 1)
+}
+
+/// Returns the document that gives a setting this value; `None` if a DELETE does. A null value removes the setting.
+pub(super) fn to_document(field: Field, value: &Value) -> Option<Document> {
+    let root = |children| field.setting().map(|setting| parent(setting.root(), children));
+    let lock = || root(vec![leaf("ObjectLockEnabled", "Enabled")]);
+    let xml = match field {
+        Field::Region => parent("CreateBucketConfiguration", vec![leaf("LocationConstraint", value.as_str()?)]),
+        Field::Retention => write_record(lock()?, field::RETENTION, value),
+        Field::Acl => {
+            let name = field::ACLS.into_iter().find(|name| value.as_str() == Some(*name));
+            return Some(Document::CannedAcl(name.unwrap_or(acl::PRIVATE)));
+        }
+        _ if value.is_null() => return None,
+        Field::Policy => return Some(Document::Policy(value.to_string())),
+        Field::Versioning => root(vec![leaf("Status", if value.is_string() { "Suspended" } else { "Enabled" })])?,
+        Field::ObjectLock => lock()?,
+        Field::Quota => write_record(root(Vec::new())?, field::QUOTA, value),
+        Field::Tags => root(vec![parent("TagSet", tag_elements(value))])?,
+        Field::Cors => {
+            let write = |rule| write_record(parent("CORSRule", Vec::new()), field::CORS_RULE, rule);
+            root(items(value).iter().map(write).collect())?
+        }
+        Field::Lifecycle => root(items(value).iter().map(write_rule).collect())?,
+        Field::Ownership => root(vec![parent("Rule", vec![leaf("ObjectOwnership", text_of(value))])])?,
+        Field::Block => write_record(root(Vec::new())?, field::BLOCK, value),
+    };
+    Some(Document::Xml(xml))
+}
+
+/// Returns the value of a setting in its document; `None` if that does not set it.
+pub(super) fn to_value(field: Field, document: &Document) -> Option<Value> {
+    let root = match document {
+        Document::Xml(root) => root,
+        Document::Policy(text) => return Some(super::policy::to_value(text)),
+        Document::CannedAcl(name) => return (*name != acl::PRIVATE).then(|| Value::from(*name)),
+    };
+    let filled = |record: Map<String, Value>| (!record.is_empty()).then_some(Value::Object(record));
+    match field {
+        Field::Region => root.text_of("LocationConstraint").map(Value::from),
+        Field::Versioning => Some(if root.text_of("Status")? == "Enabled" { json!(true) } else { json!(SUSPENDED) }),
+        Field::ObjectLock => Some(json!(true)),
+        Field::Retention => filled(read_record(root, field::RETENTION)),
+        Field::Quota => filled(read_record(root, field::QUOTA)),
+        Field::Tags => tags_value(root.child("TagSet")?.children.iter()),
+        Field::Cors => Some(root.children.iter().map(|rule| read_record(rule, field::CORS_RULE)).collect()),
+        Field::Lifecycle => {
+            Some(root.children.iter().enumerate().map(|(index, rule)| read_rule(index, rule)).collect())
+        }
+        Field::Ownership => root.child("Rule")?.text_of("ObjectOwnership").map(Value::from),
+        Field::Block => Some(read_record(root, field::BLOCK).into()),
+        Field::Acl | Field::Policy => None,
+    }
+}
+
+/// Returns the normal form of a value; null if it sets nothing.
+pub(super) fn normalize(field: Field, value: &Value) -> Value {
+    to_document(field, value).and_then(|document| to_value(field, &document)).unwrap_or_default()
+}

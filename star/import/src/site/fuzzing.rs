@@ -1,0 +1,68 @@
+//! The entry point for the fuzzer.
+
+use std::io;
+
+use super::{Inputs, Plan, Site, State, documents, plan::Operation};
+
+const SECRET: &str = "the-secret-itself";
+
+struct Samples;
+
+impl Inputs for Samples {
+    fn file(&self, path: &str) -> io::Result<Vec<u8>> {
+        match path {
+            "secret" => Ok(format!("\u{feff}{SECRET}\r\n").into()),
+            "policy" => Ok(r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}}"#.into()),
+            _ => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+
+    fn variable(&self, name: &str) -> Option<Vec<u8>> {
+        (name == "SECRET").then(|| format!("{SECRET}-2").into())
+    }
+}
+
+/// Parses any file, and returns whether it is valid. The state that its plan produces must differ neither from it nor from its print.
+pub fn file(input: &[u8]) -> bool {
+    let Ok(site) = Site::parse(input, &Samples) else { return false };
+    let Ok(plan) = Plan::new(&site, &State::default(), false) else { return false };
+    let mut state = State { keys: plan.keys.clone(), ..State::default() };
+    for step in plan.before_keys.iter().chain(&plan.after_keys) {
+        let (field, value) = match &step.operation {
+            Operation::Create(region) => (super::field::Field::Region, region),
+            Operation::Set(field, value) => (*field, value),
+            Operation::Delete => panic!("an empty cluster has nothing to delete"),
+        };
+        let settings = state.buckets.entry(step.bucket.clone()).or_default();
+        settings.insert(field, documents::normalize(field, value));
+        settings.retain(|_, value| !value.is_null());
+    }
+    let print = state.print();
+    let shown = plan.changes.iter().flat_map(super::Change::lines).chain([print.clone()]).collect::<String>();
+    assert!(!shown.contains(SECRET) || String::from_utf8_lossy(input).contains(SECRET));
+    let printed = Site::parse(print.as_bytes(), &Samples).expect("the print is valid");
+    for site in [&site, &printed] {
+        let again = Plan::new(site, &state, true).expect("the state fits the file");
+        assert!(again.changes.is_empty(), "{:?}", again.changes);
+    }
+    true
+}
+
+/// Returns valid files.
+pub fn samples() -> Vec<Vec<u8>> {
+    let texts = [
+        "[buckets.a]\nversioning = \"suspended\"\nquota = \"1.5 GiB\"\ntags = { \"a b\" = \"\\\"\" }\nregion = \"eu\"\n",
+        "[buckets.\"a.b\"]\nretention = { mode = \"compliance\", years = 1 }\nquota = { objects = 0x10 }\n",
+        "[[buckets.a.lifecycle]]\nprefix = \"t/\"\ntags = { k = \"v\" }\nlarger_than = 7\nexpire_date = 2030-01-31\n\
+         [[buckets.a.lifecycle]]\nid = \"x\"\nenabled = false\nkeep_noncurrent = 2\nabort_uploads_days = 1\n",
+        "[buckets.a]\ncors = [{ origins = \"*\", methods = [\"GET\"], max_age_seconds = 5 }]\npublic_read = [\"p?/\"]\n",
+        "[buckets.a]\nownership = \"ObjectWriter\"\nacl = \"public-read\"\npublic_access_block = { block_public_acls = true }\n",
+        "\u{feff}[keys.k]\r\nid = \"k\"\r\nsecret_file = \"secret\"\r\nwrite = [\"a/\"]\r\n[buckets.a]\r\npolicy = '''\r\n\
+         {\"Statement\": [{\"Effect\": \"Deny\", \"Principal\": {\"AWS\": \"k\"},\r\n\
+         \"Action\": \"s3:DeleteObject\", \"Resource\": \"arn:aws:s3:::a/*\"}]}'''\r\n",
+        "[keys.k]\npolicy_file = [\"policy\", \"policy\"]\nexpires = 2030-01-31T12:00:00.5+01:00\n\
+         old_secret_env = \"SECRET\"\nold_secret_expires = \"2029-01-01\"\n[keys.root]\nadmin = true\n",
+    ];
+    let utf16 = "\u{feff}[buckets.a]\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    texts.into_iter().map(Vec::from).chain([utf16]).collect()
+}

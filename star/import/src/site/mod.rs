@@ -1,0 +1,116 @@
+//! The file of `star apply`, which describes buckets, their settings and keys.
+//!
+//! [`Site::parse`] reads it, and [`State::read`] reads the cluster. Both hold each setting in one normal form, so [`Plan::new`] can
+//! compare them, and [`State::print`] can write a file without a difference.
+
+mod change;
+mod documents;
+mod field;
+pub mod fuzzing;
+mod parse_bucket;
+mod parse_key;
+mod plan;
+mod plan_bucket;
+mod plan_keys;
+mod policy;
+mod print;
+mod reader;
+mod run;
+mod state;
+mod text;
+
+use std::{collections::BTreeMap, io};
+
+use toml::de::{DeTable, DeValue};
+
+pub use self::{
+    change::{Action, Change},
+    plan::{Denies, GeneratedKey, Plan},
+    run::Run,
+    state::State,
+    text::FILE_BYTES_MAX,
+};
+use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
+
+/// The name of the key that `star s3 --single` adds for itself. It is neither printed nor pruned.
+pub const SINGLE_KEY: &str = "s3-single";
+
+/// Why a file is invalid, or cannot be applied to a cluster. It never contains a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {message}")]
+#[non_exhaustive]
+pub struct FileError {
+    /// The line of the cause, from 1.
+    pub line: usize,
+    /// The cause.
+    pub message: String,
+}
+
+impl FileError {
+    fn new(line: usize, message: impl Into<String>) -> Self {
+        Self { line, message: message.into() }
+    }
+}
+
+type Result<T, E = FileError> = std::result::Result<T, E>;
+
+/// The source of the secrets and policies that a file refers to.
+pub trait Inputs {
+    /// Reads a file. It may stop once it has more than [`FILE_BYTES_MAX`].
+    fn file(&self, path: &str) -> io::Result<Vec<u8>>;
+
+    /// Returns an environment variable.
+    fn variable(&self, name: &str) -> Option<Vec<u8>>;
+}
+
+/// A valid file, with its secrets and policies.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Site {
+    buckets: BTreeMap<String, WantedBucket>,
+    keys: Vec<WantedKey>,
+}
+
+impl Site {
+    /// Parses a file, and checks all that does not depend on a cluster.
+    pub fn parse(bytes: &[u8], inputs: &dyn Inputs) -> Result<Self, FileError> {
+        let text = text::decode(bytes)?;
+        let line_ends: Vec<_> = text.match_indices('\n').map(|(offset, _)| offset).collect();
+        let table = DeTable::parse(&text).map_err(|error| {
+            let offset = error.span().map_or(text.len(), |span| span.start);
+            // The error's own display quotes the line, which may have a secret by mistake.
+            FileError::new(reader::line_at(&line_ends, offset), format!("this is not valid TOML: {}", error.message()))
+        })?;
+        let root = DeValue::Table(table.into_inner());
+        let root = Node::root(&root, &line_ends).table(&["buckets", "keys"])?;
+        let entries = |name| root.get(name).map_or(Ok(Vec::new()), Node::entries);
+        let mut site = Self { buckets: BTreeMap::new(), keys: Vec::new() };
+        for node in entries("buckets")? {
+            site.buckets.insert(node.name.to_owned(), WantedBucket::parse(node, inputs)?);
+        }
+        let mut names_by_id = BTreeMap::new();
+        for node in entries("keys")? {
+            let key = WantedKey::parse(node, inputs)?;
+            if let Some(other) = names_by_id.insert(key.record.id.clone(), node.name) {
+                return Err(node.error(format!("the key {other} has the same id")));
+            }
+            site.keys.push(key);
+        }
+        Ok(site)
+    }
+
+    /// Returns whether it describes a key.
+    pub fn has_keys(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
+    /// Returns whether it describes this bucket.
+    pub fn has_bucket(&self, name: &str) -> bool {
+        self.buckets.contains_key(name)
+    }
+
+    /// Returns whether it describes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.buckets.is_empty() && self.keys.is_empty()
+    }
+}

@@ -1,0 +1,92 @@
+//! Reads the buckets of a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use star_client::StarClient;
+use star_core::security::{KeyRecord, Keyring};
+use star_s3::{
+    S3Error,
+    bucket_settings::{self, Stored},
+    buckets,
+    embedded::Service,
+    import::Element,
+};
+
+use super::{
+    Site, documents,
+    field::{Field, Settings},
+    run::request,
+};
+use crate::settings::Document;
+
+/// The buckets and keys of a cluster.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct State {
+    pub(super) buckets: BTreeMap<String, Settings>,
+    pub(super) keys: Vec<KeyRecord>,
+    /// The buckets that [`Self::find_empty`] has found.
+    pub(super) empty: BTreeSet<String>,
+    /// Whether the servers enforce other denies than the policies have, as after an interrupted run.
+    pub(super) has_outdated_denies: bool,
+}
+
+impl State {
+    /// Reads the buckets. The client needs admin rights. `keyring` is `None` without the key folder.
+    pub async fn read(client: &StarClient, keyring: Option<&Keyring>) -> Result<Self, S3Error> {
+        let stored = Box::pin(bucket_settings::read_all(client)).await?;
+        let buckets = stored.iter().map(|bucket| (bucket.name.clone(), settings(bucket))).collect();
+        let mut state = Self { buckets, ..Self::default() };
+        if let Some(Keyring { keys, deny_rules, .. }) = keyring {
+            state.keys.clone_from(keys);
+            state.has_outdated_denies = Box::pin(buckets::deny_rules(client, deny_rules)).await? != *deny_rules;
+        }
+        Ok(state)
+    }
+
+    /// Finds the buckets that `site` lacks, and that have no object, version or unfinished upload. Only those can be pruned.
+    pub async fn find_empty(&mut self, service: &Service, site: &Site) -> Result<(), String> {
+        for name in self.buckets.keys().filter(|name| !site.has_bucket(name)) {
+            if is_empty(service, name).await.map_err(|why| format!("cannot list the bucket {name}: {why}"))? {
+                self.empty.insert(name.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn is_empty(service: &Service, bucket: &str) -> Result<bool, String> {
+    for query in ["max-keys=1", "versions&max-keys=1", "uploads&max-uploads=1"] {
+        let body = match request(service, Method::GET, &format!("/{bucket}?{query}"), None).await {
+            // A policy may deny listings to everybody.
+            Err(refusal) if refusal.status == StatusCode::FORBIDDEN => return Ok(false),
+            body => body.map_err(|refusal| refusal.message)?,
+        };
+        let has_entries = |list: Element| {
+            list.text_of("IsTruncated") == Some("true")
+                || ["Contents", "Version", "DeleteMarker", "Upload"].into_iter().any(|name| list.child(name).is_some())
+        };
+        if body.and_then(|body| Element::parse(&body).ok()).is_none_or(has_entries) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn settings(bucket: &Stored) -> Settings {
+    let read = |field: Field| match field {
+        Field::Region => bucket.region.as_deref().map(Value::from),
+        Field::Quota => {
+            let quota = bucket.quota.map(|quota| json!({"bytes": quota.bytes, "objects": quota.objects}))?;
+            Some(documents::normalize(field, &quota)).filter(|quota| !quota.is_null())
+        }
+        _ => {
+            let setting = field.setting()?;
+            let (_, body) = bucket.documents.iter().find(|(name, _)| *name == setting.subresource())?;
+            documents::to_value(field, &Document::parse(setting, body, "").ok()??)
+        }
+    };
+    Field::ALL.into_iter().filter_map(|field| Some((field, read(field)?))).collect()
+}
