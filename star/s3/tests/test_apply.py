@@ -164,6 +164,41 @@ def test_nothing_is_removed_unless_asked(site: Gateway) -> None:
     assert "s3-single" in site.star("keys", "list")
 
 
+def test_public_read_changes_only_what_is_public(site: Gateway) -> None:
+    def statements() -> list[tuple[str, object]]:
+        found = json.loads(site.client().get_bucket_policy(Bucket="photos")["Policy"])["Statement"]
+        return [(one["Effect"], one["Resource"]) for one in found]
+
+    both = policy(KEEP, statement("Allow", "GetObject", "photos/old/*"))
+    shown = apply(site, f"[buckets.photos]\npolicy = '{both}'\n{SHOP}read = ['photo', 'other/']", SECRET=SECRET).out
+    assert '"photo" has no final /' in shown and '"other/" is in no bucket' in shown and '"photos/" ' not in shown
+    deny = ("Deny", KEEP["Resource"])
+    apply(site, "[buckets.photos]\npublic_read = ['new/']")
+    assert statements() == [deny, ("Allow", ["arn:aws:s3:::photos/new/*"])]
+    apply(site, "[buckets.photos]\npublic_read = false")
+    assert statements() == [deny]
+
+
+def test_the_next_run_writes_the_key_files_of_a_killed_one(site: Gateway) -> None:
+    names = [f"k{number}" for number in range(100)]
+    text = "".join(f"[keys.{name}]\nread = ['']\n" for name in names)
+    (site.directory / "site.toml").write_text(text)
+    command = site.star_command("apply", str(site.directory / "site.toml"))
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr and any(line.startswith("wrote ") for line in process.stderr)
+        process.kill()
+    # This is the state just before the last file is renamed, whenever the kill came.
+    for name, content in {"k99.key": "", "k99.key.pending": "", "k99.key.1.part": "secret"}.items():
+        (site.directory / name).write_text(content)
+    apply(site, text, "--check", code=4)
+    apply(site, text)
+    keys = listed_keys(site)
+    assert {name: key_in(site, f"{name}.key").id for name in names} == {name: keys[name]["id"] for name in names}
+    assert outcome(site.client(key_in(site, "k99.key")).list_buckets) == "OK"
+    (site.directory / "k0.key").unlink()
+    assert "no difference" in apply(site, text).out and not list(site.directory.glob("*.key.*"))
+
+
 def test_a_secret_is_rotated_or_its_end_is_announced(site: Gateway) -> None:
     def working() -> list[str]:
         return [secret for secret in ["first", "second", "third"] if may_write(site, secret)]
@@ -272,6 +307,9 @@ def test_the_print_has_no_difference_and_recreates_the_site(site: Gateway, tmp_p
         ("object_lock = 'true'", 1, "must be true or false"),
         ("versioning = false\nobject_lock = true", 1, "needs versioning = true"),
         ("quota = '5 GiG'", 1, "unknown unit"),
+        ("quota = '500'", 1, "with a unit"),
+        ("public_read = ['/a/']", 1, "inside the bucket"),
+        ("public_read = ['first/a/']", 1, "inside the bucket"),
         ("lifecycle = [\n{ expire_days = 1 },\n{ expire_days = 0 }]", 3, "expire_days must be at least 1"),
         ("cors = [{ origins = ['*'] }]", 1, "lacks methods"),
         ("acl = 'public-read'", 1, "no effect without ownership"),

@@ -124,6 +124,25 @@ def test_a_repeated_import_replaces_a_key_only_if_asked(gateway: Gateway, tmp_pa
     assert run(["c/*"]) == (1, ["conflict", "unchanged"])
     assert run(["c/*"], "--update") == (0, ["updated", "unchanged"])
 
+    disabled = {user: {"secretKey": key_of(user).secret, "status": "off"}}
+    done = import_users(gateway, write_export(tmp_path / "export.zip", {}, users=disabled))
+    assert done.code == 1 and "its key still works" in done.keys[user]["problems"][0]
+    done = import_users(gateway, write_export(tmp_path / "export.zip", {}, svcaccts=service(user, "unknown")))
+    assert done.listed() == {user: "skipped"} and "still works" in done.keys[user]["problems"][1]
+    result = json.loads(gateway.star("keys", "import-minio", "--json", str(write_export(tmp_path / "none.zip", {}))))
+    assert {f"{taken}-2", taken, off} & set(result["not_in_export"]) == {f"{taken}-2"}
+
+
+def test_a_blank_policy_with_an_expiry_allows_nothing(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:
+    user, lasting, expiring = unique_name(), unique_name(), unique_name()
+    blank = {"Version": "", "Statement": None}
+    accounts = service(lasting, user, sessionPolicy=blank)
+    accounts |= service(expiring, user, sessionPolicy=blank, expiration="2099-01-01T00:00:00Z")
+    export = write_export(tmp_path / "export.zip", {user: [allow("PutObject", "*")]}, svcaccts=accounts)
+    done = import_users(gateway, export)
+    assert (done.code, done.listed()) == (1, {expiring: "added"})
+    assert [allowed(gateway, key_of(id), bucket, "PUT /k") for id in (lasting, expiring)] == [["PUT /k"], []]
+
 
 def test_a_real_export_is_read_in_each_form(gateway: Gateway, tmp_path: Path) -> None:
     unpacked = tmp_path / "outer/old-iam-info"

@@ -38,7 +38,7 @@ DEGRADED = 5
 def test_the_page_has_at_most_twelve_simple_commands() -> None:
     assert "Five files and twelve commands" in PAGE and len(FILES) == 5 and len(COMMANDS) == 12
     for command in COMMANDS:
-        loop = re.fullmatch(r"for m in a b c; do (.*) \|\| break; done", command)
+        loop = re.fullmatch(r"\(for m in a b c; do (.*) \|\| exit; done\)", command)
         # `$(<FILE)` only reads a file.
         assert not re.search(r"[;&|`]|\((?!<)|\b(ba)?sh\b", loop[1] if loop else command), command
 
@@ -79,8 +79,7 @@ def follow_the_page(machines: Machines) -> None:
         if command.endswith("repo init"):
             early = machines.attempt(COMMANDS[-1])
             assert early.returncode and "star-backup.service failed" in early.stderr, "a failed backup must show"
-        # `break` would give a failed loop the exit code 0.
-        machines.run(f"break() {{ exit 1; }}; {command}")
+        machines.run(command)
 
 
 def download(machines: Machines, *flags: str, is_signed: bool = True) -> str:

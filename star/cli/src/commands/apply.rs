@@ -3,6 +3,7 @@
 mod cluster;
 mod execute;
 mod files;
+mod key_files;
 
 use std::{path::PathBuf, time::Duration};
 

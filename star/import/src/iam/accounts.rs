@@ -118,6 +118,13 @@ impl<'a> Directory<'a> {
             let text = "this release of MinIO exports no expiry. If there was one, set it with `star keys edit`";
             remarks.warnings.insert(text.to_owned());
         }
+        // MinIO's own import of users leaves accounts in this state. Whether other releases refuse them too is unknown.
+        if own.is_none() && service.session_policy.is_some() && key.expires_ms.is_some_and(|ms| ms > self.now_ms) {
+            key.expires_ms = Some(self.now_ms);
+            let text = "MinIO 2025-01-20 refuses an account with an expiry and a blank policy, so its key has expired. \
+                        If it did work, enable it with `star keys edit NAME --expires TIME`";
+            remarks.problems.insert(text.to_owned());
+        }
         let of_parent = attached.as_ref().and_then(|attached| attached.disabled.as_deref());
         self.disable(&mut key, if service.status.is_enabled() { of_parent } else { Some("it is disabled") }, remarks);
         Ok(key)

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 /// The reason why a pattern with `?` has no exact translation.
-pub(super) const ONE_BYTE: &str = "`?` matches one byte in MinIO, and one character in Star";
+pub(super) const ONE_BYTE: &str =
+    "Star leaves out a pattern with `?`, because its own `?` also matches a character of several bytes";
 pub(super) const WILDCARD_IN_NAME: &str = "MinIO treats `*` and `?` in the user's name as wildcards";
 
 /// A part of a text with variables.

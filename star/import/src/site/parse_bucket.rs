@@ -23,6 +23,8 @@ pub(super) struct WantedBucket {
     pub(super) line: usize,
     /// The line and the normal form of each setting that the file names. Null removes the setting.
     pub(super) settings: BTreeMap<Field, (usize, Value)>,
+    /// Without it, the setting of the policy has only `public_read`.
+    pub(super) has_policy: bool,
 }
 
 impl WantedBucket {
@@ -43,7 +45,8 @@ impl WantedBucket {
                 return Err(super::FileError::new(*line, format!("{} needs {} = true", field.name(), needed.name())));
             }
         }
-        Ok(Self { line: node.line, settings })
+        let has_policy = table.one_of(&["policy", "policy_file"])?.is_some();
+        Ok(Self { line: node.line, settings, has_policy })
     }
 
     /// Returns the line of a setting, or else that of the bucket.
@@ -175,6 +178,11 @@ fn bucket_policy(bucket: &str, table: &Table<'_>, inputs: &dyn Inputs) -> Result
         let prefixes = node.texts().map_err(|_| node.expected("a list of prefixes; [\"\"] is the whole bucket"))?;
         if prefixes.iter().any(|prefix| prefix.ends_with('*')) {
             return Err(node.expected("a list of prefixes, without a final *. Patterns need a policy"));
+        }
+        if prefixes.iter().any(|prefix| prefix.starts_with('/') || prefix.starts_with(&format!("{bucket}/"))) {
+            return Err(
+                node.expected("prefixes inside the bucket, without its name or a leading /. Others need a policy")
+            );
         }
         if !prefixes.is_empty() {
             value = policy::with_statements(&value, vec![policy::public_read(bucket, &prefixes)]);

@@ -115,6 +115,19 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Adds the key files that an interrupted run has not written. `is_pending` tells that by a file's path.
+    pub fn add_pending_key_files(&mut self, site: &Site, is_pending: impl Fn(&str) -> bool) {
+        for wanted in site.keys.iter().filter(|wanted| !wanted.has_secret && is_pending(&wanted.key_file)) {
+            let name = &wanted.record.name;
+            let is_new = self.generated.iter().any(|key| key.record.name == *name);
+            if let Some(record) = self.keys.iter().find(|key| key.name == *name && !is_new).cloned() {
+                let path = wanted.key_file.clone();
+                self.add(Change::of_setting("key", name, "key_file", &Value::Null, &path.as_str().into()));
+                self.generated.push(GeneratedKey { record, line: wanted.line, path });
+            }
+        }
+    }
+
     /// Appends a change, and returns its position.
     pub(super) fn add(&mut self, change: Change) -> usize {
         self.changes.push(change);

@@ -86,7 +86,11 @@ impl Context<'_> {
                     return Err(self.error(field, "it has object lock, which needs versioning"));
                 }
                 Field::Versioning if wanted.is_null() && !present.is_null() => SUSPENDED.into(),
-                Field::Policy if policy::is_same(wanted, present) => present.clone(),
+                Field::Policy => {
+                    let replaces = self.wanted.has_policy || self.prunes;
+                    let new = if replaces { wanted.clone() } else { policy::with_public(present, wanted) };
+                    if policy::is_same(&new, present) { present.clone() } else { new }
+                }
                 _ => wanted.clone(),
             };
             after.insert(field, value);
@@ -231,6 +235,8 @@ impl Context<'_> {
                 warn_if(new.is_null(), "new versions will not be locked");
             }
             Field::Quota => {
+                let is_tiny = new["bytes"].as_u64().is_some_and(|bytes| (1..1 << 20).contains(&bytes));
+                warn_if(is_tiny, "a size without a unit is in bytes");
                 let is_zero = |name: &str| new[name].as_u64() == Some(0);
                 warn_if(
                     is_zero("bytes") || is_zero("objects"),

@@ -42,13 +42,14 @@ pub(super) fn plan(plan: &mut Plan, site: &Site, state: &State, prunes: bool) ->
     let mut changes = Vec::new();
     let mut matched = BTreeMap::new();
     let mut added = Vec::new();
+    let buckets: Vec<_> = site.buckets.keys().chain(state.buckets.keys()).map(|name| format!("{name}/")).collect();
     for wanted in &site.keys {
         let is_it =
             |key: &KeyRecord| if wanted.has_id { key.id == wanted.record.id } else { key.name == wanted.record.name };
         let present = state.keys.iter().find(|key| is_it(key));
         let merged = merge(wanted, present, prunes);
         merged.check().map_err(|why| FileError::new(wanted.line, why.to_string()))?;
-        let own = differences(wanted, present, &merged, now_ms);
+        let own = differences(wanted, present, &merged, &buckets, now_ms);
         if let Some(present) = present {
             let kept = if own.is_empty() { present.clone() } else { merged };
             if let Some(other) = matched.insert(present.id.as_str(), kept) {
@@ -113,7 +114,28 @@ fn merge(wanted: &WantedKey, present: Option<&KeyRecord>, prunes: bool) -> KeyRe
     key
 }
 
-fn differences(wanted: &WantedKey, present: Option<&KeyRecord>, merged: &KeyRecord, now_ms: u64) -> Vec<Change> {
+/// Returns why a prefix is probably a mistake. `buckets` has the prefix of each bucket.
+fn doubt_about(prefix: &str, buckets: &[String]) -> Option<String> {
+    if prefix.contains('*') {
+        return Some("a prefix is plain text, so * matches only itself".to_owned());
+    }
+    if prefix.is_empty() || buckets.is_empty() || buckets.iter().any(|bucket| prefix.starts_with(bucket)) {
+        return None;
+    }
+    Some(if buckets.iter().any(|bucket| bucket.starts_with(prefix)) {
+        format!("{prefix:?} has no final /, so it covers every bucket whose name begins with it")
+    } else {
+        format!("{prefix:?} is in no bucket")
+    })
+}
+
+fn differences(
+    wanted: &WantedKey,
+    present: Option<&KeyRecord>,
+    merged: &KeyRecord,
+    buckets: &[String],
+    now_ms: u64,
+) -> Vec<Change> {
     let of_setting =
         |setting: &str, before: &Value, after: &Value| Change::of_setting("key", &merged.name, setting, before, after);
     let mut changes = Vec::new();
@@ -150,10 +172,9 @@ fn differences(wanted: &WantedKey, present: Option<&KeyRecord>, merged: &KeyReco
     for name in names.filter(|name| seen.insert(*name) && (wanted.has_id || *name != "id")) {
         if !policy::is_same(&before[name], &after[name]) {
             let mut change = of_setting(name, &before[name], &after[name]);
-            let is_pattern = |prefix: &Value| prefix.as_str().is_some_and(|prefix| prefix.contains('*'));
-            if super::documents::items(&after[name]).iter().any(is_pattern) {
-                change.warnings.push("a prefix is plain text, so * matches only itself".to_owned());
-            }
+            let prefixes = super::documents::items(&after[name]).iter().filter_map(Value::as_str);
+            change.warnings.extend(prefixes.filter_map(|prefix| doubt_about(prefix, buckets)));
+            change.warnings.dedup();
             changes.push(change);
         }
     }

@@ -73,6 +73,23 @@ pub(super) fn with_statements(policy: &Value, more: Vec<Value>) -> Value {
     policy
 }
 
+/// Replaces what `present` allows everybody by the statements of `public`. Either may be null, and so is a result without statements.
+pub(super) fn with_public(present: &Value, public: &Value) -> Value {
+    let is_public = |statement: &Value| {
+        let principal = &statement["Principal"];
+        let ids = principal.get("AWS").unwrap_or(principal);
+        statement["Effect"] == "Allow" && (ids == "*" || ids.as_array().is_some_and(|ids| ids.contains(&"*".into())))
+    };
+    let kept = statements(present).into_iter().filter(|statement| !is_public(statement));
+    let all: Vec<_> = kept.chain(statements(public)).cloned().collect();
+    if all.is_empty() {
+        return Value::Null;
+    }
+    let mut policy = with_statements(present, Vec::new());
+    policy["Statement"] = all.into();
+    policy
+}
+
 /// Returns the statement that lets anybody read the objects under these prefixes. It does not allow listing them.
 pub(super) fn public_read(bucket: &str, prefixes: &[String]) -> Value {
     let resource = |prefix: &String| {

@@ -137,6 +137,10 @@ impl<'a> Node<'a> {
 
     pub(super) fn size(self) -> Result<u64> {
         match self.value.as_str() {
+            // A print has a string for a number that TOML cannot hold.
+            Some(text) if text.trim().parse::<i64>().is_ok() => {
+                Err(self.expected("a size with a unit, such as \"500 GiB\""))
+            }
             Some(text) => parse_size(text).map_err(|why| self.invalid(why)),
             None => self.count().map_err(|_| self.expected("a size such as \"500 GiB\"")),
         }

@@ -11,7 +11,7 @@ use star_core::{
 use star_import::site::{Plan, Site, State};
 use star_s3::embedded::Service;
 
-use super::{NOTHING_CHANGED, files::SiteFile};
+use super::{NOTHING_CHANGED, files::SiteFile, key_files};
 use crate::{
     args::{ConnectArgs, GlobalArgs, TransportArg},
     commands::{
@@ -122,7 +122,9 @@ impl<'a> Cluster<'a> {
             let service = self.service(&[]).await?;
             Box::pin(snapshot.state.find_empty(&service, site)).await.map_err(CliError::new)?;
         }
-        Plan::new(site, &snapshot.state, prunes).map_err(|error| file.invalid(&error))
+        let mut plan = Plan::new(site, &snapshot.state, prunes).map_err(|error| file.invalid(&error))?;
+        plan.add_pending_key_files(site, |path| key_files::is_pending(&file.resolve(path)));
+        Ok(plan)
     }
 
     /// Returns the gateway's operations, for policies that name these keys.

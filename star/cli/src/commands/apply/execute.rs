@@ -1,13 +1,13 @@
 //! Carries out the plan of `star apply`: first the buckets and new denies, then all keys in one write, and then the removals.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use star_core::security::Keyring;
 use star_import::site::{GeneratedKey, Plan, Run};
 use star_s3::buckets::DenyStore;
 
-use super::{cluster::Cluster, files::SiteFile};
+use super::{cluster::Cluster, files::SiteFile, key_files};
 use crate::{
     atomic_file::AtomicFile,
     commands::{
@@ -37,7 +37,7 @@ impl<'a> Execution<'a> {
 
     /// Returns the access to the keys, if the plan changes any.
     fn admin(&self) -> Option<&'a Admin<'a>> {
-        self.cluster.admin.as_ref().filter(|_| !self.plan.key_changes.is_empty())
+        self.cluster.admin.as_ref().filter(|_| !(self.plan.key_changes.is_empty() && self.plan.generated.is_empty()))
     }
 
     fn deny_rules(&self) -> DenyRules {
@@ -47,15 +47,18 @@ impl<'a> Execution<'a> {
     /// Makes the checks that need the servers or the disk, before anything is changed. A dry run creates no temporary file.
     pub(super) async fn check(&self, is_dry: bool) -> Result<(), CliError> {
         let mut paths = BTreeSet::new();
-        for GeneratedKey { line, path, .. } in &self.plan.generated {
+        for GeneratedKey { line, path, record, .. } in &self.plan.generated {
             let path = self.file.resolve(path);
             let refused = |why: &str| {
                 let why =
                     format!("cannot write the new key to {}: {why}. Set key_file, or give it a secret", path.display());
                 self.file.error_at(*line, &why)
             };
-            if fs::symlink_metadata(&path).is_ok() || !paths.insert(path.clone()) {
-                return Err(refused("that file exists, and is never replaced"));
+            if !paths.insert(path.clone()) {
+                return Err(refused("another key has that file too"));
+            }
+            if key_files::is_taken(&path, record) {
+                return Err(refused("that file exists, and is never replaced. Remove it if its key is revoked"));
             }
             if !is_dry {
                 AtomicFile::create(&path).map_err(|error| refused(&error.to_string()))?;
@@ -106,42 +109,31 @@ impl<'a> Execution<'a> {
             keyring.keys.clone_from(&plan.keys);
             Ok(())
         };
-        let names: Vec<_> = plan.generated.iter().map(|key| key.record.name.as_str()).collect();
-        let with_hint = |error: CliError| {
-            let hint = format!(
-                "for those of {} that the cluster has, `star keys file NAME` writes the file",
-                names.join(", ")
-            );
-            if names.is_empty() { error } else { error.hint(hint) }
-        };
+        let paths: Vec<_> = plan.generated.iter().map(|key| self.file.resolve(&key.path)).collect();
+        paths.iter().try_for_each(|path| key_files::mark_pending(path))?;
         if let Err(error) = Box::pin(admin.change_keys(replace)).await {
             // The write may have taken effect without a response.
             match admin.read().await {
                 Ok((_, keyring)) if keyring.keys == plan.keys => {}
                 Ok(_) => return Err(error),
-                Err(_) => return Err(with_hint(error.context("the keys may have been changed"))),
+                Err(_) => return Err(error.context("the keys may have been changed")),
             }
         }
         self.run.done.extend(plan.key_changes.clone());
-        for key in &plan.generated {
-            let path = Box::pin(self.write_key_file(admin, key)).await.map_err(with_hint)?;
+        let Some(first) = plan.generated.first() else { return Ok(()) };
+        let mut content = Box::pin(admin.key_file(&first.record)).await?;
+        for (key, path) in plan.generated.iter().zip(paths) {
+            content.id.clone_from(&key.record.id);
+            content.secret = key.record.secret.clone();
+            let path = if key_files::has_key(&path, &key.record) {
+                key_files::clear_pending(&path).map(|()| path)
+            } else {
+                key_files::write(&path, &content)
+            }?;
             output::note(format!("wrote {}", path.display()));
             self.key_files.push(path.to_string_lossy().into_owned());
         }
         Ok(())
-    }
-
-    /// Returns the file's path. That is another one if the planned name was taken meanwhile.
-    async fn write_key_file(&self, admin: &Admin<'_>, key: &GeneratedKey) -> Result<PathBuf, CliError> {
-        let content = serde_json::to_string_pretty(&admin.key_file(&key.record).await?)? + "\n";
-        let path = self.file.resolve(&key.path);
-        let write = || {
-            let mut file = AtomicFile::create(&path)?;
-            std::io::Write::write_all(&mut file, content.as_bytes())?;
-            file.finish_without_replacing("new")
-        };
-        let other = write().map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
-        Ok(other.unwrap_or(path))
     }
 
     /// Warns of what the change of the keys does not achieve.

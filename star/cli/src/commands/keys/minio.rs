@@ -1,6 +1,10 @@
 //! `star keys import-minio`: adds a key for each user and service account of a `MinIO`.
 
-use std::{collections::BTreeMap, io, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -12,10 +16,13 @@ use star_core::{
 };
 use star_import::iam::{self, Account, Export, Outcome};
 
-use super::{admin::Admin, clients::describe_key};
+use super::{
+    admin::Admin,
+    clients::{describe_key, is_expired},
+};
 use crate::{
     args::GlobalArgs,
-    commands::s3::SingleSite,
+    commands::s3::{SingleSite, is_client_key},
     connection,
     error::{CliError, CliResult, Exit},
     output,
@@ -29,6 +36,8 @@ Examples:
 A key keeps its id and secret, and never gets more rights than it had. With `star s3 --single`, add --config DATA/config.toml.
 Exit code 1: the import failed, or has listed a key that it skipped or gave fewer rights. The other keys are imported.";
 
+const STILL_WORKS: &str = "it is disabled or expired in MinIO, but its key still works. --update ends that";
+const NOT_COMPARED: &str = "Star's key with this id still works, and may allow more than MinIO does now";
 const CONFLICT: &str =
     "Star has a key with this id, but with another secret, expiry or rights. --update replaces those";
 
@@ -64,11 +73,18 @@ impl Row<'_> {
     /// Returns the kind and the text of each difference that makes the command fail.
     fn problems(&self) -> Vec<(&'static str, &str)> {
         let kind = match self.outcome {
-            Outcome::Conflict => return vec![("conflict", CONFLICT)],
+            Outcome::Conflict => {
+                let has_ended = self.account.key.as_ref().is_some_and(is_expired) && !self.key.is_some_and(is_expired);
+                return vec![("conflict", if has_ended { STILL_WORKS } else { CONFLICT })];
+            }
             Outcome::Skipped => "skipped",
             _ => "unsupported",
         };
-        self.account.remarks.problems.iter().map(|text| (kind, text.as_str())).collect()
+        let mut problems: Vec<_> = self.account.remarks.problems.iter().map(|text| (kind, text.as_str())).collect();
+        if self.outcome == Outcome::Skipped && self.key.is_some_and(|key| !is_expired(key)) {
+            problems.push(("conflict", NOT_COMPARED));
+        }
+        problems
     }
 
     /// The warnings describe the translation, so they do not hold for a key with other contents.
@@ -117,13 +133,25 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         .map(|(account, outcome)| Row { account, outcome, key: by_id.get(&account.id).copied() })
         .collect();
     let differing = rows.iter().filter(|row| !row.problems().is_empty()).count();
+    // They may be those of accounts that were deleted since an earlier import.
+    let exported: BTreeSet<_> = accounts.iter().map(|account| &account.id).collect();
+    let is_absent = |key: &&KeyRecord| !exported.contains(&key.id) && !is_client_key(&key.id) && !is_expired(key);
+    let absent = keyring.keys.iter().filter(is_absent).filter(|key| key.name != SingleSite::KEY_NAME);
+    let absent: Vec<_> = absent.map(|key| key.name.as_str()).collect();
     // A closed stdout must not hide that the import is incomplete.
     if global.json {
         let status = if differing == 0 { "OK" } else { "INCOMPLETE" };
         let keys: Vec<_> = rows.iter().map(Row::json).collect();
-        output::json_line(&json!({"status": status, "dry_run": args.dry_run, "keys": keys})).ok();
+        output::json_line(&json!({"status": status, "dry_run": args.dry_run, "keys": keys, "not_in_export": absent}))
+            .ok();
     } else {
         print(&rows, args.dry_run).ok();
+    }
+    if !absent.is_empty() {
+        output::note(format!(
+            "warning: these keys work in Star, but are not in the export: {}. Revoke those that MinIO has deleted",
+            absent.join(", ")
+        ));
     }
     if export.external_users() > 0 {
         let users = counted(export.external_users() as u64, "user");

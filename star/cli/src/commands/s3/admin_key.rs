@@ -107,7 +107,7 @@ pub(super) fn all_rights() -> Rights {
 }
 
 /// Returns whether an id has the form of a generated client key, or of a temporary one.
-fn is_client_key(id: &str) -> bool {
+pub(crate) fn is_client_key(id: &str) -> bool {
     id.strip_prefix("STAR")
         .or(id.strip_prefix("STMP"))
         .is_some_and(|rest| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
