@@ -31,10 +31,6 @@ pub struct Recovery {
     pub accepts_loss: bool,
     /// The stars that have had no members since the recovery.
     pub stars: BTreeMap<StarId, LastView>,
-    /// The stars that have resumed from a log whose server had missed a later view. That view may have reissued the versions of the log's
-    /// uncommitted writes.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub stale: BTreeSet<StarId>,
 }
 
 /// The latest view of a star before a recovery, as far as the survivors know.
@@ -108,18 +104,6 @@ impl ClusterState {
     /// Returns the version floor of a star that resumes or starts empty after a recovery. Lost servers may have issued lower ones.
     pub fn version_floor_after_loss(&self) -> Version {
         Version::of_generation(self.recovery.as_ref().map_or(0, |recovery| recovery.generation))
-    }
-
-    /// Records that a star resumes from `claim`, if it awaits a recovery and that copy is known to be [stale](Recovery::stale).
-    #[doc(hidden)]
-    pub fn record_stale_copy(&mut self, claim: &Claim) {
-        let Some(last) = self.recovering(claim.star) else { return };
-        let has_holder = self.present().any(|server| last.holders.contains(&server.name) && self.is_survivor(server));
-        // A member that was joining in the last known view may have been promoted since.
-        let is_stale = claim.log.is_some() && claim.epoch < last.epoch && !has_holder;
-        if let Some(recovery) = self.recovery.as_mut().filter(|_| is_stale) {
-            recovery.stale.insert(claim.star);
-        }
     }
 
     /// Chooses the copy from which a star resumes after a recovery, among those of the servers for which `counts` is true.

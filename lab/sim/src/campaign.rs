@@ -2,7 +2,8 @@
 
 use star_core::store::MemoryStore;
 use star_protocol::{
-    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug, RingBug, StarNode,
+    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug, RecoveryBug, RingBug,
+    StarNode,
 };
 
 use crate::{
@@ -123,6 +124,8 @@ pub enum Bug {
     Ring(RingBug),
     /// In ack summaries or the relay.
     LoneWrite(LoneWriteBug),
+    /// In disaster recovery.
+    Recovery(RecoveryBug),
     /// In dropping a moved star.
     Drop(DropBug),
     /// In the waits for keys on disk.
@@ -146,6 +149,7 @@ impl Bug {
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         let protocol = protocol.chain(LoneWriteBug::ALL.iter().copied().map(Self::LoneWrite));
+        let protocol = protocol.chain([Self::Recovery(RecoveryBug::TailKeepsVersions)]);
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
         let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
         let agents = agents.chain(MoveBug::ALL.map(Self::Move)).chain(DemotionBug::ALL.map(Self::Demotion));
@@ -174,6 +178,7 @@ impl Bug {
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
             Self::LoneWrite(bug) => format!("{bug:?}"),
+            Self::Recovery(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Move(bug) => format!("{bug:?}"),
             Self::Demotion(bug) => format!("{bug:?}"),
@@ -282,6 +287,7 @@ impl Campaign {
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::LoneWrite(bug)) => subject.lone_write_bug = Some(bug),
+            Some(Bug::Recovery(bug)) => subject.recovery_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {
                 settings.control_bug = Some(bug);

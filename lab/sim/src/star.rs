@@ -14,7 +14,7 @@ use star_core::{
 };
 use star_protocol::{
     Body, Bug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug, MergeBug,
-    NodeConfig, ObjectBug, Recovered, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
+    NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -56,6 +56,8 @@ pub struct StarSettings {
     pub ring_bug: Option<RingBug>,
     /// A planted bug of ack summaries or of the relay.
     pub lone_write_bug: Option<LoneWriteBug>,
+    /// A planted bug of disaster recovery.
+    pub recovery_bug: Option<RecoveryBug>,
     /// When a former member drops its copy; `None`: never.
     pub drop_policy: Option<DropPolicy>,
     /// Whether servers probe their peers.
@@ -107,6 +109,7 @@ impl StarSettings {
             ring: None,
             ring_bug: None,
             lone_write_bug: None,
+            recovery_bug: None,
             drop_policy: None,
             probes_peers: false,
             drop_bug: None,
@@ -140,6 +143,7 @@ impl StarSettings {
             ring: None,
             ring_bug: None,
             lone_write_bug: None,
+            recovery_bug: None,
             drop_policy: None,
             probes_peers: false,
             drop_bug: None,
@@ -218,6 +222,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         ring: settings.ring.unwrap_or_default(),
         ring_bug: settings.ring_bug,
         lone_write_bug: settings.lone_write_bug,
+        recovery_bug: settings.recovery_bug,
         drop_policy: settings.drop_policy,
         probes_peers: settings.probes_peers,
         drop_bug: settings.drop_bug,

@@ -3,7 +3,7 @@
 
 use star_protocol::{
     Bug as Star, DropBug, IndexBug as Index, JournalBug as Journal, LoneWriteBug as Lone, MergeBug as Merge,
-    ObjectBug as Object, RingBug as Ring,
+    ObjectBug as Object, RecoveryBug, RingBug as Ring,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -101,7 +101,8 @@ const WITH_DAMAGE: [(Bug, Mode, &str, u64); 5] = [
 const WITH_HOLES: [(Bug, Mode, &str, u64); 1] = [(Bug::Merge(Merge::CommonHoleIgnored), Mode::Kills, "agreement", 20)];
 
 /// The bugs that need a disaster to show.
-const WITH_DISASTERS: [(Bug, Mode, &str, u64); 5] = [
+const WITH_DISASTERS: [(Bug, Mode, &str, u64); 6] = [
+    (Bug::Recovery(RecoveryBug::TailKeepsVersions), Mode::Kills, "version monotone", 600),
     (Bug::Control(Control::SurvivorsNotAwaited), Mode::Kills, "best surviving copy", 200),
     (Bug::Control(Control::ShortestCopyResumed), Mode::Kills, "best surviving copy", 100),
     (Bug::Control(Control::MissingStarReset), Mode::Kills, "no loss without consent", 200),

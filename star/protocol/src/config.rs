@@ -14,6 +14,7 @@ use super::{
     journal::{JournalBug, MergeBug},
     moved::{DropBug, DropPolicy},
     objects::ObjectBug,
+    recovered_tail::RecoveryBug,
     ring_route::{RingBug, RingPolicy},
 };
 
@@ -95,6 +96,9 @@ pub struct NodeConfig {
     pub ring_bug: Option<RingBug>,
     /// A planted bug of ack summaries or of the relay.
     pub lone_write_bug: Option<LoneWriteBug>,
+    /// A planted bug of disaster recovery.
+    #[doc(hidden)]
+    pub recovery_bug: Option<RecoveryBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,
 }
@@ -140,6 +144,7 @@ impl NodeConfig {
             merge_bug: None,
             ring_bug: None,
             lone_write_bug: None,
+            recovery_bug: None,
             bug: None,
         }
     }
@@ -182,6 +187,7 @@ macro_rules! planted_in {
 
 planted_in! {
     LoneWriteBug => lone_write_bug,
+    RecoveryBug => recovery_bug,
     Bug => bug,
     DropBug => drop_bug,
     IndexBug => index_bug,

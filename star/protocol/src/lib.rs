@@ -33,6 +33,7 @@ mod peer_batch;
 mod probes;
 mod propagate;
 mod read;
+mod recovered_tail;
 mod relay;
 mod repair;
 pub mod replica;
@@ -44,7 +45,6 @@ mod sessions;
 mod slow;
 mod sounding;
 mod space;
-mod stale_tail;
 mod status;
 mod takeover;
 #[cfg(test)]
@@ -61,6 +61,8 @@ pub use moved::{DropBug, DropPolicy};
 pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;
 pub use peer_batch::format_message;
+#[doc(hidden)]
+pub use recovered_tail::RecoveryBug;
 pub use ring_route::{RingBug, RingPolicy};
 pub use status::{Counters, PlaneRole, PlaneStatus};
 

@@ -29,6 +29,7 @@ use crate::{
     extension::Extension,
     journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry},
     message::SalvagedBatch,
+    recovered_tail::Renumbering,
     replica::Replica,
 };
 
@@ -190,19 +191,23 @@ impl Replica {
 
     /// Applies the salvaged entries of the present history and the damaged snapshots, although writes are missing. Only where
     /// their loss is accepted.
-    pub(crate) fn apply_readable_salvaged(&mut self, cx: &mut Context<'_, impl Io>) {
+    pub(crate) fn apply_readable_salvaged(&mut self, cx: &mut Context<'_, impl Io>, renumbering: &Renumbering) {
         let Some(repair) = self.disk.log_repair.take() else { return };
         let mut lossy = LossyRepair::default();
         let writes = repair.readable_writes(self.committed, self.view.history());
         if !writes.is_empty() {
             self.detach(cx);
         }
-        writes.into_iter().for_each(|(seq, _, entry)| lossy.apply_write(cx.store, seq, entry));
+        for (seq, epoch, entry) in writes {
+            let is_committed = repair.salvaged().is_committed(seq, epoch);
+            let stamp = if is_committed { entry.stamp } else { renumbering.stamp(seq, entry.stamp) };
+            lossy.apply_write(cx.store, seq, entry, stamp);
+        }
         let snapshots = repair.snapshots.decode(Some(cx.shared.cluster_mark), &self.view, cx.config.stars);
         let later: Vec<_> = snapshots.iter().filter(|one| one.may_be_after(self.committed, &self.view)).collect();
         if !later.is_empty() {
             self.detach(cx);
-            lossy.apply_snapshots(cx.store, self.star, &self.view, self.committed, &later);
+            lossy.apply_snapshots(cx.store, self.star, &self.view, self.committed, &later, renumbering);
         }
         self.version_floor = self.version_floor.max(lossy.version_floor);
         cx.shared.counters.no_space += lossy.refused;

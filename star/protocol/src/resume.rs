@@ -21,6 +21,7 @@ use super::{
     context::{Context, Io},
     journal::{Attachment, JournalBug},
     message::Evicted,
+    recovered_tail::Renumbering,
     replica::Replica,
     sessions::Sessions,
 };
@@ -190,10 +191,11 @@ impl Replica {
     /// request results are lost, so every retry by a client of that time is refused.
     pub(crate) fn resume(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let Some(mut record) = self.disk.recorded.record else { return };
+        let mut renumbering = Renumbering::default();
         if self.disk.recorded.is_from_journal {
             record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
             self.discard_after(cx, record.committed);
-            self.renumber_stale_tail(cx);
+            renumbering = self.renumber_recovered_tail(cx);
         }
         self.commit_to(cx, record.committed);
         if self.disk.recorded.is_from_journal && !view.may_lack_writes {
@@ -205,7 +207,7 @@ impl Replica {
         }
         let is_of_history = self.disk.journaled.taken_over >= self.view.history() || self.committed == Seq(0);
         if self.disk.recorded.is_from_journal && is_of_history {
-            self.apply_readable_salvaged(cx);
+            self.apply_readable_salvaged(cx, &renumbering);
             record.version_floor = record.version_floor.max(self.version_floor);
         }
         self.reset_log(record.committed);

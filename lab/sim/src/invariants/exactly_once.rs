@@ -9,31 +9,19 @@ use star_core::{
 
 use super::Seen;
 
-/// The generations of versions that a disaster recovery skips.
-const RECOVERY_GENERATIONS: u32 = 1024;
-
-/// The version of each value that was ever committed, by foundation, recovery and the hashes of key and value.
+/// The version of each value that was ever committed, by foundation and the hashes of key and value.
 #[derive(Debug, Default)]
 pub(crate) struct ExactlyOnce {
-    versions: Map<(Epoch, u32, u64, u64), Version>,
-    separates_recoveries: bool,
+    versions: Map<(Epoch, u64, u64), Version>,
 }
 
 impl ExactlyOnce {
-    /// The last writes of a stale log get new versions, while a learner may still hold the old ones. So each recovery's versions are
-    /// compared only among themselves. No request is retried across such a disaster.
-    pub(crate) fn after_lossy_disaster() -> Self {
-        Self { separates_recoveries: true, ..Self::default() }
-    }
-
     pub(crate) fn check(&mut self, seen: &Seen<'_>) -> Result<(), String> {
         // Two renewals of a hold can get the same deadline.
         if is_internal(seen.key.as_str()) {
             return Ok(());
         }
-        let recovery = if self.separates_recoveries { seen.version.generation() / RECOVERY_GENERATIONS } else { 0 };
-        let version =
-            *self.versions.entry((seen.founded, recovery, seen.key.hash(), seen.hash)).or_insert(seen.version);
+        let version = *self.versions.entry((seen.founded, seen.key.hash(), seen.hash)).or_insert(seen.version);
         if version == seen.version {
             return Ok(());
         }

@@ -12,15 +12,19 @@ mod committed_everywhere;
 mod exactly_once;
 pub(crate) mod lease_exclusion;
 pub(crate) mod one_foundation;
+mod renumbered;
 mod version_monotone;
 
 use star_core::{
+    collections::Map,
     ids::{Epoch, Seq, ServerId, StarId, Version},
     key::Key,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(crate) use self::renumbered::FirstVersions;
 use crate::{
+    history::Record,
     subject::{Glance, Subject},
     world::{Book, Foundations, Server},
 };
@@ -37,6 +41,10 @@ pub(crate) struct Checks {
     agreement: agreement::Agreement,
     version_monotone: version_monotone::VersionMonotone,
     exactly_once: exactly_once::ExactlyOnce,
+    /// `None` in a run without disasters.
+    renumbered: Option<renumbered::Renumbered>,
+    /// By server and star: the epoch of the latest resumption that it knew when it last committed.
+    resumed: Map<(ServerId, StarId), Epoch>,
     /// What had been promised when the files of ended lives were looked at.
     promises: u64,
     /// Copies from before this epoch may have writes that a disaster has lost.
@@ -78,7 +86,7 @@ pub(crate) struct Seen<'a> {
 }
 
 impl Checks {
-    pub(crate) fn new(stars: u16) -> Self {
+    pub(crate) fn new(stars: u16, has_disasters: bool) -> Self {
         Self {
             stars,
             committed: Vec::new(),
@@ -87,6 +95,8 @@ impl Checks {
             agreement: agreement::Agreement::new(stars),
             version_monotone: version_monotone::VersionMonotone::default(),
             exactly_once: exactly_once::ExactlyOnce::default(),
+            renumbered: has_disasters.then(renumbered::Renumbered::default),
+            resumed: Map::default(),
             promises: 0,
             history_from: Epoch(0),
         }
@@ -107,7 +117,20 @@ impl Checks {
     /// Forgets the order of writes, because all stars resume from older copies in `epoch` or later. All servers must be down.
     pub(crate) fn forget_history_before(&mut self, epoch: Epoch) {
         (self.agreement, self.history_from) = (agreement::Agreement::new(self.stars), epoch);
-        self.exactly_once = exactly_once::ExactlyOnce::after_lossy_disaster();
+        self.exactly_once = exactly_once::ExactlyOnce::default();
+    }
+
+    /// Returns the first versions of renumbered writes, if the run has disasters.
+    pub(crate) fn first_versions(&self) -> Option<&FirstVersions> {
+        self.renumbered.as_ref().map(|renumbered| &renumbered.first)
+    }
+
+    /// Returns an operation with the versions that its writes had before any disaster.
+    pub(crate) fn with_first_versions<'a>(&self, record: Record<'a>) -> Record<'a> {
+        match &self.renumbered {
+            Some(renumbered) => renumbered.first.translate(record),
+            None => record,
+        }
     }
 
     /// The highest seq that any server has committed in a foundation of a star.
@@ -127,7 +150,7 @@ impl Checks {
         let scene = Scene { servers, book, now, stars: self.stars };
         let Some(node) = scene.node(server) else { return Ok(()) };
         node.check().map_err(|what| format!("server {server}: {what}"))?;
-        let (mut serving, mut moved, mut unknown) = (0, 0, 0);
+        let (mut serving, mut moved, mut unknown, mut resuming) = (0, 0, 0, 0);
         for star in (0..self.stars).map(StarId) {
             let glance: Glance = node.glance(star);
             if glance.founded.max(glance.resumed) < self.history_from && !glance.serving {
@@ -160,11 +183,16 @@ impl Checks {
             serving |= u64::from(glance.serving) << star.0;
             if star_moved {
                 moved |= 1 << star.0;
+                if self.renumbered.is_some()
+                    && self.resumed.insert((server, star), glance.resumed) < Some(glance.resumed)
+                {
+                    resuming |= 1 << star.0;
+                }
                 committed_everywhere::check(&scene, server, star, &glance)?;
             }
         }
         if moved != 0 {
-            self.look_at_objects(node, server, [serving, moved, unknown])?;
+            self.look_at_objects(node, server, [serving, moved, unknown, resuming])?;
         }
         if self.promises != book.promises() {
             self.promises = book.promises();
@@ -189,12 +217,13 @@ impl Checks {
     }
 
     /// Looks at all committed objects of a server that has committed something in the stars of `moved`; the stars that
-    /// it serves are those of `serving`; of those of `unknown` its objects say nothing; all as bits.
+    /// it serves are those of `serving`; of those of `unknown` its objects say nothing; those of `resuming` have just resumed;
+    /// all as bits.
     fn look_at_objects<S: Subject>(
         &mut self,
         node: &S,
         server: ServerId,
-        [serving, moved, unknown]: [u64; 3],
+        [serving, moved, unknown, resuming]: [u64; 4],
     ) -> Result<(), String> {
         let mut result = Ok(());
         self.agreement.begin_objects();
@@ -205,8 +234,12 @@ impl Checks {
                 let hash = xxh3_64(value);
                 let readable = serving >> star.0 & 1 == 1 && !node.look_up(key).1;
                 let seen = Seen { server, founded, key, version, value, hash, readable };
-                self.agreement.add_object(&seen, star);
-                result = self.version_monotone.check(&seen).and_then(|()| self.exactly_once.check(&seen));
+                let is_resuming = resuming >> star.0 & 1 == 1;
+                let first =
+                    self.renumbered.as_mut().map_or(version, |renumbered| renumbered.observe(&seen, is_resuming));
+                let write = Seen { version: first, ..seen };
+                self.agreement.add_object(&write, star);
+                result = self.version_monotone.check(&seen).and_then(|()| self.exactly_once.check(&write));
             }
         });
         result?;

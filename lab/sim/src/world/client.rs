@@ -297,6 +297,7 @@ impl<S: Subject> World<S> {
                 let gone = record.op == Op::Delete && record.ok;
                 me.versions.insert(key, if gone { Version(0) } else { version });
             }
+            let record = self.checks.with_first_versions(record);
             let star = done.asked.star(part, self.settings.stars);
             for record in self.foundations.records(star, record, places.get(part).copied())? {
                 self.history.push(&record).expect("the world writes good records");

@@ -147,6 +147,6 @@ impl<S: Subject> World<S> {
         }
         self.plane.start_anew(self.servers.iter().map(Server::next_life));
         self.foundations.start_anew(self.plane.state());
-        self.checks = Checks::new(self.settings.stars);
+        self.checks = Checks::new(self.settings.stars, self.settings.disasters > 0);
     }
 }

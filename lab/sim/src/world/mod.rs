@@ -219,7 +219,7 @@ impl<S: Subject> World<S> {
             history: History::new(),
             book: Book::default(),
             foundations: Foundations::new(settings.stars),
-            checks: Checks::new(settings.stars),
+            checks: Checks::new(settings.stars, settings.disasters > 0),
             trace,
             steps: 0,
             faults: [0; FaultKind::ALL.len()],

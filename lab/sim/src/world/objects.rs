@@ -163,6 +163,7 @@ impl<S: Subject> World<S> {
             return Ok(());
         };
         objects.ledger.has_lost = has_lost;
+        objects.ledger.first_versions = self.checks.first_versions().cloned().unwrap_or_default();
         let state = (server.life, node.store().changes());
         if std::mem::replace(&mut objects.checked[usize::from(id.0)], state) == state {
             return Ok(());
@@ -215,6 +216,7 @@ impl<S: Subject> World<S> {
         let Some(objects) = &mut self.objects else { return ObjectCounts::default() };
         if !has_lost {
             for record in objects.ledger.take_history(&objects.clocks) {
+                let record = self.checks.with_first_versions(record);
                 self.history.push(&record).expect("the clients write valid records");
             }
         }

@@ -100,7 +100,6 @@ pub(super) fn go_on(next: &mut ClusterState, view: &View, id: ServerId, claim: &
     let resumed = Some(Resumed { epoch, seq: permit.last_seq(claim) });
     let may_lack_writes = permit.may_lose_writes();
     let resumed_order = claim.log.map(|log| log.epoch);
-    next.record_stale_copy(claim);
     next.stars[usize::from(star.0)] =
         View { star, epoch, founded, members, leader: id, resumed, resumed_order, may_lack_writes, ..View::default() };
 }

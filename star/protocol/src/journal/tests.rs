@@ -2,8 +2,8 @@
 
 mod earlier_changes;
 mod invariants;
+mod recovered_tail;
 mod repair;
-mod stale_tail;
 
 use bytes::Bytes;
 use star_core::{

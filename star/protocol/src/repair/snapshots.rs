@@ -17,6 +17,8 @@ use crate::{
         Correction, DamagedSnapshot, Known, Latest, MergeBug, MergedSnapshots, Path, SalvagedEntries, SalvagedEntry,
         SnapshotObject, State, publish_reference,
     },
+    message::Stamp,
+    recovered_tail::Renumbering,
 };
 
 /// A provably complete copy of a star.
@@ -107,10 +109,11 @@ pub(super) struct LossyRepair<'w> {
 }
 
 impl<'w> LossyRepair<'w> {
-    pub(super) fn apply_write(&mut self, store: &mut impl Store, seq: Seq, entry: &'w SalvagedEntry) {
+    /// Applies a write with the version in `stamp`. The snapshots are compared with the entry's own.
+    pub(super) fn apply_write(&mut self, store: &mut impl Store, seq: Seq, entry: &'w SalvagedEntry, stamp: Stamp) {
         let Some((key, version)) = entry.change() else { return };
-        self.version_floor = self.version_floor.max(version);
-        self.refused += u64::from(!entry.apply(store));
+        self.version_floor = self.version_floor.max(stamp.effect().unwrap_or(version));
+        self.refused += u64::from(!SalvagedEntry { stamp, ..entry.clone() }.apply(store));
         self.written.insert(key, Known { version: Some(version), seq });
     }
 
@@ -122,13 +125,14 @@ impl<'w> LossyRepair<'w> {
         view: &View,
         committed: Seq,
         snapshots: &[&DamagedSnapshot<'_>],
+        renumbering: &Renumbering,
     ) {
         let merged = MergedSnapshots::new(snapshots, view, |key| self.written.contains_key(key));
         let states = snapshots.iter().filter_map(|snapshot| snapshot.state.as_ref());
         self.version_floor = states.map(|state| state.version_floor).fold(self.version_floor, Version::max);
         let stored = store.keys(star);
         for key in stored.iter().chain(merged.objects.keys().copied()).collect::<BTreeSet<_>>() {
-            let version = store.look_up(key).0;
+            let version = store.look_up(key).0.map(|version| renumbering.former_version(key, version));
             let known = self.written.get(key).copied().unwrap_or(Known { version, seq: committed });
             match merged.correction(key, known) {
                 Some(Correction::Set(latest)) => {

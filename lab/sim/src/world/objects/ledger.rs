@@ -12,7 +12,10 @@ use star_core::{
 };
 
 use super::clocks::{Clocks, true_ms};
-use crate::history::{Op, Record};
+use crate::{
+    history::{Op, Record},
+    invariants::FirstVersions,
+};
 
 /// The name in an object's metadata whose value is the number of its write.
 pub(super) const WRITE_NUMBER: &str = "write";
@@ -90,6 +93,7 @@ pub(super) struct Ledger {
     pub(super) counts: ObjectCounts,
     /// Whether a star may have lost acknowledged writes. Only the checks that need no history apply then.
     pub(super) has_lost: bool,
+    pub(super) first_versions: FirstVersions,
     /// The time that was first seen of each version of a key, by the key's hash.
     times_ms: Map<(u64, Version), u64>,
 }
@@ -97,13 +101,21 @@ pub(super) struct Ledger {
 impl Ledger {
     pub(super) fn new(keys: Vec<Key>) -> Self {
         let counts = ObjectCounts::default();
-        Self { keys, writes: Vec::new(), records: Vec::new(), counts, has_lost: false, times_ms: Map::default() }
+        Self {
+            keys,
+            writes: Vec::new(),
+            records: Vec::new(),
+            counts,
+            has_lost: false,
+            first_versions: FirstVersions::default(),
+            times_ms: Map::default(),
+        }
     }
 
     /// Checks that a version has a modification time, and the same in all stores and responses.
     pub(super) fn check_time(&mut self, key: &Key, version: Version, time_ms: Option<u64>) -> Result<(), String> {
         let time_ms = time_ms.ok_or_else(|| format!("replicas agree on times: version {version} of {key} has none"))?;
-        let first_ms = *self.times_ms.entry((key.hash(), version)).or_insert(time_ms);
+        let first_ms = *self.times_ms.entry((key.hash(), self.first_versions.get(key, version))).or_insert(time_ms);
         // After a loss, a version may be given again.
         if first_ms == time_ms || self.has_lost {
             return Ok(());
@@ -132,12 +144,13 @@ impl Ledger {
         if self.keys[write.key] != *key || write.content.len() as u64 != info.size {
             return Err(format!("{key} is described as {info:?}, but was written as {write:?}"));
         }
+        let version = self.first_versions.get(key, info.version);
         let is_known = write.deadline_ms.is_some() && write.deadline_ms == info.expires_ms;
-        if self.has_lost || (is_known && write.version == Some(info.version)) {
+        if self.has_lost || (is_known && write.version == Some(version)) {
             return Ok(Some(number));
         }
         let call = write.called.ok_or_else(|| format!("{key} has write {number}, which was refused or never sent"))?;
-        if *write.version.get_or_insert(info.version) != info.version {
+        if *write.version.get_or_insert(version) != version {
             return Err(format!("exactly once: {key} has version {} of {write:?}", info.version));
         }
         let is_right = match (write.expiry, info.expires_ms) {

@@ -115,23 +115,6 @@ fn the_star_resumes_from_the_best_copy() {
 }
 
 #[test]
-fn only_a_log_that_missed_the_last_view_is_recorded_as_stale() {
-    let cases = [
-        ("bc", "", log(4, 5, 3), true, "a former member"),
-        ("ab", "", log(8, 5, 3), false, "a holder that has not installed the last view"),
-        ("bca", "a", log(9, 5, 3), false, "a joining member, which may have been promoted"),
-    ];
-    for (members, joining, claim, is_stale, why) in cases {
-        let mut stored = cluster("abc", 9, members);
-        stored.stars[0].joining = joining.chars().map(|name| id(&stored, &name.to_string())).collect();
-        let state = start(&recover(&stored, "a"), "a", Some(claim), None);
-        assert_eq!(source(&state), "a", "{why}");
-        let recovery = next_state(&state).recovery.expect("a recovery");
-        assert_eq!(recovery.stale.contains(&STAR), is_stale, "{why}");
-    }
-}
-
-#[test]
 fn a_survivor_may_know_later_views_histories_and_servers_than_the_document() {
     let mut later = cluster("abcd", 30, "cd");
     later = registered(&later, &record("d.1", 1), &BTreeSet::new()).0;

@@ -37,20 +37,19 @@ fn log_with_a_tail() -> Vec<Vec<u8>> {
 }
 
 /// Returns server c after a recovery, in which the star first had no members and then resumed from that journal.
-fn resume_after_disaster(is_stale: bool) -> Server {
+fn resume_after_disaster(generation: u32) -> Server {
     let Input::Control(Control::Cluster(lost)) = view(2, 10, [&[], &[], &[]]) else {
         panic!("expected a cluster state")
     };
     let mut state = (*lost).clone();
     let mut recovery = Recovery::default();
-    recovery.generation = GENERATION;
+    recovery.generation = generation;
     recovery.stars.insert(STAR, LastView::new(Epoch(2), Vec::new()));
     state.recovery = Some(Box::new(recovery.clone()));
     let mut c = Server::start(2, log_with_a_tail(), None);
     c.turn(vec![Input::Control(Control::Cluster(state.clone().into()))]);
 
     recovery.stars.clear();
-    recovery.stale.extend(is_stale.then_some(STAR));
     state.recovery = Some(Box::new(recovery));
     let star = &mut state.stars[0];
     star.epoch = Epoch(11);
@@ -70,8 +69,8 @@ fn versions(c: &Server) -> [Version; 2] {
 }
 
 #[test]
-fn the_tail_of_a_stale_log_gets_new_versions_that_survive_a_restart() {
-    let c = resume_after_disaster(true);
+fn the_tail_gets_new_versions_that_survive_a_restart() {
+    let c = resume_after_disaster(GENERATION);
     let [committed, tail] = versions(&c);
     assert_eq!(committed, Version(1));
     assert!(tail > Version::of_generation(GENERATION), "{tail}");
@@ -79,8 +78,8 @@ fn the_tail_of_a_stale_log_gets_new_versions_that_survive_a_restart() {
 }
 
 #[test]
-fn the_tail_of_any_other_log_keeps_its_versions() {
-    let c = resume_after_disaster(false);
+fn a_tail_that_is_not_below_the_floor_keeps_its_versions() {
+    let c = resume_after_disaster(0);
     assert_eq!(versions(&c), [Version(1); 2]);
     assert_eq!(versions(&c.restart(3, None)), [Version(1); 2]);
 }

@@ -1,0 +1,76 @@
+//! Gives new versions to the uncommitted writes of a log from which a star resumes after a disaster.
+//!
+//! The lost servers may have discarded these writes, and issued their versions for other values. They may also have acknowledged them. No
+//! survivor can tell which, so the values stay, and no version from before the disaster matches them.
+
+use std::collections::BTreeMap;
+
+use star_core::{
+    ids::{Seq, Version},
+    key::Key,
+};
+
+use super::{
+    context::{Context, Io},
+    message::{Outcome, Stamp},
+    replica::Replica,
+};
+
+/// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum RecoveryBug {
+    /// The uncommitted writes keep their versions.
+    TailKeepsVersions,
+}
+
+/// The new versions of one resumption.
+#[derive(Debug, Default)]
+pub(crate) struct Renumbering {
+    /// All writes since the latest recovery have higher versions. It is 0 in a cluster that was never recovered.
+    floor: Version,
+    /// The former version of each key that a renumbered write of the log has changed last.
+    former: BTreeMap<Key, Version>,
+}
+
+impl Renumbering {
+    /// Returns the stamp of the uncommitted write at `seq`, with a new version if it is from before the recovery.
+    pub(crate) fn stamp(&self, seq: Seq, mut stamp: Stamp) -> Stamp {
+        if stamp.effect().is_some_and(|version| version < self.floor) {
+            stamp.outcome = Outcome::Written(Version(self.floor.0 + seq.0));
+        }
+        stamp
+    }
+
+    /// Returns the version that a stored object had before the renumbering, which other logs and snapshots still use.
+    pub(crate) fn former_version(&self, key: &Key, version: Version) -> Version {
+        self.former.get(key).copied().unwrap_or(version)
+    }
+}
+
+impl Replica {
+    /// Renumbers the ready writes after `committed`, and records them again. A crash before that is on disk leads to the same versions.
+    pub(crate) fn renumber_recovered_tail(&mut self, cx: &mut Context<'_, impl Io>) -> Renumbering {
+        let cluster = cx.shared.cluster.as_ref().filter(|_| !cx.config.has_bug(RecoveryBug::TailKeepsVersions));
+        let floor = cluster.map_or(Version(0), |cluster| cluster.version_floor_after_loss());
+        let mut renumbering = Renumbering { floor, former: BTreeMap::new() };
+        let tail = self.stamps_after(self.committed, self.ready);
+        if !tail.iter().filter_map(Stamp::effect).any(|version| version < floor) {
+            return renumbering;
+        }
+        self.journal_cut(cx, self.committed);
+        for (seq, former) in (self.committed.0 + 1..).map(Seq).zip(tail) {
+            if let (Some(version), Some(write)) = (former.effect(), self.buffer.get(&former.write)) {
+                renumbering.former.insert(write.head.key.clone(), version);
+            }
+            let stamp = renumbering.stamp(seq, former);
+            if let Some(logged) = self.log.get_mut(seq) {
+                *logged = stamp;
+            }
+            self.ready = seq;
+            self.journal_ready(cx, &stamp);
+        }
+        renumbering
+    }
+}
