@@ -28,6 +28,8 @@ impl Operation {
     #[inline]
     pub(super) fn of(request: &RequestBody) -> Self {
         match request {
+            // Clients probe a slow server with this.
+            RequestBody::Get { key } if key.is_empty() => Self::Status,
             RequestBody::Get { .. } => Self::Get,
             RequestBody::Set { .. } => Self::Set,
             RequestBody::Delete { .. } => Self::Delete,

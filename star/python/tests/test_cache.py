@@ -74,9 +74,6 @@ class Server:
             # Monitoring itself causes these two.
             if op not in ("status", "list"):
                 totals[name] += int(number)
-        # When a response is late, a client tests the server with a read of the empty key, which is refused.
-        probes = re.findall(r'^star_request_errors_total{.*op="get",code="BAD_REQUEST"} (\d+)', text, re.M)
-        totals["requests"] -= sum(map(int, probes))
         return totals
 
     @contextmanager

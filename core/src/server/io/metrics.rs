@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{ConnectionId, Io};
 use crate::{
+    error::ErrorCode,
     message::{Request, ResponseBody},
     metrics::{History, OperationMetrics, RequestMetrics, Traffic},
     protocol::Token,
@@ -136,12 +137,33 @@ impl Recorder {
             }
             _ => Some(body),
         };
-        if let Some(ResponseBody::Error(failure)) = outcome {
+        // That refusal is the expected response to a client's probe.
+        if let Some(ResponseBody::Error(failure)) = outcome
+            && (start.0, failure.code) != (Operation::Status, ErrorCode::BadRequest)
+        {
             totals.count_errors(failure.code.name(), 1);
         }
         match self.answered.last_mut() {
             Some((last, count)) if *last == start => *count += 1,
             _ => self.answered.push((start, 1)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{admission::refuse_key, key::Key, message::RequestBody};
+
+    #[test]
+    fn a_probe_is_neither_a_read_nor_an_error() {
+        let mut recorder = Recorder::default();
+        for key in ["", "too long"].map(Key::new) {
+            let refusal = refuse_key(&key, 4).expect("an invalid key");
+            recorder.count((Operation::of(&RequestBody::Get { key }), Time::ZERO), &refusal, 0);
+        }
+        let codes: Vec<_> = recorder.totals.iter().flat_map(|operation| operation.errors.keys()).collect();
+        assert_eq!(codes, ["TOO_LARGE"]);
+        assert_eq!(recorder.answered, [((Operation::Status, Time::ZERO), 1), ((Operation::Get, Time::ZERO), 1)]);
     }
 }

@@ -24,11 +24,8 @@ def checked_names(addr: str) -> set[str]:
 def test_each_request_counts_once_on_any_thread(star: Deployment, open_server: str) -> None:
     def totals() -> list[float]:
         text = request(open_server, "/metrics")[1]
-        # A client probes a slow server with a GET of the empty key. No other request here gets this error.
-        probes = metric_in(text, "star_request_errors_total", op="get", code="BAD_REQUEST")
         names = ("requests_total", "request_duration_seconds_count", "received_bytes_total", "sent_bytes_total")
-        counted = [metric_in(text, f"star_{name}", op=op) for op in ("set", "get") for name in names]
-        return [value - extra for value, extra in zip(counted, [0, 0, 0, 0, probes, probes, 0, 0])]
+        return [metric_in(text, f"star_{name}", op=op) for op in ("set", "get") for name in names]
 
     before = totals()
     script = "".join(f"set k{number} 12345\n" for number in range(20)) + "get k1\n" * 50
