@@ -55,11 +55,17 @@ pub(super) fn describe_use(used_ms: Option<u64>) -> String {
 
 /// Warns if a secret may be in use although the cluster has no record of that.
 pub(super) async fn warn_of_unrecorded_uses(admin: &Admin<'_>) {
-    let older = admin.servers_without_key_changes().await.unwrap_or_default();
-    if !older.is_empty() {
-        output::note(format!(
+    match admin.servers_without_key_changes().await {
+        Ok(older) if older.is_empty() => {}
+        Ok(older) => output::note(format!(
             "warning: these servers have an earlier release, and do not record the use of keys: {}",
             older.join(", ")
-        ));
+        )),
+        Err(error) => {
+            output::note(format!(
+                "warning: cannot tell whether all servers record the use of keys: {}",
+                error.message()
+            ));
+        }
     }
 }

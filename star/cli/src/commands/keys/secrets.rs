@@ -80,7 +80,7 @@ pub(super) async fn revoke_old(admin: &Admin<'_>, name: &str) -> Result<(), CliE
             .hint(format!("`star keys new-secret {name}` makes the present one the old one")));
     };
     // The revocation must not depend on this.
-    let used_ms = admin.last_uses().await.ok().and_then(|uses| uses.get(&key.id, &old.secret));
+    let last_use = admin.last_uses().await.map(|uses| uses.get(&key.id, &old.secret));
     let remove = |keyring: &mut Keyring| {
         for present in keyring.keys.iter_mut().filter(|present| present.id == key.id) {
             present.old_secret.take_if(|present| present.secret == old.secret);
@@ -88,8 +88,18 @@ pub(super) async fn revoke_old(admin: &Admin<'_>, name: &str) -> Result<(), CliE
         Ok(())
     };
     admin.update(remove).await?;
-    let text = format!("revoked the old secret of the key {name}. Its last use: {}", describe_use(used_ms));
-    report(admin.global, json!({"name": name, "id": key.id, "last_used_ms": used_ms}), &text)?;
+    let mut fields = json!({"name": name, "id": key.id});
+    let (used_ms, described) = match last_use {
+        Ok(used_ms) => (used_ms, describe_use(used_ms)),
+        Err(error) => {
+            let why = error.message();
+            output::note(format!("warning: cannot read the last uses, so a client may still need that secret: {why}"));
+            fields["last_use_error"] = why.into();
+            (None, "unknown".to_owned())
+        }
+    };
+    fields["last_used_ms"] = used_ms.into();
+    report(admin.global, fields, &format!("revoked the old secret of the key {name}. Its last use: {described}"))?;
     if used_ms.is_some_and(|used_ms| Clock.unix_ms().saturating_sub(used_ms) < RECENT_MS) {
         output::note("warning: a client has used that secret in the last 15 minutes. It needs the new one now");
     }

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use star_test_support::{RedisServer, free_port, wait_until};
+use star_test_support::{RedisServer, ask_redis, free_port, wait_until};
 
 use super::{
     assert_closed, assert_fails, assert_reads, assert_says,
@@ -50,6 +50,31 @@ fn a_server_without_the_folder_exits_on_redis() {
     let files = assert_hidden_in_files(&cluster, &secrets);
     let has_keys = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("\"required\":true");
     assert!(files.iter().any(|path| fs::read(path).is_ok_and(has_keys)), "the data of Redis was not searched");
+}
+
+#[test]
+fn an_unreadable_last_use_is_unknown_on_redis() {
+    let port = free_port();
+    let cluster =
+        KeysCluster::stopped(1, &format!("[control]\nbackend = \"redis\"\nredis_url = \"redis://127.0.0.1:{port}\""));
+    let _redis = start_redis(cluster.path(), port, &["--port", &port.to_string()]);
+    cluster.keys(&["init"]);
+    let cluster = cluster.started();
+    for name in ["readable", "text", "json"] {
+        cluster.add_key(name, &["--read", "a/"]);
+        cluster.keys(&["new-secret", name]);
+    }
+    assert_says(&cluster.keys(&["revoke", "readable", "--old-secret"]).stdout, "Its last use: none recorded");
+
+    // A document is a hash, so a string in its place makes every read fail.
+    let script = "return redis.call('SET', string.sub(redis.call('KEYS', '*:keys')[1], 1, -5) .. 'key-use', 'x')";
+    assert_eq!(ask_redis(port, &format!("EVAL \"{script}\" 0")).expect("a reply"), "+OK\r\n+OK\r\n");
+    let text = cluster.keys(&["revoke", "text", "--old-secret"]);
+    assert_says(&text.stdout, "Its last use: unknown");
+    assert_says(&text.stderr, "cannot read the last uses");
+    let json = cluster.keys(&["revoke", "json", "--old-secret", "--json"]).json();
+    assert!(json["last_used_ms"].is_null() && json["last_use_error"].is_string(), "{json}");
+    assert_fails(&cluster.run(&["keys", "revoke", "text", "--old-secret"]), "has no old secret");
 }
 
 /// Starts a Redis with TLS and a password, and returns a stopped cluster with a key folder for it, and its port.
