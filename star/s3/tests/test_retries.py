@@ -276,6 +276,41 @@ def test_a_completion_whose_gateway_stops_after_the_write(
     assert versioned.uploads() == ["k"]
 
 
+def copy_result(response: Response) -> tuple[bytes, str | None]:
+    assert response.status == 200 and b"<ETag>" in response.body, response.body
+    return response.body, response.headers.get("x-amz-version-id")
+
+
+def test_a_retried_copy_gets_its_result_whatever_became_of_the_source(
+    gateway: Gateway, fast: Gateway, any_bucket: Bucket
+) -> None:
+    for key in ("source", "other"):
+        any_bucket.put(key, b"one")
+    headers = {**CREATE, "x-amz-copy-source": f"{any_bucket.name}/source", "x-amz-copy-source-if-match": etag(b"one")}
+    copy, results = Put(any_bucket, "k", headers, b""), []
+    race(*(partial(lambda at: results.append(copy_result(copy.send(at))), at) for at in [gateway, fast] * 3))
+    assert results == [results[0]] * 6
+    for other in (
+        replace(copy, id=str(uuid.uuid4())),
+        replace(copy, headers={**headers, "x-amz-copy-source": f"{any_bucket.name}/other"}),
+        replace(copy, headers={**headers, "x-amz-metadata-directive": "REPLACE"}),
+        replace(copy, caller=gateway.add_key("--write", f"{any_bucket.name}/")),
+    ):
+        assert other.send(gateway).error == (412, "PreconditionFailed")
+    for change in (partial(any_bucket.put, "source", b"two"), partial(any_bucket.delete, "source")):
+        change()
+        assert copy_result(copy.send(gateway)) == results[0]
+    assert any_bucket.read("k") == b"one" and len(any_bucket.versions(Prefix="k")) == 1
+
+
+def test_a_retried_copy_has_filled_the_quota(gateway: Gateway, versioned: Bucket) -> None:
+    versioned.put("source")
+    gateway.star("s3", "quota", versioned.name, "--objects", "2")
+    copy = Put(versioned, "k", {**CREATE, "x-amz-copy-source": f"{versioned.name}/source"}, b"")
+    assert copy_result(copy.send(gateway)) == copy_result(copy.send(gateway))
+    assert replace(copy, id="other").send(gateway).error == (403, "QuotaExceeded")
+
+
 def test_copies_and_rollbacks_drop_the_receipt(gateway: Gateway, versioned: Bucket) -> None:
     copied, rolled_back = Put(versioned, "copied", CREATE), Put(versioned, "rolled-back", CREATE)
     for put in (copied, rolled_back):

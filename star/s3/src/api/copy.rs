@@ -26,6 +26,18 @@ use crate::{
 
 pub(super) const SOURCE: &str = "x-amz-copy-source";
 
+/// The headers that a copy's receipt has in place of a body.
+const RECEIPT_HEADERS: [&str; 8] = [
+    SOURCE,
+    "x-amz-copy-source-if-match",
+    "x-amz-copy-source-if-none-match",
+    "x-amz-copy-source-if-modified-since",
+    "x-amz-copy-source-if-unmodified-since",
+    "x-amz-metadata-directive",
+    "x-amz-tagging-directive",
+    "x-amz-checksum-algorithm",
+];
+
 /// Where a copy comes from.
 struct Origin<'a> {
     target: Target,
@@ -65,16 +77,29 @@ async fn transfer(
     sink.finish(&[], copy).await
 }
 
-fn result(root: &'static str, source: &Found, copy: &Object) -> Response {
+fn result(root: &'static str, source_version_id: Option<&str>, copy: &Object) -> Response {
     let root = Element::new(root)
         .optional("LastModified", copy.info.modified_ms.map(iso_time))
         .field("ETag", copy.quoted_etag());
     Response::xml(&with_checksum(root, copy.meta.checksum.as_ref()))
-        .with_optional("x-amz-copy-source-version-id", source.object.meta.version_id.as_ref())
+        .with_optional("x-amz-copy-source-version-id", source_version_id)
         .with_optional(headers::VERSION_ID, copy.meta.version_id.as_ref())
 }
 
-pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
+/// Returns the receipt of a conditional copy. It covers only the request, because the source may change between attempts.
+fn receipt(call: &Call, target: &Target, requested: &Object) -> Option<String> {
+    let request = &call.request;
+    let call_id = request.header(put::INVOCATION_ID).filter(|id| !id.is_empty())?;
+    let mut receipt = put::begin_receipt(call, target, call_id, requested)?;
+    for name in RECEIPT_HEADERS {
+        receipt.update(request.header(name).unwrap_or_default().as_bytes());
+        receipt.update(b"\n");
+    }
+    Some(receipt.finish())
+}
+
+/// Opens the source, and completes the description of `copy`. Also returns the algorithm of the copy's checksum.
+async fn prepare(call: &Call, target: &Target, copy: &mut Object) -> Result<(Found, Option<Algorithm>)> {
     let request = &call.request;
     let replaces = |header| match request.header(header) {
         None | Some("COPY") => Ok(false),
@@ -82,8 +107,7 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
         Some(_) => Err(Code::InvalidArgument.because(format!("{header} must be COPY or REPLACE"))),
     };
     let algorithm = request.header("x-amz-checksum-algorithm").map(Algorithm::parse).transpose()?;
-    let mut copy = headers::new_object(request, &target.bucket)?;
-    let (mut source, origin) = open(call, (..).into()).await?;
+    let (source, origin) = open(call, (..).into()).await?;
     let Object { info, meta } = source.object.clone();
     if !replaces("x-amz-metadata-directive")? {
         let changes = origin.target.name != target.name
@@ -104,14 +128,30 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
     call.store().reserve_object(&target.bucket, &target.name, info.size).await?;
     copy.info.encoding = info.encoding;
     copy.check_size()?;
-    let algorithm = algorithm.or(meta.checksum.map(|checksum| checksum.algorithm));
+    Ok((source, algorithm.or(meta.checksum.map(|checksum| checksum.algorithm))))
+}
+
+pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
+    let mut copy = headers::new_object(&call.request, &target.bucket)?;
+    copy.meta.receipt = receipt(call, target, &copy);
+    let prepared = Box::pin(prepare(call, target, &mut copy)).await;
+    // An earlier attempt may be why that has failed: it may have filled the quota, or replaced its own source.
+    if let Some(receipt) = &copy.meta.receipt
+        && let Some(earlier) = Box::pin(call.store().find_attempt(&target.bucket, &target.name, receipt)).await?
+    {
+        return Ok(result("CopyObjectResult", None, &earlier));
+    }
+    let (mut source, algorithm) = prepared?;
     let early = put::announce(target, &mut copy);
     let call = Rc::clone(call);
     let target = target.clone();
     let work = async move {
         let staged = transfer(&call, &mut source, &target.name, algorithm, &mut copy).await?;
+        let etag = copy.meta.etag.clone();
         call.store().put(&target.name, &staged, &mut copy, target.preconditions(&call.request)).await?;
-        Ok(result("CopyObjectResult", &source, &copy))
+        // A concurrent attempt may have copied another version of the source.
+        let source_version_id = source.object.meta.version_id.as_deref().filter(|_| copy.meta.etag == etag);
+        Ok(result("CopyObjectResult", source_version_id, &copy))
     };
     early.keep_alive_during(work).await
 }
@@ -137,7 +177,7 @@ pub(super) async fn part(call: &Rc<Call>, target: &Target) -> Result<Response> {
         let staged =
             transfer(&call, &mut source, &name, upload.checksum.map(|method| method.algorithm), &mut part).await?;
         call.store().put_part(&name, (&upload, number), &staged, &mut part).await?;
-        Ok(result("CopyPartResult", &source, &part))
+        Ok(result("CopyPartResult", source.object.meta.version_id.as_deref(), &part))
     };
     Response::default().keep_alive_during(work).await
 }

@@ -13,7 +13,7 @@ use crate::{
 /// The limit of one request's object or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 << 30;
 /// Amazon's SDKs send a random id in this header, and repeat it in all attempts of one call.
-const INVOCATION_ID: &str = "amz-sdk-invocation-id";
+pub(super) const INVOCATION_ID: &str = "amz-sdk-invocation-id";
 
 /// Hashes a stream and sends it to the servers. No key changes.
 pub(super) struct Sink {

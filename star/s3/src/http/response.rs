@@ -109,6 +109,15 @@ impl Response {
         if let Ok(response) = timeout(KEEP_ALIVE_EVERY, &mut task).await {
             return response;
         }
+        let sent = self.headers.clone();
+        let task = Box::pin(async move {
+            let response: Self = task.await?;
+            // A concurrent attempt of the same call may have written the object, with another version id.
+            if sent.iter().any(|(name, value)| response.headers.get(name) != Some(value)) {
+                return Err(Code::SlowDown.because("the result differs from the headers that were sent. Try again"));
+            }
+            Ok(response)
+        });
         let rest = stream::unfold(Some(task), async |mut task| {
             let Ok(result) = timeout(KEEP_ALIVE_EVERY, task.as_mut()?).await else {
                 return Some((Ok(" ".into()), task));
@@ -146,5 +155,19 @@ mod tests {
         let document = tokio::task::LocalSet::new().run_until(read).await.to_bytes();
         assert!(document.starts_with(format!("{DECLARATION}  <Error>").as_bytes()));
         assert_eq!(Element::parse(&document).unwrap().text_of("Code"), Some("SlowDown"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_result_must_have_the_announced_version_id() {
+        for (id, expected) in [("announced", "Result"), ("other", "Error")] {
+            let work = async move {
+                tokio::time::sleep(KEEP_ALIVE_EVERY * 3 / 2).await;
+                Ok(Response::xml(&Element::new("Result")).with("x-amz-version-id", id))
+            };
+            let early = Response::default().with("x-amz-version-id", "announced");
+            let read = async { early.keep_alive_during(work).await.unwrap().body.collect().await.unwrap() };
+            let document = tokio::task::LocalSet::new().run_until(read).await.to_bytes();
+            assert_eq!(Element::parse(&document).unwrap().name, expected);
+        }
     }
 }
