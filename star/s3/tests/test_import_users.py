@@ -6,12 +6,13 @@ import json
 import shutil
 import subprocess
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from buckets import Bucket
-from gateway import STAR, Gateway, Key, unique_name
+from gateway import S3, STAR, Gateway, Key, single, unique_name
 from minio_users import allow, deny, import_users, key_of
 from policies import Json
 from raw_http import send
@@ -20,6 +21,18 @@ from times import TIMEOUT
 
 #: From MinIO 2025-01-20: `ann` has `readwrite`, `jürgen` has nothing, and `s3x` belongs to `rootuser`.
 REAL_EXPORT = Path(__file__).parent / "data/minio-iam-info.zip"
+
+
+@pytest.fixture
+def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+    """A store for one test. An import would list the keys of other tests."""
+    with single(tmp_path_factory.mktemp("store"), "--data", "data") as started:
+        yield started
+
+
+@pytest.fixture
+def s3(gateway: Gateway) -> S3:
+    return gateway.client()
 
 
 def write_export(path: Path, users: dict[str, list[Json]], /, **files: Json) -> Path:
@@ -129,8 +142,18 @@ def test_a_repeated_import_replaces_a_key_only_if_asked(gateway: Gateway, tmp_pa
     assert done.code == 1 and "its key still works" in done.keys[user]["problems"][0]
     done = import_users(gateway, write_export(tmp_path / "export.zip", {}, svcaccts=service(user, "unknown")))
     assert done.listed() == {user: "skipped"} and "still works" in done.keys[user]["problems"][1]
-    result = json.loads(gateway.star("keys", "import-minio", "--json", str(write_export(tmp_path / "none.zip", {}))))
-    assert {f"{taken}-2", taken, off} & set(result["not_in_export"]) == {f"{taken}-2"}
+
+    # MinIO has deleted both accounts. The key of the disabled one has expired, and Star has generated the third.
+    command = gateway.star_command("keys", "import-minio", "--update", str(write_export(tmp_path / "none.zip", {})))
+    text, as_json = (
+        subprocess.run([*command, *flags], capture_output=True, text=True, timeout=TIMEOUT)
+        for flags in ([], ["--json"])
+    )
+    assert text.returncode == 1 and text.stdout.startswith(f"not-in-export: {taken}-2: "), text
+    result = json.loads(as_json.stdout)
+    assert (as_json.returncode, result["status"], result["not_in_export"]) == (1, "INCOMPLETE", [f"{taken}-2"])
+    gateway.star("keys", "revoke", f"{taken}-2")
+    assert import_users(gateway, tmp_path / "none.zip").code == 0
 
 
 def test_a_blank_policy_with_an_expiry_allows_nothing(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:

@@ -34,10 +34,12 @@ Examples:
   star keys import-minio old-iam-info.zip --dry-run          show the keys, and what would differ
   star keys import-minio old-iam-info.zip --root-user admin  also import the root user's access keys
 A key keeps its id and secret, and never gets more rights than it had. With `star s3 --single`, add --config DATA/config.toml.
-Exit code 1: the import failed, or has listed a key that it skipped or gave fewer rights. The other keys are imported.";
+Exit code 1: the import failed, or has listed a key that it skipped, gave fewer rights, or did not find in the export.
+The other keys are imported.";
 
 const STILL_WORKS: &str = "it is disabled or expired in MinIO, but its key still works. --update ends that";
 const NOT_COMPARED: &str = "Star's key with this id still works, and may allow more than MinIO does now";
+const NOT_IN_EXPORT: &str = "its key still works. If MinIO has deleted the account, run `star keys revoke`";
 const CONFLICT: &str =
     "Star has a key with this id, but with another secret, expiry or rights. --update replaces those";
 
@@ -132,12 +134,12 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         .zip(outcomes)
         .map(|(account, outcome)| Row { account, outcome, key: by_id.get(&account.id).copied() })
         .collect();
-    let differing = rows.iter().filter(|row| !row.problems().is_empty()).count();
     // They may be those of accounts that were deleted since an earlier import.
     let exported: BTreeSet<_> = accounts.iter().map(|account| &account.id).collect();
     let is_absent = |key: &&KeyRecord| !exported.contains(&key.id) && !is_client_key(&key.id) && !is_expired(key);
     let absent = keyring.keys.iter().filter(is_absent).filter(|key| key.name != SingleSite::KEY_NAME);
     let absent: Vec<_> = absent.map(|key| key.name.as_str()).collect();
+    let differing = rows.iter().filter(|row| !row.problems().is_empty()).count() + absent.len();
     // A closed stdout must not hide that the import is incomplete.
     if global.json {
         let status = if differing == 0 { "OK" } else { "INCOMPLETE" };
@@ -145,13 +147,7 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         output::json_line(&json!({"status": status, "dry_run": args.dry_run, "keys": keys, "not_in_export": absent}))
             .ok();
     } else {
-        print(&rows, args.dry_run).ok();
-    }
-    if !absent.is_empty() {
-        output::note(format!(
-            "warning: these keys work in Star, but are not in the export: {}. Revoke those that MinIO has deleted",
-            absent.join(", ")
-        ));
+        print(&rows, &absent, args.dry_run).ok();
     }
     if export.external_users() > 0 {
         let users = counted(export.external_users() as u64, "user");
@@ -195,7 +191,7 @@ async fn write(
     Ok((after, outcomes))
 }
 
-fn print(rows: &[Row<'_>], is_dry_run: bool) -> io::Result<()> {
+fn print(rows: &[Row<'_>], absent: &[&str], is_dry_run: bool) -> io::Result<()> {
     let [add, update] = if is_dry_run { ["would add", "would update"] } else { ["added", "updated"] };
     let mut warnings: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
     for row in rows {
@@ -212,6 +208,9 @@ fn print(rows: &[Row<'_>], is_dry_run: bool) -> io::Result<()> {
         for (kind, text) in row.problems() {
             output::line(output::printable(&format!("{kind}: {}: {text}", row.name())))?;
         }
+    }
+    for name in absent {
+        output::line(format!("not-in-export: {name}: {NOT_IN_EXPORT}"))?;
     }
     let count = |outcome: Outcome| rows.iter().filter(|row| row.outcome == outcome).count() as u64;
     let mut parts = vec![format!("{add} {}", counted(count(Outcome::Added), "key"))];
