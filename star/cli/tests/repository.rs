@@ -188,6 +188,9 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
         run(&place, &["repo", "verify", "--run", "3", "--quick"]).expect(code);
     }
     assert_eq!(place.shell("rm repo/runs/3-*.end.*"), "");
+    assert!(run(&place, &["restore", "--dry-run"]).expect(1).stderr.contains("both records of the latest run, 3-"));
+    // Without its marker, the run looks as if it had not finished.
+    assert_eq!(place.shell("rm repo/finished/*"), "");
     assert!(run(&place, &["restore", "--dry-run"]).expect(1).stderr.contains("the later run 3-"));
     assert_eq!(run(&place, &["repo", "verify", "--json"]).expect(1).json()["unfinished"], json!([repaired["run"]]));
     let packs = files(&place, "repo/packs");
@@ -198,4 +201,34 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
     assert_eq!(files(&place, "repo/packs"), packs);
     assert_eq!(place.shell("mv runs repo && rm repo/keys/*"), "");
     assert!(run(&place, &["repo", "list"]).expect(1).stderr.contains("keys/ of"));
+}
+
+#[test]
+fn a_run_without_records_fails_a_verification_and_keeps_its_values_until_it_is_given_up() {
+    let place = Place::new(1).without_journals();
+    let _server = Cluster::serve(&place);
+    let client = connect(&place);
+    run(&place, &["repo", "init"]).expect(0);
+    client.set("deleted", "old").expect("written");
+    run(&place, &["backup"]).expect(0);
+    client.delete_prefix("deleted").expect("deleted");
+    client.set("kept", "new").expect("written");
+    assert_eq!(place.shell("mv repo/runs lost"), "");
+    run(&place, &["backup"]).expect(0);
+
+    let packs = files(&place, "repo/packs");
+    let verified = run(&place, &["repo", "verify", "--quick", "--json"]).expect(1).json();
+    assert_eq!([&verified["runs"][0]["status"], &verified["runs"][1]["status"]], ["INCOMPLETE", "OK"]);
+    assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains("both records of run 1-"));
+    assert_eq!(files(&place, "repo/packs"), packs);
+
+    assert_eq!(place.shell("cp lost/* repo/runs"), "");
+    run(&place, &["restore", "--run", "1"]).expect(0);
+    assert_eq!(&client.get("deleted").expect("read").expect("restored").value[..], b"old");
+
+    assert_eq!(place.shell("rm repo/runs/1-*.end.*"), "");
+    assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains("both records of run 1-"));
+    run(&place, &["repo", "prune", "--remove", "1"]).expect(0);
+    run(&place, &["repo", "verify"]).expect(0);
+    assert_eq!(files(&place, "repo/finished").len(), 1);
 }

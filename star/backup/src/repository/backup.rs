@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use star_client::{ClientError, StarClient};
 use star_core::{Clock, compat::Feature, planted::is_planted};
 use tokio::runtime::Handle;
@@ -229,10 +230,11 @@ impl Repository {
             }
             Ok(())
         };
-        for file in END_FILES {
-            check()?;
-            self.write_run_file(id, file, record)?;
-        }
+        check()?;
+        self.write_run_file(id, END_FILES[0], record)?;
+        self.storage.put(&id.marker(), Bytes::new())?;
+        check()?;
+        self.write_run_file(id, END_FILES[1], record)?;
         check()
     }
 }

@@ -44,7 +44,8 @@ pub enum RepositoryError {
     #[error("{0}. Choose one of `star repo list`, and name it with --run")]
     UnclearRun(String),
     #[error(
-        "both records of run {0} are damaged, so nothing shows what it needs. To give it up, run `star repo prune --remove {0}`"
+        "both records of run {0} are missing or damaged, so nothing shows what it needs. Put them back from a copy, or give \
+         the run up with `star repo prune --remove {0}`. Name every run that `star repo list` shows as unreadable"
     )]
     RunDamaged(RunId),
     #[error(

@@ -7,6 +7,7 @@ use star_core::session::random_number;
 
 pub(super) const KEYS: &str = "keys/";
 pub(super) const RUNS: &str = "runs/";
+pub(super) const FINISHED: &str = "finished/";
 pub(super) const PACKS: &str = "packs/";
 pub(super) const DAMAGE: &str = "damage/";
 
@@ -27,6 +28,15 @@ impl RunId {
     fn parse(text: &str) -> Option<Self> {
         let (sequence, random) = text.split_once('-')?;
         Some(Self { sequence: sequence.parse().ok()?, random: u32::from_str_radix(random, 16).ok()? })
+    }
+
+    /// Returns the name of the empty file that shows that the run had a record. It outlasts a loss of all files in `runs/`.
+    pub(super) fn marker(self) -> String {
+        format!("{FINISHED}{self}")
+    }
+
+    pub(super) fn of_marker(name: &str) -> Option<Self> {
+        Self::parse(name.strip_prefix(FINISHED)?).filter(|run| run.marker() == name)
     }
 
     /// Returns whether `text` is the whole name, or the number at its start.
@@ -157,6 +167,8 @@ mod tests {
         assert_eq!(pack.to_string(), "packs/2c/42-0f3a61c0-300.1000.7.00000001");
         assert_eq!((PackName::parse(&pack.to_string()), PackName::parse(&format!("{pack}.tmp-1"))), (Some(pack), None));
         assert_eq!(damaged_pack(&pack.id.new_damage_report()), Some(pack.id));
+        assert_eq!(run.marker(), "finished/42-0f3a61c0");
+        assert_eq!(RunId::of_marker(&run.marker()), Some(run));
         let files = [RunFile::Begin, RunFile::Checkpoint(3), RunFile::End(1), RunFile::Cancel];
         for (file, ending) in files.into_iter().zip(["begin", "checkpoint.3", "end.1", "cancel"]) {
             let name = format!("runs/42-0f3a61c0.{ending}");

@@ -174,6 +174,7 @@ impl Repository {
                 parallel::map(&checkpoints, REQUESTS_IN_FLIGHT, delete)?;
             }
             if is_removed {
+                self.storage.delete(&id.marker())?;
                 // A kill in between leaves a whole run, not one that seems to be in progress.
                 files
                     .files
@@ -181,6 +182,8 @@ impl Repository {
                     .filter(|file| matches!(file, RunFile::Begin | RunFile::End(_)))
                     .try_for_each(delete)?;
             } else if files.files == [RunFile::Cancel] && !files.has_written_within(UNFINISHED_KEPT_FOR) {
+                // A cancelled run may have written its marker after its removal.
+                self.storage.delete(&id.marker())?;
                 delete(&RunFile::Cancel)?;
             }
         }

@@ -10,7 +10,7 @@ use super::{
     Repository, RepositoryError, Result, RunId,
     cipher::PLAIN_BYTES_MAX,
     format::{Header, RunRecord, decode, encode},
-    names::{RUNS, RunFile},
+    names::{FINISHED, RUNS, RunFile},
     packs::Inventory,
     process,
 };
@@ -25,6 +25,8 @@ pub(super) struct RunFiles {
     /// In ascending order.
     pub(super) files: Vec<RunFile>,
     pub(super) last_write_ms: u64,
+    /// Whether it has finished, and has lost both copies of its record. Only [`Repository::list_runs`] sets this.
+    is_lost: bool,
 }
 
 pub(super) type Listing = BTreeMap<RunId, RunFiles>;
@@ -35,7 +37,11 @@ impl RunFiles {
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        END_FILES.into_iter().any(|file| self.has(file))
+        self.is_lost || END_FILES.into_iter().any(|file| self.has(file))
+    }
+
+    fn has_outcome(&self) -> bool {
+        self.has_ended() || self.has(RunFile::Cancel)
     }
 
     /// Returns whether a prune may have removed its blobs. The second copy of the record shows that the first preceded every cancel.
@@ -63,7 +69,7 @@ pub enum RunState {
     Incomplete,
     /// A pack that it needs is missing or damaged.
     Damaged,
-    /// Both copies of its record are damaged.
+    /// Both copies of its record are missing or damaged.
     Unreadable,
     /// It is in progress.
     Running,
@@ -108,7 +114,7 @@ impl Repository {
             let record = match self.read_record(*id) {
                 Ok(Some(record)) => record,
                 Ok(None) if latest.is_none() => {
-                    return unclear(format!("both records of the latest run, {id}, are damaged"));
+                    return unclear(format!("both records of the latest run, {id}, are missing or damaged"));
                 }
                 Ok(None) | Err(RepositoryError::Removed(_)) => continue,
                 Err(error) => return Err(error),
@@ -136,7 +142,7 @@ impl Repository {
         })
     }
 
-    /// Returns the runs after `run` that have no record: they have not finished, or have lost both copies.
+    /// Returns the runs after `run` that have not finished.
     pub fn unfinished_after(&self, run: RunId) -> Result<Vec<RunId>> {
         let listing = self.list_runs()?;
         Ok(listing.into_iter().filter(|(id, files)| *id > run && files.is_resumable()).map(|(id, _)| id).collect())
@@ -150,11 +156,29 @@ impl Repository {
 
     /// Fails if a prune has removed a finished run.
     pub fn check_kept(&self, run: RunId) -> Result<()> {
-        if self.files_of_run(run)?.has_ended() { Ok(()) } else { Err(RepositoryError::Removed(format!("run {run}"))) }
+        if self.files_of_run(run)?.has_ended() || self.has_lost_record(run)? {
+            return Ok(());
+        }
+        Err(RepositoryError::Removed(format!("run {run}")))
     }
 
     pub(super) fn list_runs(&self) -> Result<Listing> {
-        self.list_runs_below(RUNS)
+        let mut listing = self.list_runs_below(RUNS)?;
+        for run in self.storage.list_all(FINISHED)?.iter().filter_map(|file| RunId::of_marker(&file.name)) {
+            if !listing.get(&run).is_some_and(RunFiles::has_outcome) && self.has_lost_record(run)? {
+                listing.entry(run).or_default().is_lost = true;
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Returns whether a finished run has no copy of its record, although no prune has removed it.
+    ///
+    /// A backup writes the marker after the first copy, and a prune deletes it first. So it must exist before and after the listing.
+    fn has_lost_record(&self, run: RunId) -> Result<bool> {
+        let name = run.marker();
+        let has_marker = || self.storage.list_all(&name).map(|files| files.iter().any(|file| file.name == name));
+        Ok(has_marker()? && !self.files_of_run(run)?.has_outcome() && has_marker()?)
     }
 
     pub(super) fn files_of_run(&self, run: RunId) -> Result<RunFiles> {
@@ -224,17 +248,20 @@ impl Repository {
         Ok(Run { id, state, header: Some(record.header.clone()), record: Some(record) })
     }
 
-    /// Returns `None` if no copy is intact, and fails if none exists.
+    /// Returns `None` if no copy is intact, and fails if a prune has removed the run.
     pub(super) fn read_record(&self, run: RunId) -> Result<Option<RunRecord>> {
-        let mut result = Err(RepositoryError::Removed(format!("run {run}")));
+        let mut is_damaged = false;
         for file in END_FILES {
             match self.read_run_file(run, file) {
-                Ok(None) => result = Ok(None),
+                Ok(None) => is_damaged = true,
                 Err(RepositoryError::Removed(_)) => {}
                 record => return record,
             }
         }
-        result
+        if is_damaged || self.has_lost_record(run)? {
+            return Ok(None);
+        }
+        Err(RepositoryError::Removed(format!("run {run}")))
     }
 
     /// Returns `None` if the file is damaged, and fails if it is missing.
@@ -266,6 +293,7 @@ pub(super) fn is_running(files: &RunFiles, header: Option<&Header>, abandoned_af
     files.has(RunFile::Begin)
         && !files.has(RunFile::Cancel)
         && !files.has(END_FILES[1])
+        && !files.is_lost
         && files.has_written_within(abandoned_after)
         && !header.and_then(|header| header.process.as_ref()).is_some_and(process::has_ended)
 }

@@ -46,7 +46,7 @@ pub enum Finding<'a> {
 pub struct Verified {
     /// The verified runs, the oldest first, each with the number of its flaws.
     pub runs: Vec<(RunId, u64)>,
-    /// The runs that have no record, and were not verified. A run that has lost both copies of it looks the same.
+    /// The runs that have not finished, and were not verified.
     pub unfinished: Vec<RunId>,
     /// The number of missing or damaged files and packs.
     pub damaged_files: u64,
@@ -202,7 +202,7 @@ impl Repository {
             }
         }
         let Some(record) = intact else {
-            return on_flaw(Flaw::Gap("both copies of its record are damaged".to_owned()))
+            return on_flaw(Flaw::Gap("both copies of its record are missing or damaged".to_owned()))
                 .map(|()| (damaged, BTreeSet::new()));
         };
         // Otherwise the next verification reports the same. A second copy would make a cancelled run valid.

@@ -115,7 +115,7 @@ pub(super) fn choose_run(
         output::note(format!("warning: run {id} may lack objects. `star repo list` shows the runs for --run"));
     }
     if let Some(later) = repository.unfinished_after(id)?.last().filter(|_| name.is_none()) {
-        output::note(format!("warning: the later run {later} has not finished, or has lost its record"));
+        output::note(format!("warning: the later run {later} has not finished"));
     }
     Ok((id, record))
 }

@@ -14,7 +14,7 @@ use star_core::{durable_file, session::random_number};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{FileInfo, Storage, StorageError, TEMPORARY_MARK};
-use crate::repository::names::{DAMAGE, KEYS, RUNS};
+use crate::repository::names::{DAMAGE, FINISHED, KEYS, RUNS};
 
 /// The unit in which a disk loses data.
 const SECTOR_BYTES: usize = 4096;
@@ -163,7 +163,7 @@ impl DirectoryStorage {
     fn prepare_directory(&self, name: &str, directory: &Path) -> io::Result<()> {
         if name.starts_with(KEYS) {
             // Markers must be writable on a full disk, where no directory can be created.
-            [RUNS, DAMAGE].iter().try_for_each(|folder| create_directories(&self.root.join(folder)))?;
+            [RUNS, FINISHED, DAMAGE].iter().try_for_each(|folder| create_directories(&self.root.join(folder)))?;
         } else if directory.is_dir() {
             return Ok(());
         } else if if_found(fs::read_dir(&self.root))?.is_none_or(|mut entries| entries.next().is_none()) {

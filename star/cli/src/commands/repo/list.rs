@@ -19,7 +19,7 @@ The states of a run:
   complete      it has every selected object, and no damage is known
   incomplete    it could not read some objects
   damaged       a file that it needs is missing or damaged
-  unreadable    both copies of its record are damaged
+  unreadable    both copies of its record are missing or damaged
   running       it is in progress
   interrupted   it has stopped early; the next backup resumes it
 This command reads no values, and its exit code does not depend on the states. `star repo verify` finds damage.";

@@ -50,7 +50,7 @@ pub(super) fn run(global: &GlobalArgs, repository: &Repository, args: &VerifyArg
     let verified = repository.verify(&options, &mut |finding| findings.add(&finding, &progress))?;
     drop(progress);
     for run in &verified.unfinished {
-        output::note(format!("warning: run {run} cannot be restored: it has not finished, or has lost its record"));
+        output::note(format!("warning: run {run} cannot be restored: it has not finished"));
     }
     if verified.runs.is_empty() {
         let error = CliError::new(format!("{} has no finished run to verify", repository.location()));
