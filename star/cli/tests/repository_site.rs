@@ -146,6 +146,8 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     assert!(is_match(&keys, &restored.stdout) && restored.stderr.contains("revoked after"), "{restored:#?}");
     assert!(restored.stderr.contains("that is 1 object, and "), "{restored:#?}");
     assert_eq!(listed_without_uses(&cluster), listed);
+    // The start has written the document once. After a further write, a failed attempt would look like a revocation.
+    assert_eq!(cluster.security().values().map(|status| status.keys_revision).max(), Some(2));
     assert!(cluster.run(&["server", "settings"]).stdout.contains("replication.replace_after_ms = 1h"));
     assert_eq!(cluster.run(&["index", "--json"]).json()["key_index"], false);
     assert_eq!(cluster.status()["stars"].as_array().unwrap().len(), 2);

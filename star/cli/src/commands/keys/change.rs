@@ -48,6 +48,24 @@ impl Admin<'_> {
     /// Adds or changes keys with one write, and waits until the servers enforce it. `change` may run several times, also on its own result.
     pub(crate) async fn change_keys(
         &self,
+        change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
+    ) -> Result<Keyring, CliError> {
+        self.write_change(true, change).await
+    }
+
+    /// Adds the first keys of a new cluster, as [`Self::change_keys`] does, but without a search for gateways of 0.2.0.
+    ///
+    /// No client key is in use at such a gateway. The writes of a failed search would look like a revocation to the next attempt.
+    pub(crate) async fn add_first_keys(
+        &self,
+        add: impl FnMut(&mut Keyring) -> Result<(), CliError>,
+    ) -> Result<Keyring, CliError> {
+        self.write_change(false, add).await
+    }
+
+    async fn write_change(
+        &self,
+        may_probe: bool,
         mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
     ) -> Result<Keyring, CliError> {
         let before = self.read().await?.1;
@@ -59,7 +77,7 @@ impl Admin<'_> {
         let mut probe = Probe::default();
         let write = async {
             // A gateway of 0.2.0 serves no key from a document of format 3, so none is in use.
-            if checked == Requirement::KeyChanges && !before.needs_format_3() {
+            if may_probe && checked == Requirement::KeyChanges && !before.needs_format_3() {
                 probe.run(self).await.map_err(|error| error.context(REFUSED))?;
             }
             let apply = |keyring: &mut Keyring| {
