@@ -5,7 +5,10 @@ mod merge;
 mod slices;
 mod stored_object;
 
-use std::io::{self, Write};
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+};
 
 use star::protocol::salvage::Loss;
 
@@ -26,6 +29,8 @@ pub struct Report {
     pub unreadable: Vec<String>,
     /// Why journals were skipped.
     pub skipped: Vec<String>,
+    /// The members whose journals were not given. They may have continued alone.
+    pub other_members: BTreeSet<String>,
 }
 
 impl Report {
@@ -52,6 +57,7 @@ pub fn write(journals: &Journals, writer: &mut Writer<impl Write>) -> io::Result
 
 fn add_all(writer: &mut Writer<impl Write>, objects: &Objects<'_>, report: &mut Report) -> io::Result<()> {
     add_losses(&mut report.losses, &objects.merged.losses);
+    report.other_members.clone_from(&objects.merged.other_members);
     for (key, object) in objects.iter() {
         match object {
             Some(object) if add(writer, &object)? => {

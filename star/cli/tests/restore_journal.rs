@@ -87,6 +87,8 @@ fn the_journal_of_the_last_machine_restores_all_objects_and_stays_unchanged() {
     let before = files(&saved);
     let dump = old.run(&["store", "dump", &saved]).expect(0).stdout;
     assert!(dump.starts_with("1\t6\tjson\n"), "the last acknowledged write is in the dump: {dump}");
+    let salvaged = old.run(&["store", "salvage", &saved, "saved.bak"]).expect(0).stdout;
+    assert!(salvaged.contains("later writes: b, c.") && !salvaged.contains("nothing is missing"), "{salvaged}");
     let restored = new.run(&["restore", &saved]).expect(0);
     assert_eq!(restored.stdout, "40 objects restored, 0 unchanged\n");
     assert!(restored.stderr.contains("other servers may have later writes: b, c."), "{restored:#?}");

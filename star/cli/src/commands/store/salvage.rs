@@ -77,7 +77,7 @@ fn write(path: &Path, journals: &Journals) -> io::Result<(Report, Option<PathBuf
 }
 
 fn print(global: &GlobalArgs, report: &Report, file: &Path) -> io::Result<()> {
-    let Report { objects, value_bytes, losses, unreadable, skipped } = report;
+    let Report { objects, value_bytes, losses, unreadable, skipped, other_members } = report;
     let file = file.display().to_string();
     if global.json {
         return output::json_line(&json!({
@@ -88,6 +88,7 @@ fn print(global: &GlobalArgs, report: &Report, file: &Path) -> io::Result<()> {
             "stars": losses.iter().map(loss_json).collect::<Vec<_>>(),
             "unreadable_keys": unreadable,
             "skipped_journals": skipped,
+            "other_members": other_members,
         }));
     }
     let objects = output::objects(*objects);
@@ -98,9 +99,15 @@ fn print(global: &GlobalArgs, report: &Report, file: &Path) -> io::Result<()> {
         output::line(format!("unreadable in every journal: {}", output::key_field(key)))?;
     }
     skipped.iter().try_for_each(|why| output::line(format!("journal skipped: {why}")))?;
-    if report.is_complete() {
-        return output::line("nothing is missing, except what an earlier --lose-objects discarded");
+    if !other_members.is_empty() {
+        let names: Vec<&str> = other_members.iter().map(String::as_str).collect();
+        let advice = "If their journals still exist, name all journals in one salvage";
+        output::line(format!("other servers may have later writes: {}. {advice}", names.join(", ")))?;
     }
-    output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
+    if !report.is_complete() {
+        output::note("the backup may be incomplete: keep the journals, and add those of any other servers");
+    } else if other_members.is_empty() {
+        output::line("nothing is missing, except what an earlier --lose-objects discarded")?;
+    }
     Ok(())
 }
