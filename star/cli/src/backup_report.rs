@@ -1,8 +1,9 @@
 //! What `star backup` and `star restore` both print: the flaws of a backup, and errors with their next steps.
 
 use serde_json::{Value, json};
+use star::ClientError;
 use star_backup::{Error, Flaw, describe};
-use star_core::object::is_system;
+use star_core::{network::NetworkError, object::is_system};
 
 use crate::{error::CliError, output};
 
@@ -60,7 +61,12 @@ pub(crate) fn explain(error: Error) -> CliError {
             return CliError::from(error).context(format!("cannot read {}", describe(&key)));
         }
         Error::RestoreObject { key, error } => {
-            return explain(*error).context(format!("cannot restore {}", describe(&key)));
+            let is_unanswered = matches!(
+                *error,
+                Error::Client(ClientError::Network(NetworkError::Broken { .. } | NetworkError::TimedOut { .. }))
+            );
+            let error = explain(*error).context(format!("cannot restore {}", describe(&key)));
+            return if is_unanswered { error.hint("run the command again to restore the rest") } else { error };
         }
         Error::NewerFormat { .. } => "use the version that wrote it, or a newer one",
         Error::Truncated { .. } | Error::Damaged { .. } => {
@@ -72,4 +78,16 @@ pub(crate) fn explain(error: Error) -> CliError {
         _ => return error.into(),
     };
     CliError::from(error).hint(hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_timed_out_is_to_be_repeated() {
+        let cause = ClientError::Network(NetworkError::TimedOut { addr: "127.0.0.1:7000".to_owned(), waited_ms: 1 });
+        let error = explain(Error::RestoreObject { key: "key".to_owned(), error: Box::new(Error::Client(cause)) });
+        assert_eq!(error.hint_text(), Some("run the command again to restore the rest"));
+    }
 }
