@@ -88,7 +88,7 @@ impl ServiceError {
     /// What to do next.
     pub(crate) fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::Config(_) => "`star config` prints every setting with its value and description".into(),
+            Self::Config(_) => "`star config --config /dev/null` describes every setting".into(),
             Self::RedisUrl { .. } => {
                 "use a loopback URL such as redis://127.0.0.1:6379/0, or manage this Redis yourself".into()
             }

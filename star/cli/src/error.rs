@@ -192,7 +192,9 @@ impl<E: std::error::Error + Send + Sync + 'static> From<E> for CliError {
 /// What to do next, where the error does not say it itself.
 fn hint(error: &anyhow::Error) -> Option<String> {
     if error.is::<ConfigError>() {
-        return Some("`star config` prints every setting with its value and description".to_owned());
+        let hint =
+            "`star config --config /dev/null` describes every setting. That flag makes any command ignore the file";
+        return Some(hint.to_owned());
     }
     match error.downcast_ref::<ClientError>()? {
         ClientError::Refused(failure) if failure.code == star_core::ErrorCode::NoSpace => {

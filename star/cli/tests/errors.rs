@@ -52,6 +52,17 @@ fn a_wrong_configuration_names_the_line() {
 }
 
 #[test]
+fn the_hint_works_beside_the_configuration_of_another_program() {
+    let directory = tempfile::tempdir().expect("a directory");
+    std::fs::write(directory.path().join("config.toml"), "title = \"My blog\"\n").expect("a file");
+    let wrong = run(directory.path(), &["get", "k"]).expect(2);
+    let (_, hint) = wrong.stderr.split_once("hint: `star ").expect("a hint with a command");
+    let (command, _) = hint.split_once('`').expect("the end of the command");
+    let shown = run(directory.path(), &command.split(' ').collect::<Vec<_>>()).expect(0);
+    assert!(shown.stdout.contains("key_bytes_max"), "{shown:#?}");
+}
+
+#[test]
 fn what_is_not_utf_8_in_the_environment_is_no_trouble() {
     use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
     let place = Place::new(1);
