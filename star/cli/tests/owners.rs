@@ -2,12 +2,12 @@
 
 use std::{
     fs,
-    os::unix::fs::chown,
+    os::unix::fs::{PermissionsExt, chown},
     path::Path,
     process::{Command, Stdio},
 };
 
-use star_test_support::{Place, Process, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Run, star, wait_until};
 
 const USER: u32 = 1001;
 
@@ -40,4 +40,25 @@ fn root_reads_over_tcp_from_a_server_that_runs_as_another_user() {
     assert_ne!(refusal.code, Some(0), "{refusal:#?}");
     assert!(refusal.stderr.contains("belongs to user 1001"), "{refusal:#?}");
     assert!(fs::metadata(place.path().join("stores/test/a")).is_ok(), "there is a store to read from");
+}
+
+#[test]
+fn a_user_without_access_to_the_store_is_told_how_to_get_it() {
+    let place = Place::new(1);
+    let _servers = Cluster::serve(&place);
+    place.run(&["set", "key", "value"]).expect(0);
+    fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).expect("the directory");
+    let program = &place.path().join("star");
+    fs::copy(env!("CARGO_BIN_EXE_star"), program).expect("a copy of the program");
+    let get = |transport: &str| {
+        let mut command = as_user(program);
+        command.args(["get", "key", "--config", "/dev/null", "--connect", place.addrs[0].as_str()]);
+        command.args(["--transport", transport]).current_dir(place.path()).env("HOME", place.path());
+        Run::of(&command.output().expect("this test needs setpriv"))
+    };
+
+    assert_eq!(get("auto").expect(0).stdout.trim(), "value");
+    let refusal = get("shm").expect(1).stderr;
+    assert!(refusal.contains("Permission denied") && refusal.contains("set store.group"), "{refusal}");
+    assert!(!refusal.contains("store.directory"), "{refusal}");
 }

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use star_core::{Clock, ClusterState, KeyRef, Version, store::Encoding};
-use star_objstore::{AHEAD, Answer, AtPath, Described, Evicted, Place, Reader, Reason, Ref};
+use star_objstore::{AHEAD, Answer, AtPath, Described, Evicted, OpenError, Place, Reader, Reason, Ref};
 
 use super::{Object, Value, store_set::StoreSet, throttle::Throttle};
 
@@ -387,6 +387,14 @@ impl Mapped {
                 // Servers of other machines have no file here; a file that was refused tells more.
                 Err(error) if error.at_path() == AtPath::Nothing => {
                     why.get_or_insert_with(|| error.to_string());
+                }
+                // The store's own advice is for a server. The path may be another machine's, if its directory is closed to this user.
+                Err(OpenError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+                    let directory = path.rsplit_once('/').map_or(path, |(directory, _)| directory);
+                    why = Some(format!(
+                        "cannot read the stores in {directory}: {source}. Run as the server's user, or set store.group on the \
+                         server and add this user to its group"
+                    ));
                 }
                 Err(error) => why = Some(error.to_string()),
             }
