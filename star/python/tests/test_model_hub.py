@@ -128,6 +128,42 @@ def test_the_stored_revision_stays_without_the_hub(
     assert caught[0].filename == __file__ and number_of(huggingface.get(store, name)) == 2
 
 
+@pytest.mark.parametrize("is_copied", [False, True])
+@pytest.mark.parametrize("typo", ["trianed", "output/trianed"])
+def test_a_mistyped_folder_is_an_error_without_the_hub(
+    store: starstore.Client,
+    hub: Hub,
+    name: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    typo: str,
+    is_copied: bool,
+) -> None:
+    (tmp_path / "output").mkdir()
+    monkeypatch.chdir(tmp_path)
+    if is_copied:
+        store.set_many({f"{name}/{file.name}": file.read_bytes() for file in hub.commits[NEW].iterdir()})
+    else:
+        huggingface.push(store, name, hub.commits[NEW])
+    huggingface.push(store, f"{name}-elsewhere", "ownerless")
+    hub.broken = "/"
+    with pytest.raises(starstore.ModelError, match=f"was not replaced.*'{typo}' is not a folder"):
+        huggingface.push(store, name, typo)
+    for on_the_hub in ("team/model", "ownerless"):
+        with pytest.warns(RuntimeWarning, match="keeps its"):
+            huggingface.push(store, name, on_the_hub)
+    assert number_of(huggingface.get(store, name)) == 2
+
+
+def test_another_model_is_an_error_without_the_hub(store: starstore.Client, hub: Hub, name: str) -> None:
+    huggingface.push(store, name, "team/small")
+    hub.broken = "/"
+    with pytest.raises(starstore.ModelError, match="was not replaced"):
+        huggingface.push(store, name, "team/large")
+    with pytest.warns(RuntimeWarning, match="keeps its revision"):
+        assert huggingface.push(store, name, "team/small") == OLD
+
+
 def test_copied_files_stay_without_the_hub(store: starstore.Client, hub: Hub, name: str) -> None:
     cache_old_commit(store, hub, name)
     store.set_many({f"{name}/{file.name}": file.read_bytes() for file in hub.commits[NEW].iterdir()})

@@ -109,15 +109,19 @@ def open_hub(repository: str, revision: str | None, token: str | bool | None, al
     return Hub(repository, info.sha, {file.rfilename: file.size or 0 for file in info.siblings}, token, all_files)
 
 
-def open_cache(repository: str, revision: str | None, all_files: bool) -> Source | None:
-    """Opens the files that this machine has downloaded. They may be only some, and those of a branch may be old."""
+def cached_snapshot(repository: str, revision: str | None) -> Path | None:
+    """Returns the folder of a revision in the hub's cache on this machine."""
     from huggingface_hub import try_to_load_from_cache
 
     found = (try_to_load_from_cache(repository, path, revision=revision) for path in (CONFIG, ADAPTER_CONFIG, PIPELINE))
-    cached = next((one for one in found if isinstance(one, str)), None)
-    if cached is None:
+    return next((Path(one).parent for one in found if isinstance(one, str)), None)
+
+
+def open_cache(repository: str, revision: str | None, all_files: bool) -> Source | None:
+    """Opens the files that this machine has downloaded. They may be only some, and those of a branch may be old."""
+    snapshot = cached_snapshot(repository, revision)
+    if snapshot is None:
         return None
-    snapshot = Path(cached).parent
     files = Folder(snapshot, all_files, known_id=snapshot.name)
     files.repository = repository
     return files

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..errors import ModelError, StoreFullError
@@ -10,7 +11,7 @@ from . import manifest
 from .caller import warn
 from .change import conflict, delete_all, make_current
 from .history import State, not_found, read_state
-from .hub import COMMIT, Hub, HubUnavailableError, open_cache, open_hub
+from .hub import COMMIT, Hub, HubUnavailableError, cached_snapshot, open_cache, open_hub
 from .lock import locked
 from .manifest import Manifest, Published, checked_name, key_of
 from .plain import has_model
@@ -51,7 +52,8 @@ def push(
     `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 1.
     A folder that is no transformers model is stored whole. `all_files` forces that, and lets it replace a model.
 
-    Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id.
+    Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id. A `source` that
+    names another model, or a missing folder, raises `ModelError` instead.
     """
     name = checked_name(store, name)
     if keep is not None and (type(keep) is not int or keep < 1):
@@ -127,7 +129,10 @@ def _push_without_hub(
     current = before.current
     revision = request.revision
     commit = revision if revision and COMMIT.fullmatch(revision) else None
-    if current is None and commit is None and weights_in_folder(store, name):
+    has_copied_files = current is None and commit is None and bool(weights_in_folder(store, name))
+    if commit is None and (current or has_copied_files) and _is_other_source(name, repository, current):
+        raise ModelError(f"{name!r} was not replaced: check the source, or push a folder. {outage}")
+    if has_copied_files:
         warn(f"{name!r} keeps its copied files, which may be out of date. {outage}")
         return get(store, name).id
     if current is not None and commit in (None, current.id):
@@ -154,6 +159,16 @@ def _push_without_hub(
         return None
     warn(f"{name!r} was stored from the hub's cache, which may be out of date or lack files, as {files.id}. {outage}")
     return files.id
+
+
+def _is_other_source(name: str, repository: str, current: Published | None) -> bool:
+    """Returns whether `repository` names another model than the stored one, or is probably a mistyped folder."""
+    if repository == name:
+        return False
+    if current is not None and current.repository is not None:
+        return current.repository != repository
+    # Release 0.2.0 has not recorded the repository, and an old name on the hub has no owner.
+    return Path(repository).parent.is_dir() and cached_snapshot(repository, None) is None
 
 
 def _needed_files(current: Published) -> set[str]:
