@@ -101,7 +101,8 @@ class Client(_native.Client):
             reason = (
                 "it cannot be pinned in a local store. That needs a server on this machine, its user or "
                 '[store] group = "pin", space in its store, and at most 255 clients that read in place. '
-                "Without a server, connect(cache=True) shares objects of over 64 KiB"
+                "Without a server, connect(cache=True) shares objects of over 64 KiB. "
+                "Just after its write, the local server may not have the object yet: read it again"
             )
         raise NotInPlaceError(f"{key!r} is only available as a copy: {reason}. Use get() if a copy is acceptable")
 
