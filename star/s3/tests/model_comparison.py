@@ -47,6 +47,21 @@ def learn_id(model: Model, key: str, version: Version, found: str) -> None:
     expect(f"the id of {key!r}", found, version.id)
 
 
+def learn_places(model: Model, bucket: Bucket) -> None:
+    """Moves each version that a restore has just demoted to its place in Star, if it has several valid ones."""
+    entries = bucket.list_object_versions().get("Versions", [])
+    for key, versions in model.keys.items():
+        ids = [entry["VersionId"] for entry in reversed(entries) if entry["Key"] == key]
+        for new in [version for version in versions if version.was_demoted and version.id is None]:
+            rivals = [one for one in versions[:-1] if one is not new and one.may_precede(new) and new.may_precede(one)]
+            for order in [new.order, *(one.order + step for one in rivals for step in (-0.25, 0.25))]:
+                new.order = order
+                versions.sort(key=lambda version: version.order)
+                objects = [version for version in versions if version.body is not None]
+                if all(version.id in (None, found) for version, found in zip(objects, ids)):
+                    break
+
+
 def compare_page(model: Model, page: Answer, rows: list[Row]) -> None:
     prefixes = [entry["Prefix"] for entry in page.get("CommonPrefixes", [])]
     expect("the common prefixes", prefixes, [row.key for row in rows if row.version is None])

@@ -28,6 +28,7 @@ from model_comparison import (
     compare_read,
     expect,
     learn_id,
+    learn_places,
     version_option,
 )
 from model_reference import KEYS, Model, Recorded, Refused, Retention, Rule, Version
@@ -420,6 +421,7 @@ class Run:
         has_conflict = self.model.restore(saved, overwrites)
         done = self.cluster.try_star("restore", file, *["--overwrite"] * overwrites)
         self.note(repr(done.stdout + done.stderr))
+        learn_places(self.model, self.bucket)
         compare_all_versions(self.model, self.bucket)
         expect("the exit code", done.returncode, int(has_conflict))
 

@@ -55,7 +55,7 @@ class Version:
     is_native: bool = False
     recorded: Recorded = Recorded.NO
     #: Its place in time. It also identifies the version in backups.
-    order: int = field(default_factory=lambda: next(ORDERS))
+    order: float = field(default_factory=lambda: next(ORDERS))
     #: When it was first written. A restore as the current object changes only `order`.
     written: int = field(default_factory=lambda: next(ORDERS))
     #: Whether a restore has made this noncurrent version of a backup's current object.
@@ -63,6 +63,10 @@ class Version:
 
     def is_locked(self, bypass: bool = False) -> bool:
         return self.has_hold or self.retention is not None and not (bypass and self.retention.mode == "GOVERNANCE")
+
+    def may_precede(self, other: Version) -> bool:
+        """Star puts a demoted version between its first write and its backup, and the model at the backup."""
+        return (self.written if self.was_demoted else self.order) < other.order
 
 
 class Row(NamedTuple):
@@ -72,7 +76,7 @@ class Row(NamedTuple):
     version: Version | None
     is_latest: bool = False
 
-    def position(self) -> tuple[str, int]:
+    def position(self) -> tuple[str, float]:
         return (self.key, -self.version.order if self.version else 0)
 
 

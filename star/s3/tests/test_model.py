@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from cluster import closed_cluster
 from gateway import OLD_FORMAT
-from model_comparison import Mismatch
+from model_comparison import Mismatch, compare_listings
 from model_operations import GATEWAY_FLAGS, WRITER, Run
+from model_reference import KEYS
 
 STEPS = 100
 #: The records of versions: those of a new cluster, those of release 0.1.2, or these until the middle of the run.
@@ -79,6 +80,35 @@ def test_star_agrees_with_the_model(tmp_path: Path, mode: str, seed: int) -> Non
             print(f"MODEL_SEEDS={seed} scripts/python.sh test target/debug/star -k 'agrees_with_the_model and {mode}'")
             raise
         assert run.cluster.s3_format() == (1 if mode == "old" else 2)
+
+
+@LONG
+def test_two_restored_copies_of_one_write_may_have_either_order(tmp_path: Path) -> None:
+    with runs(tmp_path, 1, {}) as begin:
+        run = begin(0, ())
+        model = run.models[1]
+        backups = run.backups[model.name]
+
+        def do(operation: Callable[[Run], None], keys: Collection[str] = ("a",)) -> None:
+            for key in keys:
+                assert run.attempt(model, key, [operation])
+                compare_listings(model, run.bucket)
+
+        do(Run.write_natively, KEYS)
+        do(Run.back_up)
+        do(Run.delete_natively, KEYS)
+        # The objects return with their times, but with other ETags.
+        do(Run.restore)
+        do(Run.back_up)
+        model.versioning = "Enabled"
+        run.bucket.set_versioning()
+        do(Run.put, KEYS)
+        for key in KEYS:
+            run.remove_version(key, "null")
+        for backup in (backups[-1], backups[0]):
+            backups[:] = [backup]
+            do(Run.restore)
+        assert [len(versions) for versions in model.keys.values()] == [3] * len(KEYS)
 
 
 @pytest.mark.parametrize("bug", [pytest.param(bug, marks=LONG if bug in RARE_BUGS else ()) for bug in PLANTED_BUGS])
