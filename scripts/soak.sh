@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, python and dist; all by default.
+# The parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, python and dist; all by default.
 # `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
@@ -141,6 +141,9 @@ site_test() {
     scripts/need.sh systemd-analyze dbus-daemon haproxy rsync ip curl openssl dpkg-shlibdeps && s3_tests -m soak -k the_page_sets_up_a_site
 }
 
+# The test's header has its variables. It builds release 0.2.0, unless STAR_RELEASED_PROGRAM names that program.
+together_test() { TOGETHER_SIZE="${TOGETHER_SIZE:-$((3 * scale))}" measured_tests test_features_together; }
+
 alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
@@ -229,6 +232,7 @@ network/overload measured_tests beside_busy_processes
 network/resize measured_tests growing_and_shrinking
 network/fleet fleet_test
 network/site site_test
+together together_test
 python python_libraries
 python/long long_python_tests
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
@@ -251,7 +255,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 

@@ -1,7 +1,4 @@
-"""Tests of the commands that change client keys, and of their refusal beside release 0.2.0.
-
-That release is built from git, unless STAR_RELEASED_PROGRAM names its program.
-"""
+"""Tests of the commands that change client keys, and of their refusal beside release 0.2.0."""
 
 from __future__ import annotations
 
@@ -17,9 +14,8 @@ import starstore
 from buckets import Bucket
 from checks import outcome
 from gateway import ADMIN, FLAGS, Gateway, Key, run, running, single, unique_name
+from released_program import released_program
 from times import TIMEOUT, wait_until
-
-RELEASE = "fdf09418"
 
 
 @pytest.fixture(scope="module")
@@ -146,15 +142,8 @@ def test_the_last_use_of_each_secret_is_kept_outside_the_keys_document(tmp_path:
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> str:
-    if given := os.environ.get("STAR_RELEASED_PROGRAM"):
-        return given
-    directory = tmp_path_factory.mktemp("released")
-    archive = subprocess.check_output(["git", "archive", RELEASE], cwd=Path(__file__).parents[3])
-    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
-    build = ["cargo", "build", "--locked", "--quiet", "--package", "star-cli", "--target-dir", "target"]
-    subprocess.run(build, cwd=directory, check=True)
-    return str(directory / "target/debug/star")
+def released() -> str:
+    return released_program()
 
 
 def assert_changes_are_refused(gateway: Gateway, why: str) -> None:
@@ -199,3 +188,23 @@ def test_changes_are_refused_beside_a_released_gateway_and_can_be_undone_for_one
         with running([*old_star, "s3", *FLAGS], tmp_path, dict(os.environ)) as old:
             assert Bucket(old.client(second), bucket.name).read("k") == b"data"
             assert outcome(lambda: Bucket(old.client(first), bucket.name).read("k")) == "SignatureDoesNotMatch"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_a_site_is_restored_beside_a_released_gateway(
+    released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STAR_REPO", str(tmp_path / "repository"))
+    monkeypatch.setenv("STAR_REPO_PASSPHRASE", "passphrase")
+    with single(tmp_path, "--data", "old") as gateway:
+        bucket = Bucket.create(gateway.client())
+        bucket.put("k")
+        key = gateway.add_key("--read", bucket.name, "--expires", "1d")
+        for words in (["repo", "init"], ["backup"], ["repo", "site", "new"]):
+            gateway.star(*words)
+    with single(tmp_path, "--data", "new") as gateway:
+        with running([released, *gateway.star_command("s3", *FLAGS)[1:]], tmp_path, ADMIN.environment()):
+            gateway.star("restore", "--site")
+        with gateway.another() as new:
+            assert Bucket(new.client(key), bucket.name).read("k") == b"data"
