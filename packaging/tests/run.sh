@@ -21,9 +21,9 @@ scripts/need.sh python3 python3-venv
 
 [ -z "${CARGO_TARGET_DIR:-}" ] || CARGO_TARGET_DIR="$(realpath --canonicalize-missing "$CARGO_TARGET_DIR")"
 tools="${CARGO_TARGET_DIR:-$PWD/target}/dist-test"
-if ! "$tools/python/bin/python" -c 'import pytest, yaml' 2> /dev/null; then
+if ! "$tools/python/bin/python" -c 'import awscli, pytest, yaml' 2> /dev/null; then
     python3 -m venv --clear "$tools/python"
-    "$tools/python/bin/pip" --disable-pip-version-check install --quiet pytest pyyaml
+    "$tools/python/bin/pip" --disable-pip-version-check install --quiet awscli pytest pyyaml
 fi
 # Debian 12 has neither Helm nor a current Compose.
 PATH="$tools/conda/bin:$PATH:/usr/libexec/docker/cli-plugins"

@@ -18,6 +18,8 @@ SITE = '[buckets.shop]\n[keys.shop]\nid = "shop"\nsecret_env = "SHOP_SECRET"\nwr
 
 def render(values: str, *flags: str) -> dict[str, Any]:
     """Returns the objects by KIND/NAME."""
+    # The lease of the other suites' servers, which a busy machine does not lose.
+    values += ",config.control.lease_ttl_ms=5000"
     text = run("helm", "template", "star", package("*-chart.tgz"), "--namespace=test", "--set", values, *flags)
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text)}
 
@@ -125,7 +127,7 @@ class Pods:
         spec = self.objects[workload]["spec"]
         pod = spec["template"]["spec"]
         (container,) = pod["containers"]
-        flags = [*self.flags(name, pod), f"--ip={address}"]
+        flags = [*self.flags(name, pod, container), f"--ip={address}"]
         if "serviceName" in spec:
             assert self.objects[f"Service/{spec['serviceName']}"]["spec"]["publishNotReadyAddresses"]
             flags.append(f"--network-alias={name}.{spec['serviceName']}.test.svc.cluster.local")
@@ -142,18 +144,24 @@ class Pods:
         eventually(lambda: self.podman.http(self.probes[name][0]))
         return address
 
-    def run_job(self, name: str, *variables: str) -> str:
-        """Runs a Job's pod with the variables of its Secrets, and returns its output."""
-        pod = self.objects[f"Job/{name}"]["spec"]["template"]["spec"]
-        (container,) = pod["containers"]
-        flags = [*self.flags(name, pod), "--ip=10.89.7.200", *(f"--env={variable}" for variable in variables)]
-        return self.podman("run", "--rm", *flags, container["image"], *container["args"])
+    def run_job(self, workload: str, *variables: str) -> str:
+        """Runs the pod of a Job or CronJob with the variables of its Secrets, and returns its output."""
+        spec = self.objects[workload]["spec"]
+        pod = (spec["jobTemplate"]["spec"] if "jobTemplate" in spec else spec)["template"]["spec"]
+        outputs = []
+        for container in pod.get("initContainers", []) + pod["containers"]:
+            own = ["{name}={value}".format(**variable) for variable in container.get("env", [])]
+            # All jobs have one name, so they share a claim's volume.
+            flags = [*self.flags("job", pod, container), "--ip=10.89.7.200"]
+            flags += [f"--env={variable}" for variable in [*variables, *own]]
+            outputs.append(self.podman("run", "--rm", *flags, container["image"], *container["args"]))
+        return "\n".join(outputs)
 
-    def flags(self, name: str, pod: dict[str, Any]) -> list[str]:
-        """Prepares a pod's volumes, and returns the flags for them, its network and its user."""
+    def flags(self, name: str, pod: dict[str, Any], container: dict[str, Any]) -> list[str]:
+        """Prepares a container's volumes, and returns the flags for them, its network and its user."""
         flags = [f"--name={name}", "--network=pods", "--no-hosts", "--cap-drop=all", "--read-only"]
         flags += ["--read-only-tmpfs=false", "--user={runAsUser}:{runAsGroup}".format(**pod["securityContext"])]
-        return flags + [self.mount(name, pod, mount) for mount in pod["containers"][0]["volumeMounts"]]
+        return flags + [self.mount(name, pod, mount) for mount in container["volumeMounts"]]
 
     def mount(self, name: str, pod: dict[str, Any], mount: dict[str, Any]) -> str:
         """Prepares a volume, and returns the flag that mounts it."""
@@ -206,10 +214,20 @@ def test_pods_survive_new_addresses_a_lost_volume_and_scaling(podman: Engine) ->
 
     (podman.directory / "site.toml").write_text(SITE)
     pods.objects = render("apply.secretNames={site}", f"--set-file=apply.file={podman.directory}/site.toml")
-    assert "+ key shop" in pods.run_job("star-apply", "SHOP_SECRET=shop-secret")
-    assert pods.run_job("star-apply", "SHOP_SECRET=shop-secret") == "no difference"
+    assert "+ key shop" in pods.run_job("Job/star-apply", "SHOP_SECRET=shop-secret")
+    assert pods.run_job("Job/star-apply", "SHOP_SECRET=shop-secret") == "no difference"
     shop = json.dumps({"id": "shop", "secret": "shop-secret"})
     eventually(lambda: podman.s3(url.replace("/models/", "/shop/"), "-XPUT", "--data", "hello", key_file=shop))
+
+    pods.objects = render(f"{BACKUP},backup.claimName=disk")
+    for job, expected in [
+        ("init", "created a backup repository"),
+        ("backup", "has 2 objects"),
+        ("prune", "kept 1 run"),
+        ("verify", "no damage found"),
+    ]:
+        assert expected in pods.run_job(f"CronJob/star-{job}", "STAR_REPO_PASSPHRASE=test-passphrase")
+    eventually(lambda: pods.star("status"), "in /backup/repository")
 
     podman("kill", *zones)
     for name, zone in zones.items():

@@ -4,29 +4,52 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
+import pytest
 from engine import S3_KEY, Engine, eventually, package, run
+from readme import User, follow_the_readme
 
 
 def test_lintian() -> None:
     run("lintian", "--fail-on", "error,warning", package("*.deb"))
 
 
-def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
-    root = podman.directory / "debian"
+@pytest.fixture(scope="module")
+def fresh_root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if "DEBIAN_ROOT" in os.environ:
-        run("cp", "--archive", os.environ["DEBIAN_ROOT"], root)
-    else:
-        # The programs need the glibc of the release that built them.
-        release = run("sh", "-c", '. /etc/os-release && echo "$VERSION_CODENAME"')
-        run("debootstrap", "--variant=minbase", "--include=systemd,dbus", release, root)
+        return Path(os.environ["DEBIAN_ROOT"])
+    root = tmp_path_factory.mktemp("debian") / "root"
+    # The programs need the glibc of the release that built them.
+    release = run("sh", "-c", '. /etc/os-release && echo "$VERSION_CODENAME"')
+    run("debootstrap", "--variant=minbase", "--include=systemd,dbus", release, root)
+    return root
+
+
+@pytest.fixture
+def init(podman: Engine, fresh_root: Path) -> str:
+    """Boots the container `debian`, installs the package, and returns the process id of its systemd."""
+    root = podman.directory / "debian"
+    run("cp", "--archive", fresh_root, root)
     run("cp", package("*.deb"), root / "star.deb")
     # Without SYS_ADMIN, systemd would silently skip the unit's mounts.
     flags = ["--systemd=always", "--cap-add=SYS_ADMIN,SYS_PTRACE", "--network=none", "--shm-size=4g"]
     # Only the unit filters system calls, as on a real machine.
     flags.append("--security-opt=seccomp=unconfined")
     podman("run", "--detach", "--name=debian", *flags, "--rootfs", root, "/lib/systemd/systemd")
+    eventually(lambda: podman("exec", "debian", "systemctl", "is-active", "multi-user.target"))
+    podman("exec", "debian", "dpkg", "--install", "star.deb")
+    return podman("inspect", "--format", "{{.State.Pid}}", "debian")
 
+
+def test_an_ordinary_user_follows_the_readme(podman: Engine, init: str) -> None:
+    podman("exec", "debian", "useradd", "--create-home", "--user-group", "user")
+    enter = ["nsenter", f"--target={init}", "--all", "setpriv", "--reuid=user", "--regid=user", "--clear-groups"]
+    prefix = [*enter, "--reset-env", "env", "--chdir=/home/user"]
+    follow_the_readme(User(init, prefix, podman.directory / "debian/home/user"))
+
+
+def test_install_serve_upgrade_and_purge(podman: Engine, init: str) -> None:
     def shell(script: str) -> str:
         return podman("exec", "debian", "sh", "-ec", script)
 
@@ -36,7 +59,6 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
 
     def s3(user: str, *arguments: str, port: int = 9000) -> str:
         """Requests the object `files/note` with this machine's curl, in the container's network."""
-        init = podman("inspect", "--format", "{{.State.Pid}}", "debian")
         curl = ["nsenter", "--target", init, "--net", "curl", "-sS", "--fail-with-body", "--noproxy", "*"]
         signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--header", "x-amz-content-sha256:UNSIGNED-PAYLOAD"]
         return run(*curl, *signed, "--user", user, *arguments, f"http://127.0.0.1:{port}/files/note", timeout=120)
@@ -44,8 +66,6 @@ def test_install_serve_upgrade_and_purge(podman: Engine) -> None:
     def gateway_pid() -> str:
         return shell("systemctl show --property MainPID --value star-s3")
 
-    eventually(lambda: shell("systemctl is-active multi-user.target"))
-    shell("dpkg --install star.deb")
     assert not shell("systemctl list-units --no-legend 'star@*' 'star-*'")
     for unit in ["star@.service", "star-s3.service", "star-backup.service", "star-verify.service"]:
         print(shell(f"systemd-analyze security --offline=true --threshold=29 /lib/systemd/system/{unit}")[-70:])
