@@ -111,6 +111,8 @@ def check_access(machines: Machines) -> None:
 
     public = machines.run("ssh b find /etc/star -type f -perm -o=r").split()
     assert public == ["/etc/star/config.toml"]
+    secrets = machines.run("for m in a b c; do ssh $m find /etc -name backup.env -printf $m:%u:%m; done")
+    assert secrets == "a:root:600"
 
 
 @pytest.mark.soak
@@ -142,6 +144,6 @@ def test_the_page_sets_up_a_site(tmp_path: Path) -> None:
         machines.kill("c")
         other = "star --config ../elsewhere/config.toml"
         assert machines.attempt(f"{other} stat photos/photo.jpg").returncode == NOT_FOUND
-        machines.run(f"set -a; . star/backup.env; {other} restore --bucket photos")
+        machines.run(f"set -a; . ./backup.env; {other} restore --bucket photos")
         machines.run(f"{other} get photos/photo.jpg > restored")
         assert (machines.home / "restored").read_bytes() == PHOTO
