@@ -42,12 +42,14 @@ BUCKET = "documents"
 #: The processes of recorded_clients.py, with their roles.
 CLIENTS = {"local": "writer", "remote": "writer", "trainer": "trainer", "x1": "worker", "x2": "worker", "y1": "worker"}
 PREFIXES = ("small/", "model/", "archive/")
-#: Most keys and values do not fit the store, and so are only on disk.
-SETTINGS = [f"cluster.replicas = {REPLICAS}", f"store.entries_max = {512 * SIZE}", 'store.capacity_bytes = "96 MiB"']
-if lease_ms := os.environ.get("TOGETHER_LEASE_MS"):
-    SETTINGS.append(f"control.lease_ttl_ms = {lease_ms}")
+LEASE_MS = int(os.environ.get("TOGETHER_LEASE_MS") or 600)
+SETTINGS = [f"cluster.replicas = {REPLICAS}", f"control.lease_ttl_ms = {LEASE_MS}"]
+#: Servers that are added later take this from the cluster.
+STARS = "cluster.stars = 16"
+#: Most keys and values do not fit such a store, and so are only on disk.
+SMALL_STORE = [f"store.entries_max = {512 * SIZE}", 'store.capacity_bytes = "96 MiB"']
 #: Half a lease, so that the sick server is slow, but does not seem dead.
-PAUSE_SECONDS = int(lease_ms or 600) / 2000
+PAUSE_SECONDS = LEASE_MS / 2000
 #: A star then takes about five seconds to move.
 SLOW_COPIES = f'--set=replication.copy_bytes_per_second="{512 * SIZE} KiB"'
 
@@ -109,7 +111,7 @@ class Scenario:
         cluster = self.cluster
         cluster.star("keys", "init", program=released)
         for name in FOUNDERS:
-            cluster.install(name, "cluster.stars = 16")
+            cluster.install(name, STARS)
             cluster.start(name, released)
         cluster.wait_until_well()
         cluster.star("keys", "add", "app", "--write", "", program=released)
@@ -332,7 +334,7 @@ class Scenario:
         source = [*self.repository(), "--run", str(backup.number)]
         run([STAR, "repo", "site", str(directory), *source], self.directory, dict(os.environ))
         with SeparateServers(directory, "r", SETTINGS) as restored:
-            restored.install("r")
+            restored.install("r", STARS)
             restored.start("r")
             restored.wait_until_well()
             restored.star("restore", "--site", *source)
@@ -369,7 +371,7 @@ def test_an_upgraded_cluster_grows_and_is_backed_up_while_servers_are_sick_and_k
     released = released_program()
     seed = int(os.environ.get("TOGETHER_SEED") or random.randrange(10**6))
     print(f"\nTOGETHER_SEED={seed} TOGETHER_SIZE={SIZE}; the logs are in {tmp_path}", flush=True)
-    with SeparateServers(tmp_path, FOUNDERS, SETTINGS) as cluster:
+    with SeparateServers(tmp_path, FOUNDERS, SETTINGS + SMALL_STORE) as cluster:
         scenario = Scenario(cluster, seed)
         scenario.create(released)
         with scenario.load():
