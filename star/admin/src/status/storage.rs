@@ -110,6 +110,7 @@ impl Storage {
         storage.gateways = Gateways::of(cluster, texts);
         storage.waits = waits.into_values().collect();
         storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
+        storage.problems.extend(missing_reports(cluster, texts));
         storage.problems.extend(storage.moves.missing_replicas());
         storage.problems.extend(storage.waits.iter().filter_map(maintenance_advice));
         let wanted = newest(&cluster.servers).zip(storage.settings.as_ref());
@@ -354,4 +355,16 @@ pub(super) fn star_list(stars: &[StarId]) -> String {
         _ if stars.len() > LISTED_STARS_MAX => format!("{} stars", stars.len()),
         _ => format!("stars {}", stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
     }
+}
+
+/// Returns a problem for each server that has answered only the first request. Without its report, a fault may go unnoticed.
+fn missing_reports(cluster: &ClusterStatus, texts: &BTreeMap<String, String>) -> Vec<Problem> {
+    let lines = cluster.servers.iter().filter(|line| line.version.is_some() && !texts.contains_key(&line.name));
+    lines
+        .map(|line| {
+            let name = line.name.as_str();
+            let cause = format!("{name} did not answer the request for its store, disks and gateways");
+            Problem::new(ProblemKind::Silent, &[name], cause, "check its load, and the network from here to it")
+        })
+        .collect()
 }
