@@ -195,6 +195,20 @@ fn a_disk_that_has_failed_for_one_write_thread_is_drained_for_the_others() {
 }
 
 #[test]
+fn a_removal_that_the_server_does_not_apply_fails() {
+    let place = small_place(1);
+    let mut running = Cluster::serve(&place);
+    running.stop_all(Signal::TERM);
+    assert_eq!(place.shell("cp -a .star/journal copy"), "");
+    running.start("a", &[]);
+    let one = place.path().join("one");
+    wait_until("the server uses the disk", || state_of(&place, "a", &one).is_some());
+    let failed = place.run(&["disk", "remove", "one", "--force", "--set", "journal.directory=copy"]).expect(1);
+    assert!(failed.stderr.contains("server a still has it"), "{failed:#?}");
+    assert!(state_of(&place, "a", &one).is_some_and(|state| state == "active"));
+}
+
+#[test]
 fn older_and_empty_journals_of_several_write_threads_leave_the_data_disks_to_the_newest() {
     let place = small_place(1).with("[server]\nwriters = 2");
     let [journals, older, newest] = [".star/journal", "older", "newest"].map(|name| place.path().join(name));

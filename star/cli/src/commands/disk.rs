@@ -339,9 +339,15 @@ impl Command<'_> {
         }
         journals.set_role(directory, DiskRole::Removed)?;
         let deadline = Clock.now() + APPLY_TIMEOUT;
-        while Clock.now() < deadline
-            && self.disks_of(journals).is_some_and(|disks| journals.pick(&disks, directory).is_some())
-        {
+        while self.disks_of(journals).is_some_and(|disks| journals.pick(&disks, directory).is_some()) {
+            if Clock.now() >= deadline {
+                let (directory, server) = (directory.display(), &journals.server);
+                let error =
+                    CliError::new(format!("{directory} is marked as removed, but server {server} still has it"));
+                return Err(
+                    error.hint("keep it mounted. Check the server's log, and that it runs with this configuration")
+                );
+            }
             self.pause();
         }
         self.done(journals, directory, "removed", "is removed; its files were not deleted, and are never read again")
