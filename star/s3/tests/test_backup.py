@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -150,6 +151,30 @@ def test_a_damaged_version_costs_only_itself(tmp_path: Path) -> None:
             assert done.returncode == 1 and "is incomplete" in done.stderr, done.stderr
             assert f'version {version} of "vault/ledger" has no content' in done.stderr
             assert bodies(Bucket(gateway.client(), "vault"), "ledger") == [b"new"]
+
+
+def test_a_version_that_is_deleted_during_a_backup_fails_no_restore(tmp_path: Path) -> None:
+    with single(tmp_path) as gateway:
+        bucket = Bucket.create(gateway.client(), "docs").set_versioning()
+        large = b"<the first content>" + data(20 * MIB)
+        bucket.put("a", large)
+        deleted = bucket.put("z", data(MIB))["VersionId"]
+        for key in "az":
+            bucket.put(key, b"new")
+        with subprocess.Popen(gateway.star_command("backup", "-"), stdout=subprocess.PIPE) as backup:
+            # The full pipe holds the backup inside the first content, after all entries.
+            start = b""
+            while b"<the first content>" not in start:
+                start += (piece := backup.stdout.read(4096))
+                assert piece
+            bucket.delete("z", VersionId=deleted)
+            (tmp_path / "file").write_bytes(start + backup.stdout.read())
+        assert backup.returncode == 0
+    with single(tmp_path) as gateway:
+        done = attempt(gateway, "restore", "file")
+        assert done.returncode == 0 and f'version {deleted} of "docs/z" was deleted during' in done.stderr, done.stderr
+        bucket = Bucket(gateway.client(), "docs")
+        assert (bodies(bucket, "a"), bodies(bucket, "z")) == ([b"new", large], [b"new"])
 
 
 def test_a_lost_current_object_is_no_delete(tmp_path: Path) -> None:

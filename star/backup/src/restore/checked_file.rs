@@ -22,6 +22,7 @@ pub struct CheckedFile<'a> {
     on_progress: &'a dyn Fn(u64),
     highest_version: Version,
     missing: MissingObjects,
+    has_flaws: bool,
     /// When the last of its version records was written.
     last_record_ms: u64,
     has_matches: bool,
@@ -53,6 +54,7 @@ impl<'a> CheckedFile<'a> {
             on_progress,
             highest_version: Version(0),
             missing: MissingObjects::default(),
+            has_flaws: false,
             last_record_ms: 0,
             has_matches: false,
             parts: Default::default(),
@@ -65,6 +67,7 @@ impl<'a> CheckedFile<'a> {
                     if flaw.key().is_some() || matches!(flaw, Flaw::Gap(_) | Flaw::UnnamedRecords(_)) {
                         file.missing.add(flaw.key());
                     }
+                    file.has_flaws = true;
                     on_flaw(flaw);
                 }
                 Item::Object(record) => {
@@ -108,7 +111,7 @@ impl Part {
 impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
-        restorer.set_last_record_ms(self.last_record_ms);
+        restorer.describe_backup(self.last_record_ms, !self.has_flaws);
         let part = &self.parts[restorer.pass as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;

@@ -63,6 +63,8 @@ pub enum Status {
     UnsupportedSize,
     /// Neither the source nor the cluster has the content of this version.
     ContentMissing,
+    /// A backup without flaws lacks the content of this version, as it does if the version is deleted during the run.
+    DeletedDuringBackup,
     /// It could not be merged with the cluster's S3 records.
     NotMerged(S3Error),
     /// The source lacks a bucket's settings. Its versions need versioning, so that was enabled. The totals do not count this.
@@ -92,6 +94,8 @@ pub struct Totals {
     pub withheld: u64,
     /// Skipped, because their expiry time has passed.
     pub expired: u64,
+    /// Versions that were skipped, because they were deleted during the backup.
+    pub deleted: u64,
     /// Skipped, because older servers cannot store them.
     pub unsupported: u64,
     /// Versions without content, and what could not be merged.
@@ -103,7 +107,8 @@ pub struct Totals {
 impl Totals {
     /// Returns the number of all outcomes.
     pub fn all(&self) -> u64 {
-        let skipped = self.conflicts + self.not_current + self.withheld + self.expired + self.unsupported;
+        let skipped =
+            self.conflicts + self.not_current + self.withheld + self.expired + self.deleted + self.unsupported;
         self.restored + self.unchanged + skipped + self.failed
     }
 
@@ -114,6 +119,7 @@ impl Totals {
             Status::SettingsWithheld(_) => self.withheld += 1,
             Status::Unchanged => self.unchanged += 1,
             Status::Expired => self.expired += 1,
+            Status::DeletedDuringBackup => self.deleted += 1,
             Status::Conflict { is_replaceable, .. } => {
                 self.conflicts += 1;
                 self.replaceable += u64::from(*is_replaceable);

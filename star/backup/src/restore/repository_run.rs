@@ -179,7 +179,7 @@ fn is_unreadable(error: &Error) -> bool {
 impl Source for RunSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
-        restorer.set_last_record_ms(self.last_record_ms);
+        restorer.describe_backup(self.last_record_ms, self.missing.is_empty());
         let (sender, mut batches) = mpsc::channel(1);
         let reader =
             BatchReader { packs: Arc::clone(&self.packs), options: self.options.clone(), pass: restorer.pass, sender };

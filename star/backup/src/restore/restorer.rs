@@ -29,6 +29,8 @@ pub struct Restorer<'a> {
     /// The next batch of version records, and the size of their values.
     versions: Vec<Record>,
     versions_bytes: u64,
+    /// Whether the source is a backup that has every key that existed throughout its run.
+    is_complete_backup: bool,
     totals: Totals,
     on_outcome: &'a mut dyn FnMut(&Outcome),
 }
@@ -71,6 +73,7 @@ impl<'a> Restorer<'a> {
             pass: Pass::Contents,
             versions: Vec::new(),
             versions_bytes: 0,
+            is_complete_backup: false,
             totals: Totals::default(),
             on_outcome,
         })
@@ -120,9 +123,11 @@ impl<'a> Restorer<'a> {
         self.target.merger.iter().for_each(|merger| merger.set_missing(missing.clone()));
     }
 
-    /// Says when the last of the source's version records was written. Only then do newer versions stay above its native writes.
-    pub(super) fn set_last_record_ms(&self, time_ms: u64) {
-        self.target.merger.iter().for_each(|merger| merger.set_last_record_ms(time_ms));
+    /// Says when the last of a backup's version records was written, and whether it has no flaws. Only with that time do newer versions
+    /// stay above its native writes.
+    pub(super) fn describe_backup(&mut self, last_record_ms: u64, is_complete: bool) {
+        self.is_complete_backup = is_complete;
+        self.target.merger.iter().for_each(|merger| merger.set_last_record_ms(last_record_ms));
     }
 
     /// Restores an object, now or in a later batch.
@@ -191,6 +196,12 @@ impl<'a> Restorer<'a> {
         self.versions_bytes = 0;
         let Some(merger) = self.target.merger.as_ref().filter(|_| !batch.is_empty()) else { return Ok(()) };
         let mut outcomes = merge_versions(&self.target, merger, &batch).await?;
+        // A backup reads entries before contents.
+        for outcome in &mut outcomes {
+            if self.is_complete_backup && matches!(outcome.status, Status::ContentMissing) {
+                outcome.status = Status::DeletedDuringBackup;
+            }
+        }
         for assumed in merger.take_assumed_settings() {
             outcomes
                 .push(Outcome::new(assumed.key, Status::SettingsAssumed { has_object_lock: assumed.has_object_lock }));

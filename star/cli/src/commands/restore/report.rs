@@ -62,6 +62,9 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
         }
         Status::UnsupportedSize => ("UNSUPPORTED", format!("skipped: {} exceeds [limits] value_bytes_max", name())),
         Status::ContentMissing => ("CONTENT_MISSING", format!("skipped: {} has no content in the backup", name())),
+        Status::DeletedDuringBackup => {
+            ("DELETED", format!("skipped: {} was deleted during the backup, or had lost its content before", name()))
+        }
         Status::NotMerged(error) => ("NOT_MERGED", format!("skipped: {}: {error}", name())),
         Status::SettingsAssumed { has_object_lock } => {
             let (assumed, unknown) = if *has_object_lock {
@@ -106,7 +109,11 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
     let verb = if options.dry_run { "would be restored" } else { "restored" };
     let unchanged = output::count(totals.unchanged);
     let mut parts = vec![format!("{restored} {verb}, {unchanged} unchanged")];
-    parts.extend(output::nonzero(&[(totals.expired, "expired"), (totals.not_current, "not current")]));
+    parts.extend(output::nonzero(&[
+        (totals.expired, "expired"),
+        (totals.deleted, "deleted"),
+        (totals.not_current, "not current"),
+    ]));
     parts.join(", ")
 }
 
@@ -134,6 +141,7 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
             "withheld": withheld,
             "unenforced_denies": finished.unenforced_denies,
             "expired": expired,
+            "deleted": totals.deleted,
             "unsupported": unsupported,
             "failed": failed,
             "dry_run": options.dry_run,
