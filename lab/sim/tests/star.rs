@@ -24,7 +24,7 @@ pub(crate) fn run_seeds(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summ
 
 /// Runs the seeds, which must have many faults of each kind that the campaign knows.
 fn run_all(campaign: Campaign, seeds: std::ops::Range<u64>) -> Summary {
-    let many = seeds.end / 20;
+    let many = (seeds.end / 20).min(9);
     let total = run_seeds(campaign, seeds);
     assert_eq!((total.undecided, total.by_versions_alone), (0, 0), "both checkers judge every key: {total:?}");
     // A world in which nothing breaks proves nothing.
@@ -71,8 +71,9 @@ fn servers_crash_stop_sleep_and_come_back() {
 
 #[test]
 fn stars_lose_their_last_copies_and_the_control_plane_its_memory() {
-    let total = run_all(Campaign { mode: Mode::Loss, ..Campaign::default() }, 0..180);
-    assert!(total.faults > 400 && total.founded_again > 80 && total.resumed > 200, "{total:?}");
+    // Only about one seed in twenty has a change of leaders, so ten of them take many seeds.
+    let total = run_all(Campaign { mode: Mode::Loss, ..Campaign::default() }, 0..360);
+    assert!(total.faults > 800 && total.founded_again > 160 && total.resumed > 400, "{total:?}");
 }
 
 #[test]
