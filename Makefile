@@ -149,7 +149,7 @@ fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only
 	scripts/need.sh cc c++
 	scripts/fuzz.sh $(FUZZ_SECONDS) $(TARGETS)
 
-sanitize: ## Run the tests of the mapped store under the address sanitizer (needs a nightly compiler)
+sanitize: ## Run the tests of the mapped store under the address sanitizer
 	scripts/sanitize.sh address
 
 clean: ## Stop the services, and delete the build output and all stored objects, logs and Redis data in .star
