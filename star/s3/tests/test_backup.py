@@ -162,6 +162,7 @@ def test_a_version_that_is_deleted_during_a_backup_fails_no_restore(tmp_path: Pa
         for key in "az":
             bucket.put(key, b"new")
         with subprocess.Popen(gateway.star_command("backup", "-"), stdout=subprocess.PIPE) as backup:
+            assert backup.stdout
             # The full pipe holds the backup inside the first content, after all entries.
             start = b""
             while b"<the first content>" not in start:
