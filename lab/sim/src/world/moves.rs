@@ -6,6 +6,7 @@ use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ids::ServerId,
     space::{Amount, CopyRole, Space, StarCopy},
+    view::Standing,
 };
 
 use super::{Settings, World, trace::view_line};
@@ -82,7 +83,10 @@ impl<S: Subject> World<S> {
                 if !self.healing && are_sizes_known && self.stars_max(id).is_some_and(|most| stars > most) {
                     return fail("a move fits");
                 }
-                let is_move = |view: &&View| view.learners.contains(&id) && view.serving().count() >= replicas;
+                // A copy that replaces a stopping member restores a replica, and so never waits.
+                let remains = |id: &ServerId| after.server(*id).is_some_and(|one| one.standing != Standing::Stopping);
+                let is_move =
+                    |view: &&View| view.learners.contains(&id) && view.serving().filter(remains).count() >= replicas;
                 if is_move(&new) && after.stars.iter().filter(is_move).count() > INCOMING_MAX {
                     return fail("a server receives few stars at once");
                 }
