@@ -9,7 +9,7 @@ use super::{
     format::{PackId, RunRecord},
     key_files::KeyFiles,
     live_blobs::LiveBlobs,
-    names::{DAMAGE, KEYS, PACKS, RUNS, RunFile},
+    names::{DAMAGE, FINISHED, KEYS, PACKS, RUNS, RunFile},
     packs::{Inventory, Packs},
     parallel::{self, REQUESTS_IN_FLIGHT},
     reclaim::Reclaimer,
@@ -231,7 +231,7 @@ impl Repository {
         }
         let mut bytes = 0;
         let limit_ms = Clock.unix_ms().saturating_sub(abandoned_after.as_millis() as u64);
-        for folder in [KEYS, RUNS, PACKS, DAMAGE] {
+        for folder in [KEYS, RUNS, FINISHED, PACKS, DAMAGE] {
             self.storage.list(folder, &mut |file| {
                 if file.name.contains(TEMPORARY_MARK) && file.modified_ms <= limit_ms {
                     bytes += file.size;
