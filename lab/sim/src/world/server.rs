@@ -348,9 +348,9 @@ impl<S: Subject> World<S> {
         }
         self.sync(id);
         self.lease_is_held(id)?;
-        // These come first, because they find the writes that a recovery has renumbered.
-        self.checks.after_turn(&self.servers, &self.book, &self.foundations, self.now, id)?;
-        self.check_objects(id)
+        // These run first, because they find the writes that a recovery has renumbered. A failure of the objects is more specific.
+        let checked = self.checks.after_turn(&self.servers, &self.book, &self.foundations, self.now, id);
+        self.check_objects(id).and(checked)
     }
 
     /// A server that counts on its lease has it: as long as its clock is within the margin, it stops first.
