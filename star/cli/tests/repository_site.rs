@@ -217,6 +217,8 @@ fn an_open_site_needs_neither_keys_nor_a_configuration_file() {
     let place = Place::new(1).with_cluster("stars = 3");
     let old = Cluster::serve(&place);
     old.run(&["server", "settings", "--replicas", "2"]).expect(0);
+    // A backup saves the settings that the servers report.
+    wait_until("the server uses the setting", || old.status()["settings"]["values"]["cluster.replicas"] == 2);
     old.run(&["put", "key", "value"]).expect(0);
     let client = Place::empty();
     let connect = |place: &Place| format!("--connect={}", place.addrs[0]);
