@@ -28,7 +28,8 @@ pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
     store::{
-        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key, entries_of,
+        Bucket, Entry, Name, Newest, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key,
+        entries_of, is_changed_since,
     },
 };
 
@@ -243,6 +244,7 @@ pub struct Merger {
     /// `None` for a name without a versioned bucket.
     versioned: RefCell<BTreeMap<String, Option<Rc<Bucket>>>>,
     missing: RefCell<MissingObjects>,
+    started_ms: Cell<Option<u64>>,
     last_record_ms: Cell<Option<u64>>,
     assumed: RefCell<Vec<AssumedSettings>>,
     withheld: RefCell<Vec<&'static str>>,
@@ -287,6 +289,7 @@ impl Merger {
             options,
             versioned: RefCell::default(),
             missing: RefCell::default(),
+            started_ms: Cell::default(),
             last_record_ms: Cell::default(),
             assumed: RefCell::default(),
             withheld: RefCell::default(),
@@ -297,6 +300,12 @@ impl Merger {
     /// Says which objects the backup has lost. Any other key that has versions and no object was deleted by a native client.
     pub fn set_missing(&self, missing: MissingObjects) {
         self.missing.replace(missing);
+    }
+
+    /// Says when the backup began. It reads objects before records, so it may lack the object of a key that has changed since.
+    #[doc(hidden)]
+    pub fn set_started_ms(&self, time_ms: Option<u64>) {
+        self.started_ms.set(time_ms);
     }
 
     /// Says when the last of the backup's records with the role [`Role::Versions`] was written; 0 if it has none.
@@ -369,10 +378,13 @@ impl Merger {
     /// Adds the missing versions of records with the role [`Role::Versions`]. The records are in the order of their keys.
     pub async fn versions(&self, records: &[(String, ObjectInfo, Bytes)]) -> Result<Vec<VersionOutcome>, S3Error> {
         let mut by_key = BTreeMap::<Name, Vec<Entry>>::new();
-        for (key, _, value) in records {
+        for saved @ (key, _, value) in records {
             let Some((kind, name)) = Records::parse(key).and_then(|record| Some((record.kind, record.name?))) else {
                 continue;
             };
+            if is_changed_since(self.started_ms.get(), kind, saved)? {
+                self.differences.borrow_mut().add_changed(&name);
+            }
             by_key.entry(name).or_default().extend(entries_of(kind, key, value)?);
         }
         let merge = async |(name, mut entries): (Name, Vec<Entry>)| {
@@ -380,11 +392,15 @@ impl Merger {
             let mut ids = BTreeSet::new();
             entries.retain(|entry| ids.insert(entry.id.clone()));
             let bucket = self.bucket_for(name.bucket(), &entries).await?;
-            let may_be_lost = self.missing.borrow().may_contain(name.as_str());
+            let is_missed = entries[0].content.is_some() && self.differences.borrow().may_be_missed(&name);
+            let may_be_lost = is_missed || self.missing.borrow().may_contain(name.as_str());
             let object = self.differences.borrow().object(&name);
             let merged = self.store.merge_versions(&bucket, &name, &entries, object, may_be_lost, self.options).await;
             let (outcomes, newest) = merged.map_err(|error| error.about(name.as_str()))?;
             self.differences.borrow_mut().add_merged(&name, &newest, may_be_lost);
+            if is_missed && matches!(newest, Newest::Other { .. }) {
+                Box::pin(self.add_missed(&name, &entries[0])).await?;
+            }
             Ok::<_, S3Error>(outcomes)
         };
         by_key.retain(|_, entries| !entries.is_empty());

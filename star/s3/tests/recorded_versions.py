@@ -129,13 +129,5 @@ class RecordedVersions:
                 for entry in entries
                 if entry["Key"] == key
             }
-            current = value_of(bucket, key)
-            self.check_current(key, current, start, end)
-            # A backup that has found no object, and then a new version, restores that version below a marker.
-            written = (change for change in self.changes if change.key == key and change.value)
-            if current is None and any(change.ret >= start and change.call <= end for change in written):
-                known = {change.id for change in self.changes}
-                for entry in entries:
-                    if entry["Key"] == key and entry["IsLatest"] and entry["VersionId"] not in known:
-                        assert found.pop(entry["VersionId"]) is None
+            self.check_current(key, value_of(bucket, key), start, end)
             self.check_versions(key, found, start, end)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from buckets import Bucket
@@ -30,6 +32,20 @@ def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
     """Runs `star` on the store. The command may fail."""
     command = gateway.star_command(*words)
     return subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
+
+
+@contextmanager
+def paused_backup(gateway: Gateway, text: bytes) -> Iterator[None]:
+    """Writes the backup `file` through a pipe, which stays full for the block. `text` must begin a value of many megabytes."""
+    with subprocess.Popen(gateway.star_command("backup", "-"), stdout=subprocess.PIPE) as backup:
+        assert backup.stdout
+        start = b""
+        while text not in start:
+            start += (piece := backup.stdout.read(4096))
+            assert piece
+        yield
+        (gateway.directory / "file").write_bytes(start + backup.stdout.read())
+    assert backup.returncode == 0
 
 
 def leave_newer(gateway: Gateway, *flags: str) -> str:

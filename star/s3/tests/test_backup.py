@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ from buckets import Bucket
 from checks import MIB, data, refused
 from cluster import closed_cluster
 from gateway import single
-from restoring import attempt, bodies, contents, flip, leave_newer
+from restoring import attempt, bodies, contents, flip, leave_newer, paused_backup
 from times import wait_until
 
 
@@ -161,16 +160,9 @@ def test_a_version_that_is_deleted_during_a_backup_fails_no_restore(tmp_path: Pa
         deleted = bucket.put("z", data(MIB))["VersionId"]
         for key in "az":
             bucket.put(key, b"new")
-        with subprocess.Popen(gateway.star_command("backup", "-"), stdout=subprocess.PIPE) as backup:
-            assert backup.stdout
-            # The full pipe holds the backup inside the first content, after all entries.
-            start = b""
-            while b"<the first content>" not in start:
-                start += (piece := backup.stdout.read(4096))
-                assert piece
+        # The first content follows all entries.
+        with paused_backup(gateway, b"<the first content>"):
             bucket.delete("z", VersionId=deleted)
-            (tmp_path / "file").write_bytes(start + backup.stdout.read())
-        assert backup.returncode == 0
     with single(tmp_path) as gateway:
         done = attempt(gateway, "restore", "file")
         assert done.returncode == 0 and f'version {deleted} of "docs/z" was deleted during' in done.stderr, done.stderr

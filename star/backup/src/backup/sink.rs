@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use star_core::Clock;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::{Error, file::Writer};
@@ -32,7 +33,7 @@ fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> Jo
 
 impl<W: Write + Send + 'static> Sink<W> {
     pub(super) fn new(out: W, name: &str) -> Result<Self, Error> {
-        let writer = Writer::new(Vec::new()).map_err(|error| unwritable(name, error))?;
+        let writer = Writer::with_start_time(Vec::new(), Clock.unix_ms()).map_err(|error| unwritable(name, error))?;
         Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
     }
 

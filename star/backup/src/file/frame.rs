@@ -12,7 +12,7 @@ use crate::Error;
 
 const HEADER_BYTES: usize = 29;
 pub(super) const CHECKSUM_BYTES: usize = 8;
-/// The length of a frame without a body, such as the first and the last.
+/// The length of a frame without a body, such as the last.
 pub(super) const EMPTY_FRAME_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 /// Far more than the longest key and the largest attributes need.
 pub(super) const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -31,7 +31,8 @@ pub(super) struct Place {
 
 #[derive(Debug)]
 pub(super) enum Body {
-    Start,
+    /// When the run began, if the file says that.
+    Start(Option<u64>),
     /// The value follows the frame.
     Object(ObjectHeader),
     Omitted {
@@ -83,7 +84,10 @@ impl Body {
     pub(super) fn encode(&self, place: Place) -> Vec<u8> {
         let mut body = Vec::new();
         let kind: u8 = match self {
-            Self::Start => 1,
+            Self::Start(started_ms) => {
+                body.extend(started_ms.iter().flat_map(|time| time.to_le_bytes()));
+                1
+            }
             Self::Object(ObjectHeader { key, info }) => {
                 body.extend(info.version.0.to_le_bytes());
                 put_text(&mut body, key);
@@ -114,7 +118,7 @@ impl Body {
 
     fn decode(kind: u8, mut body: &[u8]) -> Option<Self> {
         Some(match kind {
-            1 => Self::Start,
+            1 => Self::Start(body.try_get_u64_le().ok()),
             2 => {
                 let version = Version(body.try_get_u64_le().ok()?);
                 let key = take_text(&mut body)?;

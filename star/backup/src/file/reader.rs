@@ -75,6 +75,14 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns when the backup began, if the frames so far have said that.
+    pub(crate) fn started_ms(&self) -> Option<u64> {
+        match &self.0 {
+            Format::Legacy(_) => None,
+            Format::Frames(scanner) => scanner.started_ms,
+        }
+    }
+
     /// Skips to the start of a later record. Afterwards, flaws and the check at the end are meaningless.
     pub(crate) fn skip_to(&mut self, position: u64) {
         match &mut self.0 {

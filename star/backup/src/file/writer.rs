@@ -43,9 +43,18 @@ impl<W: Write> Writer<W> {
         Self::with_id(out, random_number())
     }
 
+    /// Like [`Self::new`], for a backup of a running cluster, whose keys may change from `started_ms` on.
+    pub(crate) fn with_start_time(out: W, started_ms: u64) -> io::Result<Self> {
+        Self::start(out, random_number(), Some(started_ms))
+    }
+
     /// Like [`Self::new`], for tests that need the same bytes each time. No stored value may hold a backup with this id.
     #[doc(hidden)]
     pub fn with_id(out: W, file_id: u64) -> io::Result<Self> {
+        Self::start(out, file_id, None)
+    }
+
+    fn start(out: W, file_id: u64, started_ms: Option<u64>) -> io::Result<Self> {
         let next = Place { file_id, offset: 0, records: 0 };
         let mut writer = Self {
             out,
@@ -59,7 +68,7 @@ impl<W: Write> Writer<W> {
             key_lists: VecDeque::new(),
         };
         writer.write(&MAGIC)?;
-        writer.write_frame(&Body::Start)?;
+        writer.write_frame(&Body::Start(started_ms))?;
         Ok(writer)
     }
 

@@ -23,6 +23,7 @@ pub struct CheckedFile<'a> {
     highest_version: Version,
     missing: MissingObjects,
     has_flaws: bool,
+    started_ms: Option<u64>,
     /// When the last of its version records was written.
     last_record_ms: u64,
     has_matches: bool,
@@ -55,6 +56,7 @@ impl<'a> CheckedFile<'a> {
             highest_version: Version(0),
             missing: MissingObjects::default(),
             has_flaws: false,
+            started_ms: None,
             last_record_ms: 0,
             has_matches: false,
             parts: Default::default(),
@@ -84,6 +86,7 @@ impl<'a> CheckedFile<'a> {
                 }
             }
         }
+        file.started_ms = reader.started_ms();
         Ok(file)
     }
 
@@ -111,7 +114,7 @@ impl Part {
 impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
-        restorer.describe_backup(self.last_record_ms, !self.has_flaws);
+        restorer.describe_backup(self.started_ms, self.last_record_ms, !self.has_flaws);
         let part = &self.parts[restorer.pass as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;

@@ -36,6 +36,7 @@ pub struct RunSource<'a> {
     /// The segments that have objects of each pass.
     segments: [Vec<Segment>; Pass::ALL.len()],
     highest_version: Version,
+    started_ms: u64,
     last_record_ms: u64,
     missing: MissingObjects,
     has_matches: bool,
@@ -77,6 +78,7 @@ impl<'a> RunSource<'a> {
             options: options.clone(),
             segments: Default::default(),
             highest_version: record.highest_version,
+            started_ms: record.header.started_ms,
             last_record_ms: record.last_record_ms,
             missing: MissingObjects::default(),
             has_matches: false,
@@ -179,7 +181,7 @@ fn is_unreadable(error: &Error) -> bool {
 impl Source for RunSource<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
-        restorer.describe_backup(self.last_record_ms, self.missing.is_empty());
+        restorer.describe_backup(Some(self.started_ms), self.last_record_ms, self.missing.is_empty());
         let (sender, mut batches) = mpsc::channel(1);
         let reader =
             BatchReader { packs: Arc::clone(&self.packs), options: self.options.clone(), pass: restorer.pass, sender };

@@ -123,11 +123,13 @@ impl<'a> Restorer<'a> {
         self.target.merger.iter().for_each(|merger| merger.set_missing(missing.clone()));
     }
 
-    /// Says when the last of a backup's version records was written, and whether it has no flaws. Only with that time do newer versions
-    /// stay above its native writes.
-    pub(super) fn describe_backup(&mut self, last_record_ms: u64, is_complete: bool) {
+    /// Says when a backup began, when the last of its version records was written, and whether it has no flaws.
+    pub(super) fn describe_backup(&mut self, started_ms: Option<u64>, last_record_ms: u64, is_complete: bool) {
         self.is_complete_backup = is_complete;
-        self.target.merger.iter().for_each(|merger| merger.set_last_record_ms(last_record_ms));
+        if let Some(merger) = &self.target.merger {
+            merger.set_started_ms(started_ms);
+            merger.set_last_record_ms(last_record_ms);
+        }
     }
 
     /// Restores an object, now or in a later batch.

@@ -8,7 +8,7 @@ use star_core::planted::is_planted;
 use super::{KEYS_IN_FLIGHT, Merger};
 use crate::{
     error::S3Error,
-    store::{Name, Newest, SavedObject, SavedVersion, hash},
+    store::{Entry, Name, Newest, SavedObject, SavedVersion, hash},
 };
 
 /// The most keys that one restore remembers for the check of their current versions.
@@ -49,6 +49,8 @@ pub enum CurrentStatus {
 pub(super) struct Differences {
     /// The hashes of the keys that have an object in the backup. A collision can only hide that a key is deleted there.
     objects: BTreeMap<u64, SavedObject>,
+    /// The hashes of the other keys that changed during the backup.
+    changed: BTreeSet<u64>,
     /// The keys that may have another current version, with the backup's; `None` if they are deleted there.
     keys: BTreeMap<Name, Option<SavedVersion>>,
     /// The number of such keys beyond [`DIFFERING_MAX`].
@@ -68,6 +70,18 @@ impl Differences {
         let unknown =
             if self.late_buckets.contains(name.bucket()) { SavedObject::Ordinary } else { SavedObject::Absent };
         self.objects.get(&(hash(name.as_str()) as u64)).copied().unwrap_or(unknown)
+    }
+
+    /// Records that a key changed during the backup. Without an object there, its newest entry is its current version.
+    pub(super) fn add_changed(&mut self, name: &Name) {
+        if !self.objects.contains_key(&(hash(name.as_str()) as u64)) {
+            self.changed.insert(hash(name.as_str()) as u64);
+        }
+    }
+
+    /// Returns whether the key may have got its object after the backup had looked for that.
+    pub(super) fn may_be_missed(&self, name: &Name) -> bool {
+        self.changed.contains(&(hash(name.as_str()) as u64)) && !is_planted("restore-deletes-new-keys")
     }
 
     pub(super) fn add(&mut self, name: Name, saved: Option<SavedVersion>) {
@@ -104,6 +118,16 @@ impl Differences {
 }
 
 impl Merger {
+    /// Remembers that `newest` is the backup's current version of a key, although the backup has missed its object.
+    pub(super) async fn add_missed(&self, name: &Name, newest: &Entry) -> Result<(), S3Error> {
+        if self.differences.borrow().last_merged.as_ref() != Some(name)
+            && let Some(version) = self.store.version_of_entry(name, newest).await?
+        {
+            self.differences.borrow_mut().add(name.clone(), Some(version));
+        }
+        Ok(())
+    }
+
     /// Checks the current versions of some more keys, after all three passes. Returns `None` when no key is left.
     ///
     /// With [`MergeOptions::make_current`](super::MergeOptions::make_current), it adds a version to each key that differs.

@@ -1,6 +1,8 @@
 //! Merges the versions of a backup into a cluster. No version is removed or changed.
 
+use bytes::Bytes;
 use futures_util::future::try_join_all;
+use star_client::ObjectInfo;
 
 use super::{
     Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, SavedVersion, Store, decode,
@@ -31,6 +33,20 @@ pub(crate) fn entries_of(kind: Records, key: &str, value: &[u8]) -> Result<Vec<E
     };
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
     Ok(entries)
+}
+
+/// Returns whether a backup's record shows a change that may have ended after `started_ms`.
+pub(crate) fn is_changed_since(
+    started_ms: Option<u64>,
+    kind: Records,
+    (key, info, value): &(String, ObjectInfo, Bytes),
+) -> Result<bool> {
+    let is_later = |time_ms: Option<u64>| started_ms.zip(time_ms).is_some_and(|(start, time)| time >= start);
+    if kind == Records::Index {
+        // New tags rewrite an old entry, possibly before the marker of a native delete is written.
+        return Ok(is_later(Some(decode::<IndexRecord>(key, value)?.entry.added_ms)));
+    }
+    Ok(is_later(info.modified_ms) || Record::decode(key, value)?.has_intent())
 }
 
 /// How the object that a backup has under a key was restored.
@@ -134,7 +150,7 @@ impl Store {
 
     /// Adds those of a key's `saved` entries that it lacks. They are in descending order.
     ///
-    /// `may_be_lost` says that the backup may have lost the key's object.
+    /// `may_be_lost` says that the backup may have lost or missed the key's object.
     pub(crate) async fn merge_versions(
         &self,
         bucket: &Bucket,
@@ -166,6 +182,15 @@ impl Store {
             newest.get_or_insert(newest_of_batch);
         }
         Ok((outcomes, newest.unwrap_or(Newest::Other { has_object: false })))
+    }
+
+    /// Describes a backup's entry as its current version. Returns `None` if it is current already, or has no content in the cluster.
+    pub(crate) async fn version_of_entry(&self, name: &Name, entry: &Entry) -> Result<Option<SavedVersion>> {
+        let entry = self.relocate_entry(name, entry.clone()).await?;
+        let Some(content_id) = entry.content_id() else { return Ok(None) };
+        let Some(mut content) = self.stat(&name.content(content_id)).await? else { return Ok(None) };
+        content.meta.labels = entry.labels.clone();
+        Ok(SavedVersion::unless_current(&content, &entry.id, content_id, &self.history(name).await?))
     }
 
     /// Makes a backup's entry name its content in this cluster.

@@ -42,7 +42,7 @@ pub(crate) use self::{
     format::{Format, cluster_record_key},
     history::{Change, History, removals::REMOVALS_KEPT_DAYS},
     listing::{Listed, Query, READ_ALL, VersionRow},
-    merge::{Newest, SavedObject, entries_of},
+    merge::{Newest, SavedObject, entries_of, is_changed_since},
     names::{Name, Records},
     object::{EqualParts, Labels, Object, STORED_HEADERS, Tags},
     position::{Position, hash},

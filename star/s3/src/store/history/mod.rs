@@ -39,7 +39,7 @@ impl Record {
         }
     }
 
-    fn has_intent(&self) -> bool {
+    pub(super) fn has_intent(&self) -> bool {
         match self {
             Self::List(list) => list.intent.is_some(),
             Self::Head(head) => head.intent.is_some(),
