@@ -1,6 +1,7 @@
 //! Tests, with scripted message sequences, of replicas whose write-ahead logs have gaps: replay, repair from other servers' entries,
 //! resuming and rejoining. Also tests rejoining with a full disk, or beside a slow one.
 
+mod disaster;
 mod moved;
 mod references;
 mod snapshots;
@@ -487,29 +488,4 @@ fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
     let (_, found) =
         StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("the journal is readable");
     assert_eq!(found.logs[&StarId(0)].end(), None, "the next start does not trust the log either");
-}
-
-#[test]
-fn after_a_disaster_only_the_uncommitted_writes_of_a_damaged_log_get_new_versions() {
-    let (mut c, lost_batch) = with_three_writes(None);
-    let (head, stamp) = write(4);
-    let stamps = Body::Stamps { first: Seq(4), stamps: vec![stamp] };
-    c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
-    let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
-    let log = c.disk.iter().enumerate().map(|(at, batch)| (at != lost_batch).then_some(batch.as_slice()));
-    let (node, _) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)
-        .expect("the journal is readable");
-    let mut c = Server { node, effects: Vec::new(), disk: c.disk.clone() };
-    c.turn(vec![lost()]);
-    c.turn(vec![state(2, 6, [&[2], &[], &[]], |state| {
-        state.recovery.get_or_insert_default().generation = 1024;
-        let view = &mut state.stars[0];
-        view.leader = C;
-        view.resumed = Some(Resumed { epoch: Epoch(6), seq: Seq(1) });
-        view.may_lack_writes = true;
-    })]);
-    let version = |key| c.node.store().get(&Key::new(key)).object.expect("an object").version;
-    // The record that commits the first write was in the lost batch. The third is known to be committed.
-    let floor = Version::of_generation(1024).0;
-    assert_eq!(["k1", "k3", "k4"].map(version), [floor + 1, 1, floor + 4].map(Version));
 }
