@@ -28,8 +28,8 @@ pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
     store::{
-        Bucket, Entry, Name, Newest, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key,
-        entries_of, is_changed_since,
+        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key, entries_of,
+        is_changed_since,
     },
 };
 
@@ -392,15 +392,12 @@ impl Merger {
             let mut ids = BTreeSet::new();
             entries.retain(|entry| ids.insert(entry.id.clone()));
             let bucket = self.bucket_for(name.bucket(), &entries).await?;
-            let is_missed = entries[0].content.is_some() && self.differences.borrow().may_be_missed(&name);
+            let is_missed = self.differences.borrow().may_be_missed(&name);
             let may_be_lost = is_missed || self.missing.borrow().may_contain(name.as_str());
             let object = self.differences.borrow().object(&name);
             let merged = self.store.merge_versions(&bucket, &name, &entries, object, may_be_lost, self.options).await;
             let (outcomes, newest) = merged.map_err(|error| error.about(name.as_str()))?;
-            self.differences.borrow_mut().add_merged(&name, &newest, may_be_lost);
-            if is_missed && matches!(newest, Newest::Other { .. }) {
-                Box::pin(self.add_missed(&name, &entries[0])).await?;
-            }
+            self.add_merged(&name, &entries, (&outcomes, &newest), may_be_lost).await?;
             Ok::<_, S3Error>(outcomes)
         };
         by_key.retain(|_, entries| !entries.is_empty());

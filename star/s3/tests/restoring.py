@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -46,6 +47,11 @@ def paused_backup(gateway: Gateway, text: bytes) -> Iterator[None]:
         yield
         (gateway.directory / "file").write_bytes(start + backup.stdout.read())
     assert backup.returncode == 0
+
+
+def listed(done: subprocess.CompletedProcess[str], status: str) -> list[str]:
+    lines = [json.loads(line) for line in done.stdout.splitlines()]
+    return sorted(line["key"].partition("/")[2] for line in lines if line["status"] == status and "key" in line)
 
 
 def leave_newer(gateway: Gateway, *flags: str) -> str:

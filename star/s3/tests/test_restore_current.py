@@ -14,6 +14,7 @@ from checks import MIB, data, from_now, refused
 from gateway import OLD_FORMAT, S3, Gateway, single
 from policies import set_ownership
 from raw_http import fetch
+from restoring import listed
 from times import TIMEOUT
 
 
@@ -27,11 +28,6 @@ def restore(gateway: Gateway, bucket: Bucket, *flags: str, bug: str = "") -> sub
     return subprocess.run(
         command, cwd=gateway.directory, env=environment, capture_output=True, text=True, timeout=TIMEOUT
     )
-
-
-def listed(done: subprocess.CompletedProcess[str], status: str) -> list[str]:
-    lines = [json.loads(line) for line in done.stdout.splitlines()]
-    return sorted(line["key"].partition("/")[2] for line in lines if line["status"] == status and "key" in line)
 
 
 def check_rollback(gateway: Gateway, bucket: Bucket, wanted: dict[str, Any], changed: list[str]) -> None:
@@ -174,6 +170,16 @@ def test_the_copy_is_locked_and_no_more_public_than_its_original(gateway: Gatewa
     with refused(403, "AccessDenied"):
         bucket.delete("locked", VersionId=newer["locked"])
     assert restore(gateway, bucket, "--make-current").stdout.startswith("0 objects restored")
+
+
+def test_a_native_delete_is_made_current_after_its_marker_was_removed(gateway: Gateway, versioned: Bucket) -> None:
+    versioned.put("k", b"saved")
+    gateway.star("del", f"{versioned.name}/k")
+    back_up(gateway, versioned)
+    (marker,) = versioned.list_object_versions()["DeleteMarkers"]
+    versioned.delete("k", VersionId=marker["VersionId"])
+    assert versioned.read("k") == b"saved"
+    check_rollback(gateway, versioned, {}, ["k"])
 
 
 @pytest.mark.parametrize(("bug", "code"), [("", 1), ("restore-ignores-current", 0)])

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use star_core::planted::is_planted;
 
-use super::{KEYS_IN_FLIGHT, Merger};
+use super::{KEYS_IN_FLIGHT, Merger, VersionOutcome, VersionStatus};
 use crate::{
     error::S3Error,
-    store::{Entry, Name, Newest, SavedObject, SavedVersion, hash},
+    store::{Entry, Name, Newest, Position, SavedObject, SavedVersion, hash},
 };
 
 /// The most keys that one restore remembers for the check of their current versions.
@@ -49,8 +49,8 @@ pub enum CurrentStatus {
 pub(super) struct Differences {
     /// The hashes of the keys that have an object in the backup. A collision can only hide that a key is deleted there.
     objects: BTreeMap<u64, SavedObject>,
-    /// The hashes of the other keys that changed during the backup.
-    changed: BTreeSet<u64>,
+    /// The hashes of the keys that changed during the backup, each with the highest position that is merged so far.
+    changed: BTreeMap<u64, Position>,
     /// The keys that may have another current version, with the backup's; `None` if they are deleted there.
     keys: BTreeMap<Name, Option<SavedVersion>>,
     /// The number of such keys beyond [`DIFFERING_MAX`].
@@ -72,16 +72,28 @@ impl Differences {
         self.objects.get(&(hash(name.as_str()) as u64)).copied().unwrap_or(unknown)
     }
 
-    /// Records that a key changed during the backup. Without an object there, its newest entry is its current version.
     pub(super) fn add_changed(&mut self, name: &Name) {
-        if !self.objects.contains_key(&(hash(name.as_str()) as u64)) {
-            self.changed.insert(hash(name.as_str()) as u64);
-        }
+        self.changed.entry(hash(name.as_str()) as u64).or_insert(Position::MIN);
     }
 
     /// Returns whether the key may have got its object after the backup had looked for that.
     pub(super) fn may_be_missed(&self, name: &Name) -> bool {
-        self.changed.contains(&(hash(name.as_str()) as u64)) && !is_planted("restore-deletes-new-keys")
+        let hash = hash(name.as_str()) as u64;
+        self.changed.contains_key(&hash) && !self.objects.contains_key(&hash) && !is_planted("restore-deletes-new-keys")
+    }
+
+    /// Returns whether no earlier batch had a newer entry of the key. The intent in a head can be newer than the listed index.
+    fn advance(&mut self, name: &Name, position: Position) -> bool {
+        let is_highest = self.changed.get_mut(&(hash(name.as_str()) as u64)).is_none_or(|highest| {
+            *highest = position.max(*highest);
+            *highest == position
+        });
+        is_highest && self.last_merged.as_ref() != Some(name)
+    }
+
+    /// Returns whether the key's entries, the newest first, show a later state than its object does.
+    fn is_outdated_by(&self, name: &Name, entries: &[Entry]) -> bool {
+        self.may_be_missed(name) || matches!(self.keys.get(name), Some(Some(saved)) if saved.is_outdated_by(entries))
     }
 
     pub(super) fn add(&mut self, name: Name, saved: Option<SavedVersion>) {
@@ -92,13 +104,10 @@ impl Differences {
         }
     }
 
-    /// Records which version is the newest after the merge of a key's newest records.
+    /// Records which version is the newest after the merge of a key's records.
     ///
-    /// A key may have changed between the backup's reads of its object and of its records. The records then count.
-    pub(super) fn add_merged(&mut self, name: &Name, newest: &Newest, may_be_lost: bool) {
-        if self.last_merged.as_ref() == Some(name) {
-            return;
-        }
+    /// Unless the backup `has_start_time`, a key without an object may have got its newest version during the run.
+    fn add_merged(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
         if self.object(name) != SavedObject::Absent {
             if let (Some(Some(saved)), Newest::Saved { content_id, is_added }) = (self.keys.get(name), newest)
                 && saved.is_recorded
@@ -108,7 +117,8 @@ impl Differences {
             }
         } else if !may_be_lost {
             match newest {
-                Newest::Other { has_object: true } | Newest::Saved { content_id: Some(_), is_added: true } => {
+                Newest::Other { has_object: true } => self.add(name.clone(), None),
+                Newest::Saved { content_id: Some(_), is_added } if *is_added || has_start_time => {
                     self.add(name.clone(), None);
                 }
                 _ => drop(self.keys.remove(name)),
@@ -118,11 +128,36 @@ impl Differences {
 }
 
 impl Merger {
-    /// Remembers that `newest` is the backup's current version of a key, although the backup has missed its object.
-    pub(super) async fn add_missed(&self, name: &Name, newest: &Entry) -> Result<(), S3Error> {
-        if self.differences.borrow().last_merged.as_ref() != Some(name)
-            && let Some(version) = self.store.version_of_entry(name, newest).await?
-        {
+    /// Decides whether a key needs a check, after its `entries` were merged with these `outcomes`.
+    ///
+    /// A key may have changed between the backup's reads of its object and of its records. The records then count.
+    pub(super) async fn add_merged(
+        &self,
+        name: &Name,
+        entries: &[Entry],
+        (outcomes, newest): (&[VersionOutcome], &Newest),
+        may_be_lost: bool,
+    ) -> Result<(), S3Error> {
+        let missing = outcomes.iter().take_while(|outcome| outcome.status == VersionStatus::ContentMissing).count();
+        let first = {
+            let mut differences = self.differences.borrow_mut();
+            let first = entries.get(missing);
+            if !differences.advance(name, first.map_or(Position::MIN, |first| first.position)) {
+                return Ok(());
+            }
+            let Some(first) = first.filter(|_| differences.is_outdated_by(name, &entries[missing..])) else {
+                differences.add_merged(name, newest, may_be_lost, self.started_ms.get().is_some());
+                return Ok(());
+            };
+            differences.keys.remove(name);
+            first
+        };
+        if matches!(newest, Newest::Saved { is_added: true, .. }) {
+            return Ok(());
+        }
+        if first.content.is_none() {
+            self.differences.borrow_mut().add(name.clone(), None);
+        } else if let Some(version) = Box::pin(self.store.version_of_entry(name, first)).await? {
             self.differences.borrow_mut().add(name.clone(), Some(version));
         }
         Ok(())

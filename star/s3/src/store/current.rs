@@ -2,7 +2,7 @@
 
 use star_core::Clock;
 
-use super::{Acl, Change, History, Labels, NULL_VERSION, Name, Object, Store, position::hash};
+use super::{Acl, Change, Entry, History, Labels, NULL_VERSION, Name, Object, Position, Store, position::hash};
 use crate::{
     error::{Code, Result},
     http::conditions::Preconditions,
@@ -39,6 +39,16 @@ impl SavedVersion {
         (!version.is_current(history)).then_some(version)
     }
 
+    /// Returns whether a backup's entries, the newest first, show that it was replaced or relabeled after its object was read.
+    pub(crate) fn is_outdated_by(&self, entries: &[Entry]) -> bool {
+        let Some((newest, older)) = entries.split_first().filter(|_| self.is_recorded) else { return false };
+        if newest.id == self.id {
+            return (&newest.labels.tags, newest.labels.acl) != (&self.labels.tags, self.labels.acl);
+        }
+        older.iter().any(|entry| entry.id == self.id)
+            || Position::of_id(&self.id).is_some_and(|position| position < newest.position)
+    }
+
     /// A version that was made private since the backup counts as equal, so that no restore makes it public again.
     fn is_current(&self, history: &History<'_>) -> bool {
         history.object.as_ref().is_some_and(|live| {
@@ -66,6 +76,22 @@ impl SavedVersion {
 }
 
 impl Store {
+    /// Describes a merged entry as its backup's current version. Returns `None` for a marker, or if it is current already.
+    pub(crate) async fn version_of_entry(&self, name: &Name, entry: &Entry) -> Result<Option<SavedVersion>> {
+        let history = self.history(name).await?;
+        let entry = self.relocate_entry(name, entry.clone()).await?;
+        let live = history.find_recorded(&entry.id).await?.filter(|live| live.etag() == entry.etag());
+        let Some(content_id) = live.as_ref().unwrap_or(&entry).content_id() else { return Ok(None) };
+        // A dry run has not restored the content.
+        let fingerprint = self.stat(&name.content(content_id)).await?.map_or(0, |mut content| {
+            content.meta.labels = entry.labels.clone();
+            fingerprint(&content)
+        });
+        let content_id = content_id.to_owned();
+        let version = SavedVersion { id: entry.id, content_id, is_recorded: true, fingerprint, labels: entry.labels };
+        Ok((!version.is_current(&history)).then_some(version))
+    }
+
     /// Checks that `saved` is a key's current version, or with `None` that the key is deleted. Makes it so if the options say that.
     ///
     /// The added version never has the id `null`, which would replace another while versioning is suspended.

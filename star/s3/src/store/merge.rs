@@ -91,6 +91,9 @@ impl Store {
             // It is a copy of a version. A dry run has not restored the content.
             let key = name.content(id);
             let is_missing = !options.dry_run && self.client.stat(&key).await?.is_none();
+            if is_missing && let Some((id, content_id)) = recorded_copy(&history, saved).await? {
+                return Ok((Plan::Covered, version(&id, &content_id)));
+            }
             let plan = if is_missing { Plan::Content(key) } else { Plan::Covered };
             return Ok((plan, version(saved.meta.version_id.as_deref().unwrap_or(NULL_VERSION), id)));
         }
@@ -184,17 +187,8 @@ impl Store {
         Ok((outcomes, newest.unwrap_or(Newest::Other { has_object: false })))
     }
 
-    /// Describes a backup's entry as its current version. Returns `None` if it is current already, or has no content in the cluster.
-    pub(crate) async fn version_of_entry(&self, name: &Name, entry: &Entry) -> Result<Option<SavedVersion>> {
-        let entry = self.relocate_entry(name, entry.clone()).await?;
-        let Some(content_id) = entry.content_id() else { return Ok(None) };
-        let Some(mut content) = self.stat(&name.content(content_id)).await? else { return Ok(None) };
-        content.meta.labels = entry.labels.clone();
-        Ok(SavedVersion::unless_current(&content, &entry.id, content_id, &self.history(name).await?))
-    }
-
     /// Makes a backup's entry name its content in this cluster.
-    async fn relocate_entry(&self, name: &Name, mut entry: Entry) -> Result<Entry> {
+    pub(super) async fn relocate_entry(&self, name: &Name, mut entry: Entry) -> Result<Entry> {
         if let Some(id) = entry.content.as_mut().and_then(|content| content.id.as_mut())
             && let Some(relocated) = relocated_id(&self.client, name, id).await?
         {
@@ -202,6 +196,14 @@ impl Store {
         }
         Ok(entry)
     }
+}
+
+/// Returns the ids of the version and of the content that an earlier restore has made of an object, whose own content the backup lacks.
+async fn recorded_copy(history: &History<'_>, saved: &Object) -> Result<Option<(String, String)>> {
+    let Some(id) = saved.meta.version_id.as_deref().filter(|id| *id != NULL_VERSION) else { return Ok(None) };
+    let entry = history.find_recorded(id).await?.filter(|entry| entry.etag() == Some(&saved.meta.etag));
+    let Some(content_id) = entry.as_ref().and_then(Entry::content_id) else { return Ok(None) };
+    Ok(history.has_content(content_id).await?.then(|| (id.to_owned(), content_id.to_owned())))
 }
 
 /// Returns when a key was last written or deleted, if that is known.
