@@ -81,21 +81,26 @@ def test_a_current_version_that_is_removed_during_a_backup_is_restored_once(tmp_
         bucket = Bucket.create(gateway.client(), "docs").set_versioning()
         bucket.put("large", PAUSE + data(20 * MIB))
         bucket.put("a", b"old")
-        version = bucket.put("a", b"removed")["VersionId"]
+        versions = {key: bucket.put(key, b"removed")["VersionId"] for key in "ab"}
         with paused_backup(gateway, PAUSE):
-            bucket.delete("a", VersionId=version)
+            for key, version in versions.items():
+                bucket.delete(key, VersionId=version)
+        assert listed(attempt(gateway, "restore", "file", "--json"), "NOT_CURRENT") == ["a"]
+        gateway.star("restore", "file", "--make-current")
+        assert bucket.read("a") == bucket.read("b") == b"removed"
     with single(tmp_path) as gateway:
         gateway.star("restore", "file")
         assert gateway.star("restore", "file").startswith("0 objects restored")
-        assert bodies(Bucket(gateway.client(), "docs"), "a") == [b"removed", b"old"]
+        bucket = Bucket(gateway.client(), "docs")
+        assert (bodies(bucket, "a"), bodies(bucket, "b")) == ([b"removed", b"old"], [b"removed"])
 
 
 def test_an_unfinished_write_is_newer_than_the_index_in_a_later_batch(tmp_path: Path, monkeypatch) -> None:
     with single(tmp_path) as gateway:
         bucket = Bucket.create(gateway.client(), "docs").set_versioning()
-        # A restore merges 256 records at once.
-        for number in range(300):
-            bucket.delete(f"other/{number}")
+        # A restore merges 256 records at once. These fill a whole batch between the head and the index of "k".
+        for _ in range(520):
+            bucket.delete("a")
         bucket.put("k", b"old")
         bucket.delete("k")
         (tmp_path / "crash").write_text("decided")

@@ -91,9 +91,13 @@ impl Differences {
         is_highest && self.last_merged.as_ref() != Some(name)
     }
 
+    fn saved_version(&self, name: &Name) -> Option<&SavedVersion> {
+        self.keys.get(name)?.as_ref()
+    }
+
     /// Returns whether the key's entries, the newest first, show a later state than its object does.
     fn is_outdated_by(&self, name: &Name, entries: &[Entry]) -> bool {
-        self.may_be_missed(name) || matches!(self.keys.get(name), Some(Some(saved)) if saved.is_outdated_by(entries))
+        self.may_be_missed(name) || self.saved_version(name).is_some_and(|saved| saved.is_outdated_by(entries))
     }
 
     pub(super) fn add(&mut self, name: Name, saved: Option<SavedVersion>) {
@@ -109,7 +113,7 @@ impl Differences {
     /// Unless the backup `has_start_time`, a key without an object may have got its newest version during the run.
     fn add_merged(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
         if self.object(name) != SavedObject::Absent {
-            if let (Some(Some(saved)), Newest::Saved { content_id, is_added }) = (self.keys.get(name), newest)
+            if let (Some(saved), Newest::Saved { content_id, is_added }) = (self.saved_version(name), newest)
                 && saved.is_recorded
                 && (*is_added || content_id.as_ref() != Some(&saved.content_id))
             {
@@ -143,6 +147,9 @@ impl Merger {
             let mut differences = self.differences.borrow_mut();
             let first = entries.get(missing);
             if !differences.advance(name, first.map_or(Position::MIN, |first| first.position)) {
+                return Ok(());
+            }
+            if first.zip(differences.saved_version(name)).is_some_and(|(first, saved)| saved.is_above(first)) {
                 return Ok(());
             }
             let Some(first) = first.filter(|_| differences.is_outdated_by(name, &entries[missing..])) else {

@@ -49,6 +49,11 @@ impl SavedVersion {
             || Position::of_id(&self.id).is_some_and(|position| position < newest.position)
     }
 
+    /// Returns whether it is above a backup's newest entry, because its own was removed during the run, or is lost.
+    pub(crate) fn is_above(&self, newest: &Entry) -> bool {
+        newest.id != self.id && Position::of_id(&self.id).is_some_and(|position| position > newest.position)
+    }
+
     /// A version that was made private since the backup counts as equal, so that no restore makes it public again.
     fn is_current(&self, history: &History<'_>) -> bool {
         history.object.as_ref().is_some_and(|live| {

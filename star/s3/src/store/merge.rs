@@ -90,7 +90,10 @@ impl Store {
         if let Some(id) = &saved.meta.content_id {
             // It is a copy of a version. A dry run has not restored the content.
             let key = name.content(id);
-            let is_missing = !options.dry_run && self.client.stat(&key).await?.is_none();
+            // An earlier restore leaves it as the key's object if the backup has no records of the key.
+            let live_id = history.object.as_ref().and_then(|live| live.meta.content_id.as_ref());
+            let is_restored = history.is_new() && live_id == Some(id);
+            let is_missing = !options.dry_run && !is_restored && self.client.stat(&key).await?.is_none();
             if is_missing && let Some((id, content_id)) = recorded_copy(&history, saved).await? {
                 return Ok((Plan::Covered, version(&id, &content_id)));
             }
