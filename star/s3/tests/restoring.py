@@ -37,7 +37,7 @@ def attempt(gateway: Gateway, *words: str) -> subprocess.CompletedProcess[str]:
 
 @contextmanager
 def paused_backup(gateway: Gateway, text: bytes) -> Iterator[None]:
-    """Writes the backup `file` through a pipe, which stays full for the block. `text` must begin a value of many megabytes."""
+    """Writes the backup `file` through a pipe, which stays full for the block. `text` begins a large value."""
     with subprocess.Popen(gateway.star_command("backup", "-"), stdout=subprocess.PIPE) as backup:
         assert backup.stdout
         start = b""

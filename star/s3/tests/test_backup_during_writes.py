@@ -12,10 +12,11 @@ from gateway import OLD_FORMAT, single
 from restoring import attempt, bodies, listed, paused_backup
 
 PAUSE = b"<the backup pauses here>"
+Backup = tuple[str, dict[str, object], set[tuple[str, str, str]]]
 
 
 @pytest.fixture(scope="module", params=[{}, OLD_FORMAT], ids=["index", "list"])
-def backup(request, tmp_path_factory):
+def backup(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Backup:
     """A backup file, and the current objects and the history of the bucket `docs` at the end of the run."""
     directory = tmp_path_factory.mktemp("backup")
     with single(directory, **request.param) as gateway:
@@ -40,7 +41,7 @@ def backup(request, tmp_path_factory):
         return str(directory / "file"), current(bucket), history(bucket)
 
 
-def test_keys_are_restored_as_their_records_say(backup, tmp_path: Path) -> None:
+def test_keys_are_restored_as_their_records_say(backup: Backup, tmp_path: Path) -> None:
     file, objects, versions = backup
     with single(tmp_path) as gateway:
         gateway.star("restore", file)
@@ -52,14 +53,16 @@ def test_keys_are_restored_as_their_records_say(backup, tmp_path: Path) -> None:
         assert bodies(native, "unchanged") == bodies(native, "tagged") == [b"old"]
 
 
-def test_a_planted_bug_restores_new_keys_as_deleted(backup, tmp_path: Path, monkeypatch) -> None:
+def test_a_planted_bug_restores_new_keys_as_deleted(
+    backup: Backup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with single(tmp_path) as gateway:
         monkeypatch.setenv("STAR_PLANTED_BUG", "restore-deletes-new-keys")
         assert attempt(gateway, "restore", backup[0]).returncode == 0
         assert Bucket(gateway.client(), "docs").keys() == ["a-replaced", "a-tagged", "large"]
 
 
-def test_newer_versions_are_reported_and_replaced_by_what_the_records_say(backup, tmp_path: Path) -> None:
+def test_newer_versions_are_reported_and_replaced_by_what_the_records_say(backup: Backup, tmp_path: Path) -> None:
     (tmp_path / "file").symlink_to(backup[0])
     with single(tmp_path) as gateway:
         bucket = Bucket.create(gateway.client(), "docs").set_versioning()
@@ -95,7 +98,9 @@ def test_a_current_version_that_is_removed_during_a_backup_is_restored_once(tmp_
         assert (bodies(bucket, "a"), bodies(bucket, "b")) == ([b"removed", b"old"], [b"removed"])
 
 
-def test_an_unfinished_write_is_newer_than_the_index_in_a_later_batch(tmp_path: Path, monkeypatch) -> None:
+def test_an_unfinished_write_is_newer_than_the_index_in_a_later_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with single(tmp_path) as gateway:
         bucket = Bucket.create(gateway.client(), "docs").set_versioning()
         # A restore merges 256 records at once. These fill a whole batch between the head and the index of "k".
