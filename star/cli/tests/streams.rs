@@ -32,8 +32,13 @@ fn a_pipe_larger_than_the_store_is_streamed_with_bounded_memory() {
     let (place, _servers) = cluster("8 MiB");
     let mut running = feed(&place, &["set", "large", "-", "--transport", "tcp"], 100);
     let status = fs::read_to_string(format!("/proc/{}/status", running.id())).expect("the process runs");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok());
-    assert!(peak.is_some_and(|kib: u64| kib < 64 << 10), "{status}");
+    let kib = |field: &str| -> u64 {
+        let value = status.lines().find_map(|line| line.strip_prefix(field)?.trim().strip_suffix(" kB")?.parse().ok());
+        value.expect("a size")
+    };
+    // How much of the program's code is resident depends on the build and on the page cache.
+    let peak_without_code = kib("VmHWM:") - kib("RssFile:");
+    assert!(peak_without_code < 40 << 10, "{status}");
     place.run(&["get", "large"]).expect(3);
     assert!(running.wait().expect("it ends").success());
 
