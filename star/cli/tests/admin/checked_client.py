@@ -86,6 +86,8 @@ class CheckedClient:
         self.answers = 0
         #: Counts the kills and the starts, so it is odd while the server is down.
         self.interruptions = 0
+        #: The server's reason for the last write that it refused for lack of space.
+        self.last_refusal = ""
 
     def length_of(self, number: int, generation: int) -> int:
         if generation == ABSENT:
@@ -161,8 +163,9 @@ class CheckedClient:
         interruptions = self.interruptions
         try:
             versions = await self.store.set_many(values)
-        except starstore.StoreFullError:
+        except starstore.StoreFullError as error:
             await self.settle(numbers)
+            self.last_refusal = str(error)
             return False
         except starstore.UnavailableError:
             assert self.was_interrupted(interruptions), "a write has failed without a kill"

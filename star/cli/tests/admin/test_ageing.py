@@ -186,7 +186,8 @@ class Ageing:
             return True
         self.counts["refused requests"] += 1
         free_bytes = min([self.server.free_bytes(), *self.free_bytes])
-        assert free_bytes < min(GB, self.size.disk_bytes // 3), f"a write is refused with {free_bytes} free bytes"
+        refusal = f"a write is refused with {free_bytes} free bytes: {self.client.last_refusal}"
+        assert free_bytes < min(GB, self.size.disk_bytes // 3), refusal
         return False
 
     async def write(self, numbers: Iterable[int]) -> None:
