@@ -1,6 +1,7 @@
 //! Tests of real servers that have several times more keys than their stores hold.
 
 mod compaction;
+mod restart;
 
 use std::{
     collections::BTreeMap,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use star_control::{ClusterState, Plane, clock::PollTimer, key_index};
-use star_core::config::KeyIndexMode;
+use star_core::{config::KeyIndexMode, store::Store};
 use star_objstore::journal::INDEXED_KEY_BYTES_MAX;
 use tokio::sync::watch;
 use tracing::warn;
@@ -48,7 +48,8 @@ impl IndexSwitch {
             );
             return None;
         }
-        flag.store(mode == KeyIndexMode::On, Relaxed);
+        // The server may serve before it has read the cluster's choice. Until then, a store that has an index must not report itself full.
+        flag.store(mode == KeyIndexMode::On || node.store().key_index().is_some(), Relaxed);
         (mode == KeyIndexMode::Auto).then_some(flag)
     }
 
