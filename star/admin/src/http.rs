@@ -151,6 +151,10 @@ impl Error {
     pub(super) fn wrong_key() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "the key is unknown or revoked, or its secret is wrong or has expired")
     }
+
+    pub(super) fn is_forbidden(&self) -> bool {
+        self.status == StatusCode::FORBIDDEN
+    }
 }
 
 impl From<ClientError> for Error {

@@ -10,7 +10,11 @@ use super::{Error, buckets, gateway::Session};
 pub(super) async fn get(session: &Session) -> Result<Value, Error> {
     let Rights { write, add, put, .. } = &session.rights;
     let writable: BTreeSet<_> = [write, add, put].into_iter().flatten().collect();
-    let summaries = buckets::visible(session).await.unwrap_or_default();
+    let summaries = match buckets::visible(session).await {
+        // A key's policies may refuse the list, and still let it write.
+        Err(error) if error.is_forbidden() => Vec::new(),
+        result => result?,
+    };
     let names: Vec<_> = summaries.into_iter().map(|summary| summary.name).collect();
     Ok(json!({"buckets": names, "writable": writable, "has_policies": session.has_policies}))
 }

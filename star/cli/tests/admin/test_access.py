@@ -17,6 +17,7 @@ OBJECT_CALLS = ("GET objects", "GET object", "PUT object", "DELETE object", "POS
 KEY_CALLS = ("GET keys", "POST keys", "PUT keys", "DELETE keys", "POST secrets", "DELETE secrets")
 S3_CALLS = ("GET s3", "PUT s3", "POST s3", "DELETE s3", "GET s3/head", "POST links", "POST downloads")
 LIST_CALLS = ("GET buckets", "GET folders", "GET links")
+BUCKET_RECORD = "\U0010ffffs7Jd2QpWx9UeA4nVk5ChTwweb/#bucket"
 
 
 def call(addr: str, what: str, key: str = "") -> tuple[int, str]:
@@ -72,6 +73,15 @@ def test_a_stale_or_cut_off_change_keeps_the_object(star: Deployment, open_serve
         connection.shutdown(socket.SHUT_WR)
         assert connection.recv(100).startswith(b"HTTP/1.1 400")
     assert star.run("get", "k").strip() == b"new"
+
+
+def test_the_list_of_folders_reports_buckets_that_it_cannot_read(star: Deployment, open_server: str) -> None:
+    star.run("set", BUCKET_RECORD, "no record")
+    status, message = call(open_server, "GET folders")
+    assert status == 503, message
+    star.run("delete", BUCKET_RECORD)
+    status, folders = call(open_server, "GET folders")
+    assert (status, json.loads(folders)["buckets"]) == (200, [])
 
 
 def test_the_default_port_is_local_and_an_open_cluster_hides_its_objects_from_others(star: Deployment) -> None:
