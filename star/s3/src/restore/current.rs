@@ -111,7 +111,7 @@ impl Differences {
     /// Records which version is the newest after the merge of a key's records.
     ///
     /// Unless the backup `has_start_time`, a key without an object may have got its newest version during the run.
-    fn add_merged(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
+    fn record_newest(&mut self, name: &Name, newest: &Newest, may_be_lost: bool, has_start_time: bool) {
         if self.object(name) != SavedObject::Absent {
             if let (Some(saved), Newest::Saved { content_id, is_added }) = (self.saved_version(name), newest)
                 && saved.is_recorded
@@ -153,7 +153,7 @@ impl Merger {
                 return Ok(());
             }
             let Some(first) = first.filter(|_| differences.is_outdated_by(name, &entries[missing..])) else {
-                differences.add_merged(name, newest, may_be_lost, self.started_ms.get().is_some());
+                differences.record_newest(name, newest, may_be_lost, self.started_ms.get().is_some());
                 return Ok(());
             };
             differences.keys.remove(name);
