@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the tests of the mapped store, the only crate with unsafe code, under a sanitizer:
+# Runs the tests of the mapped store, which has most of the unsafe code, under a sanitizer:
 #   scripts/sanitize.sh [address|thread] [arguments of `cargo test`]
 # "thread" builds the standard library anew and needs its source: rustup component add rust-src
 set -eu
