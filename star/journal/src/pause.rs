@@ -22,6 +22,8 @@ pub enum Point {
     IndexCompaction,
     /// Before a snapshot, or a flush of a key index, is completed and frees log files.
     Snapshot,
+    /// Before a server reads whether its cluster has turned the key index on.
+    IndexChoice,
 }
 
 impl Point {
@@ -31,6 +33,7 @@ impl Point {
             Self::ValueCompaction => "value-compaction",
             Self::IndexCompaction => "index-compaction",
             Self::Snapshot => "checkpoint",
+            Self::IndexChoice => "index-choice",
         }
     }
 }

@@ -1,16 +1,23 @@
 //! Applies `star index` and the server's own setting to a store: whether its key index is on, and requests to compact it.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, Release},
+        },
     },
     time::Duration,
 };
 
 use star_control::{ClusterState, Plane, clock::PollTimer, key_index};
-use star_core::{config::KeyIndexMode, store::Store};
-use star_objstore::journal::INDEXED_KEY_BYTES_MAX;
+use star_core::config::KeyIndexMode;
+use star_objstore::journal::{
+    INDEXED_KEY_BYTES_MAX,
+    pause::{PausePoints, Point},
+};
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -22,23 +29,34 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The parts of a store that follow its cluster.
 pub(super) struct IndexSwitch {
     /// `None` if the server's own setting decides.
-    flag: Option<Arc<AtomicBool>>,
+    flags: Option<ChoiceFlags>,
     compaction_request: Arc<AtomicU64>,
+    pause_points: PausePoints,
+}
+
+/// How a store gets the cluster's choice. The server may serve before it has read that.
+struct ChoiceFlags {
+    is_enabled: Arc<AtomicBool>,
+    is_applied: Arc<AtomicBool>,
 }
 
 impl IndexSwitch {
     /// Applies a server's setting. Returns the switch if the server has a journal, which may have an index whatever the setting is.
-    pub(super) fn configure(node: &Node, mode: KeyIndexMode) -> Option<Self> {
-        let flag = Self::configure_flag(node, mode);
-        if flag.is_none() && !node.store().key_index_switch().load(Relaxed) {
+    pub(super) fn configure(node: &Node, mode: KeyIndexMode, journal: Option<&Path>) -> Option<Self> {
+        let flags = Self::configure_flags(node, mode);
+        if flags.is_none() && !node.store().key_index_switch().load(Relaxed) {
             node.store().mark_key_index_off_by_setting();
         }
-        node.config().is_durable.then(|| Self { flag, compaction_request: node.store().key_index_compaction_request() })
+        node.config().is_durable.then(|| Self {
+            flags,
+            compaction_request: node.store().key_index_compaction_request(),
+            pause_points: journal.map(PausePoints::of).unwrap_or_default(),
+        })
     }
 
-    /// Returns the flag if the cluster decides.
-    fn configure_flag(node: &Node, mode: KeyIndexMode) -> Option<Arc<AtomicBool>> {
-        let flag = node.store().key_index_switch();
+    /// Returns the flags if the cluster decides.
+    fn configure_flags(node: &Node, mode: KeyIndexMode) -> Option<ChoiceFlags> {
+        let is_enabled = node.store().key_index_switch();
         if !node.config().is_durable || mode == KeyIndexMode::Off {
             return None;
         }
@@ -48,9 +66,9 @@ impl IndexSwitch {
             );
             return None;
         }
-        // The server may serve before it has read the cluster's choice. Until then, a store that has an index must not report itself full.
-        flag.store(mode == KeyIndexMode::On || node.store().key_index().is_some(), Relaxed);
-        (mode == KeyIndexMode::Auto).then_some(flag)
+        is_enabled.store(mode == KeyIndexMode::On, Relaxed);
+        (mode == KeyIndexMode::Auto)
+            .then(|| ChoiceFlags { is_enabled, is_applied: node.store().mark_key_index_undecided() })
     }
 
     /// Keeps the store current, until the task is dropped.
@@ -66,10 +84,12 @@ impl IndexSwitch {
                     self.compaction_request.store(request, Relaxed);
                 }
             }
-            if let Some(flag) = &self.flag
+            if let Some(flags) = &self.flags
+                && !self.pause_points.is_paused(Point::IndexChoice)
                 && let Ok(choice) = key_index::read_choice(&plane).await
             {
-                flag.store(key_index::is_enabled(choice, &cluster), Relaxed);
+                flags.is_enabled.store(key_index::is_enabled(choice, &cluster), Relaxed);
+                flags.is_applied.store(true, Release);
             }
             timer.wait().await;
         }

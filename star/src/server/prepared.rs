@@ -148,7 +148,7 @@ impl PreparedServer {
         let has_objects = host.store.objects > 0 && !options.lose_objects;
         Ok(Self {
             findings: (options.adopts_stars && !has_bound_journal && !has_objects).then_some(findings),
-            index_switch: IndexSwitch::configure(&node, options.key_index),
+            index_switch: IndexSwitch::configure(&node, options.key_index, options.journal.as_deref()),
             confirmation: hold.map(|hold| Confirmation::new(&host, hold)),
             listener,
             host,

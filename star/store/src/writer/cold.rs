@@ -48,6 +48,10 @@ pub(crate) struct ColdKeys {
     pub(super) is_enabled: Arc<AtomicBool>,
     /// Whether the server's own settings keep `is_enabled` false.
     pub(super) is_off_by_setting: Cell<bool>,
+    /// Whether `is_enabled` has yet to get the cluster's choice. It is cleared only when a turn begins.
+    pub(super) is_undecided: Cell<bool>,
+    /// Whether `is_enabled` has the cluster's choice. Any thread may set it.
+    pub(super) is_choice_applied: Arc<AtomicBool>,
     /// The stars that have an index, or whose first flush is in flight.
     pub(super) stars: BTreeMap<StarId, StarIndex>,
     /// Counts the flushes. A read of an index is tagged with it.
@@ -150,7 +154,12 @@ impl ColdKeys {
     /// Returns whether the protocol may have to wait for an index, or for its first flush.
     #[inline]
     pub(super) fn affects_requests(&self) -> bool {
-        !self.is_unused() || self.has_many_keys || self.last_shortage.is_some()
+        !self.is_unused() || self.has_many_keys || self.last_shortage.is_some() || self.is_undecided.get()
+    }
+
+    /// Returns whether the index is on, or may turn out to be.
+    pub(super) fn may_be_enabled(&self) -> bool {
+        self.is_undecided.get() || self.is_enabled.load(Relaxed)
     }
 
     /// Returns whether keys move to disk when memory is short.

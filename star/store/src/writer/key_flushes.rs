@@ -28,6 +28,15 @@ impl MappedStore {
         self.cold.is_off_by_setting.set(true);
     }
 
+    /// Records that [the switch](Self::key_index_switch) is not set yet. Returns a flag to set afterwards, with release ordering.
+    ///
+    /// Until then no star gets an index, and a write that lacks memory is told to retry.
+    #[doc(hidden)]
+    pub fn mark_key_index_undecided(&self) -> Arc<AtomicBool> {
+        self.cold.is_undecided.set(true);
+        Arc::clone(&self.cold.is_choice_applied)
+    }
+
     /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
     /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
     pub fn rejected_indexes(&self) -> BTreeSet<StarId> {

@@ -1,7 +1,5 @@
 //! Answers the protocol's questions about cold keys, and loads the keys that reads of their index have found.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use star_core::{
     Clock, Key, StarId, Time,
     store::{Availability, KeyIndex, KeyScan, Object, Store},
@@ -124,7 +122,7 @@ impl KeyIndex for MappedStore {
     }
 
     fn will_have_space(&self, value_bytes: usize) -> bool {
-        self.cold.is_enabled.load(Relaxed)
+        self.cold.may_be_enabled()
             && value_bytes as u64 <= self.allocator.limit_bytes() / 16
             && self.has_disk_room()
             && self.journaling.as_ref().is_some_and(|journaling| !journaling.is_idle)

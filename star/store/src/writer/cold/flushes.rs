@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::Ordering::{Acquire, Relaxed},
+    },
     time::Duration,
 };
 
@@ -59,6 +62,9 @@ impl ColdKeys {
             self.last_turn = (last_turn, now);
         }
         self.last_shortage.take_if(|time| now.since(*time) > SHORTAGE_LASTS);
+        if self.is_choice_applied.load(Acquire) {
+            self.is_undecided.set(false);
+        }
         self.has_many_keys = self.is_enabled.load(Relaxed) && !occupancy.has_few_keys();
         // Its end outdates the scans in flight. With many stars, flushes can follow each other faster than a listing ends.
         let is_awaited = self.in_flight.is_some() && self.cache.has_repeated_scan();
