@@ -27,15 +27,14 @@ impl MappedStore {
         let copies = self.copies(roles, resident_bytes);
         let is_disk = self.can_evict();
         let memory_bytes = self.bytes_beside_reserve();
-        let mut free = Amount {
-            bytes: memory_bytes,
-            resident_bytes: memory_bytes,
-            keys: self.geometry.entries_max.saturating_sub(self.objects),
-        };
+        // After a replay, the file may have more entries than the settings let new keys use.
+        let entries = self.index.entries_limit();
+        let mut free =
+            Amount { bytes: memory_bytes, resident_bytes: memory_bytes, keys: entries.saturating_sub(self.objects) };
         let mut headroom = Amount {
             bytes: self.memory_reserve(),
             resident_bytes: self.memory_reserve(),
-            keys: reserve_entries(self.geometry.entries_max),
+            keys: reserve_entries(entries),
         };
         if let Some(journaling) = self.journaling.as_ref().filter(|_| is_disk) {
             let (free_bytes, reserved_bytes) = journaling.engine.free_and_reserved_bytes();
