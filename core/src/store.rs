@@ -183,6 +183,12 @@ pub trait Store {
         true
     }
 
+    /// Returns how many values can be placed at once, however small they are.
+    #[doc(hidden)]
+    fn placed_values_max(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Returns whether the reserves of memory and disk can take a placed value of this size.
     fn has_reserve_for(&self, _value_bytes: usize) -> bool {
         true

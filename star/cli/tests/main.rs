@@ -17,6 +17,7 @@ mod disks;
 mod documents;
 mod errors;
 mod faults;
+mod few_entries;
 mod idle;
 mod journal_recovery;
 mod key_index;

@@ -237,6 +237,7 @@ impl Replica {
         }
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(value_bytes);
+            cx.shared.own_values -= u64::from(head.operation != Operation::Delete);
             cx.shared.linger.finish_write();
         }
         self.buffer.forget(&stamp.write);

@@ -102,6 +102,8 @@ pub(crate) struct Shared {
     pub(crate) last_write: u64,
     /// Bytes of values of this server's own clients that are not committed yet.
     pub(crate) own_bytes: u64,
+    /// The number of those values.
+    pub(crate) own_values: u64,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
     pub(crate) promised_bytes: u64,
     /// What this server knows of slow links.

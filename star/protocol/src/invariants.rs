@@ -15,7 +15,7 @@ use star_core::{
 pub(crate) use self::runtime::Watermarks;
 pub use self::runtime::{Invariant, Violation};
 use super::{
-    message::{Remembered, Stamp},
+    message::{Operation, Remembered, Stamp},
     node::StarNode,
     replica::Replica,
 };
@@ -135,6 +135,11 @@ impl<S: Store> StarNode<S> {
             return Err(format!(
                 "buffer accounting: {held} bytes of writes are in flight, but the counter is {counted}"
             ));
+        }
+        let held = own().filter(|write| write.head.operation != Operation::Delete).count() as u64;
+        if held != self.shared.own_values {
+            let counted = self.shared.own_values;
+            return Err(format!("{held} values of this server are in flight, but the counter is {counted}"));
         }
         let (held, counted) = (own().count(), self.shared.linger.unfinished);
         if held != counted {

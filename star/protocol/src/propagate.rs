@@ -19,7 +19,7 @@ use super::{
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
     sessions::Standing,
-    space::{Allowance, free_entries_advice, free_memory_advice},
+    space::{Allowance, free_entries_advice, free_memory_advice, refuse_beyond_share},
 };
 
 /// What a server knows of a write when a copy of it arrives.
@@ -53,6 +53,7 @@ impl Replica {
             return cx.answer(asker, &refusal, &[]);
         }
         let place = match write.operation {
+            Operation::Set(_) if let Some(refusal) = refuse_beyond_share(cx) => return cx.answer(asker, &refusal, &[]),
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
                 Ok(place) => Some(place),
                 Err(refusal) => return cx.answer(asker, &refusal, &[]),
@@ -78,6 +79,7 @@ impl Replica {
         let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
         cx.shared.own_bytes += charged_bytes(value_bytes);
+        cx.shared.own_values += u64::from(write.operation != Operation::Delete);
         cx.shared.linger.begin_write();
         let number = cx.shared.last_write;
         let head = WriteHead {
@@ -371,6 +373,7 @@ impl Replica {
         }
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(write.head.value_bytes);
+            cx.shared.own_values -= u64::from(write.head.operation != Operation::Delete);
             cx.shared.linger.finish_write();
         }
         if let Some(asker) = write.asker {

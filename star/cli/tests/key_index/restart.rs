@@ -2,20 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use star_test_support::{Cluster, PausePoint, Place, Signal, Wire, wait_until};
 
 use super::index;
 
 const ENTRIES_MAX: usize = 128;
 
-/// Writes more new keys than the store has entries, in one request. Returns the distinct results.
+/// Writes more new keys than the store has entries, one at a time. Returns the distinct results.
 fn write_new_keys(place: &Place, round: &mut usize) -> BTreeSet<String> {
     *round += 1;
-    let entries = (0..2 * ENTRIES_MAX).map(|number| json!({"key": format!("{round}/{number}"), "value": "v"}));
-    let response = Wire::connect(&place.addrs[0]).ask(&json!({"type": "SET", "entries": entries.collect::<Value>()}));
-    let results = response["results"].as_array().cloned().unwrap_or_else(|| vec![response]);
-    results.iter().map(|result| result.get("code").unwrap_or(&result["status"]).as_str().unwrap().to_owned()).collect()
+    let mut wire = Wire::connect(&place.addrs[0]);
+    let write = |number| wire.ask(&json!({"type": "SET", "key": format!("{round}/{number}"), "value": "v"}));
+    let results = (0..=ENTRIES_MAX).map(write);
+    results.map(|result| result.get("code").unwrap_or(&result["status"]).as_str().unwrap().to_owned()).collect()
 }
 
 /// Starts the server, and fills its store while the choice is unread. Returns the pause that keeps it unread.
@@ -23,12 +23,12 @@ fn fill_before_the_choice(place: &Place, round: &mut usize) -> (Cluster, PausePo
     let pause = PausePoint::new(place.path(), "index-choice");
     let running = Cluster::serve(place);
     let stars = index(&place.addrs[0])["stars"].clone();
-    let mut results = BTreeSet::new();
-    for _ in 0..5 {
-        results.extend(write_new_keys(place, round));
-    }
-    // Clients retry `OVERLOADED`, but not `NO_SPACE`.
-    assert!(results.contains("OVERLOADED") && !results.contains("NO_SPACE"), "{results:?}");
+    // Clients retry `OVERLOADED`, but not `NO_SPACE`. An existing index may take all the keys.
+    wait_until("the store is full, or has an index", || {
+        let results = write_new_keys(place, round);
+        assert!(!results.contains("NO_SPACE"), "{results:?}");
+        results.contains("OVERLOADED") || stars != json!([])
+    });
     assert_eq!(index(&place.addrs[0])["stars"], stars);
     (running, pause)
 }

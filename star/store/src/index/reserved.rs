@@ -40,6 +40,12 @@ impl Index {
         self.reserved != self.table.all()
     }
 
+    /// Returns how many overflow buckets are in no chain, with those that have no memory yet. Each placed value may need one.
+    #[inline]
+    pub(crate) fn unused_overflow(&self) -> u64 {
+        self.free.len() as u64 + self.table.overflow - self.reserved.overflow
+    }
+
     /// Takes further buckets into use, which are reserved and zero.
     pub(crate) fn extend_to(&mut self, reserved: Buckets) {
         self.free.extend((self.reserved.overflow as u32..reserved.overflow as u32).rev());

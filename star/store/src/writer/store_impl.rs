@@ -174,6 +174,11 @@ impl Store for MappedStore {
         self.index.has_room_for_key(self.placed) || self.index.can_grow()
     }
 
+    #[inline]
+    fn placed_values_max(&self) -> u64 {
+        self.index.unused_overflow()
+    }
+
     fn has_reserve_for(&self, value_bytes: usize) -> bool {
         self.reserves_take(value_bytes)
     }

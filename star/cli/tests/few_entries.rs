@@ -1,0 +1,68 @@
+//! Tests real servers whose stores have few entries for keys.
+
+use serde_json::{Value, json};
+use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
+
+const ENTRIES_MAX: usize = 2_000;
+
+/// Three servers get fewer keys than they have entries, but more than they can hold uncommitted.
+const BURST: usize = 400;
+
+fn place(servers: u16) -> Place {
+    let place = Place::new(servers);
+    place.edit_config("[store]\n", &format!("[store]\nentries_max = {ENTRIES_MAX}\nkey_index = \"off\"\n"));
+    place
+}
+
+/// Writes keys in one request, and repeats it for those that may be retried. Returns the first final refusal.
+fn write(addr: &str, mut keys: Vec<String>) -> Result<(), Value> {
+    let mut wire = Wire::connect(addr);
+    let mut refusal = None;
+    wait_until("every write has a final response", || {
+        let entries: Value = keys.iter().map(|key| json!({"key": key, "value": "v"})).collect();
+        let response = wire.ask(&json!({"type": "SET", "entries": entries}));
+        let results = response["results"].as_array().cloned().unwrap_or_else(|| vec![response; keys.len()]);
+        let is_final = |result: &&Value| result["code"] == "NO_SPACE" || result["retry"] == false;
+        refusal = results.iter().find(is_final).cloned();
+        let mut results = results.iter();
+        keys.retain(|_| results.next().is_some_and(|result| result["status"] != "OK"));
+        keys.is_empty() || refusal.is_some()
+    });
+    refusal.map_or(Ok(()), Err)
+}
+
+fn keys(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}/{number}")).collect()
+}
+
+#[test]
+fn bursts_at_all_servers_are_written_whole() {
+    for servers in [1, 3] {
+        let place = place(servers);
+        let _running = Cluster::serve(&place);
+        std::thread::scope(|scope| {
+            for addr in &place.addrs {
+                scope.spawn(|| assert_eq!(write(addr, keys(addr, BURST)), Ok(())));
+            }
+        });
+        assert_eq!(place.run(&["ls", "--all"]).expect(0).stdout.lines().count(), BURST * place.addrs.len());
+    }
+}
+
+#[test]
+fn the_status_reports_a_store_without_free_entries_after_its_replay() {
+    let place = place(1);
+    let addr = &place.addrs[0];
+    let mut running = Cluster::serve(&place);
+    // A batch needs more entries than it keeps, so single keys take the last ones.
+    for batch in [25, 1] {
+        assert!((0..ENTRIES_MAX).any(|round| write(addr, keys(&format!("{batch}/{round}"), batch)).is_err()));
+    }
+    running.stop_all(Signal::KILL);
+    std::fs::remove_file(place.stores().join("test/a")).unwrap();
+
+    let _running = Cluster::serve(&place);
+    assert_eq!(write(addr, keys("new", 1)).unwrap_err()["code"], "NO_SPACE");
+    let is_reported = || place.run(&["status"]).stdout.starts_with("Degraded: the store of a has no entries left");
+    wait_until("the status names the limit", is_reported);
+}
