@@ -71,7 +71,8 @@ def connect(port: int) -> io.BufferedRWPair:
 
 
 def cpu_seconds(pid: int) -> float:
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in Path(f"/proc/{pid}/task").iterdir()) / 1e9
+    """Reads the clock of `clock_getcpuclockid`, which also counts the threads that have ended."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 @contextlib.contextmanager

@@ -49,8 +49,10 @@ def cpu_seconds(pid: int, kind: str) -> dict[str, float]:
     """Returns the CPU seconds that each thread of this kind has used."""
     used = {}
     for task in Path(f"/proc/{pid}/task").iterdir():
-        if (task / "comm").read_text().startswith(THREAD_NAMES[kind]):
-            used[task.name] = int((task / "schedstat").read_text().split()[0]) / 1e9
+        # Other threads may end meanwhile.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if (task / "comm").read_text().startswith(THREAD_NAMES[kind]):
+                used[task.name] = int((task / "schedstat").read_text().split()[0]) / 1e9
     return used
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median
 
@@ -25,8 +25,12 @@ USER_AGENT = "lib/1.2.3 " * 20
 
 
 def cpu_ns(gateway: Gateway) -> int:
-    tasks = Path(f"/proc/{gateway.pid}/task").iterdir()
-    threads = [path for path in tasks if (path / "comm").read_text() in ("s3-0\n", "s3-access-log\n")]
+    threads = []
+    for path in Path(f"/proc/{gateway.pid}/task").iterdir():
+        # Other threads may end meanwhile.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if (path / "comm").read_text() in ("s3-0\n", "s3-access-log\n"):
+                threads.append(path)
     return sum(int((path / "schedstat").read_text().split()[0]) for path in threads)
 
 
