@@ -49,6 +49,22 @@ fn bursts_at_all_servers_are_written_whole() {
     }
 }
 
+/// A client that repeats a whole request must not find the same part refused each time.
+#[test]
+fn a_batch_beyond_the_servers_share_is_written_by_one_request() {
+    for servers in [1, 3] {
+        let place = place(servers);
+        let _running = Cluster::serve(&place);
+        let mut wire = Wire::connect(&place.addrs[0]);
+        let entries: Value = keys("batch", BURST).iter().map(|key| json!({"key": key, "value": "v"})).collect();
+        wait_until("one response acknowledges all keys", || {
+            let response = wire.ask(&json!({"type": "SET", "entries": entries}));
+            response["results"].as_array().is_some_and(|all| all.iter().all(|result| result["status"] == "OK"))
+        });
+        assert_eq!(place.run(&["ls", "--all"]).expect(0).stdout.lines().count(), BURST);
+    }
+}
+
 #[test]
 fn the_status_reports_a_store_without_free_entries_after_its_replay() {
     let place = place(1);

@@ -66,7 +66,8 @@ pub struct NodeConfig {
     pub copy_bytes_per_second: u64,
     /// The memory for the replies that a learner has requested, for all stars together. One reply may always exceed it.
     pub catch_up_bytes_max: u64,
-    /// The memory for responses that are copied together from chunks, and again for those to requests with many keys.
+    /// The memory for responses that are copied together from chunks, and again for those to requests with many keys, and for queued
+    /// writes.
     pub assembly_bytes_max: usize,
     /// How long nothing must have moved before a server says again what may have been lost.
     pub repair_after: Duration,

@@ -35,6 +35,7 @@ use super::{
     slow::SlowLinks,
     status::Counters,
     write_batch::BatchedWrite,
+    write_queue::WriteQueue,
 };
 
 /// The types of a server's store and of the sink for its messages and replies.
@@ -104,6 +105,7 @@ pub(crate) struct Shared {
     pub(crate) own_bytes: u64,
     /// The number of those values.
     pub(crate) own_values: u64,
+    pub(crate) write_queue: WriteQueue,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
     pub(crate) promised_bytes: u64,
     /// What this server knows of slow links.
@@ -151,7 +153,7 @@ impl Shared {
 
     /// Refuses a request whose writes take `wanted_bytes` more, if this server holds too much unfinished already.
     pub(crate) fn refuse_overload(&self, config: &NodeConfig, wanted_bytes: u64) -> Option<ResponseBody> {
-        refuse_overload(&config.name, self.own_bytes, wanted_bytes, config.buffer_bytes_max)
+        refuse_overload(&config.name, self.own_bytes + self.write_queue.bytes(), wanted_bytes, config.buffer_bytes_max)
     }
 }
 

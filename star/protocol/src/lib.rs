@@ -51,6 +51,7 @@ mod takeover;
 mod test_cluster;
 mod uncommitted_writes;
 mod write_batch;
+mod write_queue;
 
 pub use ack_summary::LoneWriteBug;
 pub use cold_keys::IndexBug;

@@ -284,7 +284,8 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     }
 
     fn refuse_overload(&self, charged: u64) -> Option<ResponseBody> {
-        self.shared.refuse_overload(&self.config, charged)
+        let refusal = self.shared.refuse_overload(&self.config, charged);
+        refusal.or_else(|| self.shared.write_queue.refuse_if_full(&self.config, &self.store))
     }
 
     fn read<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, key: &Key) {
@@ -342,6 +343,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::LinkDown(_) => {}
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
+                self.expire_queued_writes(effects);
                 self.watch_links(effects);
                 self.send_probes(effects);
                 self.choose_route(effects);
@@ -411,8 +413,9 @@ impl<S: Store> Protocol for StarNode<S> {
             self.end_turn_of_touched(effects);
             // What was waited for may have come with a sync.
             self.finish_lists(effects);
+            let has_new_writes = self.start_queued_writes(effects);
             // A journal in memory may keep what it gets at once.
-            if !self.end_batch(effects) {
+            if !self.end_batch(effects) && !has_new_writes {
                 break;
             }
         }

@@ -19,7 +19,7 @@ use super::{
     message::{Body, Message, PassOn, WriteHead, WriteId},
     replica::{Buffered, Replica},
     sessions::Standing,
-    space::{Allowance, free_entries_advice, free_memory_advice, refuse_beyond_share},
+    space::{Allowance, free_entries_advice, free_memory_advice},
 };
 
 /// What a server knows of a write when a copy of it arrives.
@@ -46,21 +46,41 @@ impl Replica {
     ) {
         let charged = charged_bytes(write.value.len() as u32);
         let refusal = self
-            .refuse_service(cx)
-            .or_else(|| self.refuse_while_blocked(cx, &write.request_id))
+            .refuse_write(cx, &write)
             .or_else(|| if write.is_admitted { None } else { cx.shared.refuse_overload(cx.config, charged) });
         if let Some(refusal) = refusal {
             return cx.answer(asker, &refusal, &[]);
         }
+        let modified = modified.unwrap_or_else(|| self.write_time(cx));
+        if cx.must_queue(&write) {
+            return cx.enqueue(asker, write, allowance, modified);
+        }
+        self.start_write(cx, asker, write, allowance, modified);
+    }
+
+    /// Returns why this star takes no write from this server now, if so.
+    #[inline]
+    pub(crate) fn refuse_write(&self, cx: &Context<'_, impl Io>, write: &NewWrite) -> Option<ResponseBody> {
+        self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id))
+    }
+
+    /// Places the value of an admitted write, and sends the write out.
+    #[inline]
+    pub(crate) fn start_write(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        asker: Asker,
+        write: NewWrite,
+        allowance: Allowance,
+        modified: Modified,
+    ) {
         let place = match write.operation {
-            Operation::Set(_) if let Some(refusal) = refuse_beyond_share(cx) => return cx.answer(asker, &refusal, &[]),
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
                 Ok(place) => Some(place),
                 Err(refusal) => return cx.answer(asker, &refusal, &[]),
             },
             Operation::Delete => None,
         };
-        let modified = modified.unwrap_or_else(|| self.write_time(cx));
         self.originate(cx, Some(asker), write, place, allowance, modified);
         self.advance(cx);
     }

@@ -59,27 +59,6 @@ fn key_index_advice(store: &impl Store) -> &'static str {
     if could_use_index { ". `star index on` lets keys move to disk" } else { "" }
 }
 
-/// Refuses a client's value if this server has its share of the values that a store can hold uncommitted.
-///
-/// Without that limit, each member could fill up with stamped values that another one cannot take, and none would commit. The shares
-/// add up to half: dirty marks need space too, and an origin may send its next writes before a member has seen the last ones commit.
-#[inline]
-pub(crate) fn refuse_beyond_share(cx: &Context<'_, impl Io>) -> Option<ResponseBody> {
-    let servers = cx.shared.cluster.as_ref().map_or(1, |cluster| cluster.servers.len() as u64);
-    let own = cx.shared.own_values;
-    let has_share = own == 0 || (own + 1) * 2 * servers <= cx.store.placed_values_max();
-    (!has_share).then(|| too_many_values(&cx.config.name, own))
-}
-
-#[cold]
-fn too_many_values(name: &str, count: u64) -> ResponseBody {
-    let text = format!(
-        "the write was not applied: server {name} has {count} uncommitted values, the most for a store of its size. \
-         Try again, or raise [store] entries_max"
-    );
-    ResponseBody::error(ErrorCode::Overloaded, text)
-}
-
 /// What one replica knows of the space in its star.
 #[derive(Debug, Default)]
 pub(crate) struct Space {

@@ -133,7 +133,7 @@ impl<S: Store> StarNode<S> {
             store: self.store.usage(),
             journal: self.store.journal_usage(),
             readers,
-            buffer_bytes: self.shared.own_bytes,
+            buffer_bytes: self.shared.own_bytes + self.shared.write_queue.bytes(),
             value_bytes_max: self.config.value_bytes_max as u64,
             counters,
             stars: self.replicas.iter().map(star).collect(),
