@@ -79,7 +79,7 @@ stress: ## Run the tests that your change adds or alters ROUNDS=20 times, beside
 	scripts/need.sh cc
 	scripts/stress.sh
 
-soak: ## Run the long tests, or PARTS="rust docs sim chaos damage disks ageing fuzz sanitize s3 network together python dist"; resumes an interrupted run
+soak: ## Run the long tests, or PARTS="rust docs sim chaos damage disks ageing fuzz sanitize s3 network together compare python dist"; resumes an interrupted run
 	scripts/need.sh cc
 	scripts/soak.sh $(PARTS)
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that take too long for every commit: soak.sh [PART...]
-# The parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, python and dist; all by default.
+# The parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, compare, python and dist; all by default.
 # `sim/kills` names some steps of one part.
 # A step that has passed is not repeated until the code changes, so the same command resumes an interrupted run.
 #   SCALE=10   multiplies the numbers of seeds and the durations
@@ -144,6 +144,14 @@ site_test() {
 # The test's header has its variables. It builds release 0.2.0, unless STAR_RELEASED_PROGRAM names that program.
 together_test() { TOGETHER_SIZE="${TOGETHER_SIZE:-$((3 * scale))}" measured_tests test_features_together; }
 
+# Runs each row of `make bench` once. Fails without a peer, because `star compare` would only skip it.
+compare_test() {
+    local PATH="$PATH:$target/compare-peers/bin"
+    scripts/need.sh redis-server && conda_programs "$target/compare-peers" "etcd memcached nats-server" etcd memcached nats-server || return
+    "$cargo" build --quiet --release &&
+        "$target/release/star" compare --systems star,craq,raft,etcd,redis,nats,memcached --servers 3 --rounds 1 --seconds 0.1
+}
+
 alert_tests() {
     scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
 }
@@ -233,6 +241,7 @@ network/resize measured_tests growing_and_shrinking
 network/fleet fleet_test
 network/site site_test
 together together_test
+compare compare_test
 python python_libraries
 python/long long_python_tests
 dist/build submake dist DIST_DIR=${DIST_DIR:-dist}
@@ -255,7 +264,7 @@ for part in "$@"; do
         ! is_selected "${line%% *}" "$part" || continue 2
     done
     echo "error: there is no part $part" >&2
-    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, python and dist; make soak LIST=1 shows their steps" >&2
+    echo "hint: the parts are rust, docs, sim, chaos, damage, disks, ageing, fuzz, sanitize, s3, network, together, compare, python and dist; make soak LIST=1 shows their steps" >&2
     exit 2
 done
 

@@ -15,7 +15,7 @@ use super::{
     Row,
     counts::{self, Counts, RingClients},
     layout::{Layout, Layouts, Placement},
-    rows::SET_256,
+    rows::{GET_64, SET_64, SET_256},
 };
 use crate::{
     bench::{self, SystemArg, targets},
@@ -27,7 +27,8 @@ use crate::{
 
 /// What servers get first, and nobody counts. New memory takes the system long, and servers that have run for a while use theirs again:
 /// Star's journal too, once it has been written from end to end.
-const WARM_UP: Row = SET_256;
+/// A system gets the first of these rows that it supports.
+const WARM_UP_ROWS: [Row; 3] = [SET_256, SET_64, GET_64];
 /// So many writes take Star's journal from end to end, with a margin.
 const WARM_UP_WRITES: u64 = 1_000_000;
 /// The runs for a journal. A system that would need more of them gets only the least number. Without a journal, one run is enough.
@@ -90,7 +91,8 @@ impl Running {
         load.cores.iter().for_each(|cores| cores.pin_to_load_core());
         let (servers, place) = started?;
         let ring = (place.system == System::Star).then(|| RingClients::new(&place.tcp, &place.security));
-        let running = Self { system, layouts, ring, servers, place, filled: Some(WARM_UP) };
+        let filled = Some(place.warm_up_row());
+        let running = Self { system, layouts, ring, servers, place, filled };
         warm_up(load, &running.place).await?;
         Ok(running)
     }
@@ -245,6 +247,10 @@ impl Place {
         if row.at_one_server { &all[..all.len().min(1)] } else { all }
     }
 
+    fn warm_up_row(&self) -> Row {
+        WARM_UP_ROWS.into_iter().find(|row| !self.targets(row).is_empty()).unwrap_or(SET_256)
+    }
+
     fn routes(&self, row: &Row, layout: Option<Layout>) -> Routes<'_> {
         let targets = self.targets(row);
         if row.read_share >= 1.0 || row.at_one_server {
@@ -275,7 +281,7 @@ async fn leaders(system: &System, targets: &[Target]) -> Result<Vec<usize>, CliE
 async fn warm_up(load: &Load<'_>, place: &Place) -> Result<(), CliError> {
     let mut writes = 0;
     for runs in 1..=*WARM_UP_RUNS.end() {
-        let options = options(load, &WARM_UP, place, None);
+        let options = options(load, &place.warm_up_row(), place, None);
         let options = Options { seconds: load.seconds.min(1.0), warm_up_seconds: 0.0, fill: runs == 1, ..options };
         writes += star_bench::run(options, |_| {}).await?.write.ops;
         let is_too_slow = writes / runs * WARM_UP_RUNS.end() < WARM_UP_WRITES;
@@ -316,20 +322,33 @@ mod tests {
     use super::*;
     use crate::compare::rows::ROWS;
 
-    #[test]
-    fn etcd_has_no_pipelined_rows() {
-        let tcp = [Target { addr: "a:1".to_owned(), store: None }];
-        let place = Place {
-            system: System::Etcd,
+    fn one_server(system: System) -> Place {
+        Place {
+            system,
             security: Security::None,
             pids: Vec::new(),
-            tcp: tcp.to_vec(),
+            tcp: vec![Target { addr: "a:1".to_owned(), store: None }],
             mapped: Vec::new(),
             leaders: Vec::new(),
             has_journal: false,
-        };
+        }
+    }
+
+    #[test]
+    fn etcd_has_no_pipelined_rows() {
+        let place = one_server(System::Etcd);
         assert!(place.targets(&SET_256).is_empty());
-        assert_eq!(place.targets(&ROWS[0]), tcp);
+        assert_eq!(place.targets(&ROWS[0]), place.tcp);
+    }
+
+    #[test]
+    fn a_system_warms_up_with_a_row_that_it_supports() {
+        for (system, expected) in [(System::Star, SET_256), (System::Etcd, SET_64), (System::Memcached, GET_64)] {
+            let place = one_server(system);
+            let row = place.warm_up_row();
+            assert_eq!(row.name, expected.name);
+            assert_eq!(place.targets(&row), place.tcp, "{}", row.name);
+        }
     }
 
     #[test]

@@ -44,8 +44,8 @@ const SET: Row = Row {
 };
 pub(super) const SET_256: Row = Row { name: "SET, 256 in flight on 4 connections", clients: 4, pipeline: 64, ..SET };
 const GET: Row = Row { name: "GET, 1 client", read_share: 1.0, ..SET };
-const SET_64: Row = Row { name: "SET, 64 clients", clients: 64, ..SET };
-const GET_64: Row = Row { name: "GET, 64 clients", clients: 64, ..GET };
+pub(super) const SET_64: Row = Row { name: "SET, 64 clients", clients: 64, ..SET };
+pub(super) const GET_64: Row = Row { name: "GET, 64 clients", clients: 64, ..GET };
 const GET_256: Row = Row { name: "GET, 256 in flight on 16 connections", clients: 16, pipeline: 16, ..GET };
 const AT_A_RATE: Row = Row { name: "95 % GET, 20,000 a second", read_share: 0.95, rate: Some(20_000.0), ..SET_64 };
 
