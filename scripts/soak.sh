@@ -145,11 +145,16 @@ site_test() {
 together_test() { TOGETHER_SIZE="${TOGETHER_SIZE:-$((3 * scale))}" measured_tests test_features_together; }
 
 # Runs each row of `make bench` once. Fails without a peer, because `star compare` would only skip it.
+# It does not install them, because their packages start servers with the machine.
 compare_test() {
-    local PATH="$PATH:$target/compare-peers/bin"
-    scripts/need.sh redis-server && conda_programs "$target/compare-peers" "etcd memcached nats-server" etcd memcached nats-server || return
-    "$cargo" build --quiet --release &&
-        "$target/release/star" compare --systems star,craq,raft,etcd,redis,nats,memcached --servers 3 --rounds 1 --seconds 0.1
+    local program
+    for program in etcd memcached nats-server; do
+        command -v "$program" > /dev/null && continue
+        echo "$program is missing; on Debian and Ubuntu: apt-get install etcd-server memcached nats-server" >&2
+        return 1
+    done
+    scripts/need.sh redis-server && "$cargo" build --quiet --release || return
+    "$target/release/star" compare --systems star,craq,raft,etcd,redis,nats,memcached --servers 3 --rounds 1 --seconds 0.1
 }
 
 alert_tests() {
