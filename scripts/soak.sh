@@ -145,20 +145,15 @@ site_test() {
 together_test() { TOGETHER_SIZE="${TOGETHER_SIZE:-$((3 * scale))}" measured_tests test_features_together; }
 
 # Runs each row of `make bench` once. Fails without a peer, because `star compare` would only skip it.
-# It does not install them, because their packages start servers with the machine.
 compare_test() {
-    local program
-    for program in etcd memcached nats-server; do
-        command -v "$program" > /dev/null && continue
-        echo "$program is missing; on Debian and Ubuntu: apt-get install etcd-server memcached nats-server" >&2
-        return 1
-    done
-    scripts/need.sh redis-server && "$cargo" build --quiet --release || return
-    "$target/release/star" compare --systems star,craq,raft,etcd,redis,nats,memcached --servers 3 --rounds 1 --seconds 0.1
+    local peers="$target/compare-peers"
+    scripts/unpack.sh "$peers" etcd memcached nats-server && scripts/need.sh redis-server && "$cargo" build --quiet --release || return
+    PATH="$PATH:$peers/usr/bin:$peers/usr/sbin" LD_LIBRARY_PATH="$peers/libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" \
+        "$target/release/star" compare --systems star,craq,raft,etcd,redis,nats,memcached --servers 3 --rounds 1 --seconds 0.1
 }
 
 alert_tests() {
-    scripts/need.sh redis-server && scripts/prometheus.sh "$target/prometheus" && measured_tests test_alerts
+    scripts/need.sh redis-server && scripts/unpack.sh "$target/prometheus" prometheus promtool && measured_tests test_alerts
 }
 
 simulate_voters() { "$cargo" build --quiet --workspace --tests && "$target/debug/sim_voters" --seeds "$((10000 * scale))"; }

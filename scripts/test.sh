@@ -76,7 +76,7 @@ install() {
     # Only a machine for CI gets systemd for the sake of one check.
     [ "${CI:-}" != true ] || scripts/need.sh systemd-analyze || return
     optional scripts/python.sh install || return
-    optional scripts/prometheus.sh "$target/prometheus" || return
+    optional scripts/unpack.sh "$target/prometheus" prometheus promtool || return
     optional scripts/triton.sh "$target/triton"
 }
 
