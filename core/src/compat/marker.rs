@@ -64,6 +64,8 @@ pub enum Marker {
     ShortLease,
     /// A server warns that its clock differs from those of others.
     ClockSkew,
+    /// A server has refused one attempt of a write. A client that knows of others removes this claim.
+    NotApplied,
 }
 
 /// Where a message has its marker.
@@ -108,6 +110,7 @@ impl Marker {
             Self::ModelFormat => (Anywhere, "FormatError: "),
             Self::ShortLease => (Anywhere, "is too short for the round trip"),
             Self::ClockSkew => (Start, "its clock is "),
+            Self::NotApplied => (Start, "the write was not applied: "),
         }
     }
 
@@ -183,6 +186,7 @@ mod tests {
             (ModelFormat, "FormatError: "),
             (ShortLease, "is too short for the round trip"),
             (ClockSkew, "its clock is "),
+            (NotApplied, "the write was not applied: "),
         ] {
             assert_eq!(marker.to_string(), text);
             assert!(marker.is_in(text), "{marker:?}");

@@ -48,11 +48,24 @@ fn is_accepted<T>(result: Result<T, ClientError>) -> bool {
     false
 }
 
+/// Repeats a write until its outcome is known, and returns false if it was refused for lack of space.
+///
+/// A member with a full disk may delay an attempt beyond the client's timeout, and a restart breaks a connection.
+async fn try_set(client: &StarClient, key: &str, value: Vec<u8>) -> bool {
+    let (value, deadline) = (Bytes::from(value), Clock.now() + time_limit());
+    loop {
+        match client.set(key, value.clone()).await {
+            Err(error) if error.has_code(ErrorCode::Unfinished) && Clock.now() < deadline => {}
+            result => return is_accepted(result),
+        }
+    }
+}
+
 /// Writes ever smaller values under `fill/`, until even the smallest is refused.
 async fn fill(client: &StarClient, sizes: &[usize]) {
     for bytes in sizes {
         let mut number = 0;
-        while is_accepted(client.set(&format!("fill/{bytes}/{number}"), vec![1; *bytes]).await) {
+        while try_set(client, &format!("fill/{bytes}/{number}"), vec![1; *bytes]).await {
             number += 1;
         }
     }
@@ -65,8 +78,8 @@ async fn fill_disk(client: &StarClient, sizes: &[usize]) {
     let mut refused_in_a_row = 0;
     while refused_in_a_row < 200 {
         assert!(Clock.now() < deadline, "writes are still accepted");
-        let result = client.set(&format!("fill/star/{refused_in_a_row}"), "value").await;
-        refused_in_a_row = if is_accepted(result) { 0 } else { refused_in_a_row + 1 };
+        let is_written = try_set(client, &format!("fill/star/{refused_in_a_row}"), b"value".into()).await;
+        refused_in_a_row = if is_written { 0 } else { refused_in_a_row + 1 };
     }
 }
 
@@ -83,7 +96,7 @@ async fn fill_memory(client: &StarClient, sizes: &[usize]) {
 
 async fn wait_until_writes_are_accepted(client: &StarClient) {
     let deadline = Clock.now() + time_limit();
-    while !is_accepted(client.set("new", vec![2; 10_000]).await) {
+    while !try_set(client, "new", vec![2; 10_000]).await {
         assert!(Clock.now() < deadline, "the space does not come back");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -91,7 +104,7 @@ async fn wait_until_writes_are_accepted(client: &StarClient) {
 
 /// Does what the S3 gateway does to delete a newest version: writes a record under a fence, and republishes the object `old`.
 async fn delete_a_version(client: &StarClient, key: &str, old: &Bytes) {
-    assert!(!is_accepted(client.set("ordinary", vec![0; 1000]).await));
+    assert!(!try_set(client, "ordinary", vec![0; 1000]).await);
     let fence = client.create_fence(key).await.expect("a fence");
     client.put(&format!("record/{key}"), "record", from_reserve(), Condition::IfAbsent).await.expect("a record");
     let version = client.stat("old").await.expect("a read").expect("an object").version;
@@ -123,6 +136,8 @@ fn every_member_keeps_a_memory_reserve_also_after_a_restart() {
             delete_a_version(&connect(std::slice::from_ref(addr)).await, "current", &old).await;
         }
         cluster.restart("b");
+        // This replaces the broken connection, on which a write would have an unknown outcome.
+        client.status().await;
         delete_a_version(&client, "current", &old).await;
 
         let mut copies = 0;

@@ -3,7 +3,7 @@
 use std::{pin::Pin, time::Duration};
 
 use star_core::{
-    Clock, ErrorCode, Failure, Key, Time,
+    Clock, ErrorCode, Key, Time,
     message::{Request, RequestBody, Response, ResponseBody},
     network::NetworkError,
 };
@@ -13,7 +13,7 @@ use super::{
     ClientError, PAUSE_MAX, PAUSE_MIN, StarClient, UnderWay,
     directory::{Attempt, Server},
     health::is_read,
-    many,
+    many, names,
     servers::is_bulk,
 };
 
@@ -24,7 +24,7 @@ type Outcome = (Result<Response, ClientError>, bool);
 const BULK_ATTEMPTS_MAX: usize = 8;
 
 /// Where a request has come.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Course {
     attempt: Attempt,
     deadline: Time,
@@ -37,6 +37,10 @@ struct Course {
     alone: bool,
     /// Whether the caller can read an object's chunks instead, if the server has no memory to join them.
     may_read_chunks: bool,
+    /// Whether an attempt that has ended may have been applied.
+    may_be_done: bool,
+    /// The error of the previous attempt, if that was `OVERLOADED`.
+    overload: Option<Box<ClientError>>,
 }
 
 impl StarClient {
@@ -56,19 +60,30 @@ impl StarClient {
         let leader_first = !is_read(&request.body) && others < Self::leader_first_under_way_max(request.value.len());
         let attempt = Attempt { first: self.inner.servers.pick(), number: 0, leader_first };
         let patience = self.inner.servers.pace.patience(&request.body);
-        let course = Course { attempt, deadline, pause: PAUSE_MIN, patience, alone: is_bulk(request), may_read_chunks };
+        let alone = is_bulk(request);
+        let course = Course {
+            attempt,
+            deadline,
+            pause: PAUSE_MIN,
+            patience,
+            alone,
+            may_read_chunks,
+            may_be_done: false,
+            overload: None,
+        };
         let began = Clock.now();
         let outcome = self.go(request, course).await;
         if is_read(&request.body) && !is_bulk(request) && outcome.0.is_ok() {
             self.inner.servers.pace.note(Clock.now().since(began));
         }
-        outcome
+        match outcome {
+            (Err(error), true) if names::is_write(&request.body) => (Err(error.with_unknown_outcome()), true),
+            outcome => outcome,
+        }
     }
 
     async fn go(&self, request: &Request, mut course: Course) -> Outcome {
         let servers = &self.inner.servers;
-        let mut may_be_done = false;
-        let mut is_unfinished = false;
         let mut blocked_since = None;
         loop {
             let directory = servers.directory();
@@ -90,7 +105,7 @@ impl StarClient {
                 }
             };
             let error = match answer {
-                Ok(response) => return (Ok(response), may_be_done),
+                Ok(response) => return (Ok(response), course.may_be_done),
                 Err(error) => error,
             };
             if let ClientError::Refused(refusal) = &error
@@ -103,26 +118,18 @@ impl StarClient {
             if is_bulk(request) && course.attempt.number < BULK_ATTEMPTS_MAX {
                 course.deadline = course.deadline + Clock.now().since(began);
             }
-            if is_unfinished && let ClientError::Refused(Failure { code: ErrorCode::NoSpace, message }) = &error {
-                // After `NO_SPACE`, callers write again under a new request id.
-                let text =
-                    format!("an earlier attempt of the write may still be applied. The last one failed: {message}");
-                return (Err(ClientError::refused(ErrorCode::Unfinished, text)), true);
-            }
-            is_unfinished |= error.has_code(ErrorCode::Unfinished);
+            course.may_be_done |= may_have_applied(request, &error);
             if !error.retry()
                 || Clock.now() + course.pause >= course.deadline
                 || self.awaits_operator(&error, star, &mut blocked_since)
             {
-                return (Err(error), may_be_done);
+                return match (error, course.overload) {
+                    // The last attempt had only the rest of the time, so the refusal before it is the better explanation.
+                    (ClientError::Network(NetworkError::TimedOut { .. }), Some(overload)) => (Err(*overload), true),
+                    (error, _) => (Err(error), course.may_be_done),
+                };
             }
-            may_be_done |= match &error {
-                ClientError::Refused(failure) => {
-                    failure.code == ErrorCode::Unfinished || matches!(request.body, RequestBody::SetMany { .. })
-                }
-                ClientError::Network(error) => error.may_have_been_done(),
-                _ => true,
-            };
+            course.overload = error.has_code(ErrorCode::Overloaded).then(|| Box::new(error.clone()));
             // An answer may be so large that it takes longer than a request may: alone it is seen to come.
             course.alone |=
                 is_read(&request.body) && matches!(&error, ClientError::Network(NetworkError::TimedOut { .. }));
@@ -159,13 +166,28 @@ impl StarClient {
             directory.look_after_silent();
             match timeout(course.patience, asked.as_mut()).await {
                 Ok(Ok(response)) => return (Ok(response), true),
-                Ok(Err(_)) => return (self.go_boxed(request, course).await.0, true),
+                Ok(Err(error)) => {
+                    course.may_be_done |= may_have_applied(request, &error);
+                    return self.go_boxed(request, course).await;
+                }
                 Err(_) => {}
             }
         }
-        tokio::select! {
-            Ok(response) = asked => (Ok(response), true),
-            (answer, _) = self.go_boxed(request, course) => (answer, true),
+        let mut elsewhere = self.go_boxed(request, course);
+        let (first, (answer, may_be_done)) = tokio::select! {
+            first = asked.as_mut() => match first {
+                Ok(response) => return (Ok(response), true),
+                first => (first, elsewhere.await),
+            },
+            outcome = &mut elsewhere => match &outcome.0 {
+                // Only the first attempt's result can confirm that.
+                Err(error) if error.claims_not_applied() && names::is_write(&request.body) => (asked.await, outcome),
+                _ => return (outcome.0, true),
+            },
+        };
+        match first {
+            Ok(response) => (Ok(response), true),
+            Err(error) => (answer, may_be_done || may_have_applied(request, &error)),
         }
     }
 
@@ -215,6 +237,11 @@ impl StarClient {
         }
         Err(ClientError::Refused(refusal))
     }
+}
+
+/// Returns whether an attempt that ended with this error may have applied the request, or a part of it.
+fn may_have_applied(request: &Request, error: &ClientError) -> bool {
+    error.has_unknown_outcome() || (matches!(error, ClientError::Refused(_)) && many::has_text_id(&request.body))
 }
 
 /// The key of a request that is about one.

@@ -10,8 +10,8 @@ use star_core::{
 
 /// The error of a client operation.
 ///
-/// The client has already retried transient failures, and the error describes only the last attempt. After a transient failure, an
-/// earlier attempt of a write may have been applied: read the key to find out.
+/// The client has already retried transient failures. `OVERLOADED` and `NO_SPACE` mean that no attempt of a single write was applied.
+/// Other errors describe only the last attempt, so an earlier one may have been applied: read the key to find out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// A server, or the client itself, rejected the operation. [`Failure::code`] gives the reason.
@@ -43,6 +43,13 @@ fn connect_hint(tried: &str, last: &str) -> String {
     star_core::cluster::connect_hint(tried).to_string()
 }
 
+const UNKNOWN_OUTCOME: &str = "the write may or may not have been applied: ";
+
+/// Returns a server's message without the claim that the write was not applied.
+fn reason(message: &str) -> &str {
+    message.strip_prefix(Marker::NotApplied.text()).unwrap_or(message)
+}
+
 impl ClientError {
     pub(crate) fn unexpected(what: impl Debug) -> Self {
         Self::Unexpected(format!("{what:?}"))
@@ -50,6 +57,49 @@ impl ClientError {
 
     pub(crate) fn refused(code: ErrorCode, message: impl Into<String>) -> Self {
         Self::Refused(Failure::new(code, message))
+    }
+
+    /// Returns whether a write may have been applied by the attempt that ended with this error.
+    pub(crate) fn has_unknown_outcome(&self) -> bool {
+        match self {
+            Self::Refused(failure) => failure.code == ErrorCode::Unfinished,
+            Self::Network(error) => error.may_have_been_done(),
+            _ => true,
+        }
+    }
+
+    /// Returns whether this error tells its receiver that a write was not applied, so that it may be sent under a new request id.
+    pub(crate) fn claims_not_applied(&self) -> bool {
+        self.has_code(ErrorCode::Overloaded) || self.has_code(ErrorCode::NoSpace)
+    }
+
+    /// Returns the error of a write whose last attempt ended with this one, while the outcome of another attempt is unknown.
+    #[cold]
+    pub(crate) fn with_unknown_outcome(self) -> Self {
+        match &self {
+            Self::Refused(failure) if self.claims_not_applied() => {
+                let reason = reason(&failure.message);
+                let text = format!("{UNKNOWN_OUTCOME}one attempt has no result, and another was refused: {reason}");
+                Self::refused(ErrorCode::Unfinished, text)
+            }
+            _ => self,
+        }
+    }
+
+    /// Returns the error of a write of several keys, of which one has failed with this error.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_batch(self) -> Self {
+        match &self {
+            Self::Refused(Failure { code, message }) if Marker::NotApplied.is_in(message) => {
+                let text = format!("some keys may have been written, but one was refused: {}", reason(message));
+                Self::refused(*code, text)
+            }
+            Self::Refused(Failure { code, message }) if let Some(rest) = message.strip_prefix(UNKNOWN_OUTCOME) => {
+                Self::refused(*code, format!("some keys may have been written: {rest}"))
+            }
+            _ => self,
+        }
     }
 
     /// Returns whether the operation was rejected with this code.

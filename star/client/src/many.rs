@@ -99,7 +99,10 @@ impl StarClient {
         }
         let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed };
         let request = Request { body, value: value.into() };
-        parts(self.call(request).await?)?
+        self.call(request)
+            .await
+            .and_then(parts)
+            .map_err(ClientError::for_batch)?
             .into_iter()
             .map(|answer| match answer.body {
                 ResponseBody::Written { version } => Ok(version),

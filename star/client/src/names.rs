@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::{Mutex, RwLock};
 use star_core::{
     ClientId, Clock, ErrorCode, Failure, RequestId, Time,
-    message::{RequestBody, ResponseBody},
+    message::{ObjectRequest, RequestBody, ResponseBody},
     session::Numbers,
 };
 use tokio::sync::Notify;
@@ -107,6 +107,17 @@ pub(super) fn request_id(body: &mut RequestBody) -> Option<(&mut RequestId, u64)
         RequestBody::SetMany { entries, request_id } => Some((request_id, entries.len() as u64)),
         RequestBody::Object(request) => Some((request.request_id_mut()?, 1)),
         _ => None,
+    }
+}
+
+/// Returns whether a request changes objects.
+pub(super) fn is_write(body: &RequestBody) -> bool {
+    match body {
+        RequestBody::Set { .. } | RequestBody::Delete { .. } | RequestBody::SetMany { .. } => true,
+        RequestBody::Object(request) => {
+            matches!(**request, ObjectRequest::DeletePrefix { .. }) || request.clone().request_id_mut().is_some()
+        }
+        _ => false,
     }
 }
 
