@@ -1,6 +1,6 @@
 //! Implements `Client.set_many`: splits the objects into batches, and sends several batches concurrently.
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pyo3::{
@@ -8,15 +8,18 @@ use pyo3::{
     types::{IntoPyDict, PyDict},
 };
 use star_client::{CasOutcome, ClientError, StarClient, WriteOptions};
-use star_core::{Version, admission::PARTS_MAX, message::Condition};
+use star_core::{Clock, Version, admission::PARTS_MAX, message::Condition};
 use tokio::task::JoinSet;
 
 use crate::{parts::write, value::Part};
 
 /// The maximum total size of the values in a batch. A larger value is sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// The maximum number of batches in flight.
+/// The limits of the window, which is the number of batches in flight. It starts at the lower one.
+const IN_FLIGHT_MIN: usize = 2;
 const IN_FLIGHT_MAX: usize = 16;
+/// A slower batch shrinks the window, and a faster one grows it. Otherwise batches would time out behind each other at a slow cluster.
+const LATENCY_TARGET: Duration = Duration::from_secs(1);
 
 /// The new version of each key. It becomes a dictionary in the order of the writes.
 pub(crate) struct Versions {
@@ -39,20 +42,23 @@ pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>
     let mut versions = vec![Version(0); objects.len()];
     let mut next = 0;
     let mut in_flight = JoinSet::new();
+    let mut window = IN_FLIGHT_MIN;
     loop {
-        while next < objects.len() && in_flight.len() < IN_FLIGHT_MAX {
+        while next < objects.len() && in_flight.len() < window {
             let range = next_batch(&objects, next);
             next = range.end;
             let client = client.clone();
             let objects = Arc::clone(&objects);
             in_flight.spawn(async move {
+                let began = Clock.now();
                 let written = write_batch(&client, &objects[range.clone()]).await;
-                (range, written)
+                (range, written, Clock.now().since(began))
             });
         }
         let Some(done) = in_flight.join_next().await else { return Ok(Versions { objects, versions }) };
-        let (range, written) = done.expect("request tasks neither panic nor are aborted");
-        versions[range].copy_from_slice(&written?);
+        let (range, written, latency) = done.expect("request tasks neither panic nor are aborted");
+        versions[range].copy_from_slice(&written.map_err(ClientError::for_batch)?);
+        window = if latency < LATENCY_TARGET { window + 1 } else { window - 1 }.clamp(IN_FLIGHT_MIN, IN_FLIGHT_MAX);
     }
 }
 

@@ -206,3 +206,21 @@ except MemoryError:
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=TIMEOUT)
     assert (done.returncode, done.stdout, done.stderr) == (0, b"refused\n", b"")
+
+
+def test_set_many_sends_few_batches_to_a_server_that_finishes_none() -> None:
+    with running(1) as cluster:
+        store = cluster.connect(timeout=5)
+        os.kill(cluster.pids[0], signal.SIGSTOP)
+        try:
+            with pytest.raises(starstore.UnavailableError):
+                store.set_many({str(number): b"" for number in range(20_000)})
+        finally:
+            os.kill(cluster.pids[0], signal.SIGCONT)
+        # The server now reads what was sent meanwhile.
+        observer, deadline = cluster.connect(), time.monotonic() + TIMEOUT
+        while "0" not in observer:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        store["last"] = b""
+        assert observer.capacity()["objects"] <= 2 * 1024 + 1
