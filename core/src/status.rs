@@ -301,6 +301,10 @@ impl ServerStatus {
     }
 }
 
+/// The field of a server's status that is `true` while it refuses most writes as `OVERLOADED`, and absent otherwise.
+#[doc(hidden)]
+pub const OVERLOADED_FIELD: &str = "overloaded";
+
 /// Returns a status with a further field. [`ServerStatus`] is released, and cannot gain one. `None` unless it is an object with fields.
 pub fn with_field(status_json: &str, name: &str, value: &impl Serialize) -> Option<String> {
     let fields = status_json.strip_suffix('}').filter(|fields| fields.contains(':'))?;

@@ -76,6 +76,8 @@ pub enum ProblemKind {
     ShortLease,
     /// Advice: the servers' clocks differ.
     Clock,
+    /// A server refuses most of its clients' writes as `OVERLOADED`. `star-admin` detects this.
+    Overloaded,
 }
 
 /// What ends a problem.
@@ -110,7 +112,8 @@ impl ProblemKind {
             | Self::FewReplicas
             | Self::Slow
             | Self::Demoted
-            | Self::Gateway => (Level::Degraded, Remedy::Operator),
+            | Self::Gateway
+            | Self::Overloaded => (Level::Degraded, Remedy::Operator),
             Self::Certificate | Self::Maintenance | Self::FewServers | Self::ShortLease | Self::Clock => {
                 (Level::Ok, Remedy::Operator)
             }
@@ -182,7 +185,8 @@ impl Problem {
         match (self.kind, self.detail) {
             (ProblemKind::StoreFull, _) | (_, Some(Detail::FullMember)) => Impact::WritesFail,
             (ProblemKind::Gateway, _) => Impact::GatewayFails,
-            (ProblemKind::Slow, _) => Impact::WritesWait,
+            // Clients retry after `OVERLOADED`. A slow server may be its cause, and comes first.
+            (ProblemKind::Slow | ProblemKind::Overloaded, _) => Impact::WritesWait,
             _ => Impact::Unnoticed,
         }
     }

@@ -139,6 +139,10 @@ pub trait Requests<M> {
     /// Why writes that are charged so many bytes together cannot be taken now, if so.
     fn refuse_overload(&self, charged: u64) -> Option<ResponseBody>;
 
+    /// Is called when a request with many writes is refused as a whole.
+    #[doc(hidden)]
+    fn on_batch_refused(&mut self, _refusal: &ResponseBody, _charged_bytes: u64) {}
+
     /// Reads a key that may be one.
     fn read<E: Effects<M>>(&mut self, effects: &mut E, asker: Asker, key: &Key);
 
@@ -227,6 +231,7 @@ pub trait Requests<M> {
         let refusal = refuse_set_many(&entries, request_id, values).or_else(|| self.refuse_overload(charged));
         let refusal = refusal.or_else(|| self.gathers().refuse(entries.len()));
         if let Some(refusal) = refusal {
+            self.on_batch_refused(&refusal, charged);
             return effects.reply(token, &refusal, &[]);
         }
         let gather = self.gathers().open(token, entries.len(), 0);

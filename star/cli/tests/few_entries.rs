@@ -1,5 +1,7 @@
 //! Tests real servers whose stores have few entries for keys.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
 use serde_json::{Value, json};
 use star_test_support::{Cluster, Place, Signal, Wire, wait_until};
 
@@ -81,4 +83,29 @@ fn the_status_reports_a_store_without_free_entries_after_its_replay() {
     assert_eq!(write(addr, keys("new", 1)).unwrap_err()["code"], "NO_SPACE");
     let is_reported = || place.run(&["status"]).stdout.starts_with("Degraded: the store of a has no entries left");
     wait_until("the status names the limit", is_reported);
+}
+
+#[test]
+fn the_status_reports_a_lasting_overload_until_it_ends() {
+    static IS_DONE: AtomicBool = AtomicBool::new(false);
+    let place = place(1);
+    let _running = Cluster::serve(&place);
+    let entries: Value = keys("batch", BURST).iter().map(|key| json!({"key": key, "value": "v"})).collect();
+    let request = json!({"type": "SET", "entries": entries});
+    // After a failure, these end with their server.
+    let writers = [(); 8].map(|()| {
+        let (mut wire, request) = (Wire::connect(&place.addrs[0]), request.clone());
+        std::thread::spawn(move || {
+            while !IS_DONE.load(Relaxed) {
+                wire.ask(&request);
+            }
+        })
+    });
+    let begins_with = |text: &str| place.run(&["status"]).stdout.starts_with(text);
+    wait_until("the status names the overload", || begins_with("Degraded: most writes at a are refused as OVERLOADED"));
+    IS_DONE.store(true, Relaxed);
+    for writer in writers {
+        writer.join().unwrap();
+    }
+    wait_until("the status is well again", || begins_with("All is well"));
 }

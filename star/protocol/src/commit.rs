@@ -244,6 +244,9 @@ impl Replica {
         self.note_settled(cx, value_bytes, stamp);
         if let Some(asker) = asker {
             let response = result(stamp.outcome, || self.no_space_error(cx, stamp.write, value_bytes));
+            if stamp.outcome == Outcome::NoSpace {
+                cx.shared.overload.record_leader_refusal(&response, charged_bytes(value_bytes));
+            }
             cx.answer(asker, &response, &[]);
         }
     }

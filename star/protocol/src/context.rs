@@ -10,7 +10,11 @@ use star_core::{
     key::Key,
     message::ResponseBody,
     protocol::Effects,
-    replication::{gather::Gathers, lists::Lists, requests::Asker},
+    replication::{
+        gather::Gathers,
+        lists::Lists,
+        requests::{Asker, NewWrite, charged_bytes},
+    },
     store::{Entry, Store},
     time::Time,
 };
@@ -27,6 +31,7 @@ use super::{
     moved::Drops,
     node::StarNode,
     objects::{Arrived, WallClock},
+    overload::OverloadDetector,
     peer_batch::PeerBatches,
     probes::Probes,
     repair::RepairPass,
@@ -106,6 +111,7 @@ pub(crate) struct Shared {
     /// The number of those values.
     pub(crate) own_values: u64,
     pub(crate) write_queue: WriteQueue,
+    pub(crate) overload: OverloadDetector,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
     pub(crate) promised_bytes: u64,
     /// What this server knows of slow links.
@@ -182,6 +188,13 @@ impl<I: Io> Context<'_, I> {
     /// Answers whoever asked.
     pub(crate) fn answer(&mut self, asker: Asker, body: &ResponseBody, value: &[u8]) {
         asker.answer(self.effects, &mut self.shared.gathers, body, value);
+    }
+
+    /// Refuses a client's write that was not sent out.
+    #[cold]
+    pub(crate) fn reject_write(&mut self, asker: Asker, write: &NewWrite, refusal: &ResponseBody) {
+        self.shared.overload.record_refusal(refusal, charged_bytes(write.value.len() as u32));
+        self.answer(asker, refusal, &[]);
     }
 
     /// Answers a read from the store if the key has a plain object or none, and that is `wanted`; else false, and nothing answered.

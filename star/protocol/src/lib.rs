@@ -29,6 +29,7 @@ pub mod message;
 mod moved;
 mod node;
 mod objects;
+mod overload;
 mod peer_batch;
 mod probes;
 mod propagate;

@@ -16,7 +16,7 @@ use star_core::{
         lists::List,
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
-    status::with_field,
+    status::{OVERLOADED_FIELD, with_field},
     storage::StorageStatus,
     store::{Modified, Store},
     time::Time,
@@ -288,6 +288,10 @@ impl<S: Store> Requests<Message> for StarNode<S> {
         refusal.or_else(|| self.shared.write_queue.refuse_if_full(&self.config, &self.store))
     }
 
+    fn on_batch_refused(&mut self, refusal: &ResponseBody, charged_bytes: u64) {
+        self.shared.overload.record_refusal(refusal, charged_bytes);
+    }
+
     fn read<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, key: &Key) {
         let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
         replica.get(&mut cx, asker, key);
@@ -315,7 +319,10 @@ impl<S: Store> Requests<Message> for StarNode<S> {
     }
 
     fn status(&self) -> String {
-        let status = self.status().to_json();
+        let mut status = self.status().to_json();
+        if self.shared.overload.is_overloaded() {
+            status = with_field(&status, OVERLOADED_FIELD, &true).unwrap_or(status);
+        }
         self.storage().and_then(|storage| with_field(&status, StorageStatus::FIELD, &storage)).unwrap_or(status)
     }
 }
@@ -344,6 +351,7 @@ impl<S: Store> Protocol for StarNode<S> {
             Input::Tick => {
                 self.each_replica(effects, |replica, cx| replica.on_tick(cx));
                 self.expire_queued_writes(effects);
+                self.shared.overload.on_tick(now);
                 self.watch_links(effects);
                 self.send_probes(effects);
                 self.choose_route(effects);

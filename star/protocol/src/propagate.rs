@@ -49,7 +49,7 @@ impl Replica {
             .refuse_write(cx, &write)
             .or_else(|| if write.is_admitted { None } else { cx.shared.refuse_overload(cx.config, charged) });
         if let Some(refusal) = refusal {
-            return cx.answer(asker, &refusal, &[]);
+            return cx.reject_write(asker, &write, &refusal);
         }
         let modified = modified.unwrap_or_else(|| self.write_time(cx));
         if cx.must_queue(&write) {
@@ -77,7 +77,7 @@ impl Replica {
         let place = match write.operation {
             Operation::Set(encoding) => match place(cx, &write.key, encoding, &write.value, allowance) {
                 Ok(place) => Some(place),
-                Err(refusal) => return cx.answer(asker, &refusal, &[]),
+                Err(refusal) => return cx.reject_write(asker, &write, &refusal),
             },
             Operation::Delete => None,
         };
@@ -99,6 +99,7 @@ impl Replica {
         let value_bytes = write.value.len() as u32;
         cx.shared.last_write += 1;
         cx.shared.own_bytes += charged_bytes(value_bytes);
+        cx.shared.overload.record_accepted(charged_bytes(value_bytes));
         cx.shared.own_values += u64::from(write.operation != Operation::Delete);
         cx.shared.linger.begin_write();
         let number = cx.shared.last_write;

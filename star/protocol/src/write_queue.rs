@@ -118,7 +118,7 @@ impl<I: Io> Context<'_, I> {
         if !write.is_admitted
             && let Some(refusal) = self.shared.write_queue.refuse_if_full(self.config, self.store)
         {
-            return self.answer(asker, &refusal, &[]);
+            return self.reject_write(asker, &write, &refusal);
         }
         // The value is a slice of a connection's buffer, and would keep all of that allocated.
         write.value = Bytes::copy_from_slice(&write.value);
@@ -148,7 +148,7 @@ impl<S: Store> StarNode<S> {
         }
         let QueuedWrite { asker, write, allowance, modified, .. } = cx.shared.write_queue.pop()?;
         match replica.refuse_write(&cx, &write) {
-            Some(refusal) => cx.answer(asker, &refusal, &[]),
+            Some(refusal) => cx.reject_write(asker, &write, &refusal),
             None => replica.start_write(&mut cx, asker, write, allowance, modified),
         }
         replica.verify(cx.shared);
@@ -162,7 +162,7 @@ impl<S: Store> StarNode<S> {
             let (replica, mut cx) = self.parts(queued.write.key.star(self.config.stars).0.into(), effects);
             let is_late = cx.now.since(queued.since) >= WAIT_MAX;
             match replica.refuse_write(&cx, &queued.write).or_else(|| is_late.then(|| too_many_writes(cx.config))) {
-                Some(refusal) => cx.answer(queued.asker, &refusal, &[]),
+                Some(refusal) => cx.reject_write(queued.asker, &queued.write, &refusal),
                 None => cx.shared.write_queue.push(queued),
             }
         }

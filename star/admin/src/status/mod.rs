@@ -14,6 +14,7 @@ pub mod memory;
 pub mod moves;
 #[doc(hidden)]
 pub mod next_step;
+mod overload;
 mod replicas;
 mod request;
 pub mod security;

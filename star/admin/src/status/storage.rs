@@ -21,7 +21,7 @@ use super::{
     full_stores,
     gateways::Gateways,
     moves::Moves,
-    newest,
+    newest, overload,
     replicas::Replicas,
 };
 use crate::format;
@@ -110,6 +110,7 @@ impl Storage {
         storage.gateways = Gateways::of(cluster, texts);
         storage.waits = waits.into_values().collect();
         storage.moves = newest(&cluster.servers).map(|state| Moves::of(state, cluster, texts)).unwrap_or_default();
+        storage.problems.extend(overload::find(texts));
         storage.problems.extend(missing_reports(cluster, texts));
         storage.problems.extend(storage.moves.missing_replicas());
         storage.problems.extend(storage.waits.iter().filter_map(maintenance_advice));
