@@ -109,3 +109,38 @@ fn the_status_reports_a_lasting_overload_until_it_ends() {
     }
     wait_until("the status is well again", || begins_with("All is well"));
 }
+
+/// The parts of such a copy fit only piece by piece, with a flush of the key index after each piece.
+#[test]
+fn a_server_that_joined_with_too_few_entries_has_every_object_after_a_crash() {
+    let place = Place::new(3).with_cluster("stars = 4");
+    place.edit_config("[store]\n", "[store]\nkey_index = \"on\"\n");
+    let await_all_stars = || {
+        wait_until("c serves all stars", || {
+            let status = Wire::ask_once(&place.addrs[2], &json!({"type": "STATUS"})).unwrap_or_default();
+            (0..4).all(|star| status["server"]["stars"][star]["serving"] == true)
+        });
+    };
+    let mut running = Cluster::serve(&place);
+    await_all_stars();
+    running.stop("c", Signal::TERM);
+    let keys = keys("key", BURST);
+    assert_eq!(write(&place.addrs[0], keys.clone()), Ok(()));
+
+    place.edit_config("[store]\n", "[store]\nentries_max = 160\n");
+    running.start("c", &[]);
+    await_all_stars();
+    running.kill("c");
+    running.start("c", &[]);
+    await_all_stars();
+
+    let mut wire = Wire::connect(&place.addrs[2]);
+    for key in &keys {
+        let mut response = Value::Null;
+        wait_until("c answers the read", || {
+            response = wire.ask(&json!({"type": "GET", "key": key}));
+            response["status"] != "ERROR"
+        });
+        assert_eq!(response["value"], "v", "{key}: {response}");
+    }
+}

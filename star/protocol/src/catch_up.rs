@@ -11,6 +11,7 @@
 //! `DESIGN/catch_up.md` explains why the copy is consistent, and why it ends.
 
 mod apply;
+mod bug;
 mod kept;
 mod large_parts;
 mod learner;
@@ -27,6 +28,7 @@ use star_core::{
     store::Store,
 };
 
+pub use self::bug::CatchUpBug;
 pub(crate) use self::{
     large_parts::LargePartQueue,
     learner::{Learner, Part, Reply, is_retry_due, learns_without_space},
@@ -137,11 +139,17 @@ impl Replica {
         }
     }
 
-    /// Applies a part to the store, the journal and the request results. Returns false if it does not fit.
+    /// Applies a part to the store, the journal and the request results. Returns false if not all of it fits.
     pub(crate) fn apply_part(&mut self, cx: &mut Context<'_, impl Io>, part: Part, referenced: &CopiedValues) -> bool {
         self.record_copy_start(cx);
         self.copy.learner.raise_goal(part.changes.committed);
-        if !part.store_objects(cx.store, cx.config, &mut cx.shared.counters, self.star, referenced) {
+        let stored = part.store_objects(cx.store, cx.config, &mut cx.shared.counters, self.star, referenced);
+        if stored < part.changes.objects.len() {
+            // The next request offers these objects, so no later part has their values.
+            if let Some(prefix) = part.prefix(stored).filter(|_| !cx.config.has_bug(CatchUpBug::StoredPrefixNotLogged))
+            {
+                self.journal_copy(cx, &prefix);
+            }
             return false;
         }
         self.journal_copy(cx, &part);

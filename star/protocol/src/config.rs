@@ -10,6 +10,7 @@ use star_core::{
 
 use super::{
     ack_summary::LoneWriteBug,
+    catch_up::CatchUpBug,
     cold_keys::IndexBug,
     journal::{JournalBug, MergeBug},
     moved::{DropBug, DropPolicy},
@@ -97,6 +98,9 @@ pub struct NodeConfig {
     pub ring_bug: Option<RingBug>,
     /// A planted bug of ack summaries or of the relay.
     pub lone_write_bug: Option<LoneWriteBug>,
+    /// A planted bug of the catch-up.
+    #[doc(hidden)]
+    pub catch_up_bug: Option<CatchUpBug>,
     /// A planted bug of disaster recovery.
     #[doc(hidden)]
     pub recovery_bug: Option<RecoveryBug>,
@@ -145,6 +149,7 @@ impl NodeConfig {
             merge_bug: None,
             ring_bug: None,
             lone_write_bug: None,
+            catch_up_bug: None,
             recovery_bug: None,
             bug: None,
         }
@@ -188,6 +193,7 @@ macro_rules! planted_in {
 
 planted_in! {
     LoneWriteBug => lone_write_bug,
+    CatchUpBug => catch_up_bug,
     RecoveryBug => recovery_bug,
     Bug => bug,
     DropBug => drop_bug,

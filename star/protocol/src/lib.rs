@@ -55,6 +55,8 @@ mod write_batch;
 mod write_queue;
 
 pub use ack_summary::LoneWriteBug;
+#[doc(hidden)]
+pub use catch_up::CatchUpBug;
 pub use cold_keys::IndexBug;
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};

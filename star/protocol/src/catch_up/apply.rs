@@ -1,9 +1,9 @@
 //! Applies the objects of a catch-up part to the store. A replay of the journal runs the same code.
 
 use star_core::{
-    ids::StarId,
+    ids::{Seq, StarId, Version},
     replication::catch_up::{Since, store_object_with_time},
-    store::Store,
+    store::{Modified, Store},
 };
 
 use super::{Part, kept};
@@ -11,12 +11,12 @@ use crate::{
     compat,
     config::{Bug, NodeConfig},
     journal::{CopiedValues, publish_reference},
-    message::Changed,
+    message::{Changed, Changes, Evicted},
     status::Counters,
 };
 
 impl Part {
-    /// Makes the store's objects those of the source. Returns false if one does not fit.
+    /// Makes the store's objects those of the source. Returns the number of entries before the first that does not fit.
     ///
     /// The part's values lack those that a replayed record has `referenced`.
     pub(super) fn store_objects(
@@ -26,7 +26,7 @@ impl Part {
         counters: &mut Counters,
         star: StarId,
         referenced: &CopiedValues,
-    ) -> bool {
+    ) -> usize {
         if let Some(Since::Objects { after, .. }) = &self.since {
             kept::remove_others(store, config, star, after.as_deref(), &self.changes);
         }
@@ -61,9 +61,30 @@ impl Part {
                 }
             };
             if !is_stored {
-                return false;
+                return index as usize;
             }
         }
-        true
+        objects.len()
+    }
+
+    /// Returns a part with only the first entries, which removes no other key and advances no position. `None` if they bring no object.
+    #[cold]
+    pub(super) fn prefix(&self, count: usize) -> Option<Self> {
+        let entries = &self.changes.objects[..count];
+        let brought = || entries.iter().filter_map(|changed| changed.object).filter(|object| !object.is_unchanged());
+        brought().next()?;
+        let mut values = self.values.get(..brought().map(|object| object.value_bytes as usize).sum())?.to_vec();
+        let times = compat::read_times(&self.changes.objects, &self.values, &CopiedValues::new());
+        values.extend(times.take(count).flat_map(Modified::to_bytes));
+        let changes = Changes {
+            next: self.changes.next.clone(),
+            committed: self.changes.committed,
+            forgotten: Seq(0),
+            version_floor: Version(0),
+            objects: entries.iter().map(|changed| Changed { seq: Seq(0), ..changed.clone() }).collect(),
+            remembered: Vec::new(),
+            evicted: Evicted::default(),
+        };
+        Some(Self { since: None, changes, values: values.into() })
     }
 }

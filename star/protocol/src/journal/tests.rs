@@ -1,6 +1,7 @@
 //! Tests of write-ahead logging and of recovery from the log, with scripted message sequences that the random simulation rarely reaches.
 
 mod earlier_changes;
+mod full_store;
 mod invariants;
 mod recovered_tail;
 mod repair;
