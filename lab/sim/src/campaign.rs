@@ -2,8 +2,8 @@
 
 use star_core::store::MemoryStore;
 use star_protocol::{
-    Bug as StarBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug, RecoveryBug, RingBug,
-    StarNode,
+    Bug as StarBug, CatchUpBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug,
+    RecoveryBug, RingBug, StarNode,
 };
 
 use crate::{
@@ -124,6 +124,8 @@ pub enum Bug {
     Ring(RingBug),
     /// In ack summaries or the relay.
     LoneWrite(LoneWriteBug),
+    /// In the catch-up.
+    CatchUp(CatchUpBug),
     /// In disaster recovery.
     Recovery(RecoveryBug),
     /// In dropping a moved star.
@@ -150,6 +152,7 @@ impl Bug {
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
         let protocol = protocol.chain(LoneWriteBug::ALL.iter().copied().map(Self::LoneWrite));
         let protocol = protocol.chain([Self::Recovery(RecoveryBug::TailKeepsVersions)]);
+        let protocol = protocol.chain([Self::CatchUp(CatchUpBug::StoredPrefixNotLogged)]);
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
         let agents = agents.chain(WitnessBug::ALL.map(Self::Witness));
         let agents = agents.chain(MoveBug::ALL.map(Self::Move)).chain(DemotionBug::ALL.map(Self::Demotion));
@@ -178,6 +181,7 @@ impl Bug {
             Self::Object(bug) => format!("{bug:?}"),
             Self::Ring(bug) => format!("{bug:?}"),
             Self::LoneWrite(bug) => format!("{bug:?}"),
+            Self::CatchUp(bug) => format!("{bug:?}"),
             Self::Recovery(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
             Self::Move(bug) => format!("{bug:?}"),
@@ -287,6 +291,7 @@ impl Campaign {
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
             Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
             Some(Bug::LoneWrite(bug)) => subject.lone_write_bug = Some(bug),
+            Some(Bug::CatchUp(bug)) => subject.catch_up_bug = Some(bug),
             Some(Bug::Recovery(bug)) => subject.recovery_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
             Some(Bug::Control(bug)) => {

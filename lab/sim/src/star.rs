@@ -13,8 +13,9 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug, MergeBug,
-    NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, CatchUpBug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug,
+    MergeBug, NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart,
+    StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -56,6 +57,8 @@ pub struct StarSettings {
     pub ring_bug: Option<RingBug>,
     /// A planted bug of ack summaries or of the relay.
     pub lone_write_bug: Option<LoneWriteBug>,
+    /// A planted bug of the catch-up.
+    pub catch_up_bug: Option<CatchUpBug>,
     /// A planted bug of disaster recovery.
     pub recovery_bug: Option<RecoveryBug>,
     /// When a former member drops its copy; `None`: never.
@@ -109,6 +112,7 @@ impl StarSettings {
             ring: None,
             ring_bug: None,
             lone_write_bug: None,
+            catch_up_bug: None,
             recovery_bug: None,
             drop_policy: None,
             probes_peers: false,
@@ -143,6 +147,7 @@ impl StarSettings {
             ring: None,
             ring_bug: None,
             lone_write_bug: None,
+            catch_up_bug: None,
             recovery_bug: None,
             drop_policy: None,
             probes_peers: false,
@@ -222,6 +227,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         ring: settings.ring.unwrap_or_default(),
         ring_bug: settings.ring_bug,
         lone_write_bug: settings.lone_write_bug,
+        catch_up_bug: settings.catch_up_bug,
         recovery_bug: settings.recovery_bug,
         drop_policy: settings.drop_policy,
         probes_peers: settings.probes_peers,

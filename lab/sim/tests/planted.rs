@@ -2,8 +2,8 @@
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
 use star_protocol::{
-    Bug as Star, DropBug, IndexBug as Index, JournalBug as Journal, LoneWriteBug as Lone, MergeBug as Merge,
-    ObjectBug as Object, RecoveryBug, RingBug as Ring,
+    Bug as Star, CatchUpBug as CatchUp, DropBug, IndexBug as Index, JournalBug as Journal, LoneWriteBug as Lone,
+    MergeBug as Merge, ObjectBug as Object, RecoveryBug, RingBug as Ring,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -200,7 +200,8 @@ const OBJECT_SCRIPTS: [Object; 8] = [
 ];
 
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/first_lease.rs` have their histories as tests.
-const HISTORIES: [Bug; 10] = [
+const HISTORIES: [Bug; 11] = [
+    Bug::CatchUp(CatchUp::StoredPrefixNotLogged),
     Bug::Merge(Merge::OutdatedSnapshotMerged),
     Bug::Merge(Merge::EarlyCopyTakenForScan),
     Bug::Control(Control::NewcomerTakenOut),

@@ -5,6 +5,7 @@ mod client;
 mod clocks;
 mod damaged_values;
 mod ledger;
+mod reservations;
 mod responses;
 mod stores;
 mod tasks;
@@ -13,11 +14,10 @@ use star_core::{
     ids::{ServerId, StarId},
     key::Key,
     protocol::Token,
-    store::{Encoding, Place, Store},
 };
 
 pub use self::ledger::ObjectCounts;
-use self::{client::Client, clocks::Clocks, ledger::Ledger, tasks::Step};
+use self::{client::Client, clocks::Clocks, ledger::Ledger, reservations::Reservations, tasks::Step};
 use super::{
     Event, World,
     server::Arrival,
@@ -37,8 +37,8 @@ pub(super) struct Objects {
     random: Random,
     /// By server: its incarnation and its store's count of changes at the last check.
     checked: Vec<(u64, u64)>,
-    /// By server: the reservation that makes its store small, and the incarnation that has it.
-    reservations: Vec<Option<(u64, Place)>>,
+    /// By server.
+    reservations: Vec<Reservations>,
 }
 
 /// A timer of the option.
@@ -48,7 +48,7 @@ pub(crate) enum ObjectEvent {
     Wake(usize),
     /// A client sends its request again, unless a later attempt or a response has come in between.
     Retry { client: usize, attempt: u64 },
-    /// A clock jumps, or a value is damaged.
+    /// A clock jumps, a value is damaged, or a store gets space.
     Fault,
 }
 
@@ -68,7 +68,7 @@ impl Objects {
             clocks: Clocks::new(settings.clocks, world, random.fork()),
             ledger: Ledger::new((0..settings.keys).map(|number| Key::new(format!("o{number}"))).collect()),
             random,
-            reservations: vec![None; world.servers.into()],
+            reservations: vec![Reservations::default(); world.servers.into()],
             checked: vec![(0, 0); world.servers.into()],
         })
     }
@@ -95,6 +95,11 @@ impl<S: Subject> World<S> {
         if let Some((server, offset_ms)) = objects.clocks.maybe_jump() {
             self.trace.event(self.now, &[40, server as u64], &[], || format!("FAULT clock {server}: {offset_ms:+} ms"));
         }
+        for (server, reservations) in self.servers.iter_mut().zip(&mut objects.reservations) {
+            if let Some(node) = server.node.as_mut().and_then(S::as_star_mut) {
+                reservations.release_after_refusal(node, server.life);
+            }
+        }
         // Only the first server has damaged values, so that others can repair them.
         if let Some(node) = self.servers[0].node.as_mut().and_then(S::as_star_mut)
             && objects.settings.damages_values
@@ -113,13 +118,8 @@ impl<S: Subject> World<S> {
             return;
         };
         node.set_wall_clock(now, objects.clocks.time_ms(id, self.now));
-        let reservation = &mut objects.reservations[usize::from(id.0)];
-        if let Some(usable_bytes) = objects.settings.usable_bytes.filter(|_| !self.healing)
-            && reservation.is_none_or(|(life, _)| life != server.life)
-        {
-            let bytes = node.store().usage().capacity_bytes - usable_bytes;
-            let place = node.store_mut().place(&Key::new("reserved"), Encoding::Raw, bytes as usize);
-            *reservation = place.ok().map(|place| (server.life, place));
+        if !self.healing {
+            objects.reservations[usize::from(id.0)].reserve(node, server.life, &objects.settings);
         }
     }
 
@@ -180,11 +180,9 @@ impl<S: Subject> World<S> {
     pub(super) fn heal_objects(&mut self) {
         if let Some(objects) = &mut self.objects {
             objects.clocks.synchronize();
-            for (server, reservation) in self.servers.iter_mut().zip(&mut objects.reservations) {
-                if let Some((_, place)) = reservation.take().filter(|(life, _)| *life == server.life)
-                    && let Some(node) = server.node.as_mut().and_then(S::as_star_mut)
-                {
-                    node.store_mut().discard(place);
+            for (server, reservations) in self.servers.iter_mut().zip(&mut objects.reservations) {
+                if let Some(node) = server.node.as_mut().and_then(S::as_star_mut) {
+                    reservations.release_all(node, server.life);
                 }
             }
             self.end_value_damage(ServerId(0));

@@ -138,6 +138,8 @@ pub struct ObjectSettings {
     pub damages_values: bool,
     /// If set, only this many bytes of each store can be used until the faults end.
     pub usable_bytes: Option<u64>,
+    /// If set, a restarted server has only this many free bytes, until shortly after its store has refused a value.
+    pub free_bytes_at_restart: Option<u64>,
 }
 
 /// What is wrong with the servers' wall clocks. A wrong clock also jumps.
@@ -440,6 +442,7 @@ impl Settings {
             clocks,
             damages_values: random.chance(300_000),
             usable_bytes: random.chance(200_000).then(|| random.between(1_200, 2_500)),
+            free_bytes_at_restart: random.chance(400_000).then(|| random.between(20, 400)),
         });
         let workload = &mut self.workload;
         (workload.clients, workload.keys, workload.value_bytes_max) = (1, 2, 16);
