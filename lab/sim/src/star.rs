@@ -241,6 +241,7 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         linger_from: 1,
         sessions_max: settings.sessions_max,
         is_durable: settings.is_durable,
+        requires_kept_objects: true,
         journal_bug: settings.journal_bug,
         merge_bug: settings.merge_bug,
         object_bug: settings.object_bug,
@@ -280,6 +281,8 @@ impl Subject for StarNode<MemoryStore> {
         let (states, log) = (snapshots.iter().map(|snapshot| &*snapshot.state), log.iter().map(Option::as_deref));
         let (node, found) =
             Self::try_recover(now, config(settings, identity), store, states, log).expect("its own records");
+        // The server would repair that unnoticed. Planted bugs of journals have checks of their own.
+        assert!(!node.lacks_kept_objects() || settings.journal_bug.is_some(), "the journal lacks a kept object");
         let Recovered { runs, cluster, lineage, logs } = found;
         Some((with_load(node, settings), JournalFacts { runs, cluster, lacks_end, lineage, logs }))
     }

@@ -30,6 +30,7 @@ use star_core::{
 
 pub use self::bug::CatchUpBug;
 pub(crate) use self::{
+    kept::are_here,
     large_parts::LargePartQueue,
     learner::{Learner, Part, Reply, is_retry_due, learns_without_space},
     pace::CopyPace,
@@ -145,7 +146,7 @@ impl Replica {
         self.copy.learner.raise_goal(part.changes.committed);
         let stored = part.store_objects(cx.store, cx.config, &mut cx.shared.counters, self.star, referenced);
         if stored < part.changes.objects.len() {
-            // The next request offers these objects, so no later part has their values.
+            // A scan offers these objects, and then gets no values for them.
             if let Some(prefix) = part.prefix(stored).filter(|_| !cx.config.has_bug(CatchUpBug::StoredPrefixNotLogged))
             {
                 self.journal_copy(cx, &prefix);

@@ -84,6 +84,9 @@ pub struct NodeConfig {
     pub probes_peers: bool,
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
+    /// Whether a replay treats a star as damaged if a catch-up has kept an object that the journal lacks.
+    #[doc(hidden)]
+    pub requires_kept_objects: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
     /// A bug of the merge of snapshots to plant. It has an effect only with the cargo feature `planted-bugs`.
@@ -142,6 +145,7 @@ impl NodeConfig {
             drop_policy: None,
             probes_peers: false,
             is_durable: false,
+            requires_kept_objects: false,
             drop_bug: None,
             index_bug: None,
             object_bug: None,

@@ -97,6 +97,7 @@ pub(super) fn open_with_journal(
     waker: Waker,
 ) -> Result<OpenedNode, StartError> {
     config.is_durable = true;
+    config.requires_kept_objects = !lose_objects;
     if lose_objects {
         journal = super::damaged_indexes::rebuild(journal, &config)?;
     }
@@ -136,6 +137,11 @@ pub(super) fn open_with_journal(
     if let Some(violation) = node.violation() {
         let what = format!("after the replay, {violation}. Keep the journal, and report this as a bug");
         return Err(JournalError::Unusable { path: options.directory.clone(), what }.into());
+    }
+    if lose_objects && node.lacks_kept_objects() {
+        warn!(
+            "--lose-objects was given: this server continues without some objects that an earlier release had copied, but not logged"
+        );
     }
     if lacks_end {
         warn!(

@@ -135,6 +135,12 @@ impl<S: Store> StarNode<S> {
         Ok((node, recovered))
     }
 
+    /// Returns whether the replay has lacked an object that a catch-up had kept, and whose value it had therefore not fetched.
+    #[doc(hidden)]
+    pub fn lacks_kept_objects(&self) -> bool {
+        self.shared.lacks_kept_objects
+    }
+
     /// Applies the state in a snapshot. Returns its position, unless a released version wrote it.
     fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
         let mut position = None;

@@ -15,7 +15,7 @@ use super::{
     snapshot::SnapshotId,
 };
 use crate::{
-    catch_up::{Retention, changes_retained},
+    catch_up::{Retention, are_here, changes_retained},
     context::{Context, Io},
     replica::Replica,
 };
@@ -96,6 +96,21 @@ impl<'b> StarReplay<'b> {
                 self.collector.take_gap();
             }
             (Mode::Collecting, _) => self.collector.take_change(change, value),
+            // Releases before 0.3.0 did not log the objects of a part that fitted only partly.
+            (Mode::Applying, Change::Copied { changes, .. } | Change::CopiedByReference { changes, .. })
+                if !are_here(cx.store, cx.config, &changes.objects) =>
+            {
+                cx.shared.lacks_kept_objects = true;
+                if cx.config.requires_kept_objects {
+                    self.mode = Mode::Collecting;
+                    self.end = None;
+                } else {
+                    // Otherwise each later start would find the same record.
+                    cx.store.request_snapshot(replica.star);
+                    self.records += 1;
+                    replica.redo(cx, change, value);
+                }
+            }
             (Mode::Applying, _) => {
                 self.records += 1;
                 replica.redo(cx, change, value);

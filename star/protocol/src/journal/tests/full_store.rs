@@ -36,8 +36,8 @@ fn time(ms: u64) -> Modified {
 }
 
 /// Server c has `k` from an earlier copy. It gets a part of which only `a` fits. Then `big` is deleted, and the repeated part has no
-/// values, because c has offered both objects. Returns c after a crash.
-fn restarted_after_a_repeated_part(bug: Option<CatchUpBug>) -> Server {
+/// values, because c has offered both objects.
+fn after_a_repeated_part(bug: Option<CatchUpBug>) -> Server {
     let mut c = with_a_partial_copy(None).restart(2, None);
     c.node.config.catch_up_bug = bug;
     let times = [time(1_000), time(2_000), Modified::NONE].map(Modified::to_bytes).concat();
@@ -47,15 +47,34 @@ fn restarted_after_a_repeated_part(bug: Option<CatchUpBug>) -> Server {
     assert_eq!((c.value("a"), c.value("big")), (Some(&b"first"[..]), None));
     c.turn(vec![whole_scan(71, vec![entry("a", 1, 0), entry("k", 7, 0)], Vec::new())]);
     assert_eq!(c.node.replicas()[0].copy.learner.objects_scanned(), None, "the scan has ended");
-    c.restart(3, None)
+    c
 }
 
 #[test]
 fn a_crash_keeps_the_objects_of_a_part_that_did_not_fit() {
-    let with_bug = restarted_after_a_repeated_part(Some(CatchUpBug::StoredPrefixNotLogged));
+    let with_bug = after_a_repeated_part(Some(CatchUpBug::StoredPrefixNotLogged)).restart(3, None);
     assert_eq!(with_bug.value("a"), None, "the test detects the planted bug");
 
-    let c = restarted_after_a_repeated_part(None);
+    let c = after_a_repeated_part(None).restart(3, None);
     assert_eq!([c.value("a"), c.value("big"), c.value("k")], [Some(&b"first"[..]), None, Some(&b"new"[..])]);
     assert_eq!(c.node.store().header_of(&Key::new("a")).unwrap().modified, time(1_000));
+}
+
+/// The planted bug writes the journal of release 0.2.0.
+#[test]
+fn a_journal_without_a_kept_object_is_damaged_unless_the_loss_is_accepted() {
+    let is_damaged = |bug, requires_kept_objects| {
+        let disk = after_a_repeated_part(bug).disk;
+        let config =
+            NodeConfig { is_durable: true, requires_kept_objects, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
+        let batches = disk.iter().map(Vec::as_slice);
+        let (node, found) =
+            StarNode::recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), batches).unwrap();
+        assert_eq!(node.lacks_kept_objects(), bug.is_some());
+        assert!(node.store().look_up(&Key::new("k")).0.is_some());
+        found.logs[&StarId(0)].is_damaged()
+    };
+    assert!(is_damaged(Some(CatchUpBug::StoredPrefixNotLogged), true));
+    assert!(!is_damaged(Some(CatchUpBug::StoredPrefixNotLogged), false));
+    assert!(!is_damaged(None, true));
 }
