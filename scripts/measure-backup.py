@@ -163,8 +163,15 @@ class Scenario:
     def describe_commands(self, site: Site) -> dict[str, object]:
         # Its other lines compare the settings with the configuration file.
         settings = [line for line in site.star("server", "settings").splitlines() if " = " in line]
-        commands = ["keys list", "s3 buckets --usage"]
-        return {"server settings": settings, **{command: site.star(*command.split()) for command in commands}}
+        # A backup saves no times of last use, and the comparison itself uses the keys.
+        keys = [{**json.loads(line), "last_used_ms": None} for line in site.star("keys", "list", "--json").splitlines()]
+        return {
+            "server settings": settings,
+            "keys list --json": keys,
+            # Its last line says whether keys are required.
+            "keys list": site.star("keys", "list").splitlines()[-1],
+            "s3 buckets --usage": site.star("s3", "buckets", "--usage"),
+        }
 
     def describe(self, site: Site) -> Description:
         with site.connect(self.keys["admin"]) as client:
