@@ -95,8 +95,10 @@ def test_install_serve_upgrade_and_purge(podman: Engine, init: str) -> None:
     pid = wait_for_server()
     assert shell("runuser -u reader -- star get greeting --transport shm") == "hello"
 
-    # The gateway is a client without a key until it starts with the key folder.
-    shell("star keys init; chown -R star:star /etc/star/keys; systemctl restart star-s3")
+    # The gateway is a client without a key until it starts with the key folder, after the server has read that.
+    shell("star keys init; chown -R star:star /etc/star/keys")
+    eventually(lambda: shell("star status"), "`star keys require` closes it")
+    shell("systemctl restart star-s3")
     eventually(lambda: shell("star keys require"))
 
     # In a closed cluster, client keys sign requests. The manual's drop-in allows a port below 1024.
