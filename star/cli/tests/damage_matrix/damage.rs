@@ -97,6 +97,10 @@ pub(crate) fn targets(template: &Template, file: File, server: usize) -> Vec<Tar
         Some(Target { path, writes })
     };
     let mut targets: Vec<Target> = paths.into_iter().filter_map(read).collect();
+    if file == File::NewestLog && targets.is_empty() {
+        // A running server has begun another log and freed this one since it was listed.
+        return self::targets(template, file, server);
+    }
     if targets.iter().any(|target| !target.writes.is_empty()) {
         targets.retain(|target| !target.writes.is_empty());
     }
