@@ -13,6 +13,7 @@ use star_core::{
     Clock,
     cluster::ServerInfo,
     config::{Config, SyncMode},
+    network::ClientOptions,
     status::ServerStatus,
 };
 use star_test_support::{block_on, free_port, run_on_tmpfs, time_limit};
@@ -44,7 +45,9 @@ fn start(config: &Config) -> Vec<StarServer> {
 /// Returns a client once every server serves every star.
 async fn connect(config: &Config) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
-    let options = Options { give_up_after: time_limit(), ..Options::default() };
+    // A write may wait for a whole lease. If it timed out, a refusal of its retry would leave the outcome unknown.
+    let network = ClientOptions { request_timeout: time_limit(), ..ClientOptions::default() };
+    let options = Options { network, give_up_after: time_limit(), ..Options::default() };
     let deadline = Clock.now() + time_limit();
     let serves = |text: &String| {
         let status: ServerStatus = serde_json::from_str(text).expect("a status");
