@@ -17,6 +17,7 @@ use star_core::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
 };
 
 /// What the server was asked to write, and as which request.
@@ -32,7 +33,7 @@ pub(crate) const DISCONNECT: ResponseBody = ResponseBody::Done;
 pub(crate) const SILENCE: ResponseBody = ResponseBody::NotFound;
 
 async fn serve(mut stream: TcpStream, answers: Answers, asked: Asked) {
-    let (mut decoder, mut buffer) = (Decoder::new(1 << 20), BytesMut::new());
+    let (mut decoder, mut buffer) = (Decoder::new(4 << 20), BytesMut::new());
     let answer_one = |request_id: &RequestId| {
         let mut asked = asked.lock().unwrap();
         asked.push((request_id.clone(), 1));
@@ -77,15 +78,37 @@ pub(crate) async fn client(answers: Answers) -> (StarClient, Asked) {
 }
 
 pub(crate) async fn client_with_timeout(answers: Answers, give_up_after: Duration) -> (StarClient, Asked) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    let asked = Asked::default();
-    let shared = Arc::clone(&asked);
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, answers, Arc::clone(&shared)));
-        }
-    });
+    let server = MockServer::start(answers).await;
     let options = Options { give_up_after, ..Options::one_server() };
-    (StarClient::connect(&[addr], options).await.expect("the server answers"), asked)
+    (StarClient::connect(&[server.addr], options).await.expect("the server answers"), server.asked)
+}
+
+/// It runs until its runtime ends.
+pub(crate) struct MockServer {
+    pub(crate) addr: String,
+    pub(crate) asked: Asked,
+    connections: Arc<Mutex<JoinSet<()>>>,
+}
+
+impl MockServer {
+    pub(crate) async fn start(answers: Answers) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let server = Self { addr, asked: Asked::default(), connections: Arc::default() };
+        let (asked, connections) = (Arc::clone(&server.asked), Arc::clone(&server.connections));
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                connections.lock().unwrap().spawn(serve(stream, answers, Arc::clone(&asked)));
+            }
+        });
+        server
+    }
+
+    /// Closes all connections, and returns how many it has accepted since the last call.
+    pub(crate) async fn close_connections(&self) -> usize {
+        let mut connections = std::mem::take(&mut *self.connections.lock().unwrap());
+        let count = connections.len();
+        connections.shutdown().await;
+        count
+    }
 }

@@ -3,12 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use star::{ClientError, Condition, WriteOptions};
+use star::{BlockingClient, ClientError, Condition, Options, StarClient, WriteOptions};
 use star_core::{ErrorCode, Version, message::ResponseBody};
+use star_test_support::time_limit;
 
-use crate::mock_server::{Answers, DISCONNECT, SILENCE, client, client_with_timeout};
+use crate::mock_server::{Answers, DISCONNECT, MockServer, SILENCE, client, client_with_timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A value of this size gets a connection of its own.
+const LARGE_BYTES: usize = 1 << 20;
 
 fn refusal(code: ErrorCode) -> ResponseBody {
     ResponseBody::error(code, "the write was not applied: the reason")
@@ -78,4 +82,52 @@ async fn a_batch_with_an_unknown_outcome_is_not_called_atomic() {
     let error = client.set_many(&[("a", Bytes::new())]).await.unwrap_err();
     assert_unknown(&error);
     assert!(error.to_string().starts_with("UNFINISHED: some keys may have been written: "), "{error}");
+}
+
+/// Closes all connections, as a restart does.
+async fn restart(server: &MockServer) {
+    server.close_connections().await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+fn patient_options() -> Options {
+    let mut options = Options { give_up_after: time_limit(), ..Options::one_server() };
+    options.network.request_timeout = time_limit();
+    options.network.pool_size = 1;
+    options
+}
+
+#[tokio::test]
+async fn a_write_is_not_sent_on_a_connection_that_the_server_has_closed() {
+    let server = MockServer::start(|_, _, _| refusal(ErrorCode::NoSpace)).await;
+    let client = StarClient::connect(std::slice::from_ref(&server.addr), patient_options()).await.unwrap();
+    for bytes in [1, 1, LARGE_BYTES, LARGE_BYTES] {
+        let error = client.set("k", vec![0; bytes]).await.unwrap_err();
+        assert_eq!(error.to_string(), "NO_SPACE: the write was not applied: the reason", "{bytes} bytes");
+        restart(&server).await;
+    }
+}
+
+#[tokio::test]
+async fn a_blocking_client_notices_a_connection_that_was_closed_between_its_calls() {
+    let server = MockServer::start(|_, _, _| refusal(ErrorCode::NoSpace)).await;
+    let calls = move || {
+        let client = BlockingClient::connect(std::slice::from_ref(&server.addr), patient_options()).unwrap();
+        for bytes in [1, 1, LARGE_BYTES, LARGE_BYTES] {
+            let error = client.set("k", vec![0; bytes]).unwrap_err();
+            assert_eq!(error.to_string(), "NO_SPACE: the write was not applied: the reason", "{bytes} bytes");
+            tokio::runtime::Handle::current().block_on(restart(&server));
+        }
+    };
+    tokio::task::spawn_blocking(calls).await.unwrap();
+}
+
+#[tokio::test]
+async fn large_writes_reuse_an_open_connection() {
+    let server = MockServer::start(|_, _, _| ResponseBody::Written { version: Version(1) }).await;
+    let client = StarClient::connect(std::slice::from_ref(&server.addr), patient_options()).await.unwrap();
+    for _ in 0..5 {
+        client.set("k", vec![0; LARGE_BYTES]).await.unwrap();
+    }
+    assert_eq!(server.close_connections().await, 2, "one for the status, and one for the writes");
 }

@@ -1,6 +1,7 @@
 //! [`BlockingClient`]: the client for programs without an async runtime.
 
 mod objects;
+mod runtime;
 
 use std::{
     mem,
@@ -14,9 +15,10 @@ use star_core::{
     message::{Capacity, Condition},
 };
 use star_objstore::OwnerProcess;
-use tokio::{runtime::Runtime, time::timeout};
+use tokio::time::timeout;
 
 pub use self::objects::{BlockingReader, BlockingWriter};
+use self::runtime::Runtime;
 use super::{
     CasOutcome, ClientError, Event, Object, ObjectRef, Options, Page, Room, StarClient, Subscription,
     mapped::MappedRead,
@@ -50,9 +52,7 @@ impl Drop for BlockingClient {
 impl BlockingClient {
     /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to. See [`StarClient::connect`].
     pub fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
+        let runtime = Runtime::new()
             .map_err(|error| ClientError::NoCluster { tried: addrs.join(", "), last: error.to_string() })?;
         let client = runtime.block_on(StarClient::connect(addrs, options))?;
         let (home, addrs, successor) = (OwnerProcess::current(), addrs.to_vec(), OnceLock::new());

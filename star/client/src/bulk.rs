@@ -39,9 +39,11 @@ impl Idle {
         let oldest = Clock.now() - IDLE_FOR;
         idle.retain(|(since, _)| *since > oldest);
         while let Some((_, stream)) = idle.pop() {
-            let Ok(stream) = stream.attach() else { continue };
-            // Whatever there is to read, the end above all, is no answer to what comes now.
-            if matches!(stream.socket().try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock) {
+            // Anything readable, such as the end of the stream, makes the connection unusable. This must precede `attach`: tokio
+            // reports `WouldBlock` for a newly registered socket without asking the kernel.
+            if stream.socket.peek(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+                && let Ok(stream) = stream.attach()
+            {
                 return Some(stream);
             }
         }

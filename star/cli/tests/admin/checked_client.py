@@ -167,8 +167,8 @@ class CheckedClient:
             await self.settle(numbers)
             self.last_refusal = str(error)
             return False
-        except starstore.UnavailableError:
-            assert self.was_interrupted(interruptions), "a write has failed without a kill"
+        except starstore.UnavailableError as error:
+            assert self.was_interrupted(interruptions), f"a write has failed without a kill: {error}"
             await self.settle(numbers)
             return True
         for number, version in zip(numbers, versions.values(), strict=True):
@@ -182,8 +182,8 @@ class CheckedClient:
         interruptions = self.interruptions
         try:
             existed = await self.store.delete(key_of(number))
-        except starstore.UnavailableError:
-            assert self.was_interrupted(interruptions), "a delete has failed without a kill"
+        except starstore.UnavailableError as error:
+            assert self.was_interrupted(interruptions), f"a delete has failed without a kill: {error}"
             return await self.settle([number])
         assert existed == bool(self.generations[number]), f"the delete of {key_of(number)} has returned {existed}"
         return self.record(number, ABSENT)

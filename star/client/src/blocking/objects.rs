@@ -9,9 +9,9 @@ use star_core::{
     object::{ByteRange, ObjectInfo},
 };
 use star_objstore::OwnerProcess;
-use tokio::{runtime::Runtime, sync::oneshot};
+use tokio::sync::oneshot;
 
-use super::BlockingClient;
+use super::{BlockingClient, runtime::Runtime};
 use crate::{CasOutcome, ClientError, Listing, ObjectReader, ObjectWriter};
 
 impl BlockingClient {
