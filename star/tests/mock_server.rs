@@ -17,7 +17,7 @@ use star_core::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    task::JoinSet,
+    task::{JoinHandle, JoinSet},
 };
 
 /// What the server was asked to write, and as which request.
@@ -83,25 +83,32 @@ pub(crate) async fn client_with_timeout(answers: Answers, give_up_after: Duratio
     (StarClient::connect(&[server.addr], options).await.expect("the server answers"), server.asked)
 }
 
-/// It runs until its runtime ends.
+/// Dropping it does not stop it.
 pub(crate) struct MockServer {
     pub(crate) addr: String,
     pub(crate) asked: Asked,
     connections: Arc<Mutex<JoinSet<()>>>,
+    acceptor: JoinHandle<()>,
 }
 
 impl MockServer {
     pub(crate) async fn start(answers: Answers) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let server = Self { addr, asked: Asked::default(), connections: Arc::default() };
-        let (asked, connections) = (Arc::clone(&server.asked), Arc::clone(&server.connections));
-        tokio::spawn(async move {
+        let (asked, connections) = (Asked::default(), Arc::new(Mutex::new(JoinSet::new())));
+        let (log, tasks) = (Arc::clone(&asked), Arc::clone(&connections));
+        let acceptor = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                connections.lock().unwrap().spawn(serve(stream, answers, Arc::clone(&asked)));
+                tasks.lock().unwrap().spawn(serve(stream, answers, Arc::clone(&log)));
             }
         });
-        server
+        Self { addr, asked, connections, acceptor }
+    }
+
+    pub(crate) async fn stop(&mut self) {
+        self.acceptor.abort();
+        let _ = (&mut self.acceptor).await;
+        self.close_connections().await;
     }
 
     /// Closes all connections, and returns how many it has accepted since the last call.

@@ -38,6 +38,43 @@ async fn overload_after_an_attempt_without_a_result_leaves_the_outcome_unknown()
     <[_; 3]>::from(errors).iter().for_each(assert_unknown);
 }
 
+/// Returns how often the text of an error says that the write may have been applied.
+fn warnings(error: &ClientError) -> usize {
+    error.to_string().matches("may have been applied").count()
+}
+
+#[tokio::test]
+async fn an_unavailable_server_does_not_hide_an_attempt_without_a_result() {
+    fn after_disconnect(before: usize, code: ErrorCode) -> ResponseBody {
+        if before == 0 { DISCONNECT } else { ResponseBody::error(code, "the reason") }
+    }
+    let errors = tokio::join!(
+        failed_set(|_, _, before| after_disconnect(before, ErrorCode::NoLease)),
+        failed_set(|_, _, before| after_disconnect(before, ErrorCode::NotServing)),
+        failed_set(|_, _, before| after_disconnect(before, ErrorCode::Stopping)),
+    );
+    for error in <[_; 3]>::from(errors) {
+        assert_eq!(warnings(&error), 1, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn an_unreachable_server_warns_only_of_a_write_that_was_sent() {
+    let mut server = MockServer::start(|_, _, _| SILENCE).await;
+    let options = Options { give_up_after: TIMEOUT, ..Options::one_server() };
+    let client = StarClient::connect(std::slice::from_ref(&server.addr), options).await.unwrap();
+    let stop_after_request = async {
+        while server.asked.lock().unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        server.stop().await;
+    };
+    let sent = tokio::join!(client.set("k", "v"), stop_after_request).0.unwrap_err();
+    assert_eq!(warnings(&sent), 1, "{sent}");
+    let unsent = client.set("k", "v").await.unwrap_err();
+    assert!(!unsent.to_string().contains("earlier attempt"), "{unsent}");
+}
+
 /// `put` repeats a write under a new request id after `NO_SPACE`, which would apply this one twice.
 #[tokio::test]
 async fn no_space_after_a_broken_connection_does_not_lead_to_a_second_write() {

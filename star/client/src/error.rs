@@ -44,6 +44,7 @@ fn connect_hint(tried: &str, last: &str) -> String {
 }
 
 const UNKNOWN_OUTCOME: &str = "the write may or may not have been applied: ";
+const EARLIER_ATTEMPT: &str = ". An earlier attempt has no result, so the write may have been applied";
 
 /// Returns a server's message without the claim that the write was not applied.
 fn reason(message: &str) -> &str {
@@ -75,15 +76,23 @@ impl ClientError {
 
     /// Returns the error of a write whose last attempt ended with this one, while the outcome of another attempt is unknown.
     #[cold]
-    pub(crate) fn with_unknown_outcome(self) -> Self {
-        match &self {
-            Self::Refused(failure) if self.claims_not_applied() => {
+    pub(crate) fn with_unknown_outcome(mut self) -> Self {
+        let claims_not_applied = self.claims_not_applied();
+        match &mut self {
+            Self::Refused(failure) if claims_not_applied => {
                 let reason = reason(&failure.message);
                 let text = format!("{UNKNOWN_OUTCOME}one attempt has no result, and another was refused: {reason}");
-                Self::refused(ErrorCode::Unfinished, text)
+                return Self::refused(ErrorCode::Unfinished, text);
             }
-            _ => self,
+            // These texts describe only the last attempt, which had no effect.
+            Self::Network(NetworkError::Unreachable { reason: text, .. })
+            | Self::Refused(Failure {
+                code: ErrorCode::NoLease | ErrorCode::NotServing | ErrorCode::Stopping,
+                message: text,
+            }) if !text.ends_with(EARLIER_ATTEMPT) => text.push_str(EARLIER_ATTEMPT),
+            _ => {}
         }
+        self
     }
 
     /// Returns the error of a write of several keys, of which one has failed with this error.

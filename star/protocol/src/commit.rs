@@ -261,7 +261,7 @@ fn result(outcome: Outcome, no_space: impl FnOnce() -> ResponseBody) -> Response
         Outcome::NoSpace => no_space(),
         Outcome::Forgotten => {
             let text = "the star no longer has a record of this request id or client, so this attempt was not applied. \
-                        An earlier attempt may have been applied. Continue with a new client";
+                        An earlier attempt may have been applied: read the key to find out";
             ResponseBody::error(ErrorCode::Forgotten, text)
         }
         Outcome::Incomplete => {

@@ -43,7 +43,7 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
             ErrorCode::TooLarge => TooLargeError::new_err(text),
             ErrorCode::Replaced => ReplacedError::new_err(text),
             ErrorCode::Damaged => DamagedError::new_err(text),
-            code if code.retry() => UnavailableError::new_err(text),
+            code if code.retry() || code == ErrorCode::Forgotten => UnavailableError::new_err(text),
             _ => StarError::new_err(text),
         },
         ClientError::Network(NetworkError::RequestTooLarge { .. } | NetworkError::AnswerTooLarge { .. }) => {
