@@ -13,7 +13,7 @@ from times import TIMEOUT, wait_until
 VALUE = bytes(10_000)
 
 
-def has_stopped(pid):
+def has_stopped(pid: int) -> bool:
     """SIGSTOP reaches the threads one after another."""
     try:
         return all("State:\tT" in status.read_text() for status in Path(f"/proc/{pid}/task").glob("*/status"))
@@ -21,7 +21,7 @@ def has_stopped(pid):
         return False
 
 
-def unread_bytes(addr):
+def unread_bytes(addr: str) -> int:
     """Returns the longest receive queue among the sockets of a server."""
     port = f":{int(addr.rpartition(':')[2]):04X}"
     rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
@@ -29,7 +29,7 @@ def unread_bytes(addr):
 
 
 def test_a_restart_without_a_journal_fails_only_the_write_in_flight(star: Deployment) -> None:
-    def restart():
+    def restart() -> None:
         star.kill("a")
         star.start("a")
         star.await_ready("a")
