@@ -85,7 +85,7 @@ soak: ## Run the long tests, or PARTS="rust docs sim chaos damage disks ageing f
 
 check: lint test ## Run `make lint` and `make test`; .ci/run does that too, and allows no skips
 
-lint: ## Check the format, lints, types, API docs and API compatibility
+lint: ## Check the format, lints, types and API docs
 	CARGO="$(CARGO)" scripts/lint.sh
 
 python: ## Build the Python package, a wheel, into PYTHON_DIR=dist

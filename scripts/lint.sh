@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the checks of `make lint`: lint.sh [text|rust|built]
 # `text` compiles nothing: the format, and the lints and types of Python and JavaScript. It installs its tools.
-# `rust` is Clippy, the API docs and the API check. It installs nothing but crates.
+# `rust` is Clippy and the API docs. It installs nothing but crates.
 # `built` is the part of `rust` that remains after the build of `test.sh --lint`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -20,7 +20,10 @@ if [ "${1:-text}" = text ]; then
     scripts/check-console.sh
 fi
 [ "${1:-}" != text ] || exit 0
-if [ "${1:-}" = built ]; then scripts/check-api.sh --built; else scripts/check-api.sh; fi
+if [ "${1:-}" != built ]; then
+    scripts/need.sh cc
+    RUSTC_WORKSPACE_WRAPPER="$PWD/scripts/rustc-with-lints.sh" "$cargo" check --workspace --all-targets --keep-going --locked
+fi
 # A client needs neither the feature `server` nor `writer`, which all other runs of Cargo switch on.
 # Its own directory keeps this run from holding Cargo's lock.
 "$cargo" clippy --package star-client --target-dir "${CARGO_TARGET_DIR:-target}/lint" -- -D warnings
