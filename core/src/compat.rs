@@ -107,7 +107,6 @@ impl ServerRecord {
     pub const LEVEL: u32 = 5;
 
     /// Returns whether this server has a feature.
-    #[doc(hidden)]
     #[inline]
     pub fn supports(&self, feature: Feature) -> bool {
         self.level >= feature.level()
@@ -121,7 +120,6 @@ impl ClusterState {
     }
 
     /// Returns whether the cluster has servers, and all that are not removed have a feature.
-    #[doc(hidden)]
     pub fn supports(&self, feature: Feature) -> bool {
         self.level() >= feature.level()
     }

@@ -36,7 +36,6 @@ pub use sections::{
     LogConfig, LogFormat, ReaderIo, ReplicationConfig, Route, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
 };
 use serde::{Deserialize, Serialize};
-#[doc(hidden)]
 pub use stars::StarsSetting;
 
 use crate::security::KEY_FILE_VARIABLE;

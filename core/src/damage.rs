@@ -41,7 +41,6 @@ pub fn shell_quoted(text: &str) -> String {
 /// The part of a server's status that decides the next step after damage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JournalFindings {
     /// The journal's absolute path.
     pub directory: String,
@@ -65,7 +64,6 @@ pub struct JournalFindings {
 
 impl ClusterState {
     /// Returns whether no other server has or had a copy of a star, as far as its view shows. No replica can then repair it.
-    #[doc(hidden)]
     pub fn is_only_holder(&self, star: StarId, name: &str) -> bool {
         let (Some(view), Some(own)) = (self.stars.get(usize::from(star.0)), self.server_named(name)) else {
             return false;
@@ -77,7 +75,6 @@ impl ClusterState {
     }
 
     /// Returns whether a damaged journal blocks a star of the only server. Only an operator can end that.
-    #[doc(hidden)]
     pub fn awaits_operator(&self, view: &View) -> bool {
         let machines = || self.present().map(ServerRecord::machine_name);
         machines().min() == machines().max() && self.why_blocked(view).is_some()

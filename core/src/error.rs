@@ -48,7 +48,6 @@ pub enum ErrorCode {
 }
 
 /// Part of the message with which a server refuses to join the chunks of one more object.
-#[doc(hidden)]
 pub const ASSEMBLY_REFUSED: &str = Marker::AssemblyRefused.text();
 
 impl ErrorCode {

@@ -6,25 +6,19 @@
 
 pub mod admission;
 #[cfg(feature = "server")]
-#[doc(hidden)]
 pub mod alarm;
 pub mod cluster;
 pub mod collections;
-#[doc(hidden)]
 pub mod compat;
 #[cfg(feature = "server")]
 pub mod config;
-#[doc(hidden)]
 pub mod damage;
 pub mod document;
-#[doc(hidden)]
 pub mod durable_file;
 pub mod error;
 #[cfg(feature = "server")]
-#[doc(hidden)]
 pub mod gateways;
 pub mod health;
-#[doc(hidden)]
 pub mod hex;
 pub mod ids;
 pub mod key;
@@ -39,7 +33,6 @@ pub mod network;
 pub mod note;
 pub mod object;
 mod outbox;
-#[doc(hidden)]
 pub mod planted;
 #[cfg(feature = "server")]
 pub mod protocol;
@@ -51,9 +44,7 @@ pub mod server;
 pub mod session;
 #[cfg(feature = "server")]
 pub mod signals;
-#[doc(hidden)]
 pub mod size;
-#[doc(hidden)]
 pub mod space;
 pub mod status;
 pub mod storage;
@@ -69,7 +60,6 @@ pub use view::{ClusterState, ServerRecord, View};
 
 // Released paths.
 #[cfg(feature = "server")]
-#[doc(hidden)]
 pub use replication::{
     catch_up, dirty_keys as dirty, early_messages as early, gather, graceful_leave as leaving, lists, log, requests,
     result_cache as results, retransmit as repair,

@@ -10,7 +10,6 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-#[doc(hidden)]
 pub use self::large_response::LargeResponse;
 pub use self::{
     limits::{Resource, cgroup_memory, machine_memory},
@@ -35,7 +34,6 @@ const STORE_BYTES_MIN: u64 = 80 << 20;
 
 /// A part of the process that takes memory in proportion to its data or its load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Consumer {
     /// The mapped stores.
     Store,
@@ -61,7 +59,6 @@ impl Consumer {
 
 /// The memory that one process may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Budget {
     /// The size of the budget.
     pub bytes: u64,
@@ -126,7 +123,6 @@ impl Budget {
     }
 
     /// Returns the bytes that keys may take on the heap if they cannot move to disk: all that the store leaves, less a reserve.
-    #[doc(hidden)]
     pub fn resident_key_bytes(self) -> u64 {
         self.heap_bytes() - (self.bytes / 16).min(GIB)
     }

@@ -26,7 +26,6 @@ pub struct Token {
 
 /// A star (shard) that a server tries to join without progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StalledJoin {
     /// The star.
     pub star: StarId,
@@ -80,12 +79,10 @@ pub const TICK_MS: u64 = 20;
 
 /// The longest time between two ticks while [`Protocol::may_skip_ticks`] holds. It exceeds the default interval of lease renewals, whose
 /// wake-ups then serve for the ticks too.
-#[doc(hidden)]
 pub const IDLE_TICK: Duration = Duration::from_millis(250);
 
 /// What a driver has measured of its own thread and its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Load {
     /// Whether the thread ran, or waited for a CPU, for most of the time.
     pub is_busy: bool,
@@ -125,19 +122,16 @@ pub trait Protocol {
     }
 
     /// Returns whether the protocol is idle, and needs a tick only once in [`IDLE_TICK`]. A driver asks again after each input.
-    #[doc(hidden)]
     fn may_skip_ticks(&self) -> bool {
         false
     }
 
     /// Returns whether this server has had a lease, and has none at `now`.
-    #[doc(hidden)]
     fn has_lost_lease(&self, _now: Time) -> bool {
         false
     }
 
     /// Returns whether this server serves something, and no other server serves any of that. A driver then waits briefly for a lost lease.
-    #[doc(hidden)]
     fn serves_alone(&self) -> bool {
         false
     }
@@ -180,7 +174,6 @@ pub trait Effects<M> {
     }
 
     /// Sends a small message that does not wait behind the others. It may overtake any message, also another of its kind.
-    #[doc(hidden)]
     fn send_out_of_band(&mut self, to: ServerId, message: &M) {
         self.send(to, message);
     }
@@ -189,13 +182,11 @@ pub trait Effects<M> {
     fn reply(&mut self, token: Token, body: &ResponseBody, value: &[u8]);
 
     /// Replies with long values that need no further copy, one for each result. The permit ends once they are sent.
-    #[doc(hidden)]
     fn reply_owned(&mut self, token: Token, body: &ResponseBody, values: Vec<Vec<u8>>, _permit: Option<LargeResponse>) {
         self.reply(token, body, &values.concat());
     }
 
     /// Asks for the permit to build a response that exceeds the memory budget.
-    #[doc(hidden)]
     fn permit_large_response(&mut self) -> Option<LargeResponse> {
         None
     }
@@ -265,7 +256,6 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
     }
 
     /// Returns the peers that persistently delay writes.
-    #[doc(hidden)]
     fn slow_peers(&self) -> Vec<ServerId> {
         Vec::new()
     }
@@ -281,7 +271,6 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
     }
 
     /// Its copies of stars, if the planner is to know their sizes.
-    #[doc(hidden)]
     fn copies(&mut self) -> Option<crate::space::Copies<'_, Self::Store>> {
         None
     }
@@ -302,7 +291,6 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
     }
 
     /// Sets on how many machines a star must be served before this server drops its former copy. `None`: no number is enough.
-    #[doc(hidden)]
     fn set_replicas(&mut self, _replicas: Option<usize>) {}
 
     /// The store, to close it in the end.

@@ -302,7 +302,6 @@ impl ServerStatus {
 }
 
 /// The field of a server's status that is `true` while it refuses most writes as `OVERLOADED`, and absent otherwise.
-#[doc(hidden)]
 pub const OVERLOADED_FIELD: &str = "overloaded";
 
 /// Returns a status with a further field. [`ServerStatus`] is released, and cannot gain one. `None` unless it is an object with fields.

@@ -12,7 +12,6 @@ use crate::{damage::JournalFindings, ids::StarId};
 /// The disks of one write thread, and the copies that it still has of stars that have moved away.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StorageStatus {
     /// The size of the file systems that take new values; 0 if it is unknown, or if all data disks have failed.
     pub capacity_bytes: u64,
@@ -29,14 +28,12 @@ pub struct StorageStatus {
     /// Whether the store is nearly full of keys and small values, which cannot move to disk while the key index is off.
     pub is_memory_full: bool,
     /// What decides the next step after damage.
-    #[doc(hidden)]
     pub findings: JournalFindings,
 }
 
 /// The key index of one write thread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct KeyIndexStatus {
     /// Whether keys move to disk when memory is short.
     pub is_enabled: bool,
@@ -79,7 +76,6 @@ impl StorageStatus {
 /// One directory with value files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct DiskStatus {
     /// The path that the operator has named.
     pub directory: String,
@@ -104,7 +100,6 @@ pub struct DiskStatus {
 /// What a disk is used for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum DiskState {
     /// It takes new values.
     Active,
@@ -136,7 +131,6 @@ impl DiskState {
 /// A star of which a server has objects, but is no longer a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MovedStar {
     /// The star.
     pub star: StarId,
@@ -154,7 +148,6 @@ impl MovedStar {
 /// What a server's planner goes by, apart from the cluster's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PlacementStatus {
     /// The members that each star is to have; 0 for all servers.
     pub replicas: usize,
@@ -169,14 +162,12 @@ pub struct PlacementStatus {
     /// The size by which this write thread gets its share of the stars; 0 if all servers count as equal.
     pub size_bytes: u64,
     /// The sizes of its stars, and its free space.
-    #[doc(hidden)]
     pub space: Option<crate::space::Space>,
 }
 
 /// The settings that have one value in a cluster, compared with the servers' own configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct SettingsStatus {
     /// A number that grows with each change of the stored settings.
     pub generation: u64,
@@ -198,7 +189,6 @@ impl PlacementStatus {
 /// The time that a server has to return before its stars are copied to others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Wait {
     /// The server's name.
     pub server: String,

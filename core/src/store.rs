@@ -178,13 +178,11 @@ pub trait Store {
     }
 
     /// Returns whether the store has an entry for a new key, beside the reserve.
-    #[doc(hidden)]
     fn has_free_entry(&self) -> bool {
         true
     }
 
     /// Returns how many values can be placed at once, however small they are.
-    #[doc(hidden)]
     fn placed_values_max(&self) -> u64 {
         u64::MAX
     }

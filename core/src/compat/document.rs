@@ -22,7 +22,6 @@ const SLOW: u16 = 0x4000;
 const FLAPPING: u16 = 0x8000;
 
 /// Why a running server delays the writes of others.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Symptom {
     /// It often responds far later than the other servers. Its CPU, its disk or its network may be the cause.
@@ -39,10 +38,8 @@ pub enum Impairment {
     /// It cannot reach this other server.
     Link(ServerId),
     /// This other server delays writes.
-    #[doc(hidden)]
     Peer(ServerId, Symptom),
     /// It reports a peer, but its configuration forbids demotions.
-    #[doc(hidden)]
     DemotionOff,
 }
 
@@ -77,25 +74,21 @@ impl ServerRecord {
     }
 
     /// Marks this server as a witness. Call it again after a change of its id.
-    #[doc(hidden)]
     pub fn mark_as_witness(&mut self) {
         self.unreachable.extend([WITNESS, self.id]);
     }
 
     /// Returns what it reports as broken.
-    #[doc(hidden)]
     pub fn impairments(&self) -> impl Iterator<Item = Impairment> {
         self.unreachable.iter().filter_map(|entry| Impairment::of_entry(*entry, self))
     }
 
     /// Returns whether the planner keeps this server out of its views, because it delays writes.
-    #[doc(hidden)]
     pub fn is_demoted(&self) -> bool {
         self.unreachable.contains(&DEMOTED)
     }
 
     /// Demotes or readmits this server.
-    #[doc(hidden)]
     pub fn set_demoted(&mut self, is_demoted: bool) {
         if is_demoted {
             self.unreachable.insert(DEMOTED);
@@ -105,19 +98,16 @@ impl ServerRecord {
     }
 
     /// Returns what it reports about another server. A lost lease is the more specific symptom, and comes first.
-    #[doc(hidden)]
     pub fn symptom_of(&self, other: ServerId) -> Option<Symptom> {
         [Symptom::Flapping, Symptom::Slow].into_iter().find(|symptom| self.reports(Impairment::Peer(other, *symptom)))
     }
 
     /// Returns whether it reports this as broken.
-    #[doc(hidden)]
     pub fn reports(&self, impairment: Impairment) -> bool {
         self.impairments().any(|reported| reported == impairment)
     }
 
     /// Replaces its impairments, given as by [`Impairment::entry`]. A witness remains one, and a demotion stays.
-    #[doc(hidden)]
     pub fn set_impairments(&mut self, entries: BTreeSet<ServerId>) {
         let before = std::mem::replace(&mut self.unreachable, entries);
         if before.contains(&WITNESS) {
@@ -139,13 +129,11 @@ impl ClusterState {
     }
 
     /// Returns whether the server with this id is [demoted](ServerRecord::is_demoted).
-    #[doc(hidden)]
     pub fn is_demoted(&self, id: ServerId) -> bool {
         self.server(id).is_some_and(ServerRecord::is_demoted)
     }
 
     /// Returns the servers that report that this one delays writes. A report counts only while its author holds a lease.
-    #[doc(hidden)]
     pub fn reporters_of(&self, id: ServerId) -> impl Iterator<Item = (&ServerRecord, Symptom)> {
         self.present().filter_map(move |reporter| Some((reporter, reporter.symptom_of(id)?)))
     }

@@ -8,7 +8,6 @@ use crate::server::listen::split;
 /// `[admin]`: the HTTP port for metrics, health checks and the web console.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AdminConfig {
     /// The address: `HOST:PORT`, `HOST`, `:PORT`, `PORT`, `off`, or empty for loopback with the default port.
     pub listen: String,

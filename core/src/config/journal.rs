@@ -58,7 +58,6 @@ pub enum SyncMode {
 /// Whether a server may keep keys in an index in its journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum KeyIndexMode {
     /// As its cluster says: on if release 0.2.0 or later has created that, and then as `star index` sets it.
     #[default]

@@ -39,7 +39,6 @@ pub struct ClusterConfig {
     pub replicas: u16,
     /// The key folder, which need not exist: see [`super::Config::key_folder`].
     pub keys_directory: PathBuf,
-    #[doc(hidden)]
     pub stars_setting: StarsSetting,
 }
 

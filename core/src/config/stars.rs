@@ -10,7 +10,6 @@ const SHARDED_STARS: u16 = 64;
 
 /// Whether a loaded configuration has left `stars` unset. The released field cannot say so.
 #[derive(Clone, Copy, Debug, Default, Eq)]
-#[non_exhaustive]
 pub struct StarsSetting {
     pub(super) is_unset: bool,
 }
@@ -24,13 +23,11 @@ impl PartialEq for StarsSetting {
 
 impl ClusterConfig {
     /// Returns the number of stars if the configuration, or a program, has set it.
-    #[doc(hidden)]
     pub fn fixed_stars(&self) -> Option<u16> {
         (!self.stars_setting.is_unset || self.stars != DEFAULT_STARS).then_some(self.stars)
     }
 
     /// Returns the number of stars that a new cluster gets.
-    #[doc(hidden)]
     pub fn stars_of_new_cluster(&self) -> u16 {
         self.fixed_stars().unwrap_or(if self.replicas == 0 { DEFAULT_STARS } else { SHARDED_STARS })
     }

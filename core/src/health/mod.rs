@@ -23,13 +23,11 @@ pub use self::{
     cluster::newest_state,
     problem::{Problem, ProblemKind},
 };
-#[doc(hidden)]
 pub use self::{problem::Detail, text::list};
 use crate::status::ServerStatus;
 
 /// The result of one status request.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Probe<'a> {
     /// The server's name, or its address if the name is unknown.
     pub name: &'a str,
@@ -68,7 +66,6 @@ impl<'a> Probe<'a> {
 /// The state of a cluster in one word. A greater level is worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Level {
     /// There is no problem. There may be advice.
     Ok,
@@ -80,7 +77,6 @@ pub enum Level {
 
 /// The judgement of a cluster. The write threads of a server count as one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Assessment {
     /// The level of the worst problem.
     pub level: Level,
@@ -111,7 +107,6 @@ impl Assessment {
     }
 
     /// Adds a problem that [`assess`] cannot see, in its place by urgency, or adds advice. It must not be an outage.
-    #[doc(hidden)]
     pub fn add(&mut self, problem: Problem) {
         debug_assert_ne!(problem.kind.level(), Level::Unavailable);
         if problem.kind.level() == Level::Ok {
@@ -126,7 +121,6 @@ impl Assessment {
     }
 
     /// Replaces the advice for each problem for which `advise` returns one, also in the summary.
-    #[doc(hidden)]
     pub fn replace_advice(&mut self, mut advise: impl FnMut(&Problem) -> Option<String>) {
         for (number, problem) in self.problems.iter_mut().enumerate() {
             let Some(action) = advise(problem) else { continue };

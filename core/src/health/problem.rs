@@ -16,7 +16,6 @@ use crate::ids::StarId;
 /// A kind with [`Level::Ok`] is mere advice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ProblemKind {
     /// No server responds.
     NoAnswer,
@@ -126,7 +125,6 @@ impl ProblemKind {
     }
 
     /// Returns whether this problem usually ends without an operator.
-    #[doc(hidden)]
     pub fn is_transient(self) -> bool {
         self.properties().1 == Remedy::Waiting
     }
@@ -143,7 +141,6 @@ enum Impact {
 }
 
 /// A fact about a [`Problem`] that decides between pieces of advice.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
     /// A disk is nearly full, or may have been.
@@ -156,7 +153,6 @@ pub enum Detail {
 
 /// One thing that is wrong, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Problem {
     /// Its class.
     pub kind: ProblemKind,
@@ -167,14 +163,12 @@ pub struct Problem {
     /// What to do.
     pub action: String,
     /// What code needs to know besides the kind. No code reads `cause` for that.
-    #[doc(hidden)]
     #[serde(skip)]
     pub detail: Option<Detail>,
 }
 
 impl Problem {
     /// Creates a problem without a detail.
-    #[doc(hidden)]
     pub fn new(kind: ProblemKind, servers: &[&str], cause: impl Into<String>, action: impl AsRef<str>) -> Self {
         let servers = servers.iter().map(ToString::to_string).collect();
         let action = action.as_ref().trim_end_matches('.').to_owned();

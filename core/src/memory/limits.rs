@@ -7,7 +7,6 @@ const LIMIT_BYTES_MAX: u64 = 1 << 62;
 
 /// The size of a resource, and how much of it is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Resource {
     /// Its size.
     pub bytes: u64,

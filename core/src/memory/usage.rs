@@ -68,7 +68,6 @@ impl Drop for Gauge {
 /// Where a process's memory is: the field `memory` of a server's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MemoryUsage {
     /// The size of the budget.
     pub budget_bytes: u64,
@@ -81,7 +80,6 @@ pub struct MemoryUsage {
 /// One consumer's share of the budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ShareUsage {
     /// The bytes that it takes.
     pub used_bytes: u64,

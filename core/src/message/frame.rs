@@ -22,7 +22,6 @@ pub const MAGIC: u8 = 0xA7;
 pub const FIXED_BYTES: usize = 20;
 
 /// The id of a control frame that needs no response. Older releases respond all the same, which the sender ignores.
-#[doc(hidden)]
 pub const ONE_WAY_ID: u64 = u64::MAX;
 
 /// The length in front of a JSON message.

@@ -88,7 +88,6 @@ pub enum Local {
 
 /// Names one chunk of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ChunkId {
     /// The key of the future object.
     pub key: Key,

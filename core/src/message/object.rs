@@ -13,7 +13,6 @@ use crate::{
 
 /// A request about objects. `DESIGN/objects.md` describes how a client combines them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ObjectRequest {
     /// Writes an object. Its bytes are the request's value, or those of `runs`.
     Put {
@@ -194,7 +193,6 @@ impl WriteOptions {
 
 /// What a read returns beside the object's description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ReadPart {
     /// Nothing.
     Info,
@@ -274,7 +272,6 @@ impl From<ObjectRequest> for Request {
 
 /// The successful result of an [`ObjectRequest`] that is not a write of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ObjectResponse {
     /// An object's description.
     Info(ObjectInfo),

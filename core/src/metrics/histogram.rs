@@ -6,7 +6,6 @@ use crate::time::Time;
 
 /// Counts of durations. Servers exchange them, so the buckets must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Histogram {
     /// The count of each bucket, not cumulative. The last bucket has no upper bound.
     pub counts: [u64; Histogram::BOUNDS_US.len() + 1],

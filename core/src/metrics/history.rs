@@ -9,7 +9,6 @@ use super::Histogram;
 /// Reads, writes and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Traffic {
     /// The latency of reads.
     pub reads: Histogram,

@@ -15,7 +15,6 @@ pub use self::{
 /// The requests of a server or a gateway since its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RequestMetrics {
     /// The totals, by the name of the operation.
     pub operations: BTreeMap<String, OperationMetrics>,
@@ -30,7 +29,6 @@ pub struct RequestMetrics {
 /// The totals of one operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct OperationMetrics {
     /// The latency of all answered requests, including failed ones.
     pub latency: Histogram,

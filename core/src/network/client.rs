@@ -156,7 +156,6 @@ impl TcpClient {
     }
 
     /// Sends a frame that needs no response, if a connection is open. Returns whether it did.
-    #[doc(hidden)]
     pub fn send_one_way(&self, kind: FrameKind, header: &[u8]) -> bool {
         let trust_epoch = self.pool.options.credentials.trust_epoch();
         let connection = self.pool.slots.iter().find_map(|slot| slot.live(trust_epoch));

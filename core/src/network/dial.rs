@@ -23,7 +23,6 @@ const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Why no connection was made. Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum DialError {
     /// The server is not reachable, or is not trusted.
     #[error("{0}")]

@@ -29,7 +29,6 @@ pub struct Stream {
 
 /// A [`Stream`] that belongs to no runtime.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct DetachedStream {
     /// The non-blocking socket.
     pub socket: std::net::TcpStream,

@@ -81,7 +81,6 @@ pub fn salted(mut key: String, star: StarId, stars: u16) -> Key {
 
 /// The chunks of one upload. All but the last have the same size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Run {
     /// Its name.
     pub id: RunId,
@@ -105,7 +104,6 @@ impl Run {
 
 /// A part of one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ChunkRange {
     /// The chunk's run.
     pub run: RunId,

@@ -16,7 +16,6 @@ pub(crate) const FIXED_BYTES: usize = 32;
 
 /// The contents of a trailer that is being written.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct NewTrailer {
     /// The object's description. Its version is not stored.
     pub info: ObjectInfo,

@@ -191,11 +191,9 @@ impl CatchUp {
     }
 }
 
-#[doc(hidden)]
 pub use self::store_object as take_object;
 
 // Released names.
-#[doc(hidden)]
 impl CatchUp {
     pub fn question(&mut self, now: Time, committed: Seq) -> (u64, Since) {
         self.next_request(now, committed)

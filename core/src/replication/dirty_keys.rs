@@ -77,5 +77,4 @@ pub fn check(star: StarId, dirty: &DirtyKeys, changed: &BTreeMap<&Key, Seq>, sto
     Ok(())
 }
 
-#[doc(hidden)]
 pub use self::record as note;

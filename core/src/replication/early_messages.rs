@@ -39,11 +39,9 @@ impl<M: Wire> EarlyMessages<M> {
     }
 }
 
-#[doc(hidden)]
 pub use self::EarlyMessages as Early;
 
 // Released names.
-#[doc(hidden)]
 impl<M: Wire> EarlyMessages<M> {
     pub fn keep(&mut self, from: ServerId, message: M) {
         self.push(from, message);

@@ -53,7 +53,6 @@ impl Gathers {
     }
 
     /// Lets one request at a time exceed [`Self::limit_memory`] by up to this many bytes, if they are free.
-    #[doc(hidden)]
     pub fn limit_excess(&mut self, bytes_max: usize) {
         self.permitted_bytes_max = bytes_max;
     }

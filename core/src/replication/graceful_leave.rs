@@ -37,11 +37,9 @@ impl GracefulLeave {
     }
 }
 
-#[doc(hidden)]
 pub use self::GracefulLeave as Leaving;
 
 // Released names.
-#[doc(hidden)]
 impl GracefulLeave {
     pub fn begin(&mut self, now: Time, is_asked: bool) {
         self.on_view(now, is_asked);

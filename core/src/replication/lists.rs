@@ -27,7 +27,6 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 
 /// What a list does with its keys.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum ListKind {
     /// Returns them.
     Keys,

@@ -58,7 +58,6 @@ impl Asker {
     }
 
     /// Answers with a value that was copied together. `permit` is from [`Self::permit`].
-    #[doc(hidden)]
     pub fn answer_owned<M>(
         self,
         effects: &mut impl Effects<M>,
@@ -77,7 +76,6 @@ impl Asker {
     }
 
     /// Returns the permit for a value that exceeds the memory budget, unless another response has it or the memory is not free.
-    #[doc(hidden)]
     pub fn permit<M>(
         self,
         effects: &mut impl Effects<M>,
@@ -140,7 +138,6 @@ pub trait Requests<M> {
     fn refuse_overload(&self, charged: u64) -> Option<ResponseBody>;
 
     /// Is called when a request with many writes is refused as a whole.
-    #[doc(hidden)]
     fn on_batch_refused(&mut self, _refusal: &ResponseBody, _charged_bytes: u64) {}
 
     /// Reads a key that may be one.

@@ -100,5 +100,4 @@ impl<T: CachedResult> ResultCache<T> {
     }
 }
 
-#[doc(hidden)]
 pub use self::{CachedResult as Done, ResultCache as Results};

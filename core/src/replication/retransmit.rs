@@ -49,7 +49,6 @@ impl<T: PartialEq> RetransmitTimer<T> {
     }
 }
 
-#[doc(hidden)]
 pub use self::{RetransmitTimer as Progress, retransmit_timeout as patience};
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ const EXPIRED: &str = "the key or this secret of it has expired. Ask for a new k
 
 /// What a frame asks for.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Action<'a> {
     /// Anything at all: it needs only that the connection is accepted.
     Any,
@@ -39,7 +38,6 @@ pub enum Action<'a> {
 
 /// The result of a refused [`Action`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Denial {
     /// The response.
     pub failure: Failure,

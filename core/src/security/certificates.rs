@@ -25,7 +25,6 @@ const END_OF_TIME_S: u64 = 253_402_300_799;
 
 /// The validated contents of a key folder.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Certificates {
     /// The fingerprints of the trusted CAs.
     pub trusted: Vec<String>,

@@ -10,7 +10,6 @@ const COMPARED_BYTES_MAX: usize = 2048;
 /// What a request does with an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Verb {
     /// Reads its bytes or its attributes.
     Read,
@@ -27,7 +26,6 @@ pub enum Verb {
 /// The listed items, or all others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Selection<T> {
     /// What one of these matches.
     Only(Vec<T>),
@@ -58,7 +56,6 @@ impl Selection<Pattern> {
 /// A rule that forbids some verbs on some objects. It does not bind admin keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct DenyRule {
     /// The bucket whose policy it comes from.
     pub bucket: String,

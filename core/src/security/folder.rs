@@ -35,7 +35,6 @@ pub struct KeyFolder(PathBuf);
 
 /// The files of a key folder at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FolderContents {
     /// Encrypts the client keys in the control plane.
     pub secret: ClusterSecret,

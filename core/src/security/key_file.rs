@@ -41,7 +41,6 @@ impl fmt::Debug for Secret {
 
 /// A client's key file, as `star keys add` writes it in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeyFile {
     /// The key's id.
     pub id: String,

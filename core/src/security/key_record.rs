@@ -13,7 +13,6 @@ pub(crate) const PREFIXES_MAX: usize = 64;
 
 /// One client key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KeyRecord {
     /// The operator's name for it.
     pub name: String,
@@ -38,7 +37,6 @@ pub struct KeyRecord {
 
 /// A secret that still works while clients change to the next one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OldSecret {
     /// The secret.
     pub secret: Secret,

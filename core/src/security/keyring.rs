@@ -16,7 +16,6 @@ const FORMAT_WITH_EXPIRY: u32 = 3;
 
 /// All client keys of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Keyring {
     /// Whether connections without a key are refused. `None` if that was never decided: each server then keeps its own mode, so that a
     /// lost document does not open a cluster.
@@ -28,7 +27,6 @@ pub struct Keyring {
     /// The start times of the searches for gateways of 0.2.0, in milliseconds since 1970.
     ///
     /// The document has each as a deny rule without effect or bucket. Such a gateway removes that rule, and so reveals itself.
-    #[doc(hidden)]
     pub probes: Vec<u64>,
 }
 

@@ -40,7 +40,6 @@ mod validity;
 #[cfg(feature = "server")]
 pub(crate) use self::key_record::PREFIXES_MAX;
 #[cfg(feature = "server")]
-#[doc(hidden)]
 pub use self::key_use::{KEY_USE_DOCUMENT, LastUses, RECORD_USE_EVERY, UseRecorder};
 #[cfg(feature = "server")]
 pub use self::{
@@ -67,7 +66,6 @@ pub use self::{
 /// The error of reading or writing keys and certificates. Its text never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct KeyError(pub(crate) String);
 
 impl KeyError {

@@ -20,7 +20,6 @@ enum Token {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-#[non_exhaustive]
 pub struct Pattern(Vec<Token>);
 
 impl Pattern {

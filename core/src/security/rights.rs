@@ -7,7 +7,6 @@ use super::Verb;
 /// The rights of a client key. The empty prefix stands for all objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Rights {
     /// The prefixes that it may read.
     pub read: Vec<String>,

@@ -32,7 +32,6 @@ const MARKER_EXTENSION: &str = "keys";
 
 /// Whether a server accepts connections without a key. It keeps that in a file, so that a restart does not open it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ServerMode {
     /// It does.
     #[default]
@@ -192,7 +191,6 @@ impl Security {
     }
 
     /// Returns the uses of client keys that the control plane does not have yet.
-    #[doc(hidden)]
     pub fn uses(&self) -> &UseRecorder {
         &self.uses
     }

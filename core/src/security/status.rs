@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The part `security` of a server's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct SecurityStatus {
     /// Whether it refuses connections without a key or a server's certificate.
     pub is_required: bool,
@@ -33,7 +32,6 @@ pub struct SecurityStatus {
 
 /// A machine from which clients connect without a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AnonymousClient {
     /// Its address.
     pub ip: IpAddr,
@@ -43,7 +41,6 @@ pub struct AnonymousClient {
 
 /// Why a connection or a frame was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Refusal {
     /// The client presented no key, or tried to without TLS.
     NoKey,

@@ -15,7 +15,6 @@ use super::{KeyError, Refusal, key_file::without_bom};
 
 /// What a connection is for. ALPN announces it, so that a server can sort connections early. It grants nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Purpose {
     /// Requests of a client.
     #[default]

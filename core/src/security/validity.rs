@@ -9,11 +9,9 @@ const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 
 /// Certificates that expire within this time cause warnings.
-#[doc(hidden)]
 pub const EXPIRY_WARNING: Duration = Duration::from_hours(30 * 24);
 
 /// When a certificate is valid, in seconds since 1970, and its names in DER.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity<'a> {
     pub issuer: &'a [u8],

@@ -13,7 +13,6 @@ pub type ControlHandoff = Box<dyn Fn(ControlConnection)>;
 
 /// A connection to the control plane, in transit from the server's thread.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ControlConnection {
     /// The stream.
     pub stream: DetachedStream,

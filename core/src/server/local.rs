@@ -29,7 +29,6 @@ pub trait LocalService<P> {
     fn end_turn(&mut self, now: Time, protocol: &mut P, answer: &mut dyn FnMut(Token, &ResponseBody));
 
     /// Returns whether this service needs no turn before `until`, so that an idle server may skip ticks.
-    #[doc(hidden)]
     fn is_idle_until(&self, _until: Time, _protocol: &P) -> bool {
         false
     }

@@ -45,13 +45,11 @@ use io::{ConnectionId, Io};
 use lease_wait::LeaseWait;
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
-#[doc(hidden)]
 pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHandoff as ReaderDoor};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
 use reach::Reach;
 pub use supervisor::FatalError;
 use supervisor::{Supervisor, assert_invariants};
-#[doc(hidden)]
 pub use tcp_info::TcpInfo;
 use tokio::{
     net::TcpListener,
@@ -266,7 +264,6 @@ impl<P: Protocol + 'static> Server<P> {
     }
 
     /// Accepts the heartbeats of gateways, and lists the gateways in each status.
-    #[doc(hidden)]
     pub fn track_gateways(&mut self, registry: crate::gateways::Registry) {
         self.gateways = Some(Arc::new(registry));
     }
@@ -277,7 +274,6 @@ impl<P: Protocol + 'static> Server<P> {
     }
 
     /// Like [`Self::observe`], but `observer` may change the protocol.
-    #[doc(hidden)]
     pub fn observe_mut(&mut self, observer: impl FnMut(&mut P) + 'static) {
         self.observer = Some(Box::new(observer));
     }
@@ -293,7 +289,6 @@ impl<P: Protocol + 'static> Server<P> {
     }
 
     /// Sets how often the lease is renewed. The server waits about that long for one that has lapsed.
-    #[doc(hidden)]
     pub fn set_lease_renewal_interval(&mut self, interval: Duration) {
         self.lease_renewal_interval = interval;
     }

@@ -67,7 +67,6 @@ impl OffloadState {
         Some(metrics)
     }
 
-    #[doc(hidden)]
     pub fn note_reads(&mut self, count: u32) {
         self.count_reads(count);
     }

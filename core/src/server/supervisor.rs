@@ -21,7 +21,6 @@ use crate::protocol::Protocol;
 /// The reason why a server stopped at once: a violated invariant, or another panic on its thread.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("internal error: {cause}")]
-#[non_exhaustive]
 pub struct FatalError {
     /// The message of the panic.
     pub cause: String,

@@ -11,9 +11,7 @@ const MIN_RTT_AT: usize = 148;
 const DATA_SEGMENTS_IN_AT: usize = 152;
 
 /// The statistics of one connection.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct TcpInfo {
     /// The shortest round-trip time of the last five minutes. The other process's load does not affect it.
     pub min_round_trip: Option<Duration>,

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// What compaction has yet to do in the key index of one write thread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct IndexCompactionStatus {
     /// An estimate of the bytes that deleted and replaced objects still take.
     pub reclaimable_bytes: u64,

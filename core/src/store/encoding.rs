@@ -11,7 +11,6 @@ use crate::{
 /// How a stored value is encoded. The first two variants have the numbers of [`Encoding`], in files and in messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[repr(u8)]
-#[non_exhaustive]
 pub enum StoredEncoding {
     /// The value is the object's bytes.
     #[default]
@@ -71,7 +70,6 @@ impl PartialEq<Encoding> for StoredEncoding {
 
 /// What a store always has in memory of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Header<'a> {
     /// Its version.
     pub version: Version,

@@ -9,7 +9,6 @@ use crate::{ids::StarId, key::Key, time::Time};
 
 /// Whether the answers about some keys are in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Availability {
     /// They are, until the end of the turn.
     Ready,
@@ -52,7 +51,6 @@ pub type ListKeys<'a> = dyn Fn(StarId, &str, Option<&str>, &mut dyn FnMut(&str) 
 
 /// The keys that one request visits in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyScan {
     /// The stars whose keys are visited.
     pub stars: Vec<StarId>,

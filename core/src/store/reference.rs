@@ -12,7 +12,6 @@ pub const REFERENCED_BYTES_MIN: usize = 64 << 10;
 
 /// The place of a value in a store's value files, with all that the store keeps in memory of such a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ValueRef {
     /// Where the value is, in the store's own terms.
     pub location: u64,

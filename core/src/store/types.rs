@@ -106,7 +106,6 @@ pub struct Hint {
 
 /// Why a value that is only on disk cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ValueFault {
     /// Its bytes are wrong, missing or unreadable. Only another server's copy repairs it.
     Damaged,

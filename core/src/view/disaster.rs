@@ -15,7 +15,6 @@ use crate::ids::{Epoch, Seq, ServerId, StarId, Version};
 /// The latest recovery of a cluster whose control plane had lost its majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Recovery {
     /// The time of the recovery in milliseconds since 1970. It is greater than the id of every earlier one.
     pub id: u64,
@@ -35,7 +34,6 @@ pub struct Recovery {
 
 /// The latest view of a star before a recovery, as far as the survivors know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LastView {
     /// Its epoch.
     #[serde(rename = "e")]

@@ -13,7 +13,6 @@ use crate::ids::{Epoch, Incarnation, Seq, StarId};
 /// Where one server's log of a star ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "(Epoch, Seq, Seq)", into = "(Epoch, Seq, Seq)")]
-#[non_exhaustive]
 pub struct LogEnd {
     /// The epoch whose order the log follows; 0 after a copy, until the server installs a view.
     pub epoch: Epoch,
@@ -55,7 +54,6 @@ impl From<LogEnd> for (Epoch, Seq, Seq) {
 
 /// What a server found of one star when it replayed its journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Replayed {
     /// No record of the star is missing.
     #[serde(rename = "i")]
@@ -97,7 +95,6 @@ impl Replayed {
 
 /// What a restarted server publishes before it registers, so that logs are compared before any of them is served.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Returning {
     /// Its log of each star.
     pub logs: BTreeMap<StarId, Replayed>,
@@ -109,7 +106,6 @@ pub struct Returning {
 /// The record of a star's last holder that kept its journal on a disk, and restarted without an intact copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Held {
     /// The latest incarnation whose journal continues the one that held the star.
     #[serde(rename = "i")]
@@ -127,7 +123,6 @@ pub struct Held {
 
 /// What a copy must hold for a star without members to resume from it automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RecoveryGoal {
     /// The star lived in memory. The best copy will do, and without one it starts empty.
     Unguarded,

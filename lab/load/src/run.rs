@@ -55,7 +55,6 @@ pub async fn run(options: Options, watch: impl FnMut(Progress) + 'static) -> Res
 }
 
 /// Runs a load like [`run`], and calls `sample` shortly before counting starts and when it ends. The load waits for each call.
-#[doc(hidden)]
 pub async fn run_sampled(
     options: Options,
     watch: impl FnMut(Progress) + 'static,

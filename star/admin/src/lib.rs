@@ -2,7 +2,6 @@
 //!
 //! It is a client of the servers, like `star status`, and contacts them only when it gets a request.
 
-#[doc(hidden)]
 pub mod backups;
 mod browser;
 mod console;
@@ -52,7 +51,6 @@ pub const SERVER_PORT: u16 = 9700;
 pub const GATEWAY_PORT: u16 = 9790;
 
 /// What a process shows on its admin port.
-#[non_exhaustive]
 pub struct Options {
     program: Box<dyn Program>,
     /// The process's configuration.
@@ -63,7 +61,6 @@ pub struct Options {
     /// The metrics of the process's gateway.
     pub s3_metrics: Option<Arc<star_s3::Metrics>>,
     /// The access log of the process's gateway, which also gets the console's S3 requests.
-    #[doc(hidden)]
     pub s3_access_log: Option<Arc<star_s3::AccessLog>>,
     /// The URL of the process's gateway, which share links use by default.
     pub s3_endpoint: Option<String>,
@@ -75,7 +72,6 @@ pub struct Options {
 
 /// The key with which a user signs in to the console.
 #[derive(PartialEq)]
-#[non_exhaustive]
 pub struct Login {
     id: String,
     secret: Secret,
@@ -96,7 +92,6 @@ impl Login {
 
 /// The port to use if `[admin] listen` names none.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 pub enum DefaultPort {
     /// Exactly this one, because a scraper is configured with it.
     Fixed(u16),
@@ -125,7 +120,6 @@ impl Options {
 }
 
 /// A running admin port. Dropping it closes the port and its connections.
-#[non_exhaustive]
 pub struct AdminPort {
     /// The console's address, if it is served.
     pub console_url: Option<String>,
@@ -195,7 +189,6 @@ impl AdminPort {
     }
 
     /// Adds the certificate of the process's gateway to the metrics and to the readiness check.
-    #[doc(hidden)]
     pub fn set_gateway(&self, name: String, monitor: star_s3::Monitor) {
         self.gateway.get_or_init(|| OwnGateway { name, monitor });
     }

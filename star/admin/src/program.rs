@@ -32,19 +32,16 @@ pub trait Program: Send {
     fn deny_store(&self) -> Arc<dyn DenyStore>;
 
     /// Replaces a client key by `new` if it still equals `old`. Returns whether it equals `new` afterwards.
-    #[doc(hidden)]
     fn replace_key<'a>(&'a self, _old: &'a KeyRecord, _new: &'a KeyRecord) -> KeyOperation<'a, bool> {
         Box::pin(ready(Err(CANNOT_CHANGE_KEYS.into())))
     }
 
     /// Returns the file of a client key, with its newest secret.
-    #[doc(hidden)]
     fn key_file<'a>(&'a self, _key: &'a KeyRecord) -> KeyOperation<'a, KeyFile> {
         Box::pin(ready(Err(CANNOT_CHANGE_KEYS.into())))
     }
 
     /// Reads when the secrets of the client keys were last used.
-    #[doc(hidden)]
     fn last_uses(&self) -> KeyOperation<'_, LastUses> {
         Box::pin(ready(Ok(LastUses::default())))
     }

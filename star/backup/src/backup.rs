@@ -15,7 +15,6 @@ use crate::{Error, Flaw, cluster_state};
 
 /// The settings of a backup.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Options {
     /// Selects the keys with this prefix, and their S3 records.
     pub prefix: String,
@@ -31,7 +30,6 @@ impl Default for Options {
 
 /// What a backup has and lacks.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Summary {
     /// The number of saved objects.
     pub objects: u64,
@@ -56,7 +54,6 @@ impl Summary {
 
 /// What a running backup reports.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Event<'a> {
     /// This much is copied so far.
     Progress(Summary),

@@ -6,7 +6,6 @@ use star_client::{ClientError, Version};
 
 /// Why a backup or a restore could not continue. `name` is the file's name, as the caller gave it.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Error {
     /// The file has no part of a backup.
@@ -43,7 +42,6 @@ pub enum Error {
     #[error("cannot read the cluster's state: no server with a lease answers")]
     NoClusterState,
     /// A repository cannot be used.
-    #[doc(hidden)]
     #[error(transparent)]
     Repository(#[from] crate::repository::RepositoryError),
     /// A request to the cluster failed.

@@ -26,7 +26,6 @@ const MAGIC: [u8; 8] = *b"STARBAK3";
 
 /// The key and the description that precede an object's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ObjectHeader {
     /// The object's key.
     pub key: String,

@@ -6,7 +6,6 @@ use crate::describe;
 
 /// Something that a backup lacks, or may lack.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Flaw {
     /// An object could not be read when the backup was written.
     Omitted {

@@ -27,10 +27,8 @@ mod fetch;
 pub mod file;
 mod flaw;
 mod names;
-#[doc(hidden)]
 pub mod repository;
 pub mod restore;
-#[doc(hidden)]
 pub mod salvage;
 
 pub use self::{error::Error, flaw::Flaw, names::describe};

@@ -18,7 +18,6 @@ use std::time::Duration;
 use star_core::planted::is_planted;
 use star_s3::restore::{Role, classify, is_selected};
 
-#[doc(hidden)]
 pub use self::repository_run::RunSource;
 pub use self::{
     checked_file::CheckedFile,
@@ -30,7 +29,6 @@ use crate::cluster_state;
 
 /// The settings of a restore.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Options {
     /// Selects the keys with this prefix, and their S3 records.
     pub prefix: String,

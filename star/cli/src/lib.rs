@@ -12,7 +12,6 @@ pub mod change;
 mod command_line;
 mod commands;
 pub mod connection;
-#[doc(hidden)]
 pub mod decoders;
 pub mod error;
 pub mod faults;
@@ -36,7 +35,6 @@ use std::process::ExitCode;
 
 pub use commands::{completions::CompletionsArgs, man::ManArgs};
 pub use judgement::Judgement;
-#[doc(hidden)]
 pub use memory::Allocator;
 pub use star_core::signals;
 

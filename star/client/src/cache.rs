@@ -46,7 +46,6 @@ const SIZE_VARIABLE: &str = "STAR_CACHE_SIZE";
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Cache {
     directory: PathBuf,
     /// `None` for half of the space that is available to the cache.

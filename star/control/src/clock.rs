@@ -14,7 +14,6 @@ thread_local! {
 
 /// Like [`star_core::Clock`], but a simulation can set it.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct PlaneClock;
 
 impl PlaneClock {
@@ -34,19 +33,16 @@ impl PlaneClock {
     }
 
     /// Lets [`Self::alarm`] use the kernel's timers on this thread. Its runtime must have I/O, and follow the machine's clock.
-    #[doc(hidden)]
     pub fn use_kernel_timers() {
         HAS_KERNEL_TIMERS.set(true);
     }
 
     /// Returns a timer for times of this clock.
-    #[doc(hidden)]
     pub fn alarm() -> Alarm {
         if HAS_KERNEL_TIMERS.get() { Alarm::of_kernel() } else { Alarm::default() }
     }
 
     /// Returns the multiples of `period` on the wall clock.
-    #[doc(hidden)]
     pub fn schedule(period: Duration) -> Schedule {
         Schedule::new(period, Self::wall_offset())
     }
@@ -57,7 +53,6 @@ impl PlaneClock {
 }
 
 /// Paces a poll of the control plane. Polls and renewals of all servers coincide, so they share wake-ups and rounds of confirmation.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct PollTimer {
     period: Duration,

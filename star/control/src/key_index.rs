@@ -28,14 +28,12 @@ pub async fn write_choice(plane: &impl ControlPlane, is_enabled: bool) -> Result
 }
 
 /// Returns the number of the last request to compact the indexes; 0 if there was none.
-#[doc(hidden)]
 pub async fn read_compaction_request(plane: &impl ControlPlane) -> Result<u64, PlaneError> {
     Ok(json_document::read(plane, COMPACTION_KEY).await?.1)
 }
 
 /// Asks all running servers to compact their indexes, and returns the request's number. That is above all earlier ones, and at least
 /// `number_min`. Pass the time, so that no number repeats after the control plane was created again.
-#[doc(hidden)]
 pub async fn request_compaction(plane: &impl ControlPlane, number_min: u64) -> Result<u64, PlaneError> {
     loop {
         let (revision, last) = json_document::read::<u64>(plane, COMPACTION_KEY).await?;

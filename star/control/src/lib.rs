@@ -7,13 +7,11 @@
 //! * The backends are [`embedded`], with its state machine in [`machine`] and its membership rules in [`voters`], and [`redis`].
 
 pub mod agent;
-#[doc(hidden)]
 pub mod clock;
 mod compat;
 pub mod embedded;
 mod json_document;
 pub mod key_index;
-#[doc(hidden)]
 pub mod key_use;
 pub mod lease;
 pub mod machine;
@@ -22,14 +20,11 @@ pub mod plan;
 pub mod plane;
 pub mod reach;
 pub mod redis;
-#[doc(hidden)]
 pub mod settings;
-#[doc(hidden)]
 pub mod space;
 mod task;
 pub mod voters;
 
-#[doc(hidden)]
 pub use agent::ServerReport as Word;
 pub use agent::{Agent, AgentConfig, AgentError, ControlEvent, ServerReport, StoreFacts};
 pub use embedded::EmbeddedClient;
@@ -40,7 +35,6 @@ pub use plane::{Acquired, CasOutcome, ControlPlane, Lease, Plane, PlaneError, Re
 pub use reach::ReachKeeper;
 pub use redis::{RedisFiles, RedisOptions, RedisPlane};
 pub use star_core::{document, view};
-#[doc(hidden)]
 pub use task::ReportChannels as WordFrom;
 pub use task::{AgentTask, ReportChannels};
 pub use view::{Claim, ClusterState, Offer, Past, Resumed, ServerRecord, Standing, View};

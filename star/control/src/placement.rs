@@ -18,7 +18,6 @@ const KEY: &str = "placement";
 /// The contents of the document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PlacementDocument {
     /// When the maintenance of each server ends, in milliseconds since 1970. It covers the server's further write threads.
     pub maintenance: BTreeMap<String, u64>,

@@ -27,14 +27,11 @@ mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use damaged::replace_damaged;
-#[doc(hidden)]
 pub use demotion::DemotionBug;
 pub(crate) use demotion::next_demotion;
 pub use disaster::{RecoveryPlan, RecoveryRequest, plan_recovery};
-#[doc(hidden)]
 pub use fit::{MoveBug, Shortage};
 pub(crate) use fit::{Spaces, extra_member};
-#[doc(hidden)]
 pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;
 pub use leave::{advanced, stopped};
@@ -46,7 +43,6 @@ pub use recovery::{
     reports::record_offers,
     restart::{register_restarted, register_restarted_with_logs, withdraw_claims},
 };
-#[doc(hidden)]
 pub use recovery::{
     reports::record_offers as offered,
     restart::{register_restarted as returned, withdraw_claims as withdrawn},
@@ -58,7 +54,6 @@ pub use register::{
 pub use resume::chronicled;
 use star_core::ids::{Epoch, ServerId, StarId};
 pub use survivors::{predates_recovery, with_survivor};
-#[doc(hidden)]
 pub use witness::{CannotBeWitness, check_witness};
 pub(crate) use witness::{register_witness, without_witnesses};
 
@@ -67,7 +62,6 @@ use self::{
     zones::Zones,
 };
 pub use crate::compat::restore_dropped_fields;
-#[doc(hidden)]
 pub use crate::compat::restore_dropped_fields as said_again;
 use crate::{
     plane::Lease,

@@ -176,7 +176,6 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 
     /// Adds the channel on which the server's thread counts its ticks. If they stop while the channel is open, the lease may expire.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_server_ticks(mut self, server_ticks: watch::Receiver<u64>) -> Self {
         self.server_ticks = server_ticks;
@@ -184,7 +183,6 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 
     /// Makes the agent [report peers](Agent::report_peers), and adds the channel on which the server names the slow ones.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_slow_peers(mut self, slow_peers: watch::Receiver<Vec<ServerId>>, allows_demotion: bool) -> Self {
         self.agent.report_peers(allows_demotion);
@@ -193,7 +191,6 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 
     /// Adds a flag that is set while the ticks of [`Self::with_server_ticks`] have stopped.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_hang_flag(mut self, hang_flag: Arc<AtomicBool>) -> Self {
         self.hang_flag = hang_flag;
@@ -214,7 +211,6 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 
     /// Makes the agent plan with the cluster's settings, over the channels of [`crate::settings::follow`].
-    #[doc(hidden)]
     #[must_use]
     pub fn with_settings(
         mut self,
@@ -227,7 +223,6 @@ impl<P: ControlPlane> AgentTask<P> {
     }
 
     /// Makes the agent admit moves by the measurements that [`crate::space::follow`] reads.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_spaces(mut self, mut spaces: watch::Receiver<Option<SpaceDocument>>) -> Self {
         spaces.mark_changed();

@@ -37,10 +37,8 @@ use star_core::{
     security::Security,
     server::{Handle, Limits, Server},
 };
-#[doc(hidden)]
 pub use star_count::{OnOtherStars, read_star_count};
 use star_objstore::MappedStore;
-#[doc(hidden)]
 pub use start_timeout::StartTimeout;
 use tokio::{
     sync::watch,
@@ -178,7 +176,6 @@ impl<P: Hosted<Store = MappedStore>> Host<P> {
 
     /// Like [`Self::start`]. With `on_other_stars`, a wrong number of stars is no failure: the server stops, and its replica of the
     /// control plane continues.
-    #[doc(hidden)]
     pub fn start_with_assumed_stars(
         listener: TcpListener,
         options: HostOptions,

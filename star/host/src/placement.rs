@@ -19,7 +19,6 @@ const CHANGE_DIVISOR: u64 = 20;
 
 /// How a server takes part in placement. The default replaces absent members at once, and treats all servers as equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PlacementOptions {
     /// How long a member may be absent before it is replaced.
     pub replace_after: Duration,

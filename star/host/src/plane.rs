@@ -27,7 +27,6 @@ pub enum ControlOptions {
 
 /// How a client authenticates to the control plane.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct PlaneAccess {
     /// For the embedded one.
     pub credentials: Credentials,

@@ -22,7 +22,6 @@ const PAGE_FAULTS_MIN: u64 = 64;
 
 /// Tracks the progress of servers that start.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct StartTimeout {
     timeout: Duration,
     last_progress: Time,
@@ -78,7 +77,6 @@ impl StartTimeout {
     }
 
     /// Records the log of a server that does not answer yet. A replay into a full store touches no new pages, but logs its progress.
-    #[doc(hidden)]
     pub fn record_log(&mut self, now: Time, log: &Path) {
         // An unreadable log shows no progress.
         let Ok(Some(line)) = last_progress_line(log) else { return };

@@ -6,7 +6,6 @@ use crate::{ProblemKind, SourceError};
 
 /// Why a run has ended early. Another run continues it.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The source cannot be reached, or refuses the key.
     #[error(transparent)]

@@ -7,13 +7,11 @@ mod acl;
 mod bucket;
 mod download;
 mod error;
-#[doc(hidden)]
 pub mod iam;
 mod job;
 mod key;
 mod report;
 mod settings;
-#[doc(hidden)]
 pub mod site;
 mod source;
 mod unlisted;
@@ -38,7 +36,6 @@ pub use self::{
 
 /// What to import, and how.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Options {
     /// The buckets; all of the source if it is empty.
     pub buckets: Vec<String>,
@@ -80,7 +77,6 @@ impl Default for Options {
 }
 
 /// One run. It must be used inside a tokio `LocalSet`.
-#[non_exhaustive]
 pub struct Import<'a> {
     source: Source,
     client: StarClient,

@@ -6,7 +6,6 @@ use serde::Serialize;
 
 /// The totals of a run. In a dry run they count what would happen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Summary {
     /// The buckets that were begun.
     pub buckets: u64,
@@ -50,7 +49,6 @@ impl Summary {
 
 /// Something that a run tells its caller.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Event<'a> {
     /// It begins this bucket.
     Bucket(&'a str),
@@ -62,7 +60,6 @@ pub enum Event<'a> {
 
 /// A difference between the source and Star that remains after a run.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Problem<'a> {
     /// Its class.
     pub kind: ProblemKind,
@@ -84,7 +81,6 @@ pub struct Problem<'a> {
 /// The class of a [`Problem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum ProblemKind {
     /// It could not be read, verified or stored.
     Failed,

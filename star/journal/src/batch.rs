@@ -57,7 +57,6 @@ pub struct Damaged {
 
 /// A readable batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Found {
     /// Its number. A jump between two batches is a gap.
     pub number: u64,
@@ -67,7 +66,6 @@ pub struct Found {
 
 /// The result of [`scan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Scan {
     /// Every readable batch, in order.
     pub batches: Vec<Found>,

@@ -35,7 +35,6 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// What a disk is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DiskRole {
     /// It takes new values.
     Active,
@@ -52,7 +51,6 @@ impl DiskRole {
 
 /// One disk of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiskEntry {
     /// The path that the operator has named, or at which the disk was last found.
     pub root: PathBuf,

@@ -46,7 +46,6 @@ impl DiskList {
     /// Gives each disk the path at which it is now, and returns whether any has changed. `configured` has further paths to look at.
     ///
     /// Of several copies, the newest complete one counts. It fails if they have diverged.
-    #[doc(hidden)]
     pub fn locate(&mut self, configured: &[PathBuf]) -> Result<bool, JournalError> {
         self.locate_with(configured, Substitute::Current)
     }
@@ -92,14 +91,12 @@ impl DiskList {
     }
 
     /// Returns the disk in use whose directory, or a copy of it, lies under `root`.
-    #[doc(hidden)]
     pub fn found_under(&self, root: &Path) -> Option<&DiskEntry> {
         let exists = |path: PathBuf| self.journal.fs.stat(&path).is_ok();
         self.entries.iter().find(|entry| entry.is_data_disk() && entry.directory_under(root).is_some_and(exists))
     }
 
     /// Returns whether `root` is the path of a data disk that is not removed.
-    #[doc(hidden)]
     pub fn has_disk_at(&self, root: &Path) -> bool {
         self.find(root).is_some_and(DiskEntry::is_data_disk)
     }
@@ -107,7 +104,6 @@ impl DiskList {
     /// Records that the disk `old` is at `new` now. Returns whether its directory is there.
     ///
     /// It fails if a better copy is visible elsewhere, or if a server uses another one.
-    #[doc(hidden)]
     pub fn move_disk(&mut self, old: &Path, new: &Path) -> io::Result<bool> {
         let [old, new] = [path::absolute(old)?, path::absolute(new)?];
         self.check_root(&new)?;

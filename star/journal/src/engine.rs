@@ -202,7 +202,6 @@ impl Engine {
     }
 
     /// Measures the free space for further objects, and returns it with the reserve.
-    #[doc(hidden)]
     pub fn free_and_reserved_bytes(&self) -> (u64, u64) {
         (self.shared.free_bytes_for_objects(), self.shared.reserved_bytes())
     }

@@ -71,7 +71,6 @@ impl JournalError {
 
 /// The kind of file that is damaged, and what is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DamageKind {
     /// Batches of the log are lost.
     Log,
@@ -86,7 +85,6 @@ pub enum DamageKind {
 /// One damaged place in a journal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} is damaged at byte {offset}: {what}", path.display())]
-#[non_exhaustive]
 pub struct Damage {
     /// What is lost.
     pub kind: DamageKind,

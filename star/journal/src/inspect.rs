@@ -31,7 +31,6 @@ impl Journal {
     }
 
     /// Like [`Journal::open_to_read`], and also looks for its data disks at these paths.
-    #[doc(hidden)]
     pub fn open_to_read_with(path: &Path, disks: &[PathBuf]) -> Result<(Self, Vec<JournalError>), JournalError> {
         let directory = Directory::open(Arc::new(Os), path).map_err(JournalError::io("open", path))?;
         let list = || directory.list().map_err(JournalError::io("read", path));

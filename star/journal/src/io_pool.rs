@@ -43,7 +43,6 @@ const SEARCH_RETRY: Duration = Duration::from_secs(30);
 
 /// A change of the value files.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Job {
     /// Writes a new record: the key, then the value.
     Write(Spot, Vec<u8>),
@@ -71,7 +70,6 @@ impl Job {
 
 /// A request for a value on disk, and later its result.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ValueRead {
     /// The object's key.
     pub key: Key,

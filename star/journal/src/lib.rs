@@ -43,7 +43,6 @@ mod journal;
 mod key_index;
 #[cfg(feature = "planted-bugs")]
 mod locate;
-#[doc(hidden)]
 pub mod pause;
 mod progress;
 mod replay_files;
@@ -66,7 +65,6 @@ use std::{path::PathBuf, time::Duration};
 
 use star_core::config::JournalConfig;
 
-#[doc(hidden)]
 pub use archive::has_recoverable_data as counts;
 pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside, remove};
 pub use batch::{Batches, Chain, Damaged, Found, Scan, read, scan};
@@ -79,9 +77,7 @@ pub use key_index::{
     CheckpointResult, INDEXED_KEY_BYTES_MAX, IndexChange, IndexJob, IndexReader, IndexResult, IndexTree, Interval,
     KeyRange, Record, RemovedKeys, ScanSource, Totals,
 };
-#[doc(hidden)]
 pub use progress::Progress;
-#[doc(hidden)]
 pub use replay_files::ReplayFiles;
 pub use snapshot::{Body, DamagedSnapshot, Entry, SnapshotItem};
 pub use snapshot_writer::Piece;

@@ -6,7 +6,6 @@ use star_core::Key;
 
 use crate::{Journal, Stored, directory::Name};
 
-#[doc(hidden)]
 impl Journal {
     /// Returns the file and the offset of bytes that this journal has lent from its log or a snapshot file.
     pub fn locate_bytes(&self, bytes: &[u8]) -> Option<(PathBuf, u64)> {

@@ -12,7 +12,6 @@ use star_core::planted::OBEYS_TESTS;
 
 /// A point in background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Point {
     /// Before evicted values are loaded again after a start.
     WarmUp,
@@ -40,7 +39,6 @@ impl Point {
 
 /// The pause points of one journal. The default never pauses.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct PausePoints {
     journal: Option<PathBuf>,
 }

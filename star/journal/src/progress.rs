@@ -11,7 +11,6 @@ use crate::Journal;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The progress of one stage of a start. It logs only when work was done, so each line proves progress.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Progress {
     stage: &'static str,
@@ -45,7 +44,6 @@ impl Progress {
 
 impl Journal {
     /// Returns [`Journal::log`], and logs the progress as it is consumed.
-    #[doc(hidden)]
     pub fn log_with_progress(&self) -> impl Iterator<Item = Option<&[u8]>> {
         let total = self.batches().map(|batch| batch.len() as u64).sum();
         let mut progress = Progress::new("replaying the log", total, "bytes");
@@ -53,7 +51,6 @@ impl Journal {
     }
 
     /// Begins the stage that loads [`Journal::objects_outside_indexes`].
-    #[doc(hidden)]
     pub fn snapshot_progress(&self) -> Progress {
         let plain = self.usable_snapshots().filter(|snapshot| snapshot.index.is_none());
         Progress::new("restoring the snapshots", plain.map(|snapshot| snapshot.count).sum(), "objects")

@@ -10,7 +10,6 @@ use crate::{Journal, ValueLog};
 /// The value files that appear after this was created. Dropping it removes them, unless [`Self::keep`] was called.
 ///
 /// Until the journal starts, only a replay writes such files. They hold copies of logged values, and nothing on disk references them.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ReplayFiles {
     values: Arc<ValueLog>,

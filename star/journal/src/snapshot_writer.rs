@@ -31,7 +31,6 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A part of a snapshot.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Piece {
     /// More objects, each encoded by [`Entry::write`](crate::Entry::write).
     Objects(Vec<u8>),

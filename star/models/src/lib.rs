@@ -3,7 +3,6 @@
 //! [`Models`] keeps the files of models in a cluster. [`Triton`] talks to an inference server over the `/v2` protocol.
 //! [`Follower`] keeps a Triton at what is pushed. `DESIGN/integrations.md` has the layout in the store and its rules.
 
-#[doc(hidden)]
 pub mod decoders;
 mod error;
 mod files;

@@ -85,7 +85,6 @@ pub struct NodeConfig {
     /// Whether servers keep journals on disk, and acknowledge only what is in them.
     pub is_durable: bool,
     /// Whether a replay treats a star as damaged if a catch-up has kept an object that the journal lacks.
-    #[doc(hidden)]
     pub requires_kept_objects: bool,
     /// A journal bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub journal_bug: Option<JournalBug>,
@@ -102,10 +101,8 @@ pub struct NodeConfig {
     /// A planted bug of ack summaries or of the relay.
     pub lone_write_bug: Option<LoneWriteBug>,
     /// A planted bug of the catch-up.
-    #[doc(hidden)]
     pub catch_up_bug: Option<CatchUpBug>,
     /// A planted bug of disaster recovery.
-    #[doc(hidden)]
     pub recovery_bug: Option<RecoveryBug>,
     /// A protocol bug to plant, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
     pub bug: Option<Bug>,

@@ -349,7 +349,6 @@ impl<S: Store> StarNode<S> {
         self.end_turn(now, &mut NoEffects);
     }
 
-    #[doc(hidden)]
     pub fn write_down(&mut self, now: Time) {
         self.flush_journal(now);
     }

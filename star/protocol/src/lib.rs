@@ -55,7 +55,6 @@ mod write_batch;
 mod write_queue;
 
 pub use ack_summary::LoneWriteBug;
-#[doc(hidden)]
 pub use catch_up::CatchUpBug;
 pub use cold_keys::IndexBug;
 pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
@@ -65,10 +64,8 @@ pub use moved::{DropBug, DropPolicy};
 pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;
 pub use peer_batch::format_message;
-#[doc(hidden)]
 pub use recovered_tail::RecoveryBug;
 pub use ring_route::{RingBug, RingPolicy};
 pub use status::{Counters, PlaneRole, PlaneStatus};
 
-#[doc(hidden)]
 pub use peer_batch::format_message as shown;

@@ -190,7 +190,6 @@ pub enum Body {
 
 /// Salvaged entries from a server's log, for a star without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SalvagedBatch {
     /// What was asked for.
     pub after: (Seq, Epoch),
@@ -204,7 +203,6 @@ pub struct SalvagedBatch {
 
 /// One write of a [`SalvagedBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SalvagedHead {
     /// Its place in the order.
     pub seq: Seq,

@@ -28,7 +28,6 @@ use crate::{
 
 /// When a server drops its copy of a star that has moved away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DropPolicy {
     /// On how many machines the star must be served. With `None`, only a copy that has moved within its machine is dropped.
     pub replicas: Option<usize>,

@@ -191,7 +191,6 @@ impl<I: Io> Context<'_, I> {
 
 impl<S: Store> StarNode<S> {
     /// Returns the peers that are persistently slower than this server and the others.
-    #[doc(hidden)]
     pub fn slow_peers(&self) -> Vec<ServerId> {
         self.shared.probes.delays.slow_peers().collect()
     }

@@ -18,8 +18,6 @@ use super::{
 
 /// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[doc(hidden)]
-#[non_exhaustive]
 pub enum RecoveryBug {
     /// The uncommitted writes keep their versions.
     TailKeepsVersions,

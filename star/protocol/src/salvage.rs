@@ -40,7 +40,6 @@ pub struct Source {
 
 /// An object that the journals have.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Found<'a> {
     /// Its version.
     pub version: Version,
@@ -54,7 +53,6 @@ pub struct Found<'a> {
 
 /// What is missing of one star.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Loss {
     /// The star.
     pub star: StarId,
@@ -72,7 +70,6 @@ pub struct Loss {
 
 /// The relation of a journal's copy of a star to the latest known view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ReplicaKind {
     /// The copy of a member that must have every acknowledged write.
     Member,
@@ -86,7 +83,6 @@ pub enum ReplicaKind {
 
 /// The result of a merge.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Merged<'a> {
     /// The stored values of all stars, including chunks and holds.
     pub objects: BTreeMap<Key, Found<'a>>,

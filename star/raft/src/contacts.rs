@@ -97,7 +97,6 @@ struct Skew {
 
 /// Why a server does not take part in the first start of the control plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Obstacle {
     /// It runs, but one side does not accept the other's keys or configuration.
     Refused(String),

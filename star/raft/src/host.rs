@@ -107,7 +107,6 @@ impl RaftHost {
     }
 
     /// Starts a member as a task of the current runtime, for a simulation. [`Self::stop`] does not wait for it.
-    #[doc(hidden)]
     pub fn spawn(options: RaftOptions) -> Result<Self, StartError> {
         let (host, run) = Self::new(options, runtime::Handle::current(), std::sync::mpsc::channel().0)?;
         tokio::spawn(run);
@@ -213,7 +212,6 @@ impl RaftHost {
     }
 
     /// Returns the flag to set while the thread that accepts this member's connections hangs. The member then avoids leading.
-    #[doc(hidden)]
     pub fn hang_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.0.current.hangs)
     }

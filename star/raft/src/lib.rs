@@ -27,34 +27,25 @@
 
 mod compat;
 mod contacts;
-#[doc(hidden)]
 pub mod decoders;
-#[doc(hidden)]
 pub mod door;
 mod election;
-#[doc(hidden)]
 pub mod founding;
 mod host;
 mod leadership;
 mod life;
-#[doc(hidden)]
 pub mod links;
 mod membership;
-#[doc(hidden)]
 pub mod network;
 mod options;
 mod pipeline;
 pub mod recovery;
 mod replica;
-#[doc(hidden)]
 pub mod rpc;
-#[doc(hidden)]
 pub mod seat;
 mod serve;
-#[doc(hidden)]
 pub mod store;
 mod ticker;
-#[doc(hidden)]
 pub mod types;
 
 pub use contacts::Obstacle;

@@ -18,7 +18,6 @@ use crate::{
 
 /// The control plane according to one server's log. Other servers may have had later entries.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct StoredPlane {
     /// The cluster document.
     pub document: Option<Versioned>,

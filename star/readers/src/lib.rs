@@ -115,10 +115,8 @@ impl Readers {
 }
 
 // Released names.
-#[doc(hidden)]
 pub use self::{ReturnConnection as Back, thread_count as count};
 
-#[doc(hidden)]
 impl Readers {
     pub fn take(&self, connection: OffloadedConnection) {
         self.adopt(connection);

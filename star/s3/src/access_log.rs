@@ -27,7 +27,6 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// An open access log, for [`crate::Settings::access_log`]. Dropping it closes it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct AccessLog(Arc<Queue>);
 
 #[derive(Debug)]

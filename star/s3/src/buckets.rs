@@ -16,7 +16,6 @@ use crate::{
 
 /// What an operator wants to know about a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Summary {
     /// Its name.
     pub name: String,

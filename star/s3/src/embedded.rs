@@ -18,7 +18,6 @@ use crate::{
 
 /// Answers S3 requests on the current thread, which must run a tokio `LocalSet`. Rights, policies and quotas apply as in a gateway.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Service {
     worker: Rc<Worker>,
     client_ip: Option<IpAddr>,
@@ -38,7 +37,6 @@ impl Service {
     }
 
     /// Returns the same service for the user at this address, which policies may compare. Without one, the address is unknown.
-    #[doc(hidden)]
     #[must_use]
     pub fn for_client(self, address: IpAddr) -> Self {
         Self { client_ip: Some(address.to_canonical()), ..self }
@@ -50,13 +48,11 @@ impl Service {
     }
 
     /// Rolls back the next keys behind `after`, with the rights of `caller`. The first page is behind the empty text.
-    #[doc(hidden)]
     pub async fn roll_back(&self, caller: &Arc<AccessKey>, rollback: &Rollback, after: &str) -> Result<Page, S3Error> {
         Box::pin(api::rollback::page(&self.worker, caller, self.client_ip, rollback, after)).await
     }
 
     /// Waits briefly until the recorded usage of a bucket includes this service's writes. Call it before the process ends.
-    #[doc(hidden)]
     pub async fn await_usage_report(&self, bucket: &str) {
         self.worker.store.await_report(bucket).await;
     }

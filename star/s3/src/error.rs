@@ -112,7 +112,6 @@ pub(crate) use ensure;
 /// Why an S3 operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{code:?}: {message}")]
-#[non_exhaustive]
 pub struct S3Error {
     pub(crate) code: Code,
     pub(crate) message: String,
@@ -137,7 +136,6 @@ impl S3Error {
     }
 
     /// Returns whether the operation is known to have had no effect.
-    #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
         self.code.status().is_client_error()
     }

@@ -33,7 +33,6 @@ use self::fair_socket::{FairReader, FairSocket};
 
 /// A listener with a limit on its open connections. Further connections wait in the backlog.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Acceptor {
     listener: TcpListener,
     slots: Arc<Semaphore>,
@@ -42,7 +41,6 @@ pub struct Acceptor {
 
 /// An accepted connection. It belongs to no runtime yet, so any thread can serve it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Connection {
     pub socket: TcpStream,
     pub peer: SocketAddr,

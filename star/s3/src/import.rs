@@ -3,7 +3,6 @@
 //! For each key, [`Target::compare`] finds what Star lacks. [`Target::upload`] stages the bytes of such a version, and [`Target::add`]
 //! makes versions visible. Nothing that a client has written is replaced or removed. The client needs admin rights.
 
-#[doc(hidden)]
 pub use crate::http::xml::Element;
 pub use crate::store::import::{
     Comparison, Cursor, Description, Digest, Digester, Prepared, Refreshed, Slot, SourceId, State, Target, TargetError,

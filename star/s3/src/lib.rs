@@ -21,21 +21,17 @@ mod auth;
 mod body;
 pub mod buckets;
 mod compat;
-#[doc(hidden)]
 pub mod decoders;
 pub mod embedded;
 mod error;
 mod http;
-#[doc(hidden)]
 pub mod http_server;
 pub mod import;
 pub mod key_policy;
 mod lifecycle;
 mod policy;
-#[doc(hidden)]
 pub mod remote;
 pub mod restore;
-#[doc(hidden)]
 pub mod rollback;
 mod server;
 pub mod share;
@@ -46,7 +42,6 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use star_client::StarClient;
 
-#[doc(hidden)]
 pub use self::{
     access_log::AccessLog,
     api::bucket_settings,
@@ -63,7 +58,6 @@ pub use self::{
 
 /// The settings of a [`Gateway`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Settings {
     /// The region of buckets that were created without one. Signatures may name any region.
     pub region: String,
@@ -84,7 +78,6 @@ pub struct Settings {
     /// Where requests are counted and timed, if at all.
     pub metrics: Option<Arc<Metrics>>,
     /// The log that gets one line for each request, if any.
-    #[doc(hidden)]
     pub access_log: Option<Arc<AccessLog>>,
     /// The origins whose web pages may use buckets that have no CORS rules. Each may have one `*`.
     pub cors_origins: Vec<String>,

@@ -23,7 +23,6 @@ pub use self::{
     contents::{content_of_copy, relocate, stored_etag},
     current::{CurrentOutcome, CurrentStatus},
 };
-#[doc(hidden)]
 pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
@@ -38,7 +37,6 @@ const CACHED_BUCKETS_MAX: usize = 4096;
 
 /// What a restore does with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// A user's key: ask [`Merger::plan_object`].
     Object,
@@ -58,7 +56,6 @@ pub enum Role {
 
 /// What a key is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyInfo {
     /// What a restore does with it.
     pub role: Role,
@@ -69,7 +66,6 @@ pub struct KeyInfo {
 }
 
 /// Returns what the keys begin with under which a cluster records its last backups.
-#[doc(hidden)]
 pub fn last_backup_prefix() -> String {
     [SYSTEM_PREFIX, "#backup/"].concat()
 }
@@ -149,7 +145,6 @@ pub fn record_prefixes(prefix: &str) -> Vec<String> {
 
 /// How a [`Merger`] works.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct MergeOptions {
     /// Whether the backup's settings replace those of an existing bucket. Versioning and object lock stay on in any case.
     pub overwrite: bool,
@@ -163,7 +158,6 @@ pub struct MergeOptions {
 
 /// What has become of a bucket's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Merged {
     /// They were written.
     Restored,
@@ -175,7 +169,6 @@ pub enum Merged {
 
 /// How to restore the object of a user's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Plan {
     /// Like any object.
     Ordinary,
@@ -191,7 +184,6 @@ pub enum Plan {
 
 /// A backup's object that was no recorded version, and that a newer write or delete has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NoncurrentVersion {
     /// The key of its content.
     pub content_key: String,
@@ -203,7 +195,6 @@ pub struct NoncurrentVersion {
 
 /// Settings that a bucket has got because its restored versions need them. Versioning is always among them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AssumedSettings {
     /// The key of the bucket's record.
     pub key: String,
@@ -213,7 +204,6 @@ pub struct AssumedSettings {
 
 /// What has become of a version or delete marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VersionOutcome {
     /// Its `bucket/key`.
     pub object: String,
@@ -225,7 +215,6 @@ pub struct VersionOutcome {
 
 /// Whether a version was added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VersionStatus {
     /// It was added.
     Restored,
@@ -237,7 +226,6 @@ pub enum VersionStatus {
 
 /// Merges a backup's buckets and versions into a cluster. Its client needs admin rights.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Merger {
     store: Store,
     options: MergeOptions,
@@ -253,7 +241,6 @@ pub struct Merger {
 
 /// The keys whose objects a backup has lost.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct MissingObjects {
     keys: BTreeSet<String>,
     has_unknown_keys: bool,
@@ -271,7 +258,6 @@ impl MissingObjects {
     }
 
     /// Returns whether nothing is missing.
-    #[doc(hidden)]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && !self.has_unknown_keys
     }
@@ -303,7 +289,6 @@ impl Merger {
     }
 
     /// Says when the backup began. It reads objects before records, so it may lack the object of a key that has changed since.
-    #[doc(hidden)]
     pub fn set_started_ms(&self, time_ms: Option<u64>) {
         self.started_ms.set(time_ms);
     }

@@ -9,7 +9,6 @@ use crate::http::text::iso_time;
 
 /// What to roll back.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Rollback {
     /// The bucket's name.
     pub bucket: String,
@@ -33,7 +32,6 @@ impl Rollback {
 /// What has become of a key, or would in a dry run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-#[non_exhaustive]
 pub enum KeyStatus {
     /// A copy of its old version was added.
     Restored,
@@ -49,7 +47,6 @@ pub enum KeyStatus {
 
 /// A key that differs from its old state, or may differ.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct KeyOutcome {
     /// What has become of it.
     pub status: KeyStatus,
@@ -65,7 +62,6 @@ pub struct KeyOutcome {
 
 /// The result for some consecutive keys.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Page {
     /// The number of keys, including those that need no change.
     pub checked: u64,

@@ -9,7 +9,6 @@ use crate::{
 
 /// How far a cluster's upgrade is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Status {
     /// The lowest format of version records that gateways write.
     pub format: u32,
@@ -23,7 +22,6 @@ pub struct Status {
 
 /// What [`finalize`] has done so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Progress {
     /// The keys with versions that it has read.
     pub keys: u64,

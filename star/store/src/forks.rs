@@ -26,7 +26,6 @@ static FORKS: AtomicU32 = AtomicU32::new(0);
 static FORKS_BEGUN: AtomicU32 = AtomicU32::new(0);
 
 /// Returns a number that changes whenever this process forks.
-#[doc(hidden)]
 pub fn forks_begun() -> u32 {
     OwnerProcess::current();
     FORKS_BEGUN.load(Relaxed)
@@ -36,7 +35,6 @@ pub fn forks_begun() -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerProcess(u32);
 
-#[doc(hidden)]
 pub type Birthplace = OwnerProcess;
 
 impl OwnerProcess {
@@ -57,12 +55,10 @@ impl OwnerProcess {
         self.0 == FORKS.load(Relaxed)
     }
 
-    #[doc(hidden)]
     pub fn here() -> Self {
         Self::current()
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn is_here(self) -> bool {
         self.is_current()

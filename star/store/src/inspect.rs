@@ -171,7 +171,6 @@ impl StoreFile {
     }
 
     /// Returns the number of stars. Unlike [`Self::stat`], it reads only the header.
-    #[doc(hidden)]
     pub fn stars(&self) -> u16 {
         self.geometry.stars
     }

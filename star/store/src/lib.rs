@@ -61,12 +61,9 @@ mod words;
 mod writer;
 
 pub use error::{AtPath, OpenError};
-#[doc(hidden)]
 pub use file_mapping::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
-#[doc(hidden)]
 pub use forks::Birthplace;
 pub use forks::OwnerProcess;
-#[doc(hidden)]
 pub use forks::forks_begun;
 #[cfg(feature = "writer")]
 pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
@@ -77,7 +74,6 @@ pub use notices::Changes;
 #[cfg(feature = "writer")]
 pub use read_stats::ReadStats;
 #[cfg(feature = "writer")]
-#[doc(hidden)]
 pub use read_stats::Reads;
 pub use reader::{
     AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,

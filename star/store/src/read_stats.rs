@@ -12,7 +12,6 @@ pub struct ReadStats {
     answered: AtomicU64,
 }
 
-#[doc(hidden)]
 pub type Reads = ReadStats;
 
 impl ReadStats {
@@ -27,12 +26,10 @@ impl ReadStats {
         self.answered.fetch_add(answered, Relaxed);
     }
 
-    #[doc(hidden)]
     pub fn begin(&self, usage: ReadersUsage) {
         self.set_usage(usage);
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn note(&self, answered: u64) {
         self.add_answered(answered);

@@ -29,7 +29,6 @@ const RUN_MAX: u64 = 5000;
 
 /// A deliberate violation of one rule of membership changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Bug {
     /// A server with a new disk keeps its Raft node id.
     StoreIdReused,
@@ -65,7 +64,6 @@ impl Bug {
 
 /// What happened in a run that passed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Summary {
     /// The number of changes of the voters that were begun.
     pub voter_changes: u64,

@@ -14,7 +14,6 @@ const LINES_MAX: usize = 20;
 
 /// The field `buckets` of `star status --json`.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Buckets {
     /// The number of all buckets.
     pub count: usize,
@@ -24,7 +23,6 @@ pub struct Buckets {
 
 /// Why the buckets are not known.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unknown {
     /// Some stars are not served.
     #[error("the cluster does not serve all keys")]

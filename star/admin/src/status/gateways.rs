@@ -28,7 +28,6 @@ pub struct Gateways(pub Vec<GatewayLine>);
 
 /// One gateway.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct GatewayLine {
     /// What `star s3 forget` takes.
     pub name: String,

@@ -14,7 +14,6 @@ const WAITING: &str = "the servers that last held the data are down or still rec
 
 /// The fields that `star status --json` has beside those of [`ClusterStatus`].
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Health {
     unserved: Vec<Unserved>,
     journals: Vec<JournalHealth>,

@@ -9,7 +9,6 @@ use crate::format;
 
 /// The memory of each server's process, by the server's name.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Memory(BTreeMap<String, MemoryUsage>);
 
 impl Memory {

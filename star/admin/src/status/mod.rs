@@ -4,21 +4,17 @@ mod arrivals;
 pub mod buckets;
 mod capacity;
 mod full_stores;
-#[doc(hidden)]
 pub mod gateways;
 mod health;
 mod judgement;
-#[doc(hidden)]
 pub mod key_index;
 pub mod memory;
 pub mod moves;
-#[doc(hidden)]
 pub mod next_step;
 mod overload;
 mod replicas;
 mod request;
 pub mod security;
-#[doc(hidden)]
 pub mod settings;
 pub mod storage;
 pub(crate) mod system_keys;
@@ -40,7 +36,6 @@ use star_core::{
 };
 use tokio::task::JoinSet;
 
-#[doc(hidden)]
 pub use self::judgement::judge;
 pub(crate) use self::request::status_and_text;
 pub use self::{
@@ -161,7 +156,6 @@ impl ServerLine {
     }
 
     /// Returns whether it gave no status, but may well run. With a note, the request has not reached it.
-    #[doc(hidden)]
     pub fn has_timed_out(&self) -> bool {
         self.own.is_none() && self.note.is_none() && [SILENT, DEMOTED].contains(&self.state)
     }
@@ -196,7 +190,6 @@ impl StarLine {
 /// A server does all that it is there for.
 pub const UP: &str = "up";
 /// A server is loading its journal, and does not answer yet. Only `star status` on its machine detects that.
-#[doc(hidden)]
 pub const LOADING: &str = "loading";
 const SILENT: &str = "no answer";
 const DEMOTED: &str = "demoted";

@@ -26,7 +26,6 @@ use crate::format;
 
 /// The field `storage.moves` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Moves {
     /// The copies of stars that are in flight or will follow.
     pub copies: usize,
@@ -40,7 +39,6 @@ pub struct Moves {
 
 /// The stars that a server should get, and has no space for.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct WaitingMoves {
     /// The write thread.
     pub server: String,

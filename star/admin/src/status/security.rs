@@ -20,7 +20,6 @@ const ADDRESSES_MAX: usize = 20;
 
 /// The part `security` of `star status --json`.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Summary<'a> {
     /// Whether a server that responds accepts connections without a key.
     open: bool,
@@ -49,7 +48,6 @@ pub(super) fn expiring_certificates(lines: &[ServerLine]) -> impl Iterator<Item 
 }
 
 /// The IP addresses of clients without a key, as lists for a message.
-#[non_exhaustive]
 pub struct AnonymousClients {
     /// Those that are connected now.
     pub connected: Option<String>,

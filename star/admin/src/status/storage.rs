@@ -30,20 +30,17 @@ use crate::format;
 const LISTED_STARS_MAX: usize = 8;
 
 /// The space that the drain of a disk must leave on the other disks.
-#[doc(hidden)]
 pub const DRAIN_FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// How to recover without the damaged server.
 pub const RESTORE_ADVICE: &str = "`star restore` its journal and then your backup into a new cluster";
 
 /// What the operator accepts with `star server maintenance --no-copy`.
-#[doc(hidden)]
 pub const NO_COPY_RISK: &str =
     "a star may have only one copy: if that server fails, the star stops, and if its disk fails, objects are lost";
 
 /// The field `storage` of `star status --json`.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Storage {
     /// `None` unless every server that holds a star has reported its disks.
     capacity: Option<Capacity>,
@@ -66,7 +63,6 @@ pub struct Storage {
     #[serde(skip)]
     pub settings: Option<SettingsStatus>,
     /// The S3 gateways, which the same statuses list.
-    #[doc(hidden)]
     #[serde(skip)]
     pub gateways: Gateways,
     /// The problems and the advice that need no other cause to be ruled out.

@@ -13,7 +13,6 @@ use crate::{Error, Flaw};
 
 /// An object in a backup.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Record<'a> {
     /// Its key and description.
     pub header: ObjectHeader,
@@ -25,7 +24,6 @@ pub struct Record<'a> {
 
 /// What a [`Reader`] finds.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Item<'a> {
     /// An intact object. In formats 1 and 2, only the end of the file shows that it is intact.
     Object(Record<'a>),

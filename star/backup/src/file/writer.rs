@@ -49,7 +49,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Like [`Self::new`], for tests that need the same bytes each time. No stored value may hold a backup with this id.
-    #[doc(hidden)]
     pub fn with_id(out: W, file_id: u64) -> io::Result<Self> {
         Self::start(out, file_id, None)
     }

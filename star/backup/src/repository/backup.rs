@@ -33,7 +33,6 @@ const RUNS_MAX: u32 = 3;
 
 /// The settings of a backup into a repository.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct BackupOptions {
     /// Selects the keys with this prefix, and their S3 records.
     pub prefix: String,
@@ -67,7 +66,6 @@ impl Default for BackupOptions {
 
 /// What a running backup reports.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum BackupEvent<'a> {
     /// A run has begun. Flaws of an earlier run of this backup no longer count.
     Began(RunId),

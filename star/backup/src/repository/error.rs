@@ -6,7 +6,6 @@ use super::{RunId, storage::StorageError};
 
 /// Each message says what to do next.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum RepositoryError {
     #[error(transparent)]

@@ -22,7 +22,6 @@ const UNFINISHED_KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// The settings of a prune.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct PruneOptions {
     /// The runs that stay.
     pub retention: Retention,
@@ -50,7 +49,6 @@ impl Default for PruneOptions {
 
 /// What a prune has done, or a dry run would do.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Pruned {
     /// The runs that stay.
     pub kept: Vec<Run>,

@@ -13,7 +13,6 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 ///
 /// A rule selects the last run of each of the latest periods that have one. Periods are in UTC, and weeks start on Monday.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Retention {
     /// The latest runs.
     pub last: u32,

@@ -61,7 +61,6 @@ impl RunFiles {
 
 /// What has become of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RunState {
     /// It has every selected object, and no damage is known.
     Complete,
@@ -79,7 +78,6 @@ pub enum RunState {
 
 /// A run of a repository.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Run {
     /// Its name.
     pub id: RunId,

@@ -18,7 +18,6 @@ const PACKS_IN_FLIGHT: usize = 4;
 
 /// The settings of a verification.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct VerifyOptions {
     /// The name or number of one run. By default, all are verified.
     pub run: Option<String>,
@@ -28,7 +27,6 @@ pub struct VerifyOptions {
 
 /// What a verification reports.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Finding<'a> {
     /// So many bytes of so many are read.
     Progress(u64, u64),
@@ -42,7 +40,6 @@ pub enum Finding<'a> {
 
 /// The result of a verification.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Verified {
     /// The verified runs, the oldest first, each with the number of its flaws.
     pub runs: Vec<(RunId, u64)>,

@@ -5,7 +5,6 @@ use star_s3::S3Error;
 
 /// What a restore did with one object, bucket or version. In a dry run, what it would do.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Outcome {
     /// The key. [`describe`](crate::describe) names it for people.
     pub key: String,
@@ -23,7 +22,6 @@ impl Outcome {
 
 /// The kinds of [`Outcome`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Status {
     /// It was missing or damaged, or had a lower version.
     Restored,
@@ -76,7 +74,6 @@ pub enum Status {
 
 /// The number of outcomes of each kind.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Totals {
     /// Restored or replaced.
     pub restored: u64,

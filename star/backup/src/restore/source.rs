@@ -20,7 +20,6 @@ pub trait Value {
     fn read_at(&self, offset: u64) -> Result<Bytes, Error>;
 
     /// Like [`Self::read_at`], for a source that must not block the runtime while it waits.
-    #[doc(hidden)]
     fn fetch_at(&self, offset: u64) -> impl Future<Output = Result<Bytes, Error>>
     where
         Self: Sized,

@@ -24,7 +24,6 @@ Examples:
 /// The arguments of `star man`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-#[non_exhaustive]
 pub struct ManArgs {
     /// The directory for the pages (created if missing)
     directory: PathBuf,

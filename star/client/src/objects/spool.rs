@@ -27,7 +27,6 @@ const TMPFS_MAGIC: u32 = 0x0102_1994;
 
 /// A directory for the [`SpoolingWriter`](super::SpoolingWriter)s of a process. Its files have no names, so a crash leaves nothing.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Spool {
     directory: Arc<Path>,
     /// The chunks that may be on their way from a file to the servers. Few, so that other requests do not queue behind them.

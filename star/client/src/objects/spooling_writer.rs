@@ -22,7 +22,6 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 /// Writes one object as a stream, within the process's memory budget. It suits a server that forwards the uploads of many slow clients.
 ///
 /// The object is stored as from an [`ObjectWriter`]. After an error or a cancelled call, the writer cannot commit.
-#[non_exhaustive]
 pub struct SpoolingWriter {
     writer: ObjectWriter,
     spool: Spool,

@@ -18,7 +18,6 @@ const THREAD_LEASES: u32 = 5;
 
 /// The settings of placement. The default replaces absent members at once, and treats all servers as equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PlacementPolicy {
     /// How long a member may be absent before it is replaced.
     pub replace_after: Duration,

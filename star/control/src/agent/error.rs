@@ -145,7 +145,6 @@ impl AgentError {
 
 /// The evidence that the control plane has lost state that a server saw. The message refers to the control plane as "it".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum RollbackError {
     /// The control plane is empty, although the server belongs to the cluster of this name.
     #[error("it has no cluster, and this server is in {0:?}")]

@@ -37,7 +37,6 @@ use star_core::{
     view::Replayed,
 };
 
-#[doc(hidden)]
 pub use self::{
     ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
     settings::SettingsBug, witness::WitnessBug,

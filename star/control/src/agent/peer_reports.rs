@@ -104,19 +104,16 @@ pub(super) struct PeerReports {
 
 impl Agent {
     /// Makes the agent report peers that delay writes. Unless it `allows_demotion`, its reports forbid that.
-    #[doc(hidden)]
     pub fn report_peers(&mut self, allows_demotion: bool) {
         self.peer_reports.allows_demotion = Some(allows_demotion);
     }
 
     /// Sets the peers that the server's probes show as slow. The agent reads them at least once in a lease.
-    #[doc(hidden)]
     pub fn set_slow_peers(&mut self, slow: &[ServerId]) {
         slow.clone_into(&mut self.peer_reports.slow);
     }
 
     /// Plants a bug, so that a test can show that it is detected.
-    #[doc(hidden)]
     pub fn plant_demotion_bug(&mut self, bug: Option<DemotionBug>) {
         self.peer_reports.bug = bug.filter(|_| star_core::planted::IS_ENABLED);
     }

@@ -13,9 +13,7 @@ use crate::{
 };
 
 /// A deliberate mistake in the use of the cluster's settings. It has an effect only with the cargo feature `planted-bugs`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SettingsBug {
     /// The agent plans with the `replicas` of its own server.
     OwnReplicasUsed,
@@ -40,7 +38,6 @@ pub(super) enum Source {
 
 impl Agent {
     /// Makes the agent plan with the cluster's settings instead of its own. `None`: they have not been read yet.
-    #[doc(hidden)]
     pub fn set_settings(&mut self, settings: Option<ClusterSettings>) {
         let source = settings.map_or(Source::Unread, Source::Cluster);
         if source != self.settings {
@@ -50,7 +47,6 @@ impl Agent {
     }
 
     /// Plants a bug, so that a test can show that it is detected.
-    #[doc(hidden)]
     pub fn plant_settings_bug(&mut self, bug: Option<SettingsBug>) {
         self.settings_bug = bug;
     }

@@ -54,7 +54,6 @@ impl Measurements {
 
 impl Agent {
     /// Makes the planner admit moves by these measurements, which are by the servers' names.
-    #[doc(hidden)]
     pub fn set_spaces(&mut self, spaces: Option<BTreeMap<String, Space>>) {
         if spaces != self.measurements.published {
             self.measurements.published = spaces;
@@ -63,7 +62,6 @@ impl Agent {
     }
 
     /// Plants a bug, so that a test can show that it is detected.
-    #[doc(hidden)]
     pub fn plant_move_bug(&mut self, bug: Option<MoveBug>) {
         self.measurements.bug = bug;
     }

@@ -11,9 +11,7 @@ use crate::{
 };
 
 /// A deliberate mistake in the treatment of witnesses. It has an effect only with the cargo feature `planted-bugs`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WitnessBug {
     /// The planner takes a witness for an ordinary server.
     WitnessGivenStar,
@@ -28,7 +26,6 @@ impl WitnessBug {
 
 impl Agent {
     /// Plants a bug, so that a test can show that it is detected.
-    #[doc(hidden)]
     pub fn plant_witness_bug(&mut self, bug: Option<WitnessBug>) {
         self.witness_bug = bug;
     }

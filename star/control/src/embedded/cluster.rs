@@ -77,7 +77,6 @@ pub trait Carrier: Debug + Send + Sync + 'static {
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a>;
 
     /// Sends a call whose response is not needed, if that is possible at once. Returns whether it did.
-    #[doc(hidden)]
     fn send_one_way(&self, _addr: &str, _call: &Bytes) -> bool {
         false
     }
@@ -87,11 +86,9 @@ pub trait Carrier: Debug + Send + Sync + 'static {
 }
 
 /// Part of a member's reply to a call that names another control plane.
-#[doc(hidden)]
 pub const OTHER_PLANE: &str = OtherPlane.text();
 
 /// Part of the error for a server that has no embedded control plane.
-#[doc(hidden)]
 pub const NOT_A_MEMBER: &str = NotAMember.text();
 
 /// How long a connection to a wrong server is kept, so that a stale name causes only a few handshakes per second.

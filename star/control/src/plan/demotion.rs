@@ -16,9 +16,7 @@ use crate::view::{ClusterState, ServerRecord, View};
 const REPORTERS_MIN: usize = 2;
 
 /// A deliberate mistake in demotions. It has an effect only with the cargo feature `planted-bugs`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DemotionBug {
     /// Slow peers are not reported.
     SlowPeerIgnored,

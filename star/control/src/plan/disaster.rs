@@ -23,7 +23,6 @@ const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
 /// The operator's decisions, and what the recovering server has on its own disks.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct RecoveryRequest {
     /// The servers to keep, including the recovering one. An address is used only if the document lacks that server, and may be empty.
     pub survivors: Vec<ServerInfo>,
@@ -41,7 +40,6 @@ pub struct RecoveryRequest {
 
 /// The recovered cluster document, and the expected outcome for each star.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RecoveryPlan {
     /// The new document.
     pub state: ClusterState,

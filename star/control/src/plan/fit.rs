@@ -19,9 +19,7 @@ const ERROR_DIVISOR: u64 = 32;
 const GROWTH_DIVISOR: u64 = 4;
 
 /// A deliberate mistake in the planning of moves. It has an effect only with the cargo feature `planted-bugs`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MoveBug {
     /// Every star counts as fitting.
     SpaceIgnored,
@@ -40,7 +38,6 @@ impl MoveBug {
 }
 
 /// Why a star does not fit on a server.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Shortage {

@@ -9,7 +9,6 @@ use crate::view::{ClusterState, Past, Standing, View};
 
 /// The planner's further input. The default replaces absent members at once, and treats all servers as equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Placement {
     /// The absent servers that may still return in time. `None` if nobody is ever waited for.
     pub expected: Option<BTreeSet<ServerId>>,
@@ -22,7 +21,6 @@ pub struct Placement {
     /// Whether new stars and learners are left to other servers' planners, which may have another number of replicas.
     pub(crate) adds_no_members: bool,
     /// The servers for which even a star with only one copy left waits, as the operator has chosen.
-    #[doc(hidden)]
     pub no_copy: BTreeSet<ServerId>,
     /// The sizes of the stars, and the free space of the servers.
     pub(crate) spaces: Spaces,

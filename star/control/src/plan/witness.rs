@@ -11,9 +11,7 @@ use super::named;
 use crate::view::{ClusterState, ServerRecord, Standing, View};
 
 /// Why a server cannot become a witness.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CannotBeWitness {
     /// These servers do not know witnesses.
     #[error(
@@ -32,7 +30,6 @@ pub enum CannotBeWitness {
 /// Checks that the server `name` may register as a witness.
 ///
 /// A server that is one already always may: the cluster may need its vote, also after an older server has joined.
-#[doc(hidden)]
 pub fn check_witness(state: &ClusterState, name: &str) -> Result<(), CannotBeWitness> {
     let known = state.present().find(|server| server.name == name);
     if known.is_some_and(ServerRecord::is_witness) {

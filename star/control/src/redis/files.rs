@@ -7,7 +7,6 @@ use star_core::config::ControlConfig;
 
 /// The files that are read for each new connection to Redis.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RedisFiles {
     /// Holds the password, which replaces the one in the URL. A line break at its end is ignored.
     pub password: Option<PathBuf>,
@@ -17,7 +16,6 @@ pub struct RedisFiles {
 
 /// The reason why the password or the CA of Redis cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RedisFilesError {
     /// A file cannot be read.
     #[error("cannot read {}: {source}", path.display())]

@@ -18,7 +18,6 @@ use crate::plane::Revision;
 
 /// A setting that has one value in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Setting {
     /// The number of members of each star; 0 for all servers.
     Replicas,
@@ -49,7 +48,6 @@ impl Setting {
 
 /// A value for each [`Setting`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Values {
     /// The number of members of each star; `None` for all servers.
     pub replicas: Option<usize>,
@@ -74,7 +72,6 @@ impl Values {
 
 /// What an agent plans with.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ClusterSettings {
     /// The cluster's values, or provisional ones while it waits for some servers.
     pub values: Values,

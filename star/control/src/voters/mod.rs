@@ -27,7 +27,6 @@ pub struct Site {
 
 /// A server that announces itself to the leader.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Running {
     /// Its name and its present address.
     pub site: Site,
@@ -48,7 +47,6 @@ impl Running {
 
 /// What the Raft leader knows.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Facts {
     /// The leader's own store.
     pub leader: StoreId,
@@ -68,7 +66,6 @@ pub struct Facts {
 
 /// One step of the Raft leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Change {
     /// Raises the longest lease, and excludes older releases.
     Extend(Duration),

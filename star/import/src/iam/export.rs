@@ -23,7 +23,6 @@ const USERS: &str = "users.json";
 /// Why an export cannot be read. Its text never quotes the files.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct ExportError(String);
 
 impl From<io::Error> for ExportError {
@@ -34,7 +33,6 @@ impl From<io::Error> for ExportError {
 
 /// The users, groups, service accounts and policies of a `MinIO`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Export {
     /// Not parsed yet, so that a policy of a newer release affects only its users.
     pub(super) policies: BTreeMap<String, Value>,

@@ -10,7 +10,6 @@ use super::Account;
 /// What has happened to an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Outcome {
     /// Its key is new.
     Added,

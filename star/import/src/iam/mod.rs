@@ -23,7 +23,6 @@ pub use self::{
 
 /// A user or a service account, with its translation.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Account {
     /// Its access key.
     pub id: String,
@@ -35,7 +34,6 @@ pub struct Account {
 
 /// The differences between a key and its account. None contains a secret.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Remarks {
     /// What Star cannot express.
     pub problems: BTreeSet<String>,

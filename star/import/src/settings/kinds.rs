@@ -2,7 +2,6 @@
 
 /// A property of a bucket, or of many of its objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Setting {
     /// Whether versioning is enabled or suspended. It cannot be skipped.
     Versioning,

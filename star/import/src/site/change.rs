@@ -8,7 +8,6 @@ use super::{documents, policy, print};
 /// What happens to a bucket, a key or a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Action {
     /// It does not exist yet.
     Add,
@@ -20,7 +19,6 @@ pub enum Action {
 
 /// A change of a bucket or a key, or of one of its settings. It never contains a secret.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Change {
     /// What happens.
     pub action: Action,

@@ -38,7 +38,6 @@ pub const SINGLE_KEY: &str = "s3-single";
 /// Why a file is invalid, or cannot be applied to a cluster. It never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
-#[non_exhaustive]
 pub struct FileError {
     /// The line of the cause, from 1.
     pub line: usize,
@@ -65,7 +64,6 @@ pub trait Inputs {
 
 /// A valid file, with its secrets and policies.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Site {
     buckets: BTreeMap<String, WantedBucket>,
     keys: Vec<WantedKey>,

@@ -32,7 +32,6 @@ pub(super) enum Operation {
 
 /// A new key whose secret exists nowhere else yet.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct GeneratedKey {
     /// The key.
     pub record: KeyRecord,
@@ -44,7 +43,6 @@ pub struct GeneratedKey {
 
 /// The denies of a new policy, which the servers must be able to enforce.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Denies {
     /// The bucket.
     pub bucket: String,
@@ -56,7 +54,6 @@ pub struct Denies {
 
 /// The difference between a file and a cluster, and the way to remove it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Plan {
     /// The difference.
     pub changes: Vec<Change>,

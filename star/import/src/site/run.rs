@@ -30,7 +30,6 @@ pub(super) async fn request(
 
 /// The execution of a plan's changes of buckets. The caller changes the keys between its two parts.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Run<'a> {
     plan: &'a Plan,
     /// The positions of the changes that are complete.

@@ -23,7 +23,6 @@ use crate::settings::Document;
 
 /// The buckets and keys of a cluster.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct State {
     pub(super) buckets: BTreeMap<String, Settings>,
     pub(super) keys: Vec<KeyRecord>,

@@ -6,7 +6,6 @@ use star_s3::remote::{RequestError, is_transient_refusal};
 
 /// Why the source could not be read. No variant contains a secret.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SourceError {
     /// The URL is not that of a server.
     #[error("the source must be http://HOST[:PORT] or https://HOST[:PORT], without a key, a bucket or a query")]
@@ -38,7 +37,6 @@ pub enum SourceError {
     Interrupted(String),
     /// The source has responded with an error.
     #[error("the source responded with status {status}{}", detail(code, message))]
-    #[non_exhaustive]
     Refused {
         /// The HTTP status.
         status: u16,

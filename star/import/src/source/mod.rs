@@ -31,7 +31,6 @@ const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8
 
 /// A key of the source.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Credentials {
     key: SigningKey,
 }
@@ -45,7 +44,6 @@ impl Credentials {
 
 /// How to reach a source.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct SourceOptions {
     /// The region of the first request. The source may name another one.
     pub region: String,
@@ -62,7 +60,6 @@ impl Default for SourceOptions {
 }
 
 /// An S3 server that is only read, in path style.
-#[non_exhaustive]
 pub struct Source {
     client: Client,
     product: Rc<Cell<Product>>,

@@ -166,7 +166,6 @@ impl Iterator for Cursor<'_> {
 
 impl IndexTree {
     /// Records that the keys of all flushes so far have left the [`RemovedKeys`], unless they were removed again.
-    #[doc(hidden)]
     pub fn acknowledge_flushes(&self) {
         let seqno = self.tree.current_version().seqno();
         self.empty_ranges.lock().acknowledged = seqno;

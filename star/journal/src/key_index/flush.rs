@@ -26,7 +26,6 @@ use crate::fs::BLOCK;
 
 /// A key's state at a flush.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct IndexChange {
     key: CompactString,
     record: Option<Record>,

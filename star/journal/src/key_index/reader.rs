@@ -34,7 +34,6 @@ pub type ScanSource = (Arc<IndexTree>, RemovedKeys);
 
 /// A read of an index.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum IndexJob {
     /// One key.
     Get(Arc<IndexTree>, Key),
@@ -46,7 +45,6 @@ pub enum IndexJob {
 
 /// The result of an [`IndexJob`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum IndexResult {
     /// The key's object, if it has one.
     Key(Key, Option<Record>),

@@ -33,7 +33,6 @@ impl Journal {
     /// Verifies all key indexes, and replaces the damaged ones. The journal is [preserved](Self::preserve) before the first.
     ///
     /// `adapt` gets the state of a damaged index, and returns that of the new one. With `None`, the index stays as it is.
-    #[doc(hidden)]
     pub fn replace_damaged_indexes(
         self,
         stars: u16,

@@ -17,7 +17,6 @@ pub type RemovedKeys = Arc<Mutex<BTreeSet<CompactString>>>;
 
 /// The keys from `start` on, and before `end`, compared as bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct KeyRange {
     /// The inclusive lower bound.
     pub start: Vec<u8>,
@@ -46,7 +45,6 @@ impl KeyRange {
 
 /// All that an index has in a range of keys, except for [`RemovedKeys`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Interval {
     /// The range.
     pub range: KeyRange,

@@ -195,7 +195,6 @@ impl IndexTree {
     }
 
     /// Asks for a full compaction of all flushes so far. Returns whether the one with this number has ended.
-    #[doc(hidden)]
     pub fn request_compaction(&self, number: u64) -> bool {
         let mut schedule = self.schedule.lock();
         schedule.requested = number;
@@ -203,7 +202,6 @@ impl IndexTree {
     }
 
     /// Adds the state of its compaction to a server's.
-    #[doc(hidden)]
     pub fn report_compaction(&self, status: &mut IndexCompactionStatus) {
         let version = self.tree.current_version();
         status.reclaimable_bytes += Obsolete::of(&version, &self.totals.lock()).bytes;

@@ -15,7 +15,6 @@ const BLOCK_OVERHEAD_BYTES: usize = 40;
 
 /// The sums. They are too high, and never too low, after a replaced object could not be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Totals {
     /// The number of objects, including chunks and holds.
     pub objects: u64,

@@ -23,7 +23,6 @@ const LOOKAHEAD: usize = 4;
 
 /// What is readable of a snapshot that parity cannot correct.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct DamagedSnapshot<'j> {
     /// Its star.
     pub star: StarId,
@@ -37,7 +36,6 @@ pub struct DamagedSnapshot<'j> {
 
 /// A part of a [`DamagedSnapshot`].
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SnapshotItem<'j> {
     /// Any number of objects may be missing here.
     Hole,

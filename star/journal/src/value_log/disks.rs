@@ -262,7 +262,6 @@ impl ValueLog {
     }
 
     /// Returns whether the missing records of a file may be back at the next start, because a disk is missing or may be an older copy.
-    #[doc(hidden)]
     pub fn may_return(&self, file: u32) -> bool {
         let state = self.state.lock();
         state.lacks_disks || state.first_recent_file.is_some_and(|first| file >= first)

@@ -19,7 +19,6 @@ pub const WHOLE_READ_BYTES_MAX: usize = 3 * BLOCK_BYTES;
 
 /// The part of a value that a read returns.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ValueRange {
     /// Its offsets in the value: whole blocks.
     pub offsets: Range<usize>,

@@ -42,7 +42,6 @@ pub(crate) const DIVERGED_JOURNAL: &str = "two copies of the journal have each h
      continue with the other, mount it and restart the server. Stars that other servers hold are repaired from those";
 
 /// Keeps all value files from before a start, until it is released.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct FileHold(Arc<AtomicBool>);
 
@@ -232,7 +231,6 @@ impl Journal {
     /// Keeps all value files from being removed until the result is released. `None` if no data disk has any.
     ///
     /// Release it once the cluster has shown that no star needs a newer copy of this journal.
-    #[doc(hidden)]
     pub fn hold_value_files(&self) -> Option<FileHold> {
         let is_needed = !self.values.files_on_data_disks().is_empty() && !is_planted("old-values-not-held");
         self.hold.0.store(is_needed, Relaxed);
@@ -242,7 +240,6 @@ impl Journal {
     /// If the journal is an older copy, returns the last incarnation of its server whose writes it may lack.
     ///
     /// `latest` is the last one that the journal has. Later starts return the same, until the journal has taken its disks over.
-    #[doc(hidden)]
     pub fn void_incarnations(&mut self, latest: u64) -> Option<u64> {
         let rollback = self.rollback.as_mut()?;
         if rollback.incarnation == 0 {
@@ -252,7 +249,6 @@ impl Journal {
     }
 
     /// Tells the journal the last incarnation that has used it, or 0. New data directories record it.
-    #[doc(hidden)]
     pub fn set_last_incarnation(&self, incarnation: u64) {
         self.values.last_incarnation.store(incarnation, Relaxed);
     }
@@ -260,7 +256,6 @@ impl Journal {
     /// Fails if a later start of the server has created a directory on a configured disk that this copy does not list.
     ///
     /// Call it after [`Journal::set_last_incarnation`], and before the start creates a directory of its own there.
-    #[doc(hidden)]
     pub fn check_unlisted_disks(&self) -> Result<(), JournalError> {
         let latest = self.values.last_incarnation.load(Relaxed);
         if latest == 0 {
@@ -286,7 +281,6 @@ impl Journal {
     }
 
     /// Opens the journal again, with the data disks that are older copies. What they lack counts as damaged.
-    #[doc(hidden)]
     pub fn accept_older_disks(self) -> Result<Self, JournalError> {
         if self.older_disks.is_empty() {
             return Ok(self);

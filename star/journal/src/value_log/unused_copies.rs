@@ -23,7 +23,6 @@ pub(crate) struct UnusedCopy {
 
 impl ValueLog {
     /// Returns whether the start has found another copy of a data disk in use.
-    #[doc(hidden)]
     pub fn has_unused_copies(&self) -> bool {
         !self.state.lock().unused_copies.is_empty()
     }

@@ -2,7 +2,6 @@
 
 /// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum LoneWriteBug {
     /// An origin summarizes what it has itself, whatever the others have acknowledged.
     SummaryOfReady,

@@ -16,7 +16,6 @@ use crate::{context::Shared, node::StarNode, replica::Replica};
 
 /// An invariant that a running server checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Invariant {
     /// `committed <= ready <= last`, where `last` is the end of the log.
     SeqOrder,
@@ -50,7 +49,6 @@ impl fmt::Display for Invariant {
 
 /// A violated invariant, with the state that a bug report needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Violation {
     /// The invariant.
     pub invariant: Invariant,

@@ -85,7 +85,6 @@ impl JournalBug {
 ///
 /// It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MergeBug {
     /// A star resumes although no snapshot covers some keys.
     CommonHoleIgnored,

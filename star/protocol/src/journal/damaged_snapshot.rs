@@ -16,7 +16,6 @@ use crate::node::StarNode;
 
 /// An object in a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SnapshotObject<'a> {
     pub(crate) key: Key,
     pub(crate) version: Version,
@@ -64,7 +63,6 @@ fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, 
 
 /// A part of a damaged snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum SnapshotPart<'a> {
     /// Any number of objects may be missing here.
     Hole,

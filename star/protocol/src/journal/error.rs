@@ -6,7 +6,6 @@ use star_core::ids::StarId;
 
 /// The reason why a server cannot be recovered from its journal. The message refers to the journal as "it".
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RecoverError {
     /// A record is truncated, or cannot be decoded. The text says what is wrong with it.
     Damaged(String),

@@ -4,7 +4,6 @@ use super::{Change, Journal, Record, RecoverError, Recovered, recover::next_reco
 
 impl Recovered {
     /// Returns a snapshot's state with a higher version floor, so that no key gets the version of a lost object again.
-    #[doc(hidden)]
     pub fn state_after_loss(mut state: &[u8]) -> Result<Vec<u8>, RecoverError> {
         let mut adapted = Journal { is_on: true, ..Journal::default() };
         while !state.is_empty() {

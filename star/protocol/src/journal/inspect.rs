@@ -39,7 +39,6 @@ impl Recovered {
 
     /// Lists, for tests, all values in these batches or snapshot states: their bytes, or else their references to the value log.
     #[cfg(feature = "planted-bugs")]
-    #[doc(hidden)]
     pub fn recorded_values<'b>(
         batches: impl Iterator<Item = &'b [u8]>,
     ) -> Vec<(Key, Result<&'b [u8], star_core::store::ValueRef>)> {
@@ -112,7 +111,6 @@ impl Recovered {
         Self::try_inspect(batches).map_err(|error| error.to_string())
     }
 
-    #[doc(hidden)]
     pub fn look<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
         Self::inspect(batches)
     }

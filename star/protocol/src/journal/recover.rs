@@ -136,7 +136,6 @@ impl<S: Store> StarNode<S> {
     }
 
     /// Returns whether the replay has lacked an object that a catch-up had kept, and whose value it had therefore not fetched.
-    #[doc(hidden)]
     pub fn lacks_kept_objects(&self) -> bool {
         self.shared.lacks_kept_objects
     }

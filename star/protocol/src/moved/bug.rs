@@ -4,7 +4,6 @@
 ///
 /// It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DropBug {
     /// A copy is dropped although some member has not confirmed its own.
     UnconfirmedMemberIgnored,

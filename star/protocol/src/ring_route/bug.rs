@@ -2,7 +2,6 @@
 
 /// A bug that can be planted, to prove that the checks find it. It has an effect only with the cargo feature `planted-bugs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum RingBug {
     /// A member forwards another's ack with its own seq, if that is higher.
     ForwardedAckRaised,

@@ -17,7 +17,6 @@ const BACKOFF_STEPS_MAX: u32 = 3;
 
 /// When small writes, stamps and acks take the ring.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct RingPolicy {
     /// How often the route is chosen.
     pub period: Duration,

@@ -52,7 +52,6 @@ impl Announcement {
 
 /// What a new server needs to know about a cluster. Any server provides it, also without a majority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Description {
     /// The names and addresses of the servers in the responder's log.
     pub servers: Vec<(String, String)>,

@@ -15,7 +15,6 @@ use crate::{
 
 /// The settings of a bucket at one moment.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Stored {
     /// The bucket's name.
     pub name: String,
@@ -67,7 +66,6 @@ pub fn check_document(root: &Element) -> Result<(), S3Error> {
 
 /// A valid policy of a bucket.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct CheckedPolicy {
     /// What it allows everybody, such as `read photos/*`; empty if it is private.
     pub public: Vec<String>,

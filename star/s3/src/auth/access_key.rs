@@ -26,7 +26,6 @@ use crate::{
 
 /// A key with its rights, which apply to names of the form `bucket/key`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct AccessKey {
     pub(crate) id: String,
     pub(super) secret: Secret,

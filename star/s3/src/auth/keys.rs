@@ -10,7 +10,6 @@ use crate::error::{Code, Result, S3Error, ensure};
 
 /// A gateway's keys. Clones share them.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Keys(Arc<RwLock<State>>);
 
 #[derive(Debug, Default)]
@@ -65,7 +64,6 @@ impl Keys {
     }
 
     /// Returns what collects the uses of the cluster's keys.
-    #[doc(hidden)]
     pub fn uses(&self) -> UseRecorder {
         self.0.read().uses.clone()
     }

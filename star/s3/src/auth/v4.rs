@@ -263,7 +263,6 @@ pub(crate) fn sign_headers(
 }
 
 /// Adds a signature for one hour to a percent-encoded path and query, for tests. It covers no header but `host`.
-#[doc(hidden)]
 pub fn presign(method: &str, host: &str, path_and_query: &str, id: &str, secret: &str) -> String {
     let key = AccessKey::new(id.to_owned(), Secret::new(secret), Rights::default());
     sign_target(method, host, path_and_query, &key, 3600).expect("a valid request")

@@ -21,7 +21,6 @@ const MAPPED_PREFIX_BITS: u32 = 96;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Network {
     first: IpAddr,
     prefix_bits: u32,

@@ -20,7 +20,6 @@ const ELEMENTS_MAX: usize = 100_000;
 
 /// An element with its text or its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Element {
     /// Its name, without a namespace.
     pub name: Cow<'static, str>,

@@ -7,20 +7,17 @@ use star_client::{Attributes, ClientError, ErrorCode, ObjectInfo, StarClient};
 use crate::store::{Name, Object, Records, check_bucket_name};
 
 /// Returns the key of the version's content that a user's object is a copy of. Only an admin can have written that claim.
-#[doc(hidden)]
 pub fn content_of_copy(key: &str, info: &ObjectInfo) -> Option<String> {
     let (name, object) = as_copy(key, info)?;
     Some(name.content(object.meta.content_id.as_ref()?))
 }
 
 /// Returns the entity tag that the gateway has stored with an object or a content.
-#[doc(hidden)]
 pub fn stored_etag(info: &ObjectInfo) -> Option<String> {
     info.attributes.metadata.contains_key(Attributes::S3_ENTRY).then(|| Object::new("", info.clone()).meta.etag)
 }
 
 /// Changes the key of a backup's content, or the description of its copy, to the content's id in this cluster. It may be repeated.
-#[doc(hidden)]
 pub async fn relocate(client: &StarClient, key: &mut String, info: &mut ObjectInfo) -> Result<(), ClientError> {
     let record = Records::parse(key).filter(|record| record.kind == Records::Versions);
     if let Some(name) = record.and_then(|record| record.name) {

@@ -16,7 +16,6 @@ const DIFFERING_MAX: usize = 500_000;
 
 /// A key whose current version was not the backup's.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct CurrentOutcome {
     /// Its `bucket/key`.
     pub object: String,
@@ -26,7 +25,6 @@ pub struct CurrentOutcome {
 
 /// Whether the backup's version of a key was made current.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum CurrentStatus {
     /// Another version stays current.
     NotCurrent {

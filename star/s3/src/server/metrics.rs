@@ -24,7 +24,6 @@ pub(crate) struct ThreadMetrics {
 
 /// The metrics of a gateway; see [`crate::Settings::metrics`].
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Metrics {
     threads: Mutex<Vec<Arc<Mutex<ThreadMetrics>>>>,
     history: Mutex<History>,

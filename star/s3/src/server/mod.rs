@@ -41,7 +41,6 @@ const BLOCKING_THREADS_MAX: usize = 4;
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// The files of [`Settings::tls`] are not usable.
     #[error("{0}")]
@@ -107,7 +106,6 @@ impl Shared {
 
 /// A running gateway. It keeps no state, so any number of them can serve one cluster. Dropping it stops it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Gateway {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -178,7 +176,6 @@ impl Gateway {
     }
 
     /// Returns a handle that checks the gateway's threads, keys and certificate.
-    #[doc(hidden)]
     pub fn monitor(&self) -> Monitor {
         Monitor { shared: Arc::clone(&self.shared), runtimes: self.runtimes.clone() }
     }

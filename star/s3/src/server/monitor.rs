@@ -11,7 +11,6 @@ const RESPOND_WITHIN: Duration = Duration::from_secs(1);
 
 /// See [`super::Gateway::monitor`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Monitor {
     pub(super) shared: Arc<Shared>,
     pub(super) runtimes: Vec<Handle>,

@@ -41,7 +41,6 @@ const STOP_WITHIN: Duration = Duration::from_secs(1);
 
 /// A thread that answers each request with `503 SlowDown` and a reason, until this is dropped. `/livez` succeeds.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct StartingGateway {
     reason: watch::Sender<String>,
     thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,

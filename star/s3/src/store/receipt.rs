@@ -86,7 +86,6 @@ impl Store {
 }
 
 /// Removes what lets the gateway recognize a retry of the object's write. A restored object is not the result of that request.
-#[doc(hidden)]
 pub fn remove_receipt(attributes: &mut Attributes) {
     // The rest of the text must stay as it is: restores compare it, and it may have fields of a newer release.
     if let Some(entry) = attributes.metadata.get_mut(Attributes::S3_ENTRY)

@@ -12,7 +12,6 @@ use crate::index::{Extent, Table, tag};
 
 /// Where the chunks of an object are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ChunkState {
     /// All are intact in the file, or the object has none.
     InMemory,

@@ -21,7 +21,6 @@ use crate::{block::Block, chunk::MAPPED_BYTES_MIN, header::Header, layout::WORD,
 
 /// One chunk of an object.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Chunk {
     /// Its run.
     pub run: RunId,
@@ -34,7 +33,6 @@ pub struct Chunk {
 
 /// What the server must load before an object can be read from the mapped file. A read at that server loads a value or a chunk.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Evicted {
     /// The key's own value, or the key itself. Such a key may have no object.
     Value,

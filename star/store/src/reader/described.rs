@@ -10,7 +10,6 @@ use crate::header::Header;
 
 /// An object as its key stores it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Described {
     /// Its size, version and attributes.
     pub info: ObjectInfo,

@@ -62,7 +62,6 @@ impl Reader {
     /// Unmaps the file in the background once its server has retired it, and none of its objects is held.
     ///
     /// Reads then fail with [`super::Reason::Moved`]. Forked children do the same.
-    #[doc(hidden)]
     pub fn unmap_when_retired(self: &Arc<Self>) {
         // This registers the fork handlers.
         OwnerProcess::current();

@@ -185,7 +185,6 @@ impl MappedStore {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn keep_journal(
         &mut self,
         journal: Journal,

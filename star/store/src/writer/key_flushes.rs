@@ -23,7 +23,6 @@ impl MappedStore {
     }
 
     /// Records that the server's own settings keep the key index off, so that nothing advises `star index on`.
-    #[doc(hidden)]
     pub fn mark_key_index_off_by_setting(&self) {
         self.cold.is_off_by_setting.set(true);
     }
@@ -31,7 +30,6 @@ impl MappedStore {
     /// Records that [the switch](Self::key_index_switch) is not set yet. Returns a flag to set afterwards, with release ordering.
     ///
     /// Until then no star gets an index, and a write that lacks memory is told to retry.
-    #[doc(hidden)]
     pub fn mark_key_index_undecided(&self) -> Arc<AtomicBool> {
         self.cold.is_undecided.set(true);
         Arc::clone(&self.cold.is_choice_applied)
@@ -48,7 +46,6 @@ impl MappedStore {
     }
 
     /// Returns the number of the last request to compact the key indexes. Any thread may store another number to make a new request.
-    #[doc(hidden)]
     pub fn key_index_compaction_request(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.cold.compaction_request)
     }

@@ -21,7 +21,6 @@ const NAMED_MAX: usize = 8;
 
 impl MappedStore {
     /// Calls [`Self::create`]. If space is short, it waits briefly for clients to unmap the previous store.
-    #[doc(hidden)]
     pub fn create_after_release(options: &Options) -> Result<Self, OpenError> {
         wait_for_release(&options.path, || Self::create(options))
     }

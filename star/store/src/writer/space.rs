@@ -21,7 +21,6 @@ fn share(total: u64, part: u64, whole: u64) -> u64 {
 
 impl MappedStore {
     /// Measures the store, given the role of each star's copy. This makes a system call for each disk.
-    #[doc(hidden)]
     pub fn measure_space(&self, roles: &[CopyRole]) -> Space {
         let resident_bytes = self.allocator.used_bytes().saturating_sub(self.tiering.large_bytes);
         let copies = self.copies(roles, resident_bytes);

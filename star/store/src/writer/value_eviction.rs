@@ -117,7 +117,6 @@ impl MappedStore {
     }
 
     /// Returns how many pages the clock hands have passed, for tests of the cost of eviction.
-    #[doc(hidden)]
     pub fn swept_pages(&self) -> u64 {
         self.tiering.clock.swept_pages()
     }

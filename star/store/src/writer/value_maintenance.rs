@@ -41,7 +41,6 @@ impl MappedStore {
     }
 
     /// Returns whether work that is paced by the turns needs one before `until`. Other work requests its turns.
-    #[doc(hidden)]
     pub fn has_paced_work(&self, until: Time) -> bool {
         self.tiering.scrubber.is_due(until) || self.tiering.verification.has_pass()
     }

@@ -10,7 +10,6 @@ use crate::{
 
 /// A version or a delete marker, as a listing describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Version {
     /// Its id, which is `null` without versioning.
     pub id: String,
@@ -39,7 +38,6 @@ impl Version {
 
 /// What Star has under a version's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum State {
     /// Nothing.
     Missing,
@@ -55,7 +53,6 @@ pub enum State {
 
 /// A version of the source, with its place in Star.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Slot {
     /// The version.
     pub version: Version,
@@ -68,7 +65,6 @@ pub struct Slot {
 
 impl Slot {
     /// Returns the canned ACL of the version in Star, if an import has set it and it is not private.
-    #[doc(hidden)]
     pub fn imported_public_acl(&self) -> Option<&'static str> {
         let labels = &self.existing.as_ref()?.labels;
         let name = match labels.acl {
@@ -83,7 +79,6 @@ impl Slot {
 
 /// A place in the order of a key's versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Cursor(Position);
 
 impl Cursor {
@@ -95,7 +90,6 @@ impl Cursor {
 
 /// The result of [`Target::compare`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Comparison {
     /// One slot for each version.
     pub slots: Vec<Slot>,

@@ -14,7 +14,6 @@ use crate::{
 
 /// The headers, metadata, checksum, tags, lock and ACL of a version.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Description(pub(super) Object);
 
 /// Decodes UTF-8, or else Latin-1, as the gateway does.

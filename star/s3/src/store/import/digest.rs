@@ -11,7 +11,6 @@ use crate::{
 };
 
 /// Hashes the bytes of one version.
-#[non_exhaustive]
 pub struct Digester {
     /// The sizes of the parts; none for a single PUT.
     parts: Vec<u64>,
@@ -26,7 +25,6 @@ pub struct Digester {
 
 /// The result of a [`Digester`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Digest {
     /// The entity tag that S3 computes from MD5 hashes, without quotes.
     pub etag: String,

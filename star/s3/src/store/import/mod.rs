@@ -28,7 +28,6 @@ type Result<T, E = TargetError> = std::result::Result<T, E>;
 
 /// Why an import could not read or change a bucket.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TargetError {
     /// The change would destroy what a client has written, or break a lock.
     #[error("{}", .0.message())]
@@ -59,7 +58,6 @@ impl From<ClientError> for TargetError {
 
 /// A bucket of Star, as the target of one source. Its writes obey neither the quota nor the default retention.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Target {
     store: Store,
     name: String,

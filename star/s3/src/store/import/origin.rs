@@ -11,7 +11,6 @@ pub fn fingerprint(text: &str) -> u32 {
 
 /// The identity of a source's bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SourceId {
     address: u32,
     /// 0 if it is unknown.

@@ -14,7 +14,6 @@ use crate::{
 
 /// The bytes of a version on their way to the servers. If it is dropped, they delete them.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Upload(ObjectWriter);
 
 impl Upload {
@@ -26,7 +25,6 @@ impl Upload {
 
 /// A version that [`Target::add`] can make visible.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Prepared {
     name: Name,
     entry: Entry,
@@ -36,7 +34,6 @@ pub struct Prepared {
 
 /// The result of [`Target::refresh`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Refreshed {
     /// Nothing has changed at the source.
     Unchanged,

@@ -15,7 +15,6 @@ use crate::error::{Result, ensure};
 /// The limits of a bucket. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Quota {
     /// The most bytes of all versions, and of the parts of unfinished uploads.
     pub bytes: Option<u64>,
@@ -25,7 +24,6 @@ pub struct Quota {
 
 /// What a [`Quota`] counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Usage {
     /// The bytes of all versions, and of the parts of unfinished uploads.
     pub bytes: u64,
