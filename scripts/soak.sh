@@ -174,7 +174,6 @@ steps() {
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
         echo "sim/$mode/ring simulate 400 --mode $mode --ring --busy --late --objects"
-        echo "sim/$mode/released simulate 400 --mode $mode --released"
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
     done

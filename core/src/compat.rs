@@ -12,8 +12,6 @@ pub use self::{
 };
 use crate::{
     error::{ErrorCode, Failure},
-    object::trailer::{FIXED_BYTES, Trailer},
-    store::{Encoding, Modified},
     view::{ClusterState, ServerRecord},
 };
 
@@ -138,25 +136,5 @@ impl Failure {
             ErrorCode::Disabled => Marker::KeyRequired.is_in(&self.message),
             code => matches!(code, ErrorCode::Unauthenticated | ErrorCode::Forbidden),
         }
-    }
-}
-
-impl<'a> Trailer<'a> {
-    /// Returns the trailer with which a snapshot stores the time of a plain value. It is the only trailer without a postcard.
-    ///
-    /// Release 0.1.2 loads such a value as an extended one, with the same bytes and time.
-    #[inline]
-    pub fn for_plain(encoding: Encoding, size: usize, modified: Modified) -> [u8; FIXED_BYTES] {
-        let mut bytes = [0; FIXED_BYTES];
-        bytes[..8].copy_from_slice(&(size as u64).to_le_bytes());
-        bytes[8..16].copy_from_slice(&modified.to_bytes());
-        bytes[28] = u8::from(encoding == Encoding::Json);
-        bytes
-    }
-
-    /// If a value ends with the result of [`Self::for_plain`], returns the plain value, its encoding and its encoded time.
-    pub fn split_plain(value: &'a [u8]) -> Option<(&'a [u8], Encoding, &'a [u8])> {
-        let (data, trailer) = Self::split(value).filter(|(_, trailer)| trailer.as_bytes().len() == FIXED_BYTES)?;
-        Some((data, trailer.encoding(), &trailer.as_bytes()[8..16]))
     }
 }

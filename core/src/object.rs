@@ -19,13 +19,7 @@ pub use self::{
     system::{SYSTEM_PREFIX, is_system},
     trailer::{NewTrailer, Trailer},
 };
-use crate::{compat::Feature, ids::Version, store::Encoding};
-
-/// The [feature level](crate::ServerRecord::LEVEL) from which servers store attributes, expiry times and chunks.
-pub const OBJECTS_LEVEL: u32 = Feature::Objects.level();
-
-/// The [feature level](crate::ServerRecord::LEVEL) from which servers store the modification times of plain values.
-pub const TIMES_LEVEL: u32 = Feature::Times.level();
+use crate::{ids::Version, store::Encoding};
 
 /// What a writer may store beside an object's bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +57,7 @@ pub struct ObjectInfo {
     pub size: u64,
     /// Whether it was written as raw bytes or as JSON.
     pub encoding: Encoding,
-    /// The time of its write, in milliseconds since 1970. A SET has none if a server before 0.2.0 was in the cluster.
+    /// The time of its write, in milliseconds since 1970. Some stored values have none.
     pub modified_ms: Option<u64>,
     /// The time at which it expires, in milliseconds since 1970.
     pub expires_ms: Option<u64>,

@@ -98,11 +98,6 @@ pub trait Store {
             .then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
     }
 
-    /// Returns whether a program of release 0.1.2 or earlier reads this store in place. It may stream an object without asking a server.
-    fn has_older_readers(&self) -> bool {
-        false
-    }
-
     /// The keys whose bytes have come from the disk. They stay in memory until the next turn at least. The empty key stands for a scan.
     fn take_fetched(&mut self) -> Vec<Key> {
         Vec::new()

@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::VecDeque, rc::Rc};
 
 use star::protocol::{Body, Message, NodeConfig, message::Since};
-use star_control::ServerRecord;
+
 use star_core::{
     ids::{ServerId, Version},
     key::Key,
@@ -12,7 +12,7 @@ use star_core::{
     store::{Encoding, MemoryStore, Store},
 };
 
-use crate::support::{Net, Node};
+use crate::support::{Net, Node, is_ack};
 
 const LEARNER: u16 = 2;
 const OBJECTS: u64 = 200;
@@ -57,7 +57,6 @@ impl Cluster {
                 NodeConfig { part_entries, part_bytes, sessions_max, copy_bytes_per_second, ..node.config().clone() };
             *node = Node::new(config, MemoryStore::new(1, 1 << 30));
         }
-        net.state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
         net.view(0, &[0, 1], 0, &[], &[]);
         net.tell_all();
         net.run();
@@ -204,20 +203,16 @@ fn a_stalled_learner_does_not_block_writes_and_catches_up_later() {
 }
 
 #[test]
-fn a_learner_that_keeps_up_delays_no_write_and_sends_an_older_leader_no_limit() {
-    for level in [0, 1, ServerRecord::LEVEL] {
-        let mut cluster = Cluster::new(Load::Append, SMALL, 500);
-        cluster.net.state.servers[..2].iter_mut().for_each(|server| server.level = level);
-        cluster.net.tell_all();
-        let limits = cluster.count(|_, body| matches!(body, Body::WriteLimit { .. }));
-        while !cluster.may_advance() {
-            assert!(cluster.ms < DEADLINE_MS, "no end at level {level}");
-            cluster.writes_per_ms = u64::from(cluster.ms.is_multiple_of(10));
-            cluster.run_one_ms();
-        }
-        assert_eq!((cluster.writes_delayed(), limits.get() > 0), (0, level >= 2));
-        cluster.join();
+fn a_learner_that_keeps_up_delays_no_write() {
+    let mut cluster = Cluster::new(Load::Append, SMALL, 500);
+    let limits = cluster.count(|_, body| matches!(body, Body::WriteLimit { .. }));
+    while !cluster.may_advance() {
+        assert!(cluster.ms < DEADLINE_MS, "no end");
+        cluster.writes_per_ms = u64::from(cluster.ms.is_multiple_of(10));
+        cluster.run_one_ms();
     }
+    assert_eq!((cluster.writes_delayed(), limits.get() > 0), (0, true));
+    cluster.join();
 }
 
 #[test]
@@ -276,9 +271,8 @@ fn a_joining_member_fetches_an_object_again_that_its_log_has_overwritten() {
     // Server 1 commits four writes, and the leader none. The learner gets one part, which is full after the third.
     let parts = Cell::new(0);
     net.loses = Box::new(move |from, to, message| match message.body {
-        Body::Ack { .. } => (from, to) == (1, 0),
         Body::Changes { .. } => parts.replace(parts.get() + 1) > 0,
-        _ => false,
+        _ => (from, to) == (1, 0) && is_ack(message),
     });
     for (number, key, bytes) in [(1, "k", SMALL), (2, "k", SMALL), (3, "x", LARGE), (4, "y", SMALL)] {
         net.set(0, number, key, vec![number as u8; bytes], &format!("new {number}"));

@@ -11,7 +11,7 @@ use star_core::{
     protocol::Input,
 };
 
-use crate::support::{Net, Node, node, node_of_small_parts};
+use crate::support::{Net, Node, has_stamps, is_ack, node, node_of_small_parts};
 
 #[test]
 fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behind() {
@@ -23,8 +23,8 @@ fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behin
         net.set(0, i, &format!("k{i}"), vec![b'o'; 256 << 10], &format!("r{i}"));
         net.run();
     }
-    // server 1 acks the last write but does not hear server 2's ack
-    net.loses = Box::new(|f, t, m| f == 2 && t == 1 && matches!(m.body, Body::Ack { .. }));
+    // server 1 acks the last write but does not hear the others' acks
+    net.loses = Box::new(|_, t, m| t == 1 && is_ack(m));
     net.set(0, 99, "k9", b"new".to_vec(), "new");
     net.run();
     assert!(matches!(net.answer(99), Some((ResponseBody::Written { .. }, _))));
@@ -35,7 +35,7 @@ fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behin
         net.tell(i);
     }
     net.run();
-    net.loses = Box::new(|f, t, m| f == 2 && t == 1 && matches!(m.body, Body::Ack { .. }));
+    net.loses = Box::new(|_, t, m| t == 1 && is_ack(m));
     net.set(0, 100, "k9", b"newer".to_vec(), "newer");
     net.run();
     assert!(matches!(net.answer(100), Some((ResponseBody::Written { .. }, _))));
@@ -70,7 +70,7 @@ fn a_list_has_every_write_that_was_answered_before_it_was_asked_for() {
     net.tell_all();
     net.settle(20);
     // Server 2 does not hear that writes are committed.
-    let is_lost = |from, to, m: &Message| (from, to) == (1, 2) && matches!(m.body, Body::Ack { .. });
+    let is_lost = |_, to, m: &Message| to == 2 && is_ack(m);
     net.loses = Box::new(is_lost);
     net.set(0, 1, &first, b"1".to_vec(), "1");
     net.run();
@@ -157,7 +157,7 @@ fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
     net.run();
     net.set(0, 2, "c", vec![2], "r2");
     net.run();
-    net.loses = Box::new(|from, to, message| (from, to) == (1, 0) && matches!(message.body, Body::Ack { .. }));
+    net.loses = Box::new(|from, to, message| (from, to) == (1, 0) && is_ack(message));
     net.set_as(1, 12, "b", vec![12], named(12, 1));
     net.run();
     assert!(net.answer(12).is_some());
@@ -165,7 +165,7 @@ fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
     let mut parts = 0;
     net.loses = Box::new(move |from, to, message| {
         parts += u32::from((from, to) == (1, 2) && matches!(message.body, Body::Changes { .. }));
-        parts > 2 || (from, to) == (1, 0) && matches!(message.body, Body::Ack { .. } | Body::Hello { .. })
+        parts > 2 || (from, to) == (1, 0) && (is_ack(message) || matches!(message.body, Body::Hello { .. }))
     });
     net.settle(4);
     net.loses = Box::new(|_, _, _| false);
@@ -190,7 +190,7 @@ fn a_joining_server_falls_behind_in_the_next_view() {
     net.settle(50);
     assert_eq!(net.nodes[2].may_advance().len(), 1);
     // The leader does not hear that the others have acked, so it does not know these to be committed.
-    net.loses = Box::new(|_, to, message| to == 2 || to == 0 && matches!(message.body, Body::Ack { .. }));
+    net.loses = Box::new(|_, to, message| to == 2 || to == 0 && is_ack(message));
     for number in 2..6 {
         net.set(1, number, &format!("k{number}"), vec![1], &format!("r{number}"));
         net.run();
@@ -201,7 +201,7 @@ fn a_joining_server_falls_behind_in_the_next_view() {
     let mut writes = 0;
     net.loses = Box::new(move |_, to, message| {
         writes += u32::from(to == 2 && matches!(message.body, Body::Write(_)));
-        (to == 2 && writes > 2) || matches!(message.body, Body::Ack { .. })
+        (to == 2 && writes > 2) || is_ack(message)
     });
     net.tell_all();
     net.run();
@@ -367,7 +367,7 @@ fn a_write_stays_when_a_repeat_of_it_is_taken_back() {
     net.set(2, 1, "k", b"old".to_vec(), "r1");
     net.settle(20);
     // Server 1 does not hear that server 2 has the next one.
-    net.loses = Box::new(|from, to, message| (from, to) == (2, 1) && matches!(message.body, Body::Ack { .. }));
+    net.loses = Box::new(|from, to, message| (from, to) == (2, 1) && is_ack(message));
     net.set(2, 2, "k", b"new".to_vec(), "r2");
     let is_copy =
         |(from, to, message): &&(u16, u16, Message)| (*from, *to) == (2, 0) && matches!(message.body, Body::Write(_));
@@ -376,8 +376,8 @@ fn a_write_stays_when_a_repeat_of_it_is_taken_back() {
     assert!(matches!(net.answer(2), Some((ResponseBody::Written { .. }, _))));
     // The repeat's stamp does not reach the leader to come.
     net.loses = Box::new(|from, to, message| {
-        let is_stamp = (from, to) == (0, 2) && matches!(message.body, Body::Stamps { .. });
-        is_stamp || (from, to) == (2, 1) && matches!(message.body, Body::Ack { .. })
+        let is_stamp = (from, to) == (0, 2) && has_stamps(message);
+        is_stamp || (from, to) == (2, 1) && is_ack(message)
     });
     net.wire.push_back(copy);
     net.run();

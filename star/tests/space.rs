@@ -1,7 +1,7 @@
 //! Tests how the leader finds out whether all members have space for a write, on a network that the test controls.
 
 use star::protocol::{Body, Message};
-use star_control::ServerRecord;
+
 use star_core::{
     ErrorCode, Key, StarId,
     message::ResponseBody,
@@ -15,7 +15,6 @@ use crate::support::{Net, node};
 fn cluster(capacities: [u64; 3]) -> Net {
     let mut net = Net::new(3, 3, 0);
     net.nodes = (0..).zip(capacities).map(|(id, bytes)| node(id, 1, 3, bytes)).collect();
-    net.state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
     (0..3).for_each(|star| net.view(star, &[0, 1, 2], star, &[], &[]));
     net.tell_all();
     net.settle(2);

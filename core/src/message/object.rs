@@ -1,4 +1,4 @@
-//! Requests and responses for objects with attributes, expiry times or chunks. Servers before 0.1.2 cannot decode them.
+//! Requests and responses for objects with attributes, expiry times or chunks.
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,8 @@ pub enum ObjectRequest {
         hold: RunId,
         /// The runs to keep.
         runs: Vec<RunId>,
+        /// See [`WriteOptions::uses_reserve`].
+        uses_reserve: bool,
         /// Names the write, so that it takes effect once.
         request_id: RequestId,
     },
@@ -106,31 +108,7 @@ pub enum ObjectRequest {
         /// Only keys of these stars; of all if it is empty.
         stars: Vec<StarId>,
     },
-    /// A `Put` that may use the servers' reserve. From a client without admin rights, it is a plain `Put`. Since release 0.2.0.
-    PutFromReserve {
-        /// The key.
-        key: Key,
-        /// What is stored beside the bytes.
-        options: WriteOptions,
-        /// Uploaded runs in the key's star.
-        runs: Vec<Run>,
-        /// When to do it.
-        condition: Condition,
-        /// Names the write, so that it takes effect once.
-        request_id: RequestId,
-    },
-    /// A `Hold` that may use the servers' reserve. From a client without admin rights, it is a plain `Hold`. Since release 0.2.0.
-    HoldFromReserve {
-        /// The key of the object.
-        key: Key,
-        /// The hold's name.
-        hold: RunId,
-        /// The runs to keep.
-        runs: Vec<RunId>,
-        /// Names the write, so that it takes effect once.
-        request_id: RequestId,
-    },
-    /// Asks whether the server has space, or enough of its reserve, for a value. It changes nothing. Since release 0.2.0.
+    /// Asks whether the server has space, or enough of its reserve, for a value. It changes nothing.
     CheckSpace {
         /// The key of the future object.
         key: Key,
@@ -155,8 +133,7 @@ pub struct WriteOptions {
     pub fence: Option<RunId>,
     /// Whether the write may use the memory and disk space that servers reserve for freeing space. Chunks never use it.
     ///
-    /// It has no effect without admin rights, or while a server is older than 0.2.0.
-    #[serde(skip)]
+    /// It has no effect without admin rights.
     pub uses_reserve: bool,
 }
 
@@ -207,8 +184,6 @@ impl ObjectRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::Put { key, .. }
-            | Self::PutFromReserve { key, .. }
-            | Self::HoldFromReserve { key, .. }
             | Self::PutChunk { key, .. }
             | Self::Hold { key, .. }
             | Self::CheckSpace { key, .. }
@@ -221,11 +196,9 @@ impl ObjectRequest {
     /// Returns the request id of a write.
     pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
         match self {
-            Self::Put { request_id, .. }
-            | Self::PutFromReserve { request_id, .. }
-            | Self::PutChunk { request_id, .. }
-            | Self::Hold { request_id, .. }
-            | Self::HoldFromReserve { request_id, .. } => Some(request_id),
+            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. } => {
+                Some(request_id)
+            }
             Self::Read { .. }
             | Self::CheckSpace { .. }
             | Self::ReadChunk { .. }
@@ -237,25 +210,23 @@ impl ObjectRequest {
 
     /// Returns whether this is a write that may use the servers' reserve.
     pub fn uses_reserve(&self) -> bool {
-        matches!(self, Self::PutFromReserve { .. } | Self::HoldFromReserve { .. })
+        match self {
+            Self::Put { options: WriteOptions { uses_reserve, .. }, .. } | Self::Hold { uses_reserve, .. } => {
+                *uses_reserve
+            }
+            _ => false,
+        }
     }
 
-    /// Returns a `Put` or a `Hold` in the form that may, or may not, use the servers' reserve. Other requests stay as they are.
+    /// Lets a `Put` or a `Hold` use the servers' reserve, or forbids that. Other requests stay as they are.
     #[must_use]
-    pub fn using_reserve(self, uses_reserve: bool) -> Self {
-        match (self, uses_reserve) {
-            (Self::Put { key, options, runs, condition, request_id }, true) => {
-                Self::PutFromReserve { key, options, runs, condition, request_id }
-            }
-            (Self::PutFromReserve { key, options, runs, condition, request_id }, false) => {
-                Self::Put { key, options, runs, condition, request_id }
-            }
-            (Self::Hold { key, hold, runs, request_id }, true) => Self::HoldFromReserve { key, hold, runs, request_id },
-            (Self::HoldFromReserve { key, hold, runs, request_id }, false) => {
-                Self::Hold { key, hold, runs, request_id }
-            }
-            (other, _) => other,
+    pub fn using_reserve(mut self, is_allowed: bool) -> Self {
+        if let Self::Put { options: WriteOptions { uses_reserve, .. }, .. } | Self::Hold { uses_reserve, .. } =
+            &mut self
+        {
+            *uses_reserve = is_allowed;
         }
+        self
     }
 
     /// Returns the request with a value.

@@ -9,10 +9,13 @@ use super::{Attributes, ObjectInfo, Run, RunId};
 use crate::{
     ids::Version,
     message::{from_postcard, to_postcard},
-    store::Encoding,
+    store::{Encoding, Modified},
 };
 
-pub(crate) const FIXED_BYTES: usize = 32;
+const FIXED_BYTES: usize = 32;
+
+/// A run's id, bytes and chunk size. [`Run`] and [`Attributes`] are also parts of messages, which must be free to change.
+type StoredRun = (u128, u64, u32);
 
 /// The contents of a trailer that is being written.
 #[derive(Clone, Debug, Default)]
@@ -35,7 +38,9 @@ impl NewTrailer {
     pub fn append_to(&self, data: &[u8]) -> Vec<u8> {
         let info = &self.info;
         let mut variable = Vec::new();
-        to_postcard(&(&info.attributes, &self.runs), &mut variable);
+        let Attributes { content_type, metadata } = &info.attributes;
+        let runs: Vec<StoredRun> = self.runs.iter().map(|run| (run.id.into(), run.bytes, run.chunk_bytes)).collect();
+        to_postcard(&(content_type, metadata, runs), &mut variable);
         variable.extend(self.fence.iter().flat_map(|fence| u128::from(*fence).to_le_bytes()));
         let numbers = [info.size, info.modified_ms.unwrap_or(0), info.expires_ms.unwrap_or(0)].map(u64::to_le_bytes);
         let flags = [
@@ -59,6 +64,22 @@ impl<'a> Trailer<'a> {
         let variable_bytes = u32::from_le_bytes(*fixed[24..].first_chunk()?) as usize;
         let (data, trailer) = value.split_at(value.len().checked_sub(FIXED_BYTES + variable_bytes)?);
         Some((data, Self(trailer)))
+    }
+
+    /// Returns the trailer with which a snapshot stores the time of a plain value. It is the only trailer without a postcard.
+    #[inline]
+    pub fn for_plain(encoding: Encoding, size: usize, modified: Modified) -> [u8; FIXED_BYTES] {
+        let mut bytes = [0; FIXED_BYTES];
+        bytes[..8].copy_from_slice(&(size as u64).to_le_bytes());
+        bytes[8..16].copy_from_slice(&modified.to_bytes());
+        bytes[28] = u8::from(encoding == Encoding::Json);
+        bytes
+    }
+
+    /// If a value ends with the result of [`Self::for_plain`], returns the plain value, its encoding and its encoded time.
+    pub fn split_plain(value: &'a [u8]) -> Option<(&'a [u8], Encoding, &'a [u8])> {
+        let (data, trailer) = Self::split(value).filter(|(_, trailer)| trailer.as_bytes().len() == FIXED_BYTES)?;
+        Some((data, trailer.encoding(), &trailer.as_bytes()[8..16]))
     }
 
     /// Returns its encoded form.
@@ -96,7 +117,10 @@ impl<'a> Trailer<'a> {
 
     /// Only servers write trailers, and checksums cover them. An undecodable one has no runs, so its reads fail on the size.
     fn variable(self) -> (Attributes, Vec<Run>) {
-        from_postcard(self.postcard_and_fence().0).unwrap_or_default()
+        let (content_type, metadata, runs): (_, _, Vec<StoredRun>) =
+            from_postcard(self.postcard_and_fence().0).unwrap_or_default();
+        let runs = runs.into_iter().map(|(id, bytes, chunk_bytes)| Run::new(id.into(), bytes, chunk_bytes));
+        (Attributes { content_type, metadata }, runs.collect())
     }
 
     fn postcard_and_fence(self) -> (&'a [u8], Option<RunId>) {
@@ -131,7 +155,6 @@ impl<'a> Trailer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Modified;
 
     #[test]
     fn the_stored_form_is_stable() {

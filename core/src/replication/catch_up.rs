@@ -37,17 +37,6 @@ pub enum Since {
 pub fn store_object(
     store: &mut impl Store,
     key: &Key,
-    (version, encoding): (Version, StoredEncoding),
-    value_bytes: u32,
-    values: &mut Bytes,
-) -> bool {
-    store_object_with_time(store, key, (version, Modified::NONE), encoding, value_bytes, values)
-}
-
-/// Like [`store_object`], with the object's version and time.
-pub fn store_object_with_time(
-    store: &mut impl Store,
-    key: &Key,
     written: (Version, Modified),
     encoding: StoredEncoding,
     value_bytes: u32,
@@ -188,34 +177,5 @@ impl CatchUp {
         self.since = None;
         self.goal = Seq(0);
         self.is_exact = false;
-    }
-}
-
-pub use self::store_object as take_object;
-
-// Released names.
-impl CatchUp {
-    pub fn question(&mut self, now: Time, committed: Seq) -> (u64, Since) {
-        self.next_request(now, committed)
-    }
-
-    pub fn choose(&self, me: ServerId, others: &[ServerId]) -> Option<ServerId> {
-        self.choose_source(me, others)
-    }
-
-    pub fn is_whole(&self, next: &Since, committed: Seq) -> bool {
-        self.is_complete(next, committed)
-    }
-
-    pub fn go_on(&mut self, next: Since) -> bool {
-        self.advance(next)
-    }
-
-    pub fn arrive(&mut self, seq: Seq) -> bool {
-        self.finish(seq)
-    }
-
-    pub fn forget(&mut self) {
-        self.reset();
     }
 }

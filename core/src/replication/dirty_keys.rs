@@ -76,5 +76,3 @@ pub fn check(star: StarId, dirty: &DirtyKeys, changed: &BTreeMap<&Key, Seq>, sto
     }
     Ok(())
 }
-
-pub use self::record as note;

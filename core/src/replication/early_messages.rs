@@ -39,15 +39,6 @@ impl<M: Wire> EarlyMessages<M> {
     }
 }
 
-pub use self::EarlyMessages as Early;
-
-// Released names.
-impl<M: Wire> EarlyMessages<M> {
-    pub fn keep(&mut self, from: ServerId, message: M) {
-        self.push(from, message);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;

@@ -37,19 +37,6 @@ impl GracefulLeave {
     }
 }
 
-pub use self::GracefulLeave as Leaving;
-
-// Released names.
-impl GracefulLeave {
-    pub fn begin(&mut self, now: Time, is_asked: bool) {
-        self.on_view(now, is_asked);
-    }
-
-    pub fn tend(&mut self, now: Time, repair_after: Duration, is_awaited: impl FnOnce() -> bool) {
-        self.on_tick(now, repair_after, is_awaited);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

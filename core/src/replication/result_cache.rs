@@ -99,5 +99,3 @@ impl<T: CachedResult> ResultCache<T> {
         self.order.range(self.order.partition_point(|result| result.seq() <= seq)..)
     }
 }
-
-pub use self::{CachedResult as Done, ResultCache as Results};

@@ -49,8 +49,6 @@ impl<T: PartialEq> RetransmitTimer<T> {
     }
 }
 
-pub use self::{RetransmitTimer as Progress, retransmit_timeout as patience};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -80,11 +80,7 @@ pub(super) fn apply(caller: &Caller<'_>, action: Action<'_>) -> Decision {
 pub(super) fn is_unconditional_write(body: &RequestBody) -> bool {
     match body {
         RequestBody::Set { condition, .. } => *condition == Condition::Always,
-        RequestBody::Object(request) => matches!(
-            **request,
-            ObjectRequest::Put { condition: Condition::Always, .. }
-                | ObjectRequest::PutFromReserve { condition: Condition::Always, .. }
-        ),
+        RequestBody::Object(request) => matches!(**request, ObjectRequest::Put { condition: Condition::Always, .. }),
         _ => false,
     }
 }
@@ -137,8 +133,7 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
         *request = request.clone().using_reserve(false);
     }
     match request {
-        ObjectRequest::Put { key, options, condition, request_id, .. }
-        | ObjectRequest::PutFromReserve { key, options, condition, request_id, .. } => {
+        ObjectRequest::Put { key, options, condition, request_id, .. } => {
             // A refusal would break clients that pass on the attributes that they have read.
             if !rights.admin && !is_planted("forge-attribute") {
                 options.attributes.metadata.remove(Attributes::S3_ENTRY);
@@ -153,7 +148,7 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
             caller.check_change(key.as_str(), Condition::Always, request_id)
         }
         // A slow reader takes a hold, and so does an upload. Only these know the random ids of the runs.
-        ObjectRequest::Hold { key, request_id, .. } | ObjectRequest::HoldFromReserve { key, request_id, .. } => {
+        ObjectRequest::Hold { key, request_id, .. } => {
             caller.scope(request_id);
             caller.check_read_or_add(key.as_str())
         }

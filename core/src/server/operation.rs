@@ -38,11 +38,9 @@ impl Operation {
             RequestBody::SetMany { .. } => Self::SetMany,
             RequestBody::Status => Self::Status,
             RequestBody::Object(request) => match **request {
-                ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. } => Self::Set,
+                ObjectRequest::Put { .. } => Self::Set,
                 ObjectRequest::PutChunk { .. } => Self::SetChunk,
-                ObjectRequest::Hold { .. }
-                | ObjectRequest::HoldFromReserve { .. }
-                | ObjectRequest::CheckSpace { .. } => Self::Other,
+                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } => Self::Other,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,

@@ -7,7 +7,7 @@ use super::StoredEncoding;
 pub struct Modified(u64);
 
 impl Modified {
-    /// No time: a server before 0.2.0 was in the cluster when the value was written.
+    /// No time: the value was stored without one.
     pub const NONE: Self = Self(0);
 
     /// The width of a time. It reaches into the year 2109.

@@ -19,7 +19,7 @@ use star_core::{
         catch_up::{Since, store_object},
         log::Log,
     },
-    store::Store,
+    store::{Modified, Store},
 };
 
 use super::{
@@ -261,7 +261,14 @@ fn take_objects<S: Store, E: Effects<Message>>(
             }
             continue;
         };
-        if !store_object(cx.store, key, (object.version, object.encoding), object.value_bytes, &mut values) {
+        if !store_object(
+            cx.store,
+            key,
+            (object.version, Modified::NONE),
+            object.encoding,
+            object.value_bytes,
+            &mut values,
+        ) {
             return false;
         }
     }

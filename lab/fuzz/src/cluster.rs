@@ -22,8 +22,7 @@ pub(crate) fn state(servers: u16) -> ClusterState {
         addr: format!("host{id}:7000"),
         incarnation: Incarnation(1),
         journals: true,
-        knows_letters: true,
-        level: ServerRecord::LEVEL,
+
         ..ServerRecord::default()
     }));
     for view in &mut state.stars {

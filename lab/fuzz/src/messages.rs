@@ -49,11 +49,11 @@ pub(crate) fn requests() -> Vec<Request> {
         _ => None,
     });
     let id = r#""request_id":{"Counted":{"client":{"born":5,"draw":6},"number":7,"behind":1}}"#;
-    let options = r#""options":{"encoding":"Raw","attributes":{"metadata":{}},"expiry":"Never"}"#;
+    let options = r#""options":{"encoding":"Raw","attributes":{"metadata":{}},"expiry":"Never","uses_reserve":false}"#;
     let runs = r#""runs":[{"id":9,"bytes":5,"chunk_bytes":5}]"#;
     let compact = [
         (format!(r#"{{"Set":{{"key":"k","encoding":"Raw","condition":"Always",{id}}}}}"#), "value"),
-        (format!(r#"{{"Object":{{"Hold":{{"key":"k","hold":8,"runs":[9],{id}}}}}}}"#), ""),
+        (format!(r#"{{"Object":{{"Hold":{{"key":"k","hold":8,"runs":[9],"uses_reserve":true,{id}}}}}}}"#), ""),
         (
             r#"{"Object":{"ListWithin":{"within":["a/","k"],"prefix":"","delimiter":"/","limit":5,"stars":[]}}}"#
                 .to_owned(),

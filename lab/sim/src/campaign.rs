@@ -41,8 +41,6 @@ pub struct Campaign {
     pub busy: bool,
     /// Whether there are at least three servers, which often send their batches along a ring.
     pub ring: bool,
-    /// Whether servers often start with the feature level of the last release, as in an upgrade or a rollback.
-    pub released: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
     /// Whether joins have so short a timeout that they often start again.
@@ -146,7 +144,7 @@ impl Bug {
     /// All of them.
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
-        let protocol = protocol.chain(ObjectBug::ALL.into_iter().chain(ObjectBug::OF_TIMES).map(Self::Object));
+        let protocol = protocol.chain(ObjectBug::ALL.map(Self::Object));
         let protocol =
             protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
@@ -219,7 +217,6 @@ impl Campaign {
             moves: draw(25) || self.moves,
             disaster: draw(10) || self.disaster,
             objects: draw(55) || self.objects,
-            released: draw(25) || self.released,
             ..self
         }
     }
@@ -312,7 +309,6 @@ impl Campaign {
         settings.writes_again = subject.sessions_max > SESSIONS_FEW;
         settings.servers = self.servers.unwrap_or(settings.servers) + u16::from(self.witness);
         settings.has_witness = self.witness;
-        settings.has_released = self.released;
         if self.sick {
             settings = settings.with_sick_server(&mut random, self.mode != Mode::Links);
             subject.probes_peers = true;
@@ -353,7 +349,6 @@ impl Campaign {
             (self.backups, " --backups"),
             (self.busy, " --busy"),
             (self.ring, " --ring"),
-            (self.released, " --released"),
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),

@@ -41,7 +41,6 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
   --parallel-moves  several stars move at once, and one server has space for few of them
   --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
-  --released      servers often start with the feature level of the last release, as in an upgrade or a rollback
   --witness       one more server is a witness, which must never get a star or count as a copy
   --sick          one server is slow or keeps losing its lease; in the mode links nothing else breaks, and writes must recover
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
@@ -151,7 +150,6 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--holes" => options.campaign.holes = true,
             "--busy" => options.campaign.busy = true,
             "--ring" => options.campaign.ring = true,
-            "--released" => options.campaign.released = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
             "--cold-keys" => options.campaign.cold_keys = true,

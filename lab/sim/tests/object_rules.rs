@@ -49,10 +49,9 @@ impl Net {
     }
 
     fn of(node: impl Fn(NodeConfig) -> Star) -> Self {
-        let (incarnation, level, garbage_delay) =
-            (Incarnation(1), ServerRecord::LEVEL, Duration::from_millis(SHORT_MS));
+        let (incarnation, garbage_delay) = (Incarnation(1), Duration::from_millis(SHORT_MS));
         let config = |id| NodeConfig { garbage_delay, ..NodeConfig::new(ServerId(id), "", incarnation, 1) };
-        let record = |id| ServerRecord { id: ServerId(id), incarnation, level, ..ServerRecord::default() };
+        let record = |id| ServerRecord { id: ServerId(id), incarnation, ..ServerRecord::default() };
         let mut net = Self {
             nodes: (0..3).map(|id| node(config(id))).collect(),
             state: ClusterState { servers: (0..3).map(record).collect(), ..ClusterState::new("x-1", 1) },
@@ -218,15 +217,6 @@ fn without_journals_a_replaced_chunk_stays_only_for_a_reader_at_any_member() {
 }
 
 #[test]
-fn a_replaced_chunk_stays_while_an_older_server_may_have_a_reader() {
-    let mut net = Net::new(None);
-    net.state.servers[2].level = 3;
-    net.elect(0);
-    net.settle();
-    assert!(keeps_replaced_chunk(&mut net, 1, None));
-}
-
-#[test]
 fn a_former_leader_does_not_expire_a_later_object() {
     check(ObjectBug::ExpiryUnconditional, |net| {
         put_short_lived(net);
@@ -260,8 +250,10 @@ fn a_read_of_a_due_object_waits_until_the_leader_knows_enough_clocks() {
 #[test]
 fn a_member_that_learns_of_a_commit_late_does_not_return_the_due_object() {
     check(ObjectBug::UncommittedDeadlineIgnored, |net| {
+        // The origin's summary of the acks does not reach server 1.
         net.stalled = vec![(2, 1)];
-        put_short_lived(net);
+        let write = net.ask(2, put(Some(SHORT_MS), Vec::new(), Condition::Always));
+        assert!(net.is_written(write));
         net.now_ms += SHORT_MS;
         let read = net.ask(1, get());
         net.resume_links();
@@ -313,21 +305,13 @@ fn a_later_set_at_a_server_with_delayed_reports_has_no_earlier_time() {
 }
 
 #[test]
-fn a_set_has_no_time_while_the_cluster_has_an_older_server() {
-    let mut net = Net::new(None);
-    for (level, has_time) in [(ServerRecord::LEVEL, true), (3, false), (ServerRecord::LEVEL, true)] {
-        net.state.servers[2].level = level;
-        net.elect(0);
-        net.deliver();
-        assert_eq!(time_of_set(&mut net, 1).is_some(), has_time);
-    }
-}
-
-#[test]
 fn a_write_fails_once_the_end_of_its_fence_is_stamped() {
     check(ObjectBug::FenceIgnored, |net| {
         let (key, request_id) = (|| Key::new("k"), || RequestId::Unnamed);
-        let hold = |runs| ObjectRequest::Hold { key: key(), hold: 1.into(), runs, request_id: request_id() }.into();
+        let hold = |runs| {
+            ObjectRequest::Hold { key: key(), hold: 1.into(), runs, uses_reserve: false, request_id: request_id() }
+                .into()
+        };
         let (mut options, condition) = (WriteOptions::default(), Condition::Always);
         options.fence = Some(1.into());
         let put = ObjectRequest::Put { key: key(), options, runs: Vec::new(), condition, request_id: request_id() };

@@ -113,16 +113,6 @@ fn batches_take_the_ring_under_every_kind_of_fault() {
 }
 
 #[test]
-fn servers_change_between_the_last_release_and_this_version() {
-    for mode in [Mode::Churn, Mode::Loss, Mode::Kills] {
-        for (journals, ring) in [(false, false), (true, false), (true, true)] {
-            let total = run_seeds(Campaign { mode, journals, ring, released: true, ..Campaign::default() }, 0..25);
-            assert!(total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
-        }
-    }
-}
-
-#[test]
 fn keys_are_on_disk_under_every_kind_of_fault() {
     for mode in Mode::ALL {
         let plain = Campaign { mode, journals: true, damage: true, cold_keys: true, ..Campaign::default() };

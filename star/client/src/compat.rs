@@ -24,7 +24,7 @@ pub(crate) fn explain_old_server(error: ClientError) -> ClientError {
 /// Keeps `DISABLED` from being reported for a PUT of which an earlier attempt may have been applied, at the end of an upgrade. Its caller
 /// would write the object a second time, as a plain value.
 pub(crate) fn keep_doubt(request: &Request, error: ClientError) -> ClientError {
-    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. } | ObjectRequest::PutFromReserve { .. }));
+    let is_put = matches!(&request.body, RequestBody::Object(object) if matches!(**object, ObjectRequest::Put { .. }));
     if is_put && explain_old_server(error.clone()).has_code(ErrorCode::Disabled) {
         let text = "the write may or may not have been applied: one server did not respond, and another does not accept it yet";
         return ClientError::refused(ErrorCode::Unfinished, text);

@@ -11,7 +11,6 @@ mod tests;
 use std::{mem, time::Duration};
 
 use star_core::{
-    compat::Feature,
     ids::{Seq, ServerId, StarId},
     store::{Availability, Store},
     time::Time,
@@ -81,8 +80,8 @@ impl SummaryQueue {
 /// What a server must still summarize of one star, in the current epoch.
 #[derive(Debug, Default)]
 pub(crate) struct SummaryProgress {
-    /// Whether there are at least three members, which all understand partial acks, summaries and relayed writes.
-    pub(crate) is_supported: bool,
+    /// Whether there are at least three members. Fewer gain nothing from partial acks, summaries and relayed writes.
+    pub(crate) is_enabled: bool,
     /// The highest partial ack that this server has sent or received.
     partial: Seq,
     /// The last ready write whose origin is this server.
@@ -109,7 +108,7 @@ impl SummaryProgress {
 
     /// Returns whether the members must still be told that this server wants immediate acks, or no longer does.
     pub(crate) fn is_request_due(&self, hurry: bool) -> bool {
-        self.is_supported && hurry != self.has_requested_urgent
+        self.is_enabled && hurry != self.has_requested_urgent
     }
 }
 
@@ -130,11 +129,8 @@ impl<S: Store> StarNode<S> {
 
 impl Replica {
     /// Starts the summaries of a new view.
-    pub(crate) fn reset_summary(&mut self, cx: &Context<'_, impl Io>) {
-        let is_supported = self.peers.len() > 1
-            && self.outgoing.peers_support_batches
-            && self.view.members.iter().all(|member| cx.supports(*member, Feature::AckSummary));
-        self.outgoing.summary = SummaryProgress { is_supported, ..SummaryProgress::default() };
+    pub(crate) fn reset_summary(&mut self) {
+        self.outgoing.summary = SummaryProgress { is_enabled: self.peers.len() > 1, ..SummaryProgress::default() };
     }
 
     /// Records that a write of this server has become ready.
@@ -142,7 +138,7 @@ impl Replica {
     pub(crate) fn record_own_ready(&mut self, cx: &Context<'_, impl Io>, stamp: &Stamp) {
         let summary = &mut self.outgoing.summary;
         summary.own = self.ready;
-        if !summary.is_supported || stamp.effect().is_none() {
+        if !summary.is_enabled || stamp.effect().is_none() {
             return;
         }
         let is_large = |bytes: u64| bytes > VALUE_BYTES_MAX as u64;
@@ -168,7 +164,7 @@ impl Replica {
     /// or the write is from an earlier epoch.
     pub(crate) fn choose_partial_ack(&mut self, cx: &Context<'_, impl Io>, ready: Seq, hurry: bool) -> bool {
         let summary = &self.outgoing.summary;
-        let is_partial = summary.is_supported
+        let is_partial = summary.is_enabled
             && !cx.shared.summaries.sends_to_all
             && !self.outgoing.has_writes_or_stamps()
             && hurry == summary.has_requested_urgent

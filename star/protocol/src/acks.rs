@@ -9,7 +9,6 @@ use std::time::Duration;
 use star_core::{
     ClusterState,
     ids::{Seq, ServerId},
-    protocol::Effects,
     time::Time,
 };
 
@@ -17,7 +16,6 @@ use super::{
     config::{DirtyReads, NodeConfig},
     context::{Context, Io},
     journal::JournalBug,
-    message::Body,
     replica::Replica,
     ring_route::RingState,
 };
@@ -45,18 +43,6 @@ impl Replica {
     pub(crate) fn is_ack_urgent(&self, config: &NodeConfig, to: ServerId) -> bool {
         let is_asked = || config.dirty_reads == DirtyReads::Leader && to == self.view.leader;
         self.outgoing.ack_awaited_by.contains(&to) || self.outgoing.urgent_ack_peers.contains(&to) || is_asked()
-    }
-
-    /// Acknowledges what became ready in this turn, in a message of its own instead of a peer batch.
-    pub(crate) fn send_ack(&self, cx: &mut Context<'_, impl Io>) {
-        let ack = self.message(Body::Ack { ready: self.seq_to_ack(cx.config), hurry: self.wants_urgent_acks(cx.now) });
-        for to in &self.peers {
-            if self.is_ack_urgent(cx.config, *to) {
-                cx.effects.send(*to, &ack);
-            } else {
-                cx.effects.broadcast_later(&[*to], &ack);
-            }
-        }
     }
 
     /// Records that a client of `origin` waits for a write that becomes ready in this turn.

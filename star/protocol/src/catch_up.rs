@@ -22,7 +22,6 @@ pub(crate) mod stall;
 mod write_limit;
 
 use star_core::{
-    compat::Feature,
     ids::{Seq, ServerId},
     replication::{catch_up::Since, log::Log},
     store::Store,
@@ -30,7 +29,7 @@ use star_core::{
 
 pub use self::bug::CatchUpBug;
 pub(crate) use self::{
-    kept::are_here,
+    apply::publish_damaged,
     large_parts::LargePartQueue,
     learner::{Learner, Part, Reply, is_retry_due, learns_without_space},
     pace::CopyPace,
@@ -175,9 +174,7 @@ impl Replica {
             self.now_exact(cx, step.committed);
         }
         let facts = cx.facts(self.star, &self.view, self.committed);
-        if let Some(last) = self.copy.learner.renew_limit(&facts, &self.copy.recent, step, advance)
-            && cx.supports(self.view.leader, Feature::WriteLimit)
-        {
+        if let Some(last) = self.copy.learner.renew_limit(&facts, &self.copy.recent, step, advance) {
             self.send(cx, self.view.leader, Body::WriteLimit { last });
         }
         self.run_learner(cx, |learner, facts| learner.request_more(facts, advance));

@@ -226,7 +226,7 @@ impl Replica {
         if let Some(version) = stamp.effect() {
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
-            let written = (version, head.modified());
+            let written = (version, head.modified);
             dirty_keys::apply_with_time(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
             self.copy.recent.push(seq, key, changes_retained(cx.config, &self.view));
         } else if let Some(place) = write.place {

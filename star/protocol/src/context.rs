@@ -5,7 +5,6 @@ use std::sync::Arc;
 use star_core::{
     ClusterState, View,
     admission::refuse_overload,
-    compat::Feature,
     ids::{Seq, ServerId, StarId},
     key::Key,
     message::ResponseBody,
@@ -149,16 +148,6 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Returns whether a server is known to have a feature.
-    pub(crate) fn supports(&self, server: ServerId, feature: Feature) -> bool {
-        self.cluster.as_ref().and_then(|cluster| cluster.server(server)).is_some_and(|record| record.supports(feature))
-    }
-
-    /// Returns whether all servers of the cluster are known to have a feature.
-    pub(crate) fn all_support(&self, feature: Feature) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.supports(feature))
-    }
-
     /// Refuses a request whose writes take `wanted_bytes` more, if this server holds too much unfinished already.
     pub(crate) fn refuse_overload(&self, config: &NodeConfig, wanted_bytes: u64) -> Option<ResponseBody> {
         refuse_overload(&config.name, self.own_bytes + self.write_queue.bytes(), wanted_bytes, config.buffer_bytes_max)
@@ -169,11 +158,6 @@ impl<I: Io> Context<'_, I> {
     /// This server.
     pub(crate) fn me(&self) -> ServerId {
         self.config.me
-    }
-
-    /// Returns whether a server is known to have a feature.
-    pub(crate) fn supports(&self, server: ServerId, feature: Feature) -> bool {
-        self.shared.supports(server, feature)
     }
 
     /// Returns what a part of a replica may read. The replica's fields are separate arguments, so that the part can be borrowed too.

@@ -218,8 +218,7 @@ impl Replica {
         self.disk.journaled.synced = None;
         self.disk.journaled.due.clear();
         self.disk.journaled.awaited_by.clear();
-        let View { epoch, founded, resumed, .. } = self.view;
-        self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
+        self.write(cx, Change::epoch(self.view.epoch, &self.view), &[]);
     }
 
     /// Returns the latest epoch in which this server held all writes that preceded it.
@@ -230,12 +229,11 @@ impl Replica {
     /// Records the epoch a second time once this server holds all writes that preceded it. Otherwise the journal would not show that until
     /// the next write.
     pub(crate) fn journal_taken_over(&mut self, cx: &mut Context<'_, impl Io>) {
-        let View { founded, resumed, .. } = self.view;
         let epoch = self.taken_over();
         if self.disk.journaled.taken_over < epoch {
             self.disk.journaled.taken_over = epoch;
             self.follow_order(&mut cx.shared.journal, self.ready);
-            self.write(cx, Change::Epoch { epoch, founded, resumed }, &[]);
+            self.write(cx, Change::epoch(epoch, &self.view), &[]);
         }
     }
 
@@ -303,20 +301,13 @@ impl Replica {
     /// Records a catch-up reply that was applied.
     pub(crate) fn journal_copy(&mut self, cx: &mut Context<'_, impl Io>, part: &Part) {
         if cx.shared.journal.is_on {
-            let Part { since, changes, values } = part;
-            let mut changes = Cow::Borrowed(changes);
-            let is_lost = cx.config.has_bug(JournalBug::CopiesNotInJournal);
-            if is_lost {
-                changes.to_mut().objects.clear();
+            let mut part = Cow::Borrowed(part);
+            if cx.config.has_bug(JournalBug::CopiesNotInJournal) {
+                part.to_mut().changes.objects.clear();
             }
-            let since = since.clone();
-            let may_reference = self.disk.attachment.is_writing() && values.len() >= REFERENCED_BYTES_MIN;
-            match may_reference.then(|| references::log_copied(cx.store, &changes, values)).flatten() {
-                Some((referenced, rest)) => {
-                    self.write(cx, Change::CopiedByReference { since, changes, referenced }, &rest);
-                }
-                None => self.write(cx, Change::Copied { since, changes }, if is_lost { &[] } else { values }),
-            }
+            let objects = if self.disk.attachment.is_writing() { &part.changes.objects[..] } else { &[] };
+            let (change, bytes) = Change::copied(&part, references::log_copied(cx.store, objects));
+            self.write(cx, change, &bytes);
         }
     }
 
@@ -347,10 +338,6 @@ impl<S: Store> StarNode<S> {
     /// Ends an empty turn, so that the buffered records are passed to the journal.
     pub fn flush_journal(&mut self, now: Time) {
         self.end_turn(now, &mut NoEffects);
-    }
-
-    pub fn write_down(&mut self, now: Time) {
-        self.flush_journal(now);
     }
 
     /// Replaces the configured incarnation, and records the new one.
@@ -457,6 +444,7 @@ mod damaged_snapshot;
 mod error;
 mod index_loss;
 mod inspect;
+mod migrate;
 mod position;
 mod record;
 mod recover;
@@ -466,5 +454,6 @@ mod replay;
 mod salvaged_entries;
 mod snapshot;
 mod snapshot_merge;
+mod stored;
 #[cfg(test)]
 mod tests;

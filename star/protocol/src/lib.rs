@@ -6,7 +6,7 @@
 //! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
 //!
 //! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
-//! and return decisions. A new message goes into `extension`, and `compat` has the encodings that exist only for older servers.
+//! and return decisions.
 
 mod ack_summary;
 mod acks;
@@ -14,10 +14,8 @@ mod catch_up;
 mod chain;
 mod cold_keys;
 mod commit;
-mod compat;
 pub mod config;
 mod context;
-mod extension;
 mod hosted;
 mod idle;
 pub mod invariants;
@@ -67,5 +65,3 @@ pub use peer_batch::format_message;
 pub use recovered_tail::RecoveryBug;
 pub use ring_route::{RingBug, RingPolicy};
 pub use status::{Counters, PlaneRole, PlaneStatus};
-
-pub use peer_batch::format_message as shown;

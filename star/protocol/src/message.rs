@@ -2,8 +2,6 @@
 //! ignored, those of newer ones are kept until this server has the view (see `takeover`).
 //!
 //! All messages may be lost or come twice: each is idempotent, and `retransmit` sends again what may be missing.
-//!
-//! [`Body`] cannot grow. Newer messages are in `extension`, and `compat` gives some variants and fields a second meaning.
 
 use compact_str::CompactString;
 use serde::{Deserialize, Serialize};
@@ -11,11 +9,13 @@ pub use star_core::ids::WriteId;
 pub use star_core::replication::catch_up::Since;
 pub use star_core::replication::requests::Operation;
 use star_core::{
-    ids::{ClientId, Epoch, RequestId, Seq, ServerId, Version},
+    ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
-    store::StoredEncoding,
+    store::{Modified, StoredEncoding},
 };
+
+pub use crate::{moved::CopyState, probes::ProbeReply};
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -33,13 +33,6 @@ pub enum Body {
         offset: u32,
         /// See [`WriteHead::pass_on`].
         pass_on: PassOn,
-    },
-    /// The leader's stamps, one after another from `first` on.
-    Stamps {
-        /// The place of the first.
-        first: Seq,
-        /// The stamps.
-        stamps: Vec<Stamp>,
     },
     /// The sender holds every stamp and value up to `ready`.
     Ack {
@@ -95,6 +88,8 @@ pub enum Body {
     CatchUp {
         /// The asker's number for it.
         ask: u64,
+        /// The length of the longest value that the part may have; 0 for any.
+        value_bytes_max: u32,
         /// What the asker has.
         since: Since,
         /// While it has not come through all objects: what it holds of the next part from an earlier time, in order.
@@ -112,6 +107,13 @@ pub enum Body {
     TooOld {
         /// The asker's number.
         ask: u64,
+    },
+    /// The answer if the part has a longer value than the request allows (see `catch_up::large_parts`).
+    PartRefused {
+        /// The asker's number.
+        ask: u64,
+        /// The length of that value.
+        value_bytes: u32,
     },
     /// Nothing has moved here for a while, or the link is new: tell me what I may have missed.
     Hello {
@@ -132,11 +134,10 @@ pub enum Body {
         /// The other ends of the links.
         from: Vec<ServerId>,
     },
-    /// A peer batch: one section per star in the tail (see `peer_batch`). Only for servers that advertise `knows_letters`. The message's
-    /// own star and epoch mean nothing.
+    /// A peer batch: one section per star in the tail (see `peer_batch`). The message's own star and epoch mean nothing.
     Letter,
-    /// Asks for the receiver's salvaged log entries of a star without members (see `repair`). This message and the next three go
-    /// only to servers with `Feature::Repair`, and count in any epoch.
+    /// Asks for the receiver's salvaged log entries of a star without members (see `repair`). This message and the next three count
+    /// in any epoch.
     AskFragments {
         /// The seq and epoch of the last write that the asker has got.
         after: (Seq, Epoch),
@@ -159,18 +160,17 @@ pub enum Body {
         /// False if the sender has no readable copy of that version.
         is_found: bool,
     },
-    /// From a learner to the leader: delay further writes, so that the learner can catch up. Only for servers with `Feature::WriteLimit`.
+    /// From a learner to the leader: delay further writes, so that the learner can catch up.
     WriteLimit {
         /// The last seq that the leader may assign, until the limit is replaced or expires.
         last: Seq,
     },
-    /// The sender's wall clock (see `objects::wall_clock`). Only for servers with `Feature::Objects`, and it counts in any epoch.
+    /// The sender's wall clock (see `objects::wall_clock`). It counts in any epoch.
     WallClock {
         /// Milliseconds since 1970.
         unix_ms: u64,
     },
-    /// From the leader: allocate this write's value, before it is stamped (see `space`). This message and the next three go only to
-    /// servers with `Feature::SpaceInquiry`.
+    /// From the leader: allocate this write's value, before it is stamped (see `space`).
     AskSpace(WriteHead),
     /// The response.
     Space {
@@ -186,6 +186,40 @@ pub enum Body {
         /// The write.
         write: WriteId,
     },
+    /// The sender cannot write its journal (see `space::blocked_journal`).
+    JournalBlocked,
+    /// To the leader: a client reads an object's chunks (see `objects::early_collection`).
+    Reader {
+        /// The object's key; `None` if it may be any object.
+        key: Option<Key>,
+    },
+    /// A piece of the sender's damaged snapshot, in the tail (see `repair`). This message and the next three count in any epoch.
+    SnapshotPiece {
+        /// The sender's incarnation. Another one may read the file differently.
+        owner: Incarnation,
+        /// Where the bytes belong.
+        offset: u64,
+        /// Whether the snapshot ends with them.
+        is_last: bool,
+    },
+    /// The answer.
+    SnapshotReceived {
+        /// The incarnation that sends the snapshot.
+        owner: Incarnation,
+        /// How many of its bytes have arrived.
+        bytes: u64,
+    },
+    /// Asks for a reply as soon as a write would get its ack (see `probes`).
+    Probe {
+        /// The time on the sender's clock.
+        sent_ns: u64,
+    },
+    /// The answer.
+    ProbeReply(ProbeReply),
+    /// From a former member that wants to drop its copy: asks for the state of the receiver's (see `moved`).
+    AskCopy,
+    /// The answer.
+    Copy(CopyState),
 }
 
 /// Salvaged entries from a server's log, for a star without members.
@@ -232,15 +266,50 @@ pub struct WriteHead {
     /// The value's length; 0 for a delete.
     pub value_bytes: u32,
     /// How many numbers before this write's the origin's oldest unfinished write of this star is: all that are older
-    /// are finished, so a late copy of one is dropped. This word holds more than that, so read it with [`Self::distance`]
-    /// and [`Self::modified`].
-    pub behind: u64,
+    /// are finished, so a late copy of one is dropped. `u32::MAX` claims nothing.
+    pub behind: u32,
+    /// The time that the origin gave the write.
+    #[serde(with = "milliseconds")]
+    pub modified: Modified,
+    /// Whether the write may use the reserve.
+    pub uses_reserve: bool,
     /// To whom the receiver passes it on.
     pub pass_on: PassOn,
 }
 
-/// To whom a server passes on what it gets of a write. The first two stand on the wire as the numbers 0 and 1, which is what
-/// servers understand that know of no slow links.
+impl WriteHead {
+    /// Distances from this one on are not sent, because the journal cannot record them.
+    pub(crate) const BEHIND_LIMIT: u64 = (1 << 20) - 1;
+
+    /// Returns the value of [`Self::behind`] for a distance.
+    #[inline]
+    pub(crate) fn behind_for(distance: u64) -> u32 {
+        if distance < Self::BEHIND_LIMIT { distance as u32 } else { u32::MAX }
+    }
+
+    /// Returns at least the distance from this write's number to that of its origin's oldest unfinished write.
+    #[inline]
+    pub(crate) fn distance(&self) -> u64 {
+        if self.behind == u32::MAX { u64::MAX } else { self.behind.into() }
+    }
+}
+
+/// Encodes a time as a number.
+mod milliseconds {
+    use serde::{Deserialize, Deserializer, Serializer};
+    use star_core::store::Modified;
+
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(super) fn serialize<S: Serializer>(time: &Modified, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(time.bits())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Modified, D::Error> {
+        u64::deserialize(deserializer).map(Modified::from_bits)
+    }
+}
+
+/// To whom a server passes on what it gets of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PassOn {
     /// To nobody.
@@ -330,17 +399,49 @@ pub struct Changed {
     pub object: Option<ChangedObject>,
 }
 
-/// An object whose bytes are in the message's tail.
+/// An object in a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedObject {
     /// Its version.
     pub version: Version,
     /// How its bytes came in.
     pub encoding: StoredEncoding,
-    /// How many bytes; 0 if it is kept, unless it is a placeholder for a damaged value (see `compat`).
-    pub value_bytes: u32,
-    /// The asker holds the same object: its bytes are not sent.
-    pub is_kept: bool,
+    /// The time of a plain value, unless it is kept.
+    #[serde(with = "milliseconds")]
+    pub modified: Modified,
+    /// What the part has of its value.
+    pub content: Content,
+}
+
+/// What a part has of an object's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Content {
+    /// The value is in the message's tail.
+    Value {
+        /// Its length.
+        bytes: u32,
+    },
+    /// Nothing, because the asker holds the same object.
+    Kept,
+    /// No server has an intact value. The tail has only its trailer.
+    Damaged {
+        /// The length of the value.
+        value_bytes: u32,
+        /// See [`star_core::store::Object::digest`].
+        digest: u64,
+        /// The length of the trailer; 0 for a plain value.
+        trailer_bytes: u32,
+    },
+}
+
+impl Content {
+    /// Returns the number of its bytes in the message's tail.
+    pub(crate) fn tail_bytes(self) -> usize {
+        match self {
+            Self::Value { bytes } | Self::Damaged { trailer_bytes: bytes, .. } => bytes as usize,
+            Self::Kept => 0,
+        }
+    }
 }
 
 /// An object that a server which catches up holds from an earlier time, and that may be out of date.
@@ -350,8 +451,11 @@ pub struct Kept {
     pub key_hash: u64,
     /// The object's version.
     pub version: Version,
-    /// See [`star_core::store::Object::digest`]. It may also cover the time of a plain value (see `compat`).
+    /// See [`star_core::store::Object::digest`].
     pub digest: u64,
+    /// The time of a plain value.
+    #[serde(with = "milliseconds")]
+    pub modified: Modified,
 }
 
 /// Results of requests, as they are committed at the sender.

@@ -14,13 +14,13 @@ use star_core::{
     ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store, time::Time, view::Standing,
 };
 
-pub use self::bug::DropBug;
+pub(crate) use self::progress::DropProgress;
 use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};
-pub(crate) use self::progress::{CopyState, DropProgress};
+pub use self::{bug::DropBug, progress::CopyState};
 use crate::{
     context::{Context, Facts, Io},
-    extension::Extension,
     journal::Attachment,
+    message::Body,
     message::Message,
     node::StarNode,
     replica::Replica,
@@ -136,7 +136,7 @@ impl<S: Store> StarNode<S> {
                 replica.moved.restart_grace();
                 continue;
             }
-            replica.view.members.iter().for_each(|to| replica.send_extension(&mut cx, *to, &Extension::AskCopy));
+            replica.view.members.iter().for_each(|to| replica.send(&mut cx, *to, Body::AskCopy));
             if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.committed), policy) {
                 replica.void_copy(&mut cx);
                 replica.verify(cx.shared);

@@ -3,8 +3,7 @@
 //!
 //! Each star with writes, stamps or an ack to send has one section. The receiver advances that star once per section.
 //!
-//! All fields have fixed offsets, so a section is read without copying. Only servers that advertise `knows_letters` get peer batches. The
-//! others get a separate message for each item of a section.
+//! All fields have fixed offsets, so a section is read without copying.
 //!
 //! ```text
 //!  byte 0      2        10      11       19            27        31            35
@@ -29,10 +28,8 @@ use star_core::{
 };
 
 use super::{
-    compat::extension_in,
     config::Bug,
     context::{Context, Io},
-    extension::Extension,
     message::{Body, Message, Outcome, Stamp},
     replica::Replica,
     ring_route::format_items,
@@ -45,11 +42,11 @@ pub(crate) const STAMP_BYTES: usize = 20;
 /// Section flags: `ready` is a valid ack; the sender requests immediate acks.
 const FLAG_ACK: u8 = 1;
 const FLAG_URGENT: u8 = 2;
-/// Only servers with `Feature::Ring` get this flag.
+/// The section has items of the ring route.
 const FLAG_ITEMS: u8 = 4;
-/// The sender has several writes of its own clients in flight. Servers before 0.2.0 ignore this flag.
+/// The sender has several writes of its own clients in flight.
 const FLAG_CONCURRENT: u8 = 8;
-/// Only servers with `Feature::AckSummary` get these flags: not all members get the ack; `ready` is a summary; the write is relayed.
+/// Not all members get the ack; `ready` is a summary; the write is relayed.
 const FLAG_PARTIAL: u8 = 16;
 const FLAG_SUMMARY: u8 = 32;
 const FLAG_RELAY: u8 = 64;
@@ -365,11 +362,8 @@ impl Replica {
     }
 }
 
-/// Formats a message for humans. An extension is decoded, and so are the sections of a peer batch.
+/// Formats a message for humans. The sections of a peer batch are decoded.
 pub fn format_message(message: &Message) -> String {
-    if let Some(extension) = extension_in(message).and_then(Extension::decode) {
-        return format!("{:?} {:?} {extension:?}", message.star, message.epoch);
-    }
     if !matches!(message.body, Body::Letter) {
         return format!("{message:?}");
     }
@@ -394,6 +388,27 @@ pub fn format_message(message: &Message) -> String {
         sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
     }
     format!("PeerBatch {{ {} }}", sections.join("; "))
+}
+
+/// Returns a peer batch of star 0 that has only these stamps.
+#[cfg(test)]
+pub(crate) fn batch_of_stamps(epoch: Epoch, first: Seq, stamps: &[Stamp]) -> Message {
+    let mut header = header(StarId(0), epoch, 0, 0);
+    header[19..27].copy_from_slice(&first.0.to_le_bytes());
+    header[31..].copy_from_slice(&(stamps.len() as u32).to_le_bytes());
+    let mut tail = BytesMut::from(&header[..]);
+    stamps.iter().for_each(|stamp| put_stamp(&mut tail, stamp));
+    Message { star: StarId(0), epoch, body: Body::Letter, tail: tail.freeze() }
+}
+
+/// Returns the seq that a message, or the first section of a peer batch, acknowledges.
+#[cfg(test)]
+pub(crate) fn acked_seq(message: &Message) -> Option<Seq> {
+    match message.body {
+        Body::Ack { ready, .. } => Some(ready),
+        Body::Letter => Some(Section::read(&message.tail, 0)?.ack()?.ready),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

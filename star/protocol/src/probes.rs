@@ -16,7 +16,6 @@ use std::{
 use serde::{Deserialize, Serialize};
 use star_core::{
     ClusterState,
-    compat::Feature,
     ids::{Epoch, Incarnation, ServerId},
     protocol::{Effects, TICK_MS},
     store::Store,
@@ -25,10 +24,8 @@ use star_core::{
 
 use self::delays::{Delays, INTERVAL, Sample};
 use crate::{
-    compat::EXTENSION_CARRIER,
     context::{Context, Io},
-    extension::Extension,
-    message::Message,
+    message::{Body, Message},
     node::StarNode,
 };
 
@@ -46,8 +43,8 @@ const BULK_BYTES_MIN: u64 = 1 << 20;
 const PART_BYTES_MIN: usize = 16 << 10;
 
 /// The reply to a probe.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ProbeReply {
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeReply {
     /// The probe's time, on its sender's clock.
     sent_ns: u64,
     /// For how long the reply has waited for the journal.
@@ -103,9 +100,7 @@ impl Probes {
         let sharing: BTreeSet<ServerId> = views.flat_map(|view| view.members.iter().copied()).collect();
         let is_reported = |id: ServerId| own.symptom_of(id).is_some();
         let peers = cluster.data_servers().filter(|server| {
-            server.supports(Feature::Demotion)
-                && !cluster.share_machine(me, server.id)
-                && (sharing.contains(&server.id) || is_reported(server.id))
+            !cluster.share_machine(me, server.id) && (sharing.contains(&server.id) || is_reported(server.id))
         });
         self.peers = peers.map(|server| (server.id, server.incarnation)).collect();
         self.reports_peer = self.peers.keys().any(|id| is_reported(*id));
@@ -206,7 +201,7 @@ impl<S: Store> StarNode<S> {
         if self.has_under_way(BULK_BYTES_MIN) {
             self.shared.probes.bulk_until = now + INTERVAL;
         }
-        if let Some(probe) = self.carry(&Extension::Probe { sent_ns: now.0 }) {
+        if let Some(probe) = self.in_any_star(Body::Probe { sent_ns: now.0 }) {
             self.shared.probes.peers.keys().for_each(|peer| effects.send_out_of_band(*peer, &probe));
         }
         // This server probes itself too, so that a load on all servers is not blamed on its only peer.
@@ -246,16 +241,16 @@ impl<S: Store> StarNode<S> {
                 stall_us: probe.stall.as_micros() as u64,
                 is_copying: now < self.shared.probes.copies_until,
             };
-            if let Some(message) = self.carry(&Extension::ProbeReply(reply)) {
+            if let Some(message) = self.in_any_star(Body::ProbeReply(reply)) {
                 effects.send_out_of_band(probe.from, &message);
             }
         }
     }
 
-    /// Wraps an extension that concerns no star. Every message names one, and receivers drop those without an epoch.
-    fn carry(&self, extension: &Extension) -> Option<Message> {
+    /// Wraps a body that concerns no star. Every message names one, and receivers drop those without an epoch.
+    fn in_any_star(&self, body: Body) -> Option<Message> {
         let replica = self.replicas.iter().find(|replica| replica.epoch() > Epoch(0))?;
-        Some(Message { tail: extension.encode().into(), ..replica.message(EXTENSION_CARRIER) })
+        Some(replica.message(body))
     }
 }
 

@@ -110,7 +110,9 @@ impl Replica {
             operation: write.operation,
             condition: write.condition,
             value_bytes,
-            behind: WriteHead::pack_behind(number - self.oldest_own(cx.me(), number), modified, allowance),
+            behind: WriteHead::behind_for(number - self.oldest_own(cx.me(), number)),
+            modified,
+            uses_reserve: allowance == Allowance::Reserve,
             pass_on: self.way_of(cx, number, value_bytes as usize),
         };
         if self.installed {
@@ -290,7 +292,7 @@ impl Replica {
         if arrival == Arrival::Finished {
             return;
         }
-        self.observe_time(cx, head.modified());
+        self.observe_time(cx, head.modified);
         if arrival == Arrival::Buffered {
             return self.receive(cx, id, 0, bytes);
         }

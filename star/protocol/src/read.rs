@@ -195,7 +195,7 @@ impl Replica {
         }
         let range = match part {
             ReadPart::BytesOrRuns(_) if !runs.is_empty() => {
-                self.record_reader(cx, &read.key);
+                self.record_reader(cx, Some(&read.key));
                 return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
             }
             ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),

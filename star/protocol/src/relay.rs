@@ -19,7 +19,7 @@ impl Replica {
     pub(crate) fn relays(&self, config: &NodeConfig, shared: &Shared) -> bool {
         !self.outgoing.write_batch.is_empty()
             && !shared.linger.has_concurrent_writes()
-            && self.outgoing.summary.is_supported
+            && self.outgoing.summary.is_enabled
             && self.view.leader != config.me
             && config.route == Route::Auto
     }

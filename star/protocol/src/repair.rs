@@ -12,21 +12,20 @@ mod values;
 use bytes::Bytes;
 use star_core::{
     collections::Set,
-    ids::{Epoch, Seq, ServerId, Version},
+    ids::{Epoch, Incarnation, Seq, ServerId, Version},
     key::Key,
     message::ResponseBody,
     store::Store,
     view::{Claim, LogEnd, RecoveryGoal},
 };
 
-pub(crate) use self::{log::LogRepair, pass::RepairPass, snapshot_exchange::SnapshotMessage, values::ValueRepairs};
+pub(crate) use self::{log::LogRepair, pass::RepairPass, values::ValueRepairs};
 use self::{
     snapshots::{LossyRepair, Plan},
     values::Next,
 };
 use crate::{
     context::{Context, Io},
-    extension::Extension,
     journal::{JournalBug, Path, SalvagedEntries, SalvagedEntry},
     message::SalvagedBatch,
     recovered_tail::Renumbering,
@@ -79,7 +78,7 @@ impl Replica {
         let requests = repair.requests(&facts, &cluster);
         let pieces = repair.snapshots.pieces(&facts, &cluster);
         requests.into_iter().for_each(|(to, request)| self.send(cx, to, request));
-        pieces.into_iter().for_each(|(to, piece)| self.send_extension(cx, to, &Extension::Snapshot(piece)));
+        pieces.into_iter().for_each(|(to, (piece, bytes))| self.send_with_tail(cx, to, piece, bytes));
         if let Some(goal) = goal {
             self.apply_salvaged(cx, goal);
             self.merge_snapshots(cx, goal);
@@ -110,15 +109,34 @@ impl Replica {
         }
     }
 
-    /// Returns the reply to a message about a damaged snapshot. Without a repair there is none, so the sender repeats its piece.
-    pub(crate) fn on_snapshot_message(
+    /// Handles a piece of a damaged snapshot. Without a repair there is no reply, so the sender repeats its piece.
+    pub(crate) fn on_snapshot_piece(
         &mut self,
-        cx: &Context<'_, impl Io>,
+        cx: &mut Context<'_, impl Io>,
         from: ServerId,
-        message: SnapshotMessage,
-    ) -> Option<SnapshotMessage> {
-        let repair = self.disk.log_repair.as_mut().filter(|_| self.view.is_lost())?;
-        repair.snapshots.on_message(cx.now, cx.config, from, message)
+        piece: (Incarnation, u64, bool),
+        bytes: &[u8],
+    ) {
+        let repair = self.disk.log_repair.as_mut().filter(|_| self.view.is_lost());
+        if let Some(reply) = repair.and_then(|repair| repair.snapshots.on_piece(from, piece, bytes)) {
+            self.send(cx, from, reply);
+        }
+    }
+
+    /// Sends the next piece of this server's damaged snapshot to a server that has received this many bytes.
+    pub(crate) fn on_snapshot_received(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        from: ServerId,
+        owner: Incarnation,
+        bytes: u64,
+    ) {
+        let repair = self.disk.log_repair.as_mut().filter(|_| self.view.is_lost() && owner == cx.config.incarnation);
+        if let Some((piece, tail)) =
+            repair.and_then(|repair| repair.snapshots.on_received(cx.now, cx.config, from, bytes))
+        {
+            self.send_with_tail(cx, from, piece, tail);
+        }
     }
 
     /// Applies the salvaged entries that lead to `goal`, if none is missing.

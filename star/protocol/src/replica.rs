@@ -22,7 +22,6 @@ pub(crate) use self::parts::{Copying, Durability, Outgoing, WaitingReads};
 use super::{
     catch_up::{Reply, Request},
     cold_keys::KeyWaits,
-    compat::{self, Ask, Signal},
     config::Bug,
     context::{Context, Io, Shared},
     invariants::Watermarks,
@@ -170,18 +169,24 @@ impl Replica {
 
     /// A message of another server.
     pub(crate) fn on_message(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, message: Message) {
-        if let Some(extension) = compat::extension_in(&message) {
-            return self.on_extension(cx, from, message.epoch, extension);
-        }
-        if matches!(
-            message.body,
+        match message.body {
+            // These may come from any server, also from one that is not in the view.
             Body::AskFragments { .. }
-                | Body::Fragments(_)
-                | Body::AskValue { .. }
-                | Body::Value { .. }
-                | Body::WallClock { .. }
-        ) {
-            return self.dispatch(cx, from, message);
+            | Body::Fragments(_)
+            | Body::AskValue { .. }
+            | Body::Value { .. }
+            | Body::WallClock { .. }
+            | Body::SnapshotPiece { .. }
+            | Body::SnapshotReceived { .. }
+            | Body::Probe { .. }
+            | Body::ProbeReply(_) => return self.dispatch(cx, from, message),
+            Body::AskCopy | Body::Copy(_) => {
+                if message.epoch == self.view.epoch {
+                    self.dispatch(cx, from, message);
+                }
+                return;
+            }
+            _ => {}
         }
         if message.epoch > self.view.epoch {
             return self.early.push(from, message);
@@ -197,17 +202,9 @@ impl Replica {
     }
 
     fn dispatch(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, message: Message) {
-        if let Some(signal) = Signal::decode(&message.body) {
-            return match signal {
-                Signal::JournalBlocked(member) => self.space.blockage.record_notice(cx.now, member),
-                Signal::Reader(key) => self.on_reader(cx, &key),
-                Signal::PartRefused(ask) => self.run_learner(cx, |learner, facts| learner.on_refusal(facts, ask)),
-            };
-        }
         match message.body {
             Body::Write(head) => self.on_write(cx, head, &message.tail),
             Body::Piece { write, offset, pass_on } => self.on_piece(cx, (write, offset), pass_on, &message.tail),
-            Body::Stamps { first, stamps } => self.on_stamps(cx, from, first, &stamps),
             Body::Ack { ready, hurry } => self.on_ack(cx, from, ready, hurry),
             Body::Fetch { writes } => writes.into_iter().for_each(|write| self.send_again(cx, &[from], write)),
             Body::Read { read, key } => self.on_read(cx, from, read, &key),
@@ -216,12 +213,17 @@ impl Replica {
             Body::Install { from: base, stamps } => self.on_install(cx, from, base, &stamps),
             Body::AskUnderWay { writes } => self.on_ask_under_way(cx, from, writes),
             Body::Finished { writes } => self.on_finished(cx, &writes),
-            Body::CatchUp { ask, since, kept } => self.on_catch_up(cx, Request { from, ask: Ask(ask), since, kept }),
+            Body::CatchUp { ask, value_bytes_max, since, kept } => {
+                self.on_catch_up(cx, Request { from, ask, value_bytes_max, since, kept });
+            }
             Body::Changes { ask, changes } => {
                 cx.shared.probes.record_copy(cx.now, message.tail.len());
-                self.on_changes(cx, Reply::new(Ask(ask), changes, message.tail));
+                self.on_changes(cx, Reply::new(ask, changes, message.tail));
             }
-            Body::TooOld { ask } => self.run_learner(cx, |learner, facts| learner.on_too_old(facts, from, Ask(ask))),
+            Body::TooOld { ask } => self.run_learner(cx, |learner, facts| learner.on_too_old(facts, from, ask)),
+            Body::PartRefused { ask, value_bytes } => {
+                self.run_learner(cx, |learner, facts| learner.on_refusal(facts, ask, value_bytes));
+            }
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
             Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
             Body::AskSpace(head) => self.on_ask_space(cx, from, head),
@@ -237,6 +239,19 @@ impl Replica {
             Body::Value { key, version, is_found } => {
                 self.on_value(cx, from, (&key, version), is_found.then_some(&message.tail));
             }
+            Body::JournalBlocked => self.space.blockage.record_notice(cx.now, from),
+            Body::Reader { key } => self.on_reader(cx, key.as_ref()),
+            Body::SnapshotPiece { owner, offset, is_last } => {
+                self.on_snapshot_piece(cx, from, (owner, offset, is_last), &message.tail);
+            }
+            Body::SnapshotReceived { owner, bytes } => self.on_snapshot_received(cx, from, owner, bytes),
+            Body::Probe { sent_ns } => cx.on_probe(from, Time(sent_ns)),
+            Body::ProbeReply(reply) => cx.shared.probes.on_reply(cx.now, from, &reply),
+            Body::AskCopy => {
+                let state = self.copy_state(cx);
+                self.send(cx, from, Body::Copy(state));
+            }
+            Body::Copy(state) => self.moved.record_reply(cx.now, from, state),
             Body::Letter => {
                 if let Some(section) = Section::read(&message.tail, 0) {
                     self.on_section(cx, from, &section, &message.tail);
@@ -257,21 +272,10 @@ impl Replica {
     pub(crate) fn end_turn(&mut self, cx: &mut Context<'_, impl Io>) {
         self.collect_released(cx);
         self.reserve_memory(cx);
-        if self.outgoing.peers_support_batches {
-            self.add_to_ring_batch(cx);
-            self.add_to_relay_batch(cx);
-            self.add_to_peer_batch(cx);
-            self.add_summary_to_peer_batch(cx);
-        } else {
-            let (is_ack_due, stamps) = (self.take_ack_due(cx.config), std::mem::take(&mut self.outgoing.stamps_due));
-            if !stamps.is_empty() {
-                let first = Seq(self.log.last().0 + 1 - stamps.len() as u64);
-                self.broadcast(cx, Body::Stamps { first, stamps });
-            }
-            if is_ack_due {
-                self.send_ack(cx);
-            }
-        }
+        self.add_to_ring_batch(cx);
+        self.add_to_relay_batch(cx);
+        self.add_to_peer_batch(cx);
+        self.add_summary_to_peer_batch(cx);
         self.outgoing.ack_awaited_by.clear();
         // Nothing of this turn has left yet.
         self.record_progress(cx);

@@ -13,7 +13,6 @@ use std::mem;
 
 use bytes::BytesMut;
 use star_core::{
-    compat::Feature,
     ids::{Seq, ServerId},
     protocol::{Effects, Load},
     store::Store,
@@ -143,9 +142,7 @@ impl Replica {
     /// Finds this server's place in the ring of a new view.
     pub(crate) fn reset_ring(&mut self, cx: &Context<'_, impl Io>) {
         let me = cx.me();
-        let is_possible = self.peers.len() > 1
-            && self.outgoing.peers_support_batches
-            && self.peers.iter().all(|peer| cx.supports(*peer, Feature::Ring));
+        let is_possible = self.peers.len() > 1;
         let lowest = self.peers.iter().copied().min().unwrap_or(me);
         let next = self.peers.iter().copied().filter(|peer| *peer > me).min().unwrap_or(lowest);
         self.outgoing.ring.successor = is_possible.then_some(next);

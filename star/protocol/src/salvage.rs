@@ -112,7 +112,7 @@ impl std::fmt::Debug for Source {
 }
 
 impl Source {
-    /// Takes the result of [`StarNode::recover_with_gaps`]. `name` is the server's likely name.
+    /// Takes the result of [`StarNode::try_recover`]. `name` is the server's likely name.
     /// `has_end` is false if the journal may lack its last writes without showing a gap.
     pub fn new(name: String, mut node: StarNode<MemoryStore>, recovered: Recovered, has_end: bool) -> Self {
         node.each_replica(&mut crate::journal::NoEffects, |replica, cx| replica.ensure_log_repair(cx.store));
@@ -391,7 +391,7 @@ impl<'a> Merged<'a> {
         let (Some(version), Some(head)) = (entry.stamp.effect(), &entry.head) else { return };
         if let Operation::Set(encoding) = head.operation {
             let value = entry.reference.as_ref().map_or(Ok(&entry.value[..]), |reference| Err(reference.digest));
-            self.objects.insert(head.key.clone(), Found { version, encoding, modified: head.modified(), value });
+            self.objects.insert(head.key.clone(), Found { version, encoding, modified: head.modified, value });
         } else if !is_chunk(&head.key) {
             self.objects.remove(&head.key);
             self.deleted.insert(head.key.clone(), version);

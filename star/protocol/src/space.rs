@@ -13,7 +13,7 @@ use std::{
 };
 
 use star_core::{
-    compat::{Feature, Marker::DeleteObjects},
+    compat::Marker::DeleteObjects,
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
@@ -114,11 +114,6 @@ impl Replica {
         if self.peers.is_empty() || can_promise && !self.space.inquiries.values().any(is_earlier) {
             return Some(true);
         }
-        if self.peers.iter().any(|peer| !cx.supports(*peer, Feature::SpaceInquiry)) {
-            return Some(
-                self.fits_share(cx.shared.promised_bytes + u64::from(head.value_bytes), cx.store.free_bytes()),
-            );
-        }
         if self.keeps_promises(cx) { None } else { Some(false) }
     }
 
@@ -180,10 +175,7 @@ impl Replica {
         let is_short = !cx.store.reserve_ahead(cx.now) || !cx.store.has_disk_room();
         if is_short && cx.now >= self.space.next_warning {
             let leader = self.view.leader;
-            if self.view.is_member(cx.me())
-                && self.peers.contains(&leader)
-                && cx.supports(leader, Feature::SpaceInquiry)
-            {
+            if self.view.is_member(cx.me()) && self.peers.contains(&leader) {
                 self.space.next_warning = cx.now + WARN_EVERY;
                 self.send(cx, leader, Body::MemoryLow);
             }
@@ -229,10 +221,7 @@ impl Replica {
 
     /// Tells the origin of a refused write if the disk is the reason. A stamp has no field for that.
     pub(crate) fn report_full_disk(&self, cx: &mut Context<'_, impl Io>, write: WriteId) {
-        if !cx.store.has_disk_room()
-            && self.peers.contains(&write.origin)
-            && cx.supports(write.origin, Feature::SpaceInquiry)
-        {
+        if !cx.store.has_disk_room() && self.peers.contains(&write.origin) {
             self.send(cx, write.origin, Body::DiskFull { write });
         }
     }
@@ -258,15 +247,12 @@ impl Replica {
     #[cold]
     pub(crate) fn no_space_error(&self, cx: &Context<'_, impl Io>, write: WriteId, value_bytes: u32) -> ResponseBody {
         let star = self.star;
-        let leader = self.view.leader;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
                 "the journal disk of a replica of star {star} is nearly full. {DeleteObjects}, or free space or inodes on that disk"
             )
         } else if let Some(refusal) = retry_after_any_flush(cx.store, value_bytes as usize) {
             return refusal;
-        } else if self.leader_acks && !cx.supports(leader, Feature::SpaceInquiry) {
-            format!("the leader's memory or journal disk is nearly full. {DeleteObjects}; `star status` shows which")
         } else {
             format!(
                 "the memory of a replica of star {star} is full, or it has reached [store] entries_max. {}",

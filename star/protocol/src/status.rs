@@ -82,7 +82,7 @@ impl<S: Store> StarNode<S> {
         self.replicas.iter().filter_map(|replica| replica.stalled_join(&self.facts(replica))).collect()
     }
 
-    /// Returns the status of the control plane. Its note also has the protocol's warnings, so that clients of every release show them.
+    /// Returns the status of the control plane. Its note also has the protocol's warnings.
     fn plane_status(&self) -> Option<status::PlaneStatus> {
         let mut plane = status::PlaneStatus::from(self.plane.as_ref()?);
         let mut notes: Vec<String> = plane.note.into_iter().collect();

@@ -99,10 +99,8 @@ impl Replica {
         self.reports.clear();
         self.acked = view.members.iter().map(|member| (*member, Seq(0))).collect();
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
-        let knows = |peer| cx.shared.cluster.as_ref()?.server(peer).map(|server| server.knows_letters);
-        self.outgoing.peers_support_batches = self.peers.iter().all(|peer| knows(*peer) == Some(true));
         self.reset_ring(cx);
-        self.reset_summary(cx);
+        self.reset_summary();
         self.restart_catch_up(cx);
         self.update_resumability(me);
         self.restart_drop(cx);

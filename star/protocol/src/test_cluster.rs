@@ -18,7 +18,7 @@ use crate::{Control, Message, NodeConfig, StarNode};
 
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<StarNode<MemoryStore>>,
-    levels: Vec<u32>,
+
     pub(crate) now: Time,
     /// Senders, receivers and messages, in the order of sending.
     pub(crate) in_flight: VecDeque<(u16, u16, Message)>,
@@ -30,24 +30,24 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a server of each level. Server 0 leads and coordinates.
-    pub(crate) fn new(levels: &[u32], configure: impl Fn(&mut NodeConfig)) -> Self {
+    /// Starts the servers. Server 0 leads and coordinates.
+    pub(crate) fn new(servers: u16, configure: impl Fn(&mut NodeConfig)) -> Self {
         let node = |id: u16| {
             let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
             configure(&mut config);
             StarNode::new(config, MemoryStore::new(1, 64 << 20))
         };
-        let nodes = (0..levels.len() as u16).map(node).collect();
+        let nodes = (0..servers).map(node).collect();
         let mut cluster = Self {
             nodes,
-            levels: levels.to_vec(),
+
             now: Time::ZERO,
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
             written: 0,
             values_read: 0,
         };
-        for id in 0..levels.len() as u16 {
+        for id in 0..servers {
             let lease = Input::Control(Control::Lease { until: Time(u64::MAX) });
             cluster.turn(id, vec![cluster.view(1), lease]);
         }
@@ -58,15 +58,14 @@ impl Cluster {
 
     pub(crate) fn view(&self, epoch: u64) -> Input<Message, Control> {
         let mut state = ClusterState::new("test-1", 1);
-        let record = |(id, level): (u16, &u32)| ServerRecord {
+        let record = |id: u16| ServerRecord {
             id: ServerId(id),
             name: id.to_string(),
             incarnation: Incarnation(1),
-            knows_letters: true,
-            level: *level,
+
             ..ServerRecord::default()
         };
-        state.servers = (0..).zip(&self.levels).map(record).collect();
+        state.servers = (0..self.nodes.len() as u16).map(record).collect();
         let members = state.servers.iter().map(|server| server.id).collect();
         state.stars[0] = View { epoch: Epoch(epoch), founded: Epoch(1), members, ..View::default() };
         Input::Control(Control::Cluster(state.into()))

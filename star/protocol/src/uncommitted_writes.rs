@@ -169,6 +169,8 @@ mod tests {
             condition: Condition::Always,
             value_bytes: 0,
             behind: 0,
+            modified: star_core::store::Modified::NONE,
+            uses_reserve: false,
             pass_on: PassOn::No,
         };
         let hint = Hint::default();

@@ -2,7 +2,7 @@
 //! [peer batch](super::peer_batch).
 //!
 //! A server spends much of its time on such writes, so they have their own encoding with fixed offsets. A write that does not fit it is
-//! sent as a separate message, as are all writes to servers that do not support peer batches.
+//! sent as a separate message.
 //!
 //! ```text
 //!  byte 0      1          3            5        13       17             25             29       37        41
@@ -13,7 +13,7 @@
 //!                                       `-- of the write --'`-- of the request; `client born` is 0 if it has no id  --'
 //! ```
 //!
-//! The operation [`TIME`] is followed by only a time (8 bytes), which applies to all further writes. Only servers with `Feature::Times` get it.
+//! The operation [`TIME`] is followed by only a time (8 bytes), which applies to all further writes.
 
 use std::ops::Range;
 
@@ -29,7 +29,6 @@ use super::{
     context::{Context, Io},
     message::{Operation, PassOn, WriteHead, WriteId},
     replica::Replica,
-    space::Allowance,
 };
 
 /// The largest value in a batch. For larger ones the cost of a separate message is negligible.
@@ -51,8 +50,8 @@ impl Replica {
         if self.peers.is_empty() {
             return true;
         }
-        let is_added = self.outgoing.peers_support_batches
-            && encode(&mut self.outgoing.write_batch, &mut self.outgoing.write_batch_time, head, value).is_some();
+        let is_added =
+            encode(&mut self.outgoing.write_batch, &mut self.outgoing.write_batch_time, head, value).is_some();
         cx.shared.ring.selector.batched += u64::from(is_added && cx.shared.linger.has_concurrent_writes());
         if self.outgoing.write_batch.len() >= MESSAGE_BYTES_MAX {
             self.flush_write_batch(cx);
@@ -123,7 +122,7 @@ fn encode(out: &mut BytesMut, time: &mut Modified, head: &WriteHead, value: &[u8
     if value.len() > VALUE_BYTES_MAX || head.condition != Condition::Always || head.pass_on != PassOn::No {
         return None;
     }
-    if head.allowance() == Allowance::Reserve {
+    if head.uses_reserve {
         return None;
     }
     let key = head.key.as_str().as_bytes();
@@ -132,13 +131,13 @@ fn encode(out: &mut BytesMut, time: &mut Modified, head: &WriteHead, value: &[u8
     header[1..3].copy_from_slice(&u16::try_from(key.len()).ok()?.to_le_bytes());
     header[3..5].copy_from_slice(&(value.len() as u16).to_le_bytes());
     header[5..13].copy_from_slice(&head.id.number.to_le_bytes());
-    header[13..17].copy_from_slice(&u32::try_from(head.distance()).ok()?.to_le_bytes());
+    header[13..17].copy_from_slice(&head.behind.to_le_bytes());
     header[17..25].copy_from_slice(&client.born.to_le_bytes());
     header[25..29].copy_from_slice(&client.draw.to_le_bytes());
     header[29..37].copy_from_slice(&number.to_le_bytes());
     header[37..41].copy_from_slice(&u32::try_from(behind).ok()?.to_le_bytes());
     let before = if out.is_empty() { Modified::NONE } else { *time };
-    *time = head.modified();
+    *time = head.modified;
     if *time != before {
         out.extend_from_slice(&[TIME]);
         out.extend_from_slice(&time.to_bytes());
@@ -188,7 +187,9 @@ fn decode(origin: ServerId, batch: &[u8], mut at: usize, time: &mut Modified) ->
         operation,
         condition: Condition::Always,
         value_bytes: u16_at(3).into(),
-        behind: WriteHead::pack_behind(u32_at(13).into(), *time, Allowance::Ordinary),
+        behind: u32_at(13),
+        modified: *time,
+        uses_reserve: false,
         pass_on: PassOn::No,
     };
     Some((head, value))
@@ -209,6 +210,8 @@ mod tests {
             condition: Condition::Always,
             value_bytes,
             behind: 7,
+            modified: Modified::NONE,
+            uses_reserve: false,
             pass_on: PassOn::No,
         }
     }
@@ -219,10 +222,7 @@ mod tests {
 
     #[test]
     fn batched_writes_round_trip() {
-        let at_time = |ms, head| WriteHead {
-            behind: WriteHead::pack_behind(7, Modified::from_bits(ms), Allowance::Ordinary),
-            ..head
-        };
+        let at_time = |ms, head| WriteHead { modified: Modified::from_bits(ms), ..head };
         let writes = [
             (head(1 << 60, Operation::Set(StoredEncoding::Raw), counted(5), 5), &b"value"[..]),
             (head(2, Operation::Set(StoredEncoding::Json), RequestId::Unnamed, 0), b""),
@@ -255,19 +255,6 @@ mod tests {
     }
 
     #[test]
-    fn a_time_never_shortens_the_distance_for_any_release() {
-        for modified in [Modified::NONE, Modified::from_bits(1), Modified::MAX] {
-            for distance in [0, 1, (1 << 20) - 2, (1 << 20) - 1, 1 << 20, 1 << 61] {
-                let behind = WriteHead::pack_behind(distance, modified, Allowance::Ordinary);
-                let head = WriteHead { behind, ..head(1, Operation::Delete, RequestId::Unnamed, 0) };
-                assert_eq!(head.modified(), modified);
-                assert!(head.behind >= distance && head.distance() >= distance);
-                assert!(distance >= (1 << 20) - 1 || head.distance() == distance);
-            }
-        }
-    }
-
-    #[test]
     fn writes_that_do_not_fit_the_encoding_are_rejected() {
         let set = Operation::Set(StoredEncoding::Raw);
         let fits = head(1, set, counted(0), 1);
@@ -275,8 +262,7 @@ mod tests {
         let unbatchable = [
             (WriteHead { condition: Condition::IfAbsent, ..fits.clone() }, 1),
             (WriteHead { pass_on: PassOn::Chain, ..fits.clone() }, 1),
-            (WriteHead { behind: 1 << 32, ..fits.clone() }, 1),
-            (WriteHead { behind: WriteHead::pack_behind(0, Modified::NONE, Allowance::Reserve), ..fits.clone() }, 1),
+            (WriteHead { uses_reserve: true, ..fits.clone() }, 1),
             (head(1, set, text, 1), 1),
             (head(1, set, counted(1 << 32), 1), 1),
             (head(1, set, counted(0), 4097), 4097),

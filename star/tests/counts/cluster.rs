@@ -244,8 +244,7 @@ fn state(stars: u16) -> ClusterState {
         id: ServerId(id),
         name: format!("n{id}"),
         incarnation: Incarnation(1),
-        knows_letters: true,
-        level: ServerRecord::LEVEL,
+
         ..ServerRecord::default()
     };
     let view = |star: u16| View {

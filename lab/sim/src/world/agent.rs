@@ -70,10 +70,6 @@ impl Steward {
         if settings.witness() == Some(me.id) {
             me.mark_as_witness();
         }
-        // The world's first document has the first incarnations, with the current level.
-        if settings.has_released && me.incarnation.0 > 1 && (me.incarnation.0 + u64::from(me.id.0)).is_multiple_of(2) {
-            me.level = ServerRecord::LEVEL - 1;
-        }
         let mut plan = settings.plan();
         plan.replicas = follower.as_ref().map_or(plan.replicas, |follower| follower.file.replicas);
         let mut agent = Agent::new(me, AgentConfig { cluster: "simulated".into(), plan, lease: settings.lease });

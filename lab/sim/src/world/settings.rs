@@ -38,8 +38,6 @@ pub struct Settings {
     pub files_differ: bool,
     /// Whether the last server is a witness.
     pub has_witness: bool,
-    /// Whether some incarnations have the feature level of the last release.
-    pub has_released: bool,
     /// Inputs that the protocol takes until everything is healed and the end begins.
     pub steps: u64,
     /// How long the world runs until then at most.
@@ -241,7 +239,6 @@ impl Settings {
             replicas,
             files_differ: false,
             has_witness: false,
-            has_released: false,
             steps: 4_000,
             time_max: 60 * SECOND,
             delay: (random.between(10_000, 100_000), delay_max),

@@ -13,7 +13,13 @@ impl StarClient {
     pub async fn create_fence(&self, key: &str) -> Result<RunId, ClientError> {
         let fence = random_id();
         let runs = vec![fence];
-        let request = ObjectRequest::Hold { key: Key::new(key), hold: fence, runs, request_id: RequestId::Unnamed };
+        let request = ObjectRequest::Hold {
+            key: Key::new(key),
+            hold: fence,
+            runs,
+            uses_reserve: false,
+            request_id: RequestId::Unnamed,
+        };
         Box::pin(self.call_with_reserve(request, Bytes::new())).await.map(|_| fence)
     }
 
@@ -23,6 +29,10 @@ impl StarClient {
     }
 
     pub(super) async fn write_hold(&self, key: Key, hold: RunId, runs: Vec<RunId>) -> Result<(), ClientError> {
-        self.call_object(ObjectRequest::Hold { key, hold, runs, request_id: RequestId::Unnamed }.into()).await.map(drop)
+        self.call_object(
+            ObjectRequest::Hold { key, hold, runs, uses_reserve: false, request_id: RequestId::Unnamed }.into(),
+        )
+        .await
+        .map(drop)
     }
 }

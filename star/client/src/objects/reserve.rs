@@ -18,7 +18,7 @@ impl StarClient {
         value: Bytes,
     ) -> Result<Response, ClientError> {
         let attempt = || async {
-            let refusal = match self.call_object(request.clone().with_value(value.clone())).await {
+            let refusal = match self.call_object(request.clone().using_reserve(false).with_value(value.clone())).await {
                 Err(error) if error.has_code(ErrorCode::NoSpace) => error,
                 result => return result,
             };

@@ -3,12 +3,10 @@
 use star_core::protocol::Input;
 
 use super::*;
-use crate::{format_message, test_cluster::Cluster};
-
-const LEVEL: u32 = Feature::AckSummary.level();
+use crate::test_cluster::Cluster;
 
 fn cluster(members: usize) -> Cluster {
-    Cluster::new(&vec![LEVEL; members], |_| {})
+    Cluster::new(members as u16, |_| {})
 }
 
 /// Returns a cluster whose servers expect further writes.
@@ -120,19 +118,4 @@ fn a_waiting_read_gets_acks_directly_until_its_server_no_longer_requests_that() 
     cluster.now = cluster.now + Duration::from_secs(1);
     acks_to_reader(&mut cluster);
     assert_eq!(acks_to_reader(&mut cluster), 0);
-}
-
-#[test]
-fn a_star_with_a_released_member_has_no_partial_acks_summaries_or_relayed_writes() {
-    for origin in 0..4 {
-        let mut cluster = Cluster::new(&[LEVEL, LEVEL, LEVEL - 1, LEVEL], |_| {});
-        cluster.write(origin, 1);
-        assert_eq!(cluster.in_flight.len(), 3, "all members get the write from its origin");
-        while let Some((_, _, message)) = cluster.in_flight.front() {
-            let text = format_message(message);
-            assert!(!text.contains("Partial") && !text.contains("Summary"), "{text}");
-            cluster.deliver(false);
-        }
-        assert!(cluster.written == 1 && cluster.is_idle());
-    }
 }

@@ -2,16 +2,16 @@
 
 use star_core::{
     ids::{Seq, StarId, Version},
-    replication::catch_up::{Since, store_object_with_time},
-    store::{Modified, Store},
+    key::Key,
+    replication::catch_up::{Since, store_object},
+    store::{Modified, Store, StoredEncoding, Summary},
 };
 
 use super::{Part, kept};
 use crate::{
-    compat,
     config::{Bug, NodeConfig},
     journal::{CopiedValues, publish_reference},
-    message::{Changed, Changes, Evicted},
+    message::{Changed, Changes, Content, Evicted},
     status::Counters,
 };
 
@@ -31,32 +31,36 @@ impl Part {
             kept::remove_others(store, config, star, after.as_deref(), &self.changes);
         }
         let objects = &self.changes.objects;
-        let times = compat::read_times(objects, &self.values, referenced);
+
         let mut values = self.values.clone();
-        for ((index, Changed { key, object, .. }), modified) in (0..).zip(objects).zip(times) {
+        for (index, Changed { key, object, .. }) in (0..).zip(objects) {
             let Some(object) = *object else {
                 if !config.has_bug(Bug::ResurrectedByCatchUp) {
                     store.remove(key, false);
                 }
                 continue;
             };
-            if object.is_unchanged() {
-                counters.objects_kept += 1;
-                continue;
-            }
-            let written = (object.version, modified);
-            let is_stored = if object.is_placeholder() {
-                // The value is damaged at the source, and this server may have the same object.
-                object.take_placeholder(&mut values).is_some_and(|(summary, trailer)| {
-                    store.summary(key) == Some(summary)
-                        || compat::publish_damaged(store, key, object.encoding, summary, (modified, &trailer))
-                })
-            } else {
-                counters.objects_taken += 1;
-                match referenced.get(&index) {
-                    Some(reference) => publish_reference(store, key, written, object.encoding, reference),
-                    None => {
-                        store_object_with_time(store, key, written, object.encoding, object.value_bytes, &mut values)
+            let written = (object.version, object.modified);
+            let is_stored = match object.content {
+                Content::Kept => {
+                    counters.objects_kept += 1;
+                    true
+                }
+                Content::Damaged { value_bytes, digest, trailer_bytes } => {
+                    let summary = Summary { version: object.version, value_bytes: value_bytes as usize, digest };
+                    let trailer =
+                        (trailer_bytes as usize <= values.len()).then(|| values.split_to(trailer_bytes as usize));
+                    // This server may have the same object intact.
+                    trailer.is_some_and(|trailer| {
+                        store.summary(key) == Some(summary)
+                            || publish_damaged(store, key, object.encoding, summary, (object.modified, &trailer))
+                    })
+                }
+                Content::Value { bytes } => {
+                    counters.objects_taken += 1;
+                    match referenced.get(&index) {
+                        Some(reference) => publish_reference(store, key, written, object.encoding, reference),
+                        None => store_object(store, key, written, object.encoding, bytes, &mut values),
                     }
                 }
             };
@@ -71,11 +75,9 @@ impl Part {
     #[cold]
     pub(super) fn prefix(&self, count: usize) -> Option<Self> {
         let entries = &self.changes.objects[..count];
-        let brought = || entries.iter().filter_map(|changed| changed.object).filter(|object| !object.is_unchanged());
-        brought().next()?;
-        let mut values = self.values.get(..brought().map(|object| object.value_bytes as usize).sum())?.to_vec();
-        let times = compat::read_times(&self.changes.objects, &self.values, &CopiedValues::new());
-        values.extend(times.take(count).flat_map(Modified::to_bytes));
+        let contents = || entries.iter().filter_map(|changed| Some(changed.object?.content));
+        contents().find(|content| *content != Content::Kept)?;
+        let values = self.values.get(..contents().map(Content::tail_bytes).sum())?;
         let changes = Changes {
             next: self.changes.next.clone(),
             committed: self.changes.committed,
@@ -85,6 +87,18 @@ impl Part {
             remembered: Vec::new(),
             evicted: Evicted::default(),
         };
-        Some(Self { since: None, changes, values: values.into() })
+        Some(Self { since: None, changes, values: self.values.slice_ref(values) })
     }
+}
+
+/// Calls [`Store::publish_damaged`], which takes the time of a plain value in place of a trailer. Returns false if there is no space.
+pub(crate) fn publish_damaged(
+    store: &mut impl Store,
+    key: &Key,
+    encoding: StoredEncoding,
+    summary: Summary,
+    (modified, trailer): (Modified, &[u8]),
+) -> bool {
+    let time = modified.to_bytes();
+    store.publish_damaged(key, encoding, summary, if encoding.plain().is_some() { &time } else { trailer }).is_ok()
 }

@@ -14,10 +14,9 @@ use star_core::{
 };
 
 use crate::{
-    compat::kept_summary,
     config::{Bug, NodeConfig},
     context::Facts,
-    message::{Changed, Changes, Kept},
+    message::{Changed, Changes, Content, Kept},
 };
 
 /// How many parts' worth of bytes are offered at a time: to make digests is faster than to send.
@@ -29,22 +28,18 @@ pub(crate) struct Offer {
     /// How many of them are not found to be the same; 0, too, if nothing was offered.
     left: usize,
     compares: bool,
-    /// Whether the asker stores times.
-    has_times: bool,
 }
 
 impl Offer {
-    pub(crate) fn new(kept: &[Kept], config: &NodeConfig, has_times: bool) -> Self {
+    pub(crate) fn new(kept: &[Kept], config: &NodeConfig) -> Self {
         let compares = !config.has_bug(Bug::KeptUncompared);
-        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares, has_times }
+        Self { kept: kept.iter().map(|one| (one.key_hash, *one)).collect(), left: kept.len(), compares }
     }
 
     /// Whether the asker holds a key's object.
     pub(crate) fn has(&mut self, key: &Key, store: &impl Store) -> bool {
         let Some(kept) = self.kept.get(&key.hash()) else { return false };
-        let here = kept_summary(store, key, self.has_times);
-        let is_same =
-            here.is_some_and(|here| !self.compares || (kept.version == here.version && kept.digest == here.digest));
+        let is_same = describe(store, key).is_some_and(|(here, _)| !self.compares || here == *kept);
         self.left -= usize::from(is_same && self.left > 0);
         is_same
     }
@@ -62,8 +57,14 @@ impl Offer {
     }
 }
 
-/// What a server holds of a star after a key, as much as it offers at a time. `has_times`: whether the source stores times.
-pub(crate) fn offer(facts: &Facts<'_, impl Store>, after: Option<&str>, has_times: bool) -> Vec<Kept> {
+/// Returns what two servers compare of an object, and the length of its value.
+fn describe(store: &impl Store, key: &Key) -> Option<(Kept, usize)> {
+    let Summary { version, value_bytes, digest } = store.summary(key)?;
+    Some((Kept { key_hash: key.hash(), version, digest, modified: store.header_of(key)?.modified }, value_bytes))
+}
+
+/// What a server holds of a star after a key, as much as it offers at a time.
+pub(crate) fn offer(facts: &Facts<'_, impl Store>, after: Option<&str>) -> Vec<Kept> {
     let Facts { store, config, star, .. } = *facts;
     let (mut kept, mut bytes) = (Vec::new(), 0);
     store.list(star, "", after, &mut |key| {
@@ -72,11 +73,9 @@ pub(crate) fn offer(facts: &Facts<'_, impl Store>, after: Option<&str>, has_time
         }
         let key = Key::new(key);
         let is_readable = store.value_fault(&key) != Some(ValueFault::Damaged);
-        if let Some(Summary { version, value_bytes, digest }) =
-            kept_summary(store, &key, has_times).filter(|_| is_readable)
-        {
+        if let Some((object, value_bytes)) = describe(store, &key).filter(|_| is_readable) {
             bytes += value_bytes;
-            kept.push(Kept { key_hash: key.hash(), version, digest });
+            kept.push(object);
         }
         true
     });
@@ -86,7 +85,7 @@ pub(crate) fn offer(facts: &Facts<'_, impl Store>, after: Option<&str>, has_time
 /// Whether what a source says to be kept is here. It always is, but for two keys of the same hash.
 pub(crate) fn are_here(store: &impl Store, config: &NodeConfig, objects: &[Changed]) -> bool {
     let is_here = |one: &Changed| {
-        one.object.as_ref().filter(|object| object.is_unchanged()).is_none_or(|object| {
+        one.object.as_ref().filter(|object| object.content == Content::Kept).is_none_or(|object| {
             let version = store.look_up(&one.key).0;
             version == Some(object.version) || config.has_bug(Bug::KeptUncompared)
         })

@@ -5,7 +5,6 @@ mod own_keys;
 mod replies;
 
 use star_core::{
-    compat::Feature,
     ids::{Seq, ServerId, StarId},
     key::Key,
     replication::catch_up::{CatchUp, Since},
@@ -27,7 +26,7 @@ use super::{
     stall::JoinProgress,
     write_limit::WriteBudget,
 };
-use crate::{compat::Ask, config::NodeConfig, context::Facts, message::Body, retransmit::Backoff};
+use crate::{config::NodeConfig, context::Facts, message::Body, retransmit::Backoff};
 
 /// The catch-up of one star at a learner or a joining member.
 #[derive(Debug, Default)]
@@ -240,9 +239,7 @@ impl Learner {
         let source = self.source(facts)?;
         let kept = match &since {
             Since::Objects { after, .. } if !self.offers_nothing => match fetch_own_keys(facts, after.as_deref()) {
-                Availability::Ready => {
-                    kept::offer(facts, after.as_deref(), facts.shared.supports(source, Feature::Times))
-                }
+                Availability::Ready => kept::offer(facts, after.as_deref()),
                 Availability::Pending => {
                     self.transfer.deferred = Some(Deferred::Request(number, since));
                     return None;
@@ -251,13 +248,13 @@ impl Learner {
             },
             _ => Vec::new(),
         };
-        let value_bytes = match self.transfer.large_part {
+        let value_bytes_max = match self.transfer.large_part {
             // Writes wait for a joining member, so it must not wait for another star.
             _ if self.catch_up.is_behind => 0,
             Some(part) if part.requests.has_sent() => part.value_bytes,
             _ => allowed_bytes(facts.config),
         };
-        Some(Decision::Send(source, Body::CatchUp { ask: Ask::new(number, value_bytes).0, since, kept }))
+        Some(Decision::Send(source, Body::CatchUp { ask: number, value_bytes_max, since, kept }))
     }
 
     /// Whom to ask: when the leader waits for this server, the leader; else a member that has less to do, another one

@@ -3,20 +3,19 @@
 use bytes::Bytes;
 use star_core::{
     collections::{Map, Set},
-    compat::Feature,
     ids::{Seq, ServerId, Version},
     key::Key,
+    object::Trailer,
     replication::catch_up::Since,
-    store::{Availability, KeyScan, Store, StoredEncoding, ValueFault},
+    store::{Availability, KeyScan, Modified, Store, StoredEncoding, Summary, ValueFault},
 };
 
 use super::{RecentChanges, kept::Offer, write_limit::RETAINED_PARTS};
 use crate::{
     cold_keys::{IndexBug, fetch_key, fetch_scan, has_cold_keys},
-    compat::{self, Ask, Signal},
     config::NodeConfig,
     context::Facts,
-    message::{Body, Changed, ChangedObject, Changes, Kept, Remembered},
+    message::{Body, Changed, ChangedObject, Changes, Content, Kept, Remembered},
     objects::ObjectBug,
     repair::ValueRepairs,
     sessions::Sessions,
@@ -35,7 +34,8 @@ pub(crate) struct Source {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) from: ServerId,
-    pub(crate) ask: Ask,
+    pub(crate) ask: u64,
+    pub(crate) value_bytes_max: u32,
     pub(crate) since: Since,
     pub(crate) kept: Vec<Kept>,
 }
@@ -92,7 +92,12 @@ impl Part {
         match kept {
             Some(version) => {
                 // The asker knows how its bytes came in.
-                let object = ChangedObject { version, encoding: StoredEncoding::Raw, value_bytes: 0, is_kept: true };
+                let object = ChangedObject {
+                    version,
+                    encoding: StoredEncoding::Raw,
+                    modified: Modified::NONE,
+                    content: Content::Kept,
+                };
                 self.objects.push(Changed { seq: Seq(0), key: key.clone(), object: Some(object) });
             }
             None if is_deferred => {}
@@ -111,7 +116,8 @@ impl Part {
             Availability::Pending => return self.missing_bytes += PENDING_KEY_BYTES,
             _ => return self.is_unreadable = true,
         }
-        let value_bytes = store.header_of(key).map_or(0, |header| header.value_bytes);
+        let (value_bytes, modified) =
+            store.header_of(key).map(|header| (header.value_bytes, header.modified)).unwrap_or_default();
         if self.allowed_bytes > 0 && value_bytes > self.allowed_bytes {
             self.refused_bytes = Some(value_bytes);
             return;
@@ -120,22 +126,30 @@ impl Part {
         let missing_bytes = store.missing_bytes(key, false);
         let is_damaged = missing_bytes > 0 && store.value_fault(key) == Some(ValueFault::Damaged);
         let object = if is_damaged && self.unrepaired.contains(key) {
-            ChangedObject::put_placeholder(store, key, &mut self.values)
+            self.add_damaged(store, key)
         } else if missing_bytes > 0 {
             self.missing_bytes += missing_bytes;
             self.damaged.extend(is_damaged.then(|| key.clone()));
             None
         } else {
             store.get(key).object.map(|object| {
-                // Appending the times must not move a long value.
-                self.values.reserve(object.value.len() + compat::times_bytes(self.objects.len() + 1));
                 self.values.extend_from_slice(object.value);
-                let value_bytes = object.value.len() as u32;
-                ChangedObject { version: object.version, encoding: object.encoding, value_bytes, is_kept: false }
+                let content = Content::Value { bytes: object.value.len() as u32 };
+                ChangedObject { version: object.version, encoding: object.encoding, modified, content }
             })
         };
         self.places.insert(key.clone(), self.objects.len());
         self.objects.push(Changed { seq, key: key.clone(), object });
+    }
+
+    /// Adds the trailer of a damaged value, and returns the description of its object.
+    fn add_damaged(&mut self, store: &impl Store, key: &Key) -> Option<ChangedObject> {
+        let Summary { version, value_bytes, digest } = store.summary(key)?;
+        let header = store.header_of(key)?;
+        let trailer = header.trailer.map_or(&[][..], Trailer::as_bytes);
+        self.values.extend_from_slice(trailer);
+        let content = Content::Damaged { value_bytes: value_bytes as u32, digest, trailer_bytes: trailer.len() as u32 };
+        Some(ChangedObject { version, encoding: header.encoding, modified: header.modified, content })
     }
 
     /// Adds the next keys of a scan, except those that are `deferred`. Returns the position after them.
@@ -214,12 +228,8 @@ impl Source {
     ) -> Option<Answer> {
         let Facts { store, config, star, committed, .. } = *facts;
         let Request { from, ask, .. } = request;
-        let supports = |feature| facts.shared.supports(from, feature);
-        if !supports(Feature::Objects) && !store.catalog(star).is_empty() {
-            return None; // It would serve chunks as objects, and could not decode the rest.
-        }
-        let unrepaired = if supports(Feature::Repair) { contents.repairs.failed() } else { Set::default() };
-        let mut part = Part { unrepaired, allowed_bytes: ask.value_bytes() as usize, ..Part::default() };
+        let unrepaired = contents.repairs.failed();
+        let mut part = Part { unrepaired, allowed_bytes: request.value_bytes_max as usize, ..Part::default() };
         self.waiting.retain(|request| request.from != from);
         let forgotten = contents.recent.forgotten();
         let next = match request.since {
@@ -233,10 +243,8 @@ impl Source {
                     }
                     _ => return None,
                 }
-                // Older learners fetch no changes before the scan ends, so the set would only grow.
-                let followed = begun.filter(|_| supports(Feature::WriteLimit));
-                let deferred = followed.map(|begun| changed_keys(config, contents.recent, begun)).unwrap_or_default();
-                let offer = Offer::new(&request.kept, config, supports(Feature::Times));
+                let deferred = begun.map(|begun| changed_keys(config, contents.recent, begun)).unwrap_or_default();
+                let offer = Offer::new(&request.kept, config);
                 part.add_scanned(facts, begun, after.as_deref(), offer, &deferred)
             }
             // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
@@ -244,27 +252,29 @@ impl Source {
                 part.add_changes(facts, contents, after, objects_after)
             }
             // Which objects were changed since then is forgotten here.
-            Since::Writes { .. } => return Some(Answer::Reply(Body::TooOld { ask: ask.0 }, Bytes::new())),
+            Since::Writes { .. } => return Some(Answer::Reply(Body::TooOld { ask }, Bytes::new())),
         };
         if part.is_unreadable {
             return None;
         }
         if let Some(value_bytes) = part.refused_bytes {
-            let refusal = Signal::PartRefused(Ask::new(ask.number(), value_bytes as u32));
-            return Some(Answer::Reply(refusal.encode(), Bytes::new()));
+            return Some(Answer::Reply(Body::PartRefused { ask, value_bytes: value_bytes as u32 }, Bytes::new()));
         }
         if part.missing_bytes > 0 {
             self.waiting.push(request);
             return Some(Answer::Repair(part.damaged));
         }
-        let Part { objects, remembered, mut values, .. } = part;
-        if supports(Feature::Times) && !config.has_bug(ObjectBug::TimesNotCopied) {
-            compat::append_times(store, &objects, &mut values);
+        let Part { mut objects, remembered, values, .. } = part;
+        if config.has_bug(ObjectBug::TimesNotCopied) {
+            objects
+                .iter_mut()
+                .flat_map(|changed| &mut changed.object)
+                .for_each(|object| object.modified = Modified::NONE);
         }
         let evicted = contents.sessions.evicted();
         let version_floor = contents.version_floor;
         let changes = Changes { next, committed, forgotten, version_floor, objects, remembered, evicted };
-        Some(Answer::Reply(Body::Changes { ask: ask.0, changes }, values.into()))
+        Some(Answer::Reply(Body::Changes { ask, changes }, values.into()))
     }
 
     /// Removes and returns the requests that wait for the disk.

@@ -50,7 +50,7 @@ impl<'a> SnapshotObject<'a> {
         Modified::from_bits(self.modified)
     }
 
-    /// Marks it as copied by the snapshot's scan, and not early. Snapshots of release 0.1.2 do not record that.
+    /// Marks it as copied by the snapshot's scan, and not early.
     #[must_use]
     pub fn scanned(self) -> Self {
         Self { is_scanned: true, ..self }

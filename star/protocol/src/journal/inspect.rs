@@ -9,7 +9,7 @@ use star_core::{
 };
 
 use super::{
-    Change, Record, RecoverError, Recovered,
+    Change, Record, Recovered,
     recover::{key_of, next_record, snapshot_id},
 };
 
@@ -32,7 +32,7 @@ impl Recovered {
         batches: impl Iterator<Item = &'b [u8]>,
     ) -> impl Iterator<Item = (Key, Version, &'b [u8])> {
         records(batches).filter_map(|(record, value)| match record {
-            Record::Star(_, Change::Ready(stamp, Some(head))) => Some((head.key.clone(), stamp.effect()?, value)),
+            Record::Star(_, Change::Ready(stamp, Some(head))) => Some((head.key.into_owned(), stamp.effect()?, value)),
             _ => None,
         })
     }
@@ -45,23 +45,23 @@ impl Recovered {
         let mut found = Vec::new();
         for (record, mut values) in records(batches) {
             let Record::Star(_, change) = record else { continue };
-            let (changes, mut referenced) = match change {
-                Change::Copied { changes, .. } => (changes, BTreeMap::new()),
-                Change::CopiedByReference { changes, referenced, .. } => (changes, referenced),
+            let (part, mut referenced) = match change {
+                Change::Copied(part) => (part, BTreeMap::new()),
+                Change::CopiedByReference(part, referenced) => (part, referenced),
                 Change::Ready(_, Some(head)) => {
-                    found.push((head.key.clone(), Ok(values)));
+                    found.push((head.key.into_owned(), Ok(values)));
                     continue;
                 }
                 Change::ReadyByReference(_, head, reference) => {
-                    found.push((head.key.clone(), Err(reference)));
+                    found.push((head.key.into_owned(), Err(reference)));
                     continue;
                 }
                 _ => continue,
             };
-            for (index, changed) in (0..).zip(&changes.objects) {
+            for (index, changed) in (0..).zip(&part.entries) {
                 let Some(object) = changed.object else { continue };
                 let reference = referenced.remove(&index).map(Err);
-                let value = reference.or_else(|| values.split_off(..object.value_bytes as usize).map(Ok));
+                let value = reference.or_else(|| values.split_off(..object.bytes as usize).map(Ok));
                 found.extend(value.map(|value| (changed.key.clone(), value)));
             }
         }
@@ -82,8 +82,8 @@ impl Recovered {
                     Vec::new()
                 }
                 (Some(_), _) => Vec::new(),
-                (None, Change::Copied { changes, .. } | Change::CopiedByReference { changes, .. }) => {
-                    changes.objects.iter().map(|changed| (*star, changed.key.clone())).collect()
+                (None, Change::Copied(part) | Change::CopiedByReference(part, _)) => {
+                    part.entries.iter().map(|changed| (*star, changed.key.clone())).collect()
                 }
                 (None, _) => key_of(&record).map(|key| (*star, key.clone())).into_iter().collect(),
             }
@@ -91,27 +91,18 @@ impl Recovered {
     }
 
     /// Reads the cluster state and the incarnations from a journal's batches or snapshot states.
-    pub fn try_inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, RecoverError> {
+    pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
         let mut found = Self::default();
         for mut batch in batches {
             while !batch.is_empty() {
-                match next_record(&mut batch)?.0 {
+                match next_record(&mut batch).map_err(|error| error.to_string())?.0 {
                     Record::Run(incarnation) => found.redo_incarnation(incarnation),
-                    Record::Cluster(state) => found.redo_cluster(&state)?,
+                    Record::Cluster(state) => found.redo_cluster(&state).map_err(|error| error.to_string())?,
                     Record::Positions(incarnation, _) => found.confirm_incarnation(incarnation),
                     Record::Star(..) => {}
                 }
             }
         }
         Ok(found)
-    }
-
-    /// Calls [`Self::try_inspect`], and returns its error as text.
-    pub fn inspect<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
-        Self::try_inspect(batches).map_err(|error| error.to_string())
-    }
-
-    pub fn look<'b>(batches: impl Iterator<Item = &'b [u8]>) -> Result<Self, String> {
-        Self::inspect(batches)
     }
 }

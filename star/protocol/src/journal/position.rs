@@ -13,7 +13,7 @@ use star_core::{
     view::LogEnd,
 };
 
-use super::{Journal, Record};
+use super::{Journal, Record, stored::LogEndFormat};
 use crate::{node::StarNode, replica::Replica};
 
 /// The number of stars whose positions each batch includes in rotation, in addition to the stars that it changes.
@@ -31,6 +31,7 @@ pub(crate) struct Position {
     pub(super) star: StarId,
     /// How many records of the star the journal has had.
     pub(super) records: u64,
+    #[serde(with = "LogEndFormat")]
     pub(super) end: LogEnd,
 }
 

@@ -1,22 +1,27 @@
 //! The record types of the journal (write-ahead log), and a fast encoder for the most frequent one: the record of a write.
+//!
+//! These types are the format of logs and snapshots. They contain the types of messages only in their [stored forms](super::stored).
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 use star_core::{
+    View,
     ids::{Epoch, Incarnation, RequestId, Seq, StarId},
     message::{Condition, to_postcard},
-    replication::catch_up::Since,
     store::{StoredEncoding, ValueRef},
-    view::Resumed,
 };
 
 use super::{
     position::Position,
     references::CopiedValues,
     snapshot::{SnapshotId, State},
+    stored::{StampFormat, StoredPart, StoredResumed, StoredWrite, pack},
 };
-use crate::message::{Changes, Operation, Outcome, PassOn, Stamp, WriteHead};
+use crate::{
+    catch_up::Part,
+    message::{Operation, Outcome, PassOn, Stamp, WriteHead},
+};
 
 /// A journal record. The bytes of its values follow it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,21 +41,21 @@ pub(super) enum Record<'a> {
 pub(super) enum Change<'a> {
     /// The replica acts in `epoch`, in the history that was created in epoch `founded` or `resumed` from a store. A second record of the
     /// same epoch means that the replica holds all writes that preceded it.
-    Epoch { epoch: Epoch, founded: Epoch, resumed: Option<Resumed> },
+    Epoch { epoch: Epoch, founded: Epoch, resumed: Option<StoredResumed> },
     /// The star was reset. All earlier data is void.
     Anew,
     /// The log is truncated after this seq.
     CutAfter(Seq),
     /// The next write is ready.
-    Ready(Stamp, Option<Cow<'a, WriteHead>>),
+    Ready(#[serde(with = "StampFormat")] Stamp, Option<StoredWrite<'a>>),
     /// Everything up to this seq is committed.
     Committed(Seq),
     /// Other servers have committed up to this seq. The replica gets the missing writes by catch-up.
     FellBehind(Seq),
     /// The replica's objects no longer correspond to a known seq.
     OrderForgotten,
-    /// A catch-up reply was applied: the catch-up position before it, and the reply.
-    Copied { since: Option<Since>, changes: Cow<'a, Changes> },
+    /// A catch-up reply was applied.
+    Copied(StoredPart),
     /// Catch-up is complete: the replica holds the star as of this seq.
     Exact(Seq),
     /// A snapshot was taken at this point.
@@ -62,9 +67,22 @@ pub(super) enum Change<'a> {
     /// The log follows a later epoch's order from now on. The order of this epoch is committed up to this seq.
     Superseded { epoch: Epoch, committed: Seq },
     /// The next write is ready, and its value is in the value log.
-    ReadyByReference(Stamp, Cow<'a, WriteHead>, ValueRef),
+    ReadyByReference(#[serde(with = "StampFormat")] Stamp, StoredWrite<'a>, ValueRef),
     /// A catch-up reply was applied, and some of its values are in the value log. Only the others follow the record.
-    CopiedByReference { since: Option<Since>, changes: Cow<'a, Changes>, referenced: CopiedValues },
+    CopiedByReference(StoredPart, CopiedValues),
+}
+
+impl Change<'_> {
+    /// Returns the record of an epoch in the history of this view.
+    pub(super) fn epoch(epoch: Epoch, view: &View) -> Self {
+        Self::Epoch { epoch, founded: view.founded, resumed: view.resumed.map(StoredResumed) }
+    }
+
+    /// Returns the record of a catch-up reply, and the bytes that follow it.
+    pub(super) fn copied(part: &Part, referenced: CopiedValues) -> (Self, Vec<u8>) {
+        let (part, bytes) = StoredPart::new(part, &referenced);
+        (if referenced.is_empty() { Self::Copied(part) } else { Self::CopiedByReference(part, referenced) }, bytes)
+    }
 }
 
 impl Record<'_> {
@@ -127,12 +145,12 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
             Operation::Delete => [1, NO].into_iter().for_each(|byte| encoder.put(byte)),
         }
         encoder.put_varint(head.value_bytes.into());
-        encoder.put_varint(head.behind);
+        encoder.put_varint(pack(head));
         encoder.put(NO);
         let unused = encoder.buffer.len() - encoder.end;
         return out.truncate(out.len() - unused);
     }
-    to_postcard(&Record::Star(star, Change::Ready(*stamp, head.map(Cow::Borrowed))), out);
+    to_postcard(&Record::Star(star, Change::Ready(*stamp, head.map(Into::into))), out);
 }
 
 /// An upper bound on the size of a [`Change::Ready`] record without its key.
@@ -195,6 +213,7 @@ mod tests {
     use star_core::{
         ids::{ClientId, ServerId, Version, WriteId},
         key::Key,
+        store::Modified,
     };
 
     use super::*;
@@ -214,6 +233,8 @@ mod tests {
             condition: Condition::Always,
             value_bytes: 5,
             behind: 0,
+            modified: Modified::NONE,
+            uses_reserve: false,
             pass_on: PassOn::No,
         };
         let mut heads = vec![None, Some(plain.clone())];
@@ -227,7 +248,8 @@ mod tests {
         with(&|head| head.operation = Operation::Delete);
         with(&|head| {
             head.value_bytes = u32::MAX;
-            head.behind = u64::MAX;
+            head.behind = u32::MAX;
+            head.uses_reserve = true;
         });
         with(&|head| head.request_id = counted(u64::MAX));
         with(&|head| head.request_id = RequestId::Unnamed);
@@ -252,7 +274,7 @@ mod tests {
                 let mut encoded = Vec::new();
                 let mut expected = Vec::new();
                 put_ready(star, &stamp, head.as_ref(), &mut encoded);
-                to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Cow::Borrowed))), &mut expected);
+                to_postcard(&Record::Star(star, Change::Ready(stamp, head.as_ref().map(Into::into))), &mut expected);
                 assert_eq!(encoded, expected, "{stamp:?} {head:?}");
             }
         }
@@ -269,14 +291,16 @@ mod tests {
             operation: Operation::Set(StoredEncoding::Json),
             condition: Condition::Always,
             value_bytes: u32::MAX,
-            behind: u64::MAX,
+            behind: u32::MAX,
+            modified: Modified::MAX,
+            uses_reserve: true,
             pass_on: PassOn::No,
         };
         let stamp = Stamp { write: id, outcome: Outcome::Written(Version(u64::MAX)), repeat: false };
         let mut encoded = vec![1];
         let mut expected = vec![1];
         put_ready(StarId(u16::MAX), &stamp, Some(&head), &mut encoded);
-        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some(Cow::Owned(head)))), &mut expected);
+        to_postcard(&Record::Star(StarId(u16::MAX), Change::Ready(stamp, Some((&head).into()))), &mut expected);
         assert_eq!(encoded, expected);
     }
 }

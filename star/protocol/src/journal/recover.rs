@@ -58,28 +58,6 @@ const REPEATED_INCARNATIONS: usize = 16;
 const PREFETCH_RECORDS: usize = 16;
 
 impl<S: Store> StarNode<S> {
-    /// Calls [`Self::try_recover`] with a log that has no gaps, and returns its error as text.
-    pub fn recover<'b>(
-        now: Time,
-        config: NodeConfig,
-        store: S,
-        snapshots: impl Iterator<Item = &'b [u8]>,
-        batches: impl Iterator<Item = &'b [u8]>,
-    ) -> Result<(Self, Recovered), String> {
-        Self::recover_with_gaps(now, config, store, snapshots, batches.map(Some))
-    }
-
-    /// Calls [`Self::try_recover`], and returns its error as text.
-    pub fn recover_with_gaps<'b>(
-        now: Time,
-        config: NodeConfig,
-        store: S,
-        snapshots: impl Iterator<Item = &'b [u8]>,
-        log: impl Iterator<Item = Option<&'b [u8]>>,
-    ) -> Result<(Self, Recovered), String> {
-        Self::try_recover(now, config, store, snapshots, log).map_err(|error| error.to_string())
-    }
-
     /// Recovers a server from its journal: first from the snapshots, whose objects must be in the store, then from the batches of all
     /// incarnations since the oldest snapshot, in order. State that expires by the server's clock is timestamped with `now`.
     ///
@@ -140,7 +118,7 @@ impl<S: Store> StarNode<S> {
         self.shared.lacks_kept_objects
     }
 
-    /// Applies the state in a snapshot. Returns its position, unless a released version wrote it.
+    /// Applies the state in a snapshot. Returns its position, if it has one.
     fn redo_snapshot(&mut self, mut state: &[u8], recovered: &mut Recovered) -> Result<Option<Position>, RecoverError> {
         let mut position = None;
         let mut no_effects = NoEffects;

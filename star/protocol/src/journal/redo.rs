@@ -1,8 +1,5 @@
 //! Redo: applies each write-ahead log record to a replica during recovery, and leaves the replica ready to rejoin when the replay ends.
 
-use std::borrow::Cow;
-
-use bytes::Bytes;
 use star_core::{
     View,
     ids::{Epoch, Seq},
@@ -11,7 +8,6 @@ use star_core::{
 
 use super::{Change, CopiedValues, JournalBug, JournalProgress};
 use crate::{
-    catch_up::Part,
     context::{Context, Io},
     message::{Operation, Stamp, WriteHead},
     replica::{Buffered, Replica},
@@ -29,23 +25,20 @@ impl Replica {
                 }
                 self.view.epoch = epoch;
                 self.view.founded = founded;
-                self.view.resumed = resumed;
+                self.view.resumed = resumed.map(|resumed| resumed.0);
             }
             Change::Anew => self.begin_anew(cx),
             Change::CutAfter(keep) => self.discard_after(cx, keep),
-            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Cow::into_owned), value, None),
+            Change::Ready(stamp, head) => self.redo_ready(cx, stamp, head.map(Into::into), value, None),
             Change::ReadyByReference(stamp, head, reference) => {
-                self.redo_ready(cx, stamp, Some(head.into_owned()), &[], Some(&reference));
+                self.redo_ready(cx, stamp, Some(head.into()), &[], Some(&reference));
             }
             Change::Committed(seq) => self.commit_to(cx, seq),
             Change::FellBehind(seq) => self.leave_order(cx, seq),
             Change::OrderForgotten => self.forget_order(cx),
-            Change::Copied { since, changes } => {
-                self.redo(cx, Change::CopiedByReference { since, changes, referenced: CopiedValues::new() }, value);
-            }
-            Change::CopiedByReference { since, changes, referenced } => {
-                let part = Part { since, changes: changes.into_owned(), values: Bytes::copy_from_slice(value) };
-                if !self.apply_part(cx, part, &referenced) {
+            Change::Copied(part) => self.redo(cx, Change::CopiedByReference(part, CopiedValues::new()), value),
+            Change::CopiedByReference(part, referenced) => {
+                if !part.into_part(value, &referenced).is_some_and(|part| self.apply_part(cx, part, &referenced)) {
                     cx.shared.counters.no_space += 1;
                 }
             }

@@ -2,7 +2,7 @@
 //!
 //! A replay publishes the values of committed writes without reading them. It reads only those of uncommitted writes.
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use star_core::{
     ids::{StarId, Version},
@@ -13,7 +13,7 @@ use star_core::{
 use super::{Change, Journal, Record, RecoverError};
 use crate::{
     context::{Context, Io},
-    message::{Changed, Changes, Operation, Stamp},
+    message::{Changed, Content, Operation, Stamp},
     node::StarNode,
     replica::{Buffered, Replica},
 };
@@ -32,32 +32,16 @@ impl Journal {
         write: &Buffered,
     ) -> bool {
         let Some(reference) = write.place.and_then(|place| store.log_placed(place)) else { return false };
-        self.add(&Record::Star(star, Change::ReadyByReference(*stamp, Cow::Borrowed(&write.head), reference)), &[]);
+        self.add(&Record::Star(star, Change::ReadyByReference(*stamp, (&write.head).into(), reference)), &[]);
         true
     }
 }
 
-/// Writes the large values of an applied catch-up reply to the value log. Returns their references with the rest of `values`, or `None`
-/// if there are no references.
-pub(super) fn log_copied(
-    store: &mut impl Store,
-    changes: &Changes,
-    mut values: &[u8],
-) -> Option<(CopiedValues, Vec<u8>)> {
-    let mut referenced = CopiedValues::new();
-    let mut rest = Vec::new();
-    for (index, Changed { key, object, .. }) in (0..).zip(&changes.objects) {
-        let Some(object) = object else { continue };
-        let value = values.split_off(..object.value_bytes as usize)?;
-        let is_large = !object.is_kept && value.len() >= REFERENCED_BYTES_MIN;
-        match is_large.then(|| store.log_object(key)).flatten() {
-            Some(reference) => drop(referenced.insert(index, reference)),
-            None => rest.push(value),
-        }
-    }
-    // What follows the values stays in the record.
-    rest.push(values);
-    (!referenced.is_empty()).then(|| (referenced, rest.concat()))
+/// Writes the large values of an applied catch-up reply to the value log, and returns their references.
+pub(super) fn log_copied(store: &mut impl Store, objects: &[Changed]) -> CopiedValues {
+    let is_large = |content| matches!(content, Content::Value { bytes } if bytes as usize >= REFERENCED_BYTES_MIN);
+    let large = (0..).zip(objects).filter(|(_, changed)| changed.object.is_some_and(|object| is_large(object.content)));
+    large.filter_map(|(index, changed)| Some((index, store.log_object(&changed.key)?))).collect()
 }
 
 /// Publishes an object whose value is in the value log. Returns false if the store has no space for it.

@@ -9,13 +9,11 @@ use star_core::{ids::Incarnation, store::Store, view::Replayed};
 
 use self::earlier_changes::EarlierChanges;
 use super::{
-    Attachment, Change, JournalBug, RecoverError,
-    position::{DISCONTINUITY, Position},
-    salvaged_entries::Collector,
+    Attachment, Change, JournalBug, RecoverError, migrate, position::Position, salvaged_entries::Collector,
     snapshot::SnapshotId,
 };
 use crate::{
-    catch_up::{Retention, are_here, changes_retained},
+    catch_up::{Retention, changes_retained},
     context::{Context, Io},
     replica::Replica,
 };
@@ -39,7 +37,7 @@ pub(super) struct StarReplay<'b> {
     mode: Mode,
     /// The count of records that the state includes.
     records: u64,
-    /// Whether a position has confirmed that count. Journals of released versions have none.
+    /// Whether a position has confirmed that count.
     is_counted: bool,
     /// The latest position, unless a gap has followed it.
     end: Option<Position>,
@@ -52,7 +50,7 @@ pub(super) struct StarReplay<'b> {
 impl<'b> StarReplay<'b> {
     /// Continues after a snapshot. `position`: the one that the snapshot has.
     pub(super) fn after_snapshot(snapshot: SnapshotId, position: Option<Position>) -> Self {
-        let records = position.map_or(DISCONTINUITY, |position| position.records);
+        let records = position.map_or(migrate::RECORDS_WITHOUT_POSITION, |position| position.records);
         Self { mode: Mode::Skipping(snapshot), records, is_counted: position.is_some(), ..Self::default() }
     }
 
@@ -96,10 +94,7 @@ impl<'b> StarReplay<'b> {
                 self.collector.take_gap();
             }
             (Mode::Collecting, _) => self.collector.take_change(change, value),
-            // Releases before 0.3.0 did not log the objects of a part that fitted only partly.
-            (Mode::Applying, Change::Copied { changes, .. } | Change::CopiedByReference { changes, .. })
-                if !are_here(cx.store, cx.config, &changes.objects) =>
-            {
+            (Mode::Applying, _) if migrate::lacks_kept_object(cx.store, cx.config, &change) => {
                 cx.shared.lacks_kept_objects = true;
                 if cx.config.requires_kept_objects {
                     self.mode = Mode::Collecting;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use star_core::{
     ids::{Epoch, Seq, Version},
     key::Key,
-    replication::catch_up::store_object_with_time,
+    replication::catch_up::store_object,
     store::{Store, ValueFault, ValueRef},
     view::LogEnd,
 };
@@ -41,12 +41,10 @@ impl SalvagedEntry {
             store.remove(&head.key, false);
             return true;
         };
-        let written = (version, head.modified());
+        let written = (version, head.modified);
         match &self.reference {
             Some(reference) => publish_reference(store, &head.key, written, encoding, reference),
-            None => {
-                store_object_with_time(store, &head.key, written, encoding, head.value_bytes, &mut self.value.clone())
-            }
+            None => store_object(store, &head.key, written, encoding, head.value_bytes, &mut self.value.clone()),
         }
     }
 
@@ -151,12 +149,12 @@ impl Collector {
     pub(super) fn take_change(&mut self, change: Change<'_>, value: &[u8]) {
         match change {
             Change::Ready(stamp, head) => {
-                let head = head.map(std::borrow::Cow::into_owned);
+                let head = head.map(Into::into);
                 let value = Bytes::copy_from_slice(value);
                 self.unplaced.push(SalvagedEntry { stamp, head, value, reference: None });
             }
             Change::ReadyByReference(stamp, head, reference) => {
-                let head = Some(head.into_owned());
+                let head = Some(head.into());
                 let reference = Some(reference);
                 self.unplaced.push(SalvagedEntry { stamp, head, value: Bytes::new(), reference });
             }
@@ -167,8 +165,8 @@ impl Collector {
             | Change::CutAfter(_)
             | Change::FellBehind(_)
             | Change::OrderForgotten
-            | Change::Copied { .. }
-            | Change::CopiedByReference { .. }
+            | Change::Copied(_)
+            | Change::CopiedByReference(..)
             | Change::Exact(_)
             | Change::State(_)
             | Change::Detached => self.unplaced.clear(),

@@ -9,15 +9,17 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, Version},
     protocol::Effects,
     store::Store,
-    view::Resumed,
 };
 
-use super::{Change, Journal, JournalBug, Record};
+use super::{
+    Change, Journal, JournalBug, Record,
+    stored::{EvictedFormat, StoredResults, StoredResumed},
+};
 use crate::{
     catch_up::RecentChanges,
     config::NodeConfig,
     context::{Context, Io},
-    message::{Evicted, Message, Remembered},
+    message::{Evicted, Message},
     node::StarNode,
     replica::Replica,
     sessions::Sessions,
@@ -27,20 +29,21 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct SnapshotId {
     pub(super) run: Incarnation,
-    turn: u64,
+    pub(super) turn: u64,
 }
 
 /// A replica's state, without its objects and uncommitted writes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct State {
-    epoch: Epoch,
-    founded: Epoch,
-    resumed: Option<Resumed>,
+    pub(super) epoch: Epoch,
+    pub(super) founded: Epoch,
+    pub(super) resumed: Option<StoredResumed>,
     pub(crate) committed: Seq,
     pub(crate) version_floor: Version,
-    goal: Seq,
-    remembered: Vec<Remembered>,
-    evicted: Evicted,
+    pub(super) goal: Seq,
+    pub(super) remembered: Vec<StoredResults>,
+    #[serde(with = "EvictedFormat")]
+    pub(super) evicted: Evicted,
 }
 
 impl State {
@@ -51,7 +54,7 @@ impl State {
 
     /// See [`View::history`].
     pub(super) fn history(&self) -> Epoch {
-        self.resumed.map_or(self.founded, |resumed| resumed.epoch)
+        self.resumed.map_or(self.founded, |resumed| resumed.0.epoch)
     }
 }
 
@@ -67,11 +70,11 @@ impl Replica {
         State {
             epoch,
             founded,
-            resumed,
+            resumed: resumed.map(StoredResumed),
             committed: self.committed,
             version_floor: self.version_floor,
             goal: self.copy.learner.goal(),
-            remembered: remembered.iter().map(|(_, change)| change.to_remembered()).collect(),
+            remembered: remembered.iter().map(|(_, change)| change.to_remembered().into()).collect(),
             evicted: self.sessions.evicted(),
         }
     }
@@ -80,7 +83,7 @@ impl Replica {
     pub(super) fn redo_state(&mut self, cx: &mut Context<'_, impl Io>, state: State) {
         self.view.epoch = state.epoch;
         self.view.founded = state.founded;
-        self.view.resumed = state.resumed;
+        self.view.resumed = state.resumed.map(|resumed| resumed.0);
         self.restore_state(cx, state);
     }
 
@@ -94,6 +97,7 @@ impl Replica {
         let is_old = cx.config.has_bug(JournalBug::CopiesTakenForOld);
         self.copy.recent = RecentChanges::after(if is_old { committed } else { committed.max(goal) });
         self.sessions = Sessions::default();
+        let remembered = remembered.into_iter().map(Into::into).collect();
         self.sessions.take(cx.now, remembered, evicted, cx.config.sessions_max);
     }
 }
@@ -124,10 +128,10 @@ impl<S: Store> StarNode<S> {
             state.ready(cx.store, star, stamp, write);
         }
         // An epoch that is recorded twice means that the replica held all writes that preceded it.
-        let View { founded, resumed, epoch: latest, .. } = &replica.view;
+
         let taken_over = replica.taken_over();
-        for epoch in [taken_over, taken_over, *latest] {
-            state.add(&Record::Star(star, Change::Epoch { epoch, founded: *founded, resumed: *resumed }), &[]);
+        for epoch in [taken_over, taken_over, replica.view.epoch] {
+            state.add(&Record::Star(star, Change::epoch(epoch, &replica.view)), &[]);
         }
         state.add_positions(cx.config.incarnation, replica.position().as_slice());
         self.store.begin_snapshot(star, &state.records);

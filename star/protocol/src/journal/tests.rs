@@ -14,14 +14,17 @@ use star_core::{
     message::Condition,
     protocol::{Effect, Input, Protocol},
     replication::catch_up::Since,
-    store::{MemoryStore, Snapshot, StoredEncoding},
+    store::{MemoryStore, Modified, Snapshot, StoredEncoding},
     view::{Resumed, ServerRecord},
 };
 
 use super::*;
 use crate::{
     Bug, Control,
-    message::{Body, Changed, ChangedObject, Changes, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId},
+    message::{
+        Body, Changed, ChangedObject, Changes, Content, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId,
+    },
+    peer_batch::{acked_seq, batch_of_stamps},
 };
 
 const A: ServerId = ServerId(0);
@@ -46,7 +49,8 @@ impl Server {
         snapshots.iter().for_each(|snapshot| store.restore(snapshot));
         let states = snapshots.iter().map(|one| &*one.state);
         let batches = disk.iter().map(Vec::as_slice);
-        let (node, _) = StarNode::recover(Time::ZERO, config, store, states, batches).expect("the journal is readable");
+        let (node, _) = StarNode::try_recover(Time::ZERO, config, store, states, batches.map(Some))
+            .expect("the journal is readable");
         Self { node, effects: Vec::new(), disk }
     }
 
@@ -103,6 +107,11 @@ fn from_leader(epoch: u64, body: Body, tail: &'static [u8]) -> Input<Message, Co
     Input::Message { from: A, message }
 }
 
+/// Returns a stamp from the leader of epoch 1.
+fn stamp_from_leader(seq: Seq, stamp: Stamp) -> Input<Message, Control> {
+    Input::Message { from: A, message: batch_of_stamps(Epoch(1), seq, &[stamp]) }
+}
+
 /// Returns server c with a write that is ready, but not known to be committed.
 fn ready_for_a_write(bug: Option<JournalBug>) -> Server {
     let id = WriteId { origin: A, number: 1 };
@@ -114,6 +123,8 @@ fn ready_for_a_write(bug: Option<JournalBug>) -> Server {
         condition: Condition::Always,
         value_bytes: 5,
         behind: 0,
+        modified: Modified::NONE,
+        uses_reserve: false,
         pass_on: PassOn::No,
     };
     let stamp = Stamp { write: id, outcome: Outcome::Written(Version(1)), repeat: false };
@@ -122,7 +133,7 @@ fn ready_for_a_write(bug: Option<JournalBug>) -> Server {
         view(1, 1, [&[0, 1, 2], &[], &[]]),
         from_leader(1, Body::Install { from: Seq(0), stamps: Vec::new() }, b""),
         from_leader(1, Body::Write(head), b"never"),
-        from_leader(1, Body::Stamps { first: Seq(1), stamps: vec![stamp] }, b""),
+        stamp_from_leader(Seq(1), stamp),
     ]);
     c
 }
@@ -163,7 +174,12 @@ fn a_rejoining_member_drops_its_uncommitted_writes() {
 
 /// Returns server c with a partial copy of a star, from which the star cannot resume.
 fn with_a_partial_copy(bug: Option<JournalBug>) -> Server {
-    let object = ChangedObject { version: Version(7), encoding: StoredEncoding::Raw, value_bytes: 3, is_kept: false };
+    let object = ChangedObject {
+        version: Version(7),
+        encoding: StoredEncoding::Raw,
+        modified: Modified::NONE,
+        content: Content::Value { bytes: 3 },
+    };
     let changes = Changes {
         next: Since::Writes { after: Seq(0), objects_after: Seq(60) },
         committed: Seq(60),
@@ -273,7 +289,12 @@ fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
         from_leader(1, Body::Changes { ask, changes }, if ask == 1 { b"new" } else { b"" })
     };
     let after = |seq| Since::Writes { after: Seq(seq), objects_after: Seq(60) };
-    let object = ChangedObject { version: Version(7), encoding: StoredEncoding::Raw, value_bytes: 3, is_kept: false };
+    let object = ChangedObject {
+        version: Version(7),
+        encoding: StoredEncoding::Raw,
+        modified: Modified::NONE,
+        content: Content::Value { bytes: 3 },
+    };
     let object = Changed { seq: Seq(0), key: Key::new("k"), object: Some(object) };
     let mut c = Server::start(1, Vec::new(), bug);
     c.turn(vec![view(1, 1, [&[0, 1], &[], &[2]]), part(1, after(0), &[object])]);
@@ -288,7 +309,7 @@ fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
     c.turn(vec![
         view(2, 4, [&[0, 1, 2], &[], &[]]),
         from_leader(4, Body::Install { from: Seq(60), stamps: Vec::new() }, b""),
-        from_leader(4, Body::CatchUp { ask: 1, since, kept: Vec::new() }, b""),
+        from_leader(4, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new() }, b""),
     ]);
     let mut answers = c.effects.iter().filter_map(|effect| match effect {
         Effect::Send { message: Message { body, .. }, .. } => Some(body),
@@ -308,8 +329,8 @@ fn objects_copied_before_a_snapshot_count_as_newer_than_its_seq() {
 fn nothing_is_acknowledged_before_it_is_on_disk() {
     let acked = |effects: &[Effect<Message>]| -> Map<ServerId, Seq> {
         let ack = |effect: &Effect<Message>| match effect {
-            Effect::Send { to, message: Message { body: Body::Ack { ready, .. }, .. } } => Some((*to, *ready)),
-            _ => None,
+            Effect::Send { to, message } => Some((*to, acked_seq(message)?)),
+            Effect::Reply { .. } => None,
         };
         effects.iter().filter_map(ack).collect()
     };
@@ -319,7 +340,7 @@ fn nothing_is_acknowledged_before_it_is_on_disk() {
         c.node.step(Time::ZERO, input, &mut c.effects);
     }
     let stamp = Stamp { write: WriteId { origin: A, number: 1 }, outcome: Outcome::NoSpace, repeat: false };
-    c.node.step(Time::ZERO, from_leader(1, Body::Stamps { first: Seq(1), stamps: vec![stamp] }, b""), &mut c.effects);
+    c.node.step(Time::ZERO, stamp_from_leader(Seq(1), stamp), &mut c.effects);
     c.node.end_turn(Time::ZERO, &mut c.effects);
     assert_eq!(acked(&c.effects).get(&A).copied().unwrap_or_default(), Seq(0));
     c.turn(Vec::new());

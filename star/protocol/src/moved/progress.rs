@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use star_core::{
     ClusterState, View,
-    compat::Feature,
     ids::{ServerId, StarId},
     space::CopyRole,
     store::{Store, first_keys},
@@ -24,10 +23,12 @@ const DAMAGED_KEYS_MAX: usize = 1024;
 
 /// A member's reply to a server that wants to drop its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CopyState {
+pub enum CopyState {
     /// It has every committed write on disk, and has read back all values.
     Verified,
+    /// It is still reading back its values.
     Verifying,
+    /// It has damaged values.
     Damaged,
     /// Its copy may be incomplete, or not on disk.
     Unsynced,
@@ -67,7 +68,7 @@ pub(super) enum Obstacle {
     ViewChange,
     /// The server is joining other stars, and may get this one back next.
     OwnJoin,
-    /// This member cannot confirm, or its disk is less durable.
+    /// This member's disk is less durable.
     Unfit(ServerId),
     Unconfirmed(ServerId, Option<CopyState>),
 }
@@ -83,7 +84,7 @@ impl Obstacle {
             }
             Self::ViewChange => "members are still joining or leaving".to_owned(),
             Self::OwnJoin => "this server is joining other stars first".to_owned(),
-            Self::Unfit(id) => format!("{} runs an older release, or keeps no journal on a disk", name(id)),
+            Self::Unfit(id) => format!("{} keeps no journal on a disk", name(id)),
             Self::Unconfirmed(id, Some(CopyState::Verifying)) => format!("{} is verifying its copy", name(id)),
             Self::Unconfirmed(id, Some(CopyState::Damaged)) => format!("{} has damaged values", name(id)),
             Self::Unconfirmed(id, _) => format!("{} has not confirmed its copy", name(id)),
@@ -184,7 +185,7 @@ impl DropProgress {
         if !is_replicated && !self.is_partial && !config.has_bug(DropBug::MissingReplicaIgnored) {
             return Some(if policy.replicas.is_some() { Obstacle::FewReplicas } else { Obstacle::UnknownReplicas });
         }
-        let unfit = members().find(|member| !member.supports(Feature::CopyProof) || (me.durable && !member.durable));
+        let unfit = members().find(|member| me.durable && !member.durable);
         unfit.map(|member| Obstacle::Unfit(member.id))
     }
 

@@ -52,7 +52,7 @@ impl Assembly {
         if wanted_bytes > value_bytes_max {
             let text = format!(
                 "the response would have {wanted_bytes} bytes; the limit is {value_bytes_max} ([limits] value_bytes_max). Read the \
-                 object in ranges with READ, or with a client of release 0.1.2 or later"
+                 object in ranges with READ, or with one of Star's own clients"
             );
             cx.answer(read.asker, &ResponseBody::error(ErrorCode::TooLarge, text), &[]);
             return None;

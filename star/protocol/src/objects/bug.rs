@@ -46,8 +46,8 @@ pub enum ObjectBug {
 }
 
 impl ObjectBug {
-    /// All bugs of release 0.1.2.
-    pub const ALL: [Self; 17] = [
+    /// The bugs that the simulator can plant.
+    pub const ALL: [Self; 19] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
         Self::UncommittedReferenceIgnored,
@@ -65,8 +65,7 @@ impl ObjectBug {
         Self::DeadlineByOwnClock,
         Self::DeadlineWithoutMajority,
         Self::FenceIgnored,
+        Self::TimesNotCopied,
+        Self::EarlierTimesIgnored,
     ];
-
-    /// The bugs in modification times.
-    pub const OF_TIMES: [Self; 2] = [Self::TimesNotCopied, Self::EarlierTimesIgnored];
 }

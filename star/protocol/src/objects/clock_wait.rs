@@ -34,10 +34,10 @@ pub(crate) struct Arrived {
 /// Returns whether a request's deadline is computed from the time of its write.
 pub(super) fn has_lifetime(request: &ObjectRequest) -> bool {
     match request {
-        ObjectRequest::Put { options, .. } | ObjectRequest::PutFromReserve { options, .. } => {
+        ObjectRequest::Put { options, .. } => {
             matches!(options.expiry, Expiry::AfterMs(_))
         }
-        ObjectRequest::Hold { runs, .. } | ObjectRequest::HoldFromReserve { runs, .. } => !runs.is_empty(),
+        ObjectRequest::Hold { runs, .. } => !runs.is_empty(),
         _ => false,
     }
 }

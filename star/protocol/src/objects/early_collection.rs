@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star_core::{
-    compat::Feature,
     ids::Epoch,
     key::Key,
     object::{RunId, Trailer},
@@ -17,8 +16,8 @@ use star_core::{
 use super::ObjectBug;
 use crate::{
     cold_keys::fetch_key,
-    compat::Signal,
     context::{Context, Io},
+    message::Body,
     replica::Replica,
 };
 
@@ -34,7 +33,6 @@ pub(crate) struct RecentReaders {
     epoch: Epoch,
     /// The number of the catalog's released runs that were considered.
     seen_releases: u64,
-    next_check: Time,
 }
 
 impl RecentReaders {
@@ -48,14 +46,14 @@ impl RecentReaders {
     }
 }
 
-/// Whether all members report their readers.
+/// Whether members report their readers.
 fn is_enabled(cx: &Context<'_, impl Io>) -> bool {
-    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals() && cluster.supports(Feature::Times))
+    cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.relies_on_journals())
 }
 
 impl Replica {
-    /// Records that a client has got the runs of a key's object, here or at a member that has reported it.
-    pub(crate) fn record_reader(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) {
+    /// Records that a client has got the runs of a key's object, here or at a member that has reported it. `None` stands for any object.
+    pub(crate) fn record_reader(&mut self, cx: &mut Context<'_, impl Io>, key: Option<&Key>) {
         if !is_enabled(cx) || cx.config.has_bug(ObjectBug::ReadersNotRecorded) {
             return;
         }
@@ -63,9 +61,9 @@ impl Replica {
         let interval = cx.config.garbage_delay / REPORTS_PER_DELAY;
         let is_due = |at: Option<Time>| leads || at.is_none_or(|at| cx.now.since(at) >= interval);
         let readers = &mut self.collector.readers;
-        let header = if key.is_empty() { None } else { cx.store.header_of(key) };
+        let header = key.and_then(|key| cx.store.header_of(key));
         let runs = header.and_then(|header| header.trailer.map(Trailer::runs)).unwrap_or_default();
-        if key.is_empty() && is_due(readers.unknown) {
+        if key.is_none() && is_due(readers.unknown) {
             readers.unknown = Some(cx.now);
         } else if runs.iter().any(|run| is_due(readers.runs.get(&run.id).copied())) {
             readers.runs.extend(runs.iter().map(|run| (run.id, cx.now)));
@@ -73,31 +71,23 @@ impl Replica {
             return;
         }
         if !leads {
-            self.send(cx, self.view.leader, Signal::Reader(key.clone()).encode());
+            self.send(cx, self.view.leader, Body::Reader { key: key.cloned() });
         }
     }
 
-    /// Handles a member's report of a reader. The empty key stands for a reader of any object.
-    pub(crate) fn on_reader(&mut self, cx: &mut Context<'_, impl Io>, key: &Key) {
+    /// Handles a member's report of a reader.
+    pub(crate) fn on_reader(&mut self, cx: &mut Context<'_, impl Io>, key: Option<&Key>) {
         if self.installed && self.leads(cx.me()) {
-            let is_known = key.is_empty() || fetch_key(cx.store, key, false) == Availability::Ready;
-            self.record_reader(cx, &if is_known { key.clone() } else { Key::new("") });
+            let known = key.filter(|key| fetch_key(cx.store, key, false) == Availability::Ready);
+            self.record_reader(cx, known);
         }
     }
 
-    /// Records the readers that nobody reports: those of an earlier view, and those of release 0.1.2 that read the mapped store.
+    /// Records the readers of an earlier view, which no member reports.
     pub(super) fn check_unknown_readers(&mut self, cx: &mut Context<'_, impl Io>) {
-        let readers = &mut self.collector.readers;
-        let is_new_view = std::mem::replace(&mut readers.epoch, self.view.epoch) != self.view.epoch;
-        if cx.store.catalog(self.star).internal_keys() == 0 || !is_enabled(cx) || !self.serves(cx.me()) {
-            return;
-        }
-        let readers = &mut self.collector.readers;
-        if is_new_view || cx.now >= readers.next_check {
-            readers.next_check = cx.now + cx.config.garbage_delay / REPORTS_PER_DELAY.pow(2);
-            if is_new_view || cx.store.has_older_readers() {
-                self.record_reader(cx, &Key::new(""));
-            }
+        let is_new_view = std::mem::replace(&mut self.collector.readers.epoch, self.view.epoch) != self.view.epoch;
+        if is_new_view && cx.store.catalog(self.star).internal_keys() > 0 && self.serves(cx.me()) {
+            self.record_reader(cx, None);
         }
     }
 
@@ -116,7 +106,7 @@ impl Replica {
         if !is_enabled(cx) || !self.can_delete(cx) {
             return;
         }
-        self.collector.readers.next_check = Time::ZERO;
+
         self.check_unknown_readers(cx);
         let collector = &mut self.collector;
         collector

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use compact_str::CompactString;
 use star_core::{
     admission::{refuse_condition, refuse_key, refuse_range, refuse_request_id, refuse_value},
-    compat::Feature,
     error::ErrorCode,
     ids::{RequestId, StarId, Version},
     key::Key,
@@ -54,6 +53,16 @@ fn write(key: Key, operation: Operation, condition: Condition, request_id: Reque
     Step::Write(NewWrite { key, operation, condition, request_id, value, is_admitted: false }, None)
 }
 
+/// Returns the time of a restored object that needs no trailer, and so is stored as a plain value.
+fn restored_plain_time(options: &WriteOptions, runs: &[Run], condition: Condition) -> Option<Modified> {
+    let needs_trailer = !matches!(condition, Condition::Restore { .. })
+        || !runs.is_empty()
+        || options.attributes != Attributes::default()
+        || options.expiry != Expiry::Never
+        || options.fence.is_some();
+    if needs_trailer { None } else { Modified::from_ms(options.modified_ms?) }
+}
+
 impl<S: Store> StarNode<S> {
     pub(crate) fn handle_object_request<E: Effects<Message>>(
         &mut self,
@@ -61,7 +70,7 @@ impl<S: Store> StarNode<S> {
         Arrived { at, token, request, value }: Arrived,
     ) {
         let asker = Asker::Client(token);
-        let wants_reserve = request.uses_reserve();
+        let allowance = Allowance::new(request.uses_reserve());
         match self.validate(effects, token, request, value) {
             Ok(Step::Read(key, kind)) => {
                 let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
@@ -69,7 +78,7 @@ impl<S: Store> StarNode<S> {
             }
             Ok(Step::Write(write, modified)) => {
                 let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
-                let allowance = Allowance::granted(cx.shared, wants_reserve);
+
                 replica.begin(&mut cx, asker, write, allowance, modified);
             }
             Ok(Step::List(list)) => self.begin_list(list),
@@ -100,17 +109,15 @@ impl<S: Store> StarNode<S> {
             if !has_lifetime(&request) {
                 now_ms = replica.write_clock.advance(now_ms);
             }
-            let lacks_clocks = has_lifetime(&request) && !replica.knows_time(&cx);
-            self.check_support()?;
-            if lacks_clocks {
+            if has_lifetime(&request) && !replica.knows_time(&cx) {
                 return Ok(Step::AwaitClocks { request, value });
             }
         }
         let extended = Operation::Set(StoredEncoding::Extended);
-        Ok(match request.using_reserve(false) {
+        Ok(match request {
             ObjectRequest::Put { key, options, runs, condition, request_id } => {
                 check(refuse_condition(condition))?;
-                if let Some(modified) = self.restored_plain_time(&options, &runs, condition) {
+                if let Some(modified) = restored_plain_time(&options, &runs, condition) {
                     let operation = Operation::Set(options.encoding.into());
                     let write = NewWrite { key, operation, condition, request_id, value, is_admitted: false };
                     return Ok(Step::Write(write, Some(modified)));
@@ -158,35 +165,7 @@ impl<S: Store> StarNode<S> {
                 list.kind = ListKind::Delete;
                 Step::List(list)
             }
-            _ => return Err(ResponseBody::error(ErrorCode::UnknownType, "this server does not know the request")),
         })
-    }
-
-    /// Returns the time of a restored object that needs no trailer. As a plain value, clients of all releases read it in place.
-    ///
-    /// Any other PUT keeps its trailer, because a client of 0.1.2 finds no other time in a mapped store.
-    fn restored_plain_time(&self, options: &WriteOptions, runs: &[Run], condition: Condition) -> Option<Modified> {
-        let needs_trailer = !matches!(condition, Condition::Restore { .. })
-            || !runs.is_empty()
-            || options.attributes != Attributes::default()
-            || options.expiry != Expiry::Never
-            || options.fence.is_some();
-        if needs_trailer || !self.shared.all_support(Feature::Times) {
-            return None;
-        }
-        Modified::from_ms(options.modified_ms?)
-    }
-
-    /// Refuses to store what some server of the cluster cannot replicate.
-    fn check_support(&self) -> Result<(), ResponseBody> {
-        let Some(cluster) = self.shared.cluster.as_ref().filter(|cluster| !cluster.supports(Feature::Objects)) else {
-            return Ok(());
-        };
-        let older = cluster.names(cluster.present().filter(|one| !one.supports(Feature::Objects)).map(|one| one.id));
-        let text = format!(
-            "attributes, expiry and objects in chunks need release 0.1.2 or later on all servers. Upgrade or remove these: {older}"
-        );
-        Err(ResponseBody::error(ErrorCode::Disabled, text))
     }
 
     fn hold_value(&self, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {

@@ -7,13 +7,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{
-    compat::{Feature, Marker},
-    ids::ServerId,
-    protocol::Effects,
-    store::Store,
-    time::Time,
-};
+use star_core::{compat::Marker, ids::ServerId, protocol::Effects, store::Store, time::Time};
 
 use super::ObjectBug;
 use crate::{
@@ -137,15 +131,14 @@ impl<S: Store> StarNode<S> {
     pub(crate) fn send_wall_clock<E: Effects<Message>>(&mut self, effects: &mut E) {
         let now = self.shared.now;
         let clock = &mut self.shared.wall_clock;
-        let (Some(own), Some(cluster)) = (clock.own, &self.shared.cluster) else { return };
+        let Some(own) = clock.own.filter(|_| self.shared.cluster.is_some()) else { return };
         if now.since(clock.round_began) >= SEND_EVERY {
             clock.informed.clear();
             clock.round_began = now;
         }
         for replica in &self.replicas {
             for peer in &replica.peers {
-                let can_decode = || cluster.server(*peer).is_some_and(|record| record.supports(Feature::Objects));
-                if clock.informed.insert(*peer) && can_decode() {
+                if clock.informed.insert(*peer) {
                     effects.send(*peer, &replica.message(Body::WallClock { unix_ms: own.at(now) }));
                 }
             }

@@ -3,10 +3,7 @@
 //! The members' medians differ by the delays of their reports. A completed write has reached every member, so the lower bound keeps
 //! a later write from getting an earlier time.
 
-use star_core::{
-    compat::Feature,
-    store::{Modified, Store},
-};
+use star_core::store::{Modified, Store};
 
 use super::{ObjectBug, wall_clock::Reading};
 use crate::{
@@ -31,13 +28,13 @@ pub(crate) struct WriteClock {
 enum CachedMedian {
     #[default]
     Invalid,
-    /// Some server of the cluster cannot store the times of plain values.
+    /// See [`StarNode::plant_set_without_time`].
     Disabled,
     Valid(Reading),
 }
 
 impl WriteClock {
-    /// Has the next write compute the median again, and check the cluster's features.
+    /// Has the next write compute the median again.
     pub(crate) fn invalidate(&mut self) {
         self.median = CachedMedian::Invalid;
     }
@@ -84,7 +81,7 @@ impl Replica {
 
     #[cold]
     fn compute_median_ms(&mut self, cx: &Context<'_, impl Io>) -> Option<u64> {
-        if !cx.shared.all_support(Feature::Times) || cx.shared.wall_clock.omits_set_times {
+        if cx.shared.wall_clock.omits_set_times {
             self.write_clock.median = CachedMedian::Disabled;
             return None;
         }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use star_core::{
     ClusterState,
-    compat::Feature,
     ids::{Epoch, Incarnation, Seq, ServerId},
     store::{Store, ValueFault},
     time::Time,
@@ -70,7 +69,7 @@ impl LogRepair {
     pub(super) fn requests<S>(&mut self, facts: &Facts<'_, S>, cluster: &ClusterState) -> Vec<(ServerId, Body)> {
         let after = Some((facts.committed, Epoch(u64::MAX)));
         let mut requests = Vec::new();
-        for peer in cluster.data_servers().filter(|peer| peer.id != facts.config.me && peer.supports(Feature::Repair)) {
+        for peer in cluster.data_servers().filter(|peer| peer.id != facts.config.me) {
             let new = || Source { incarnation: peer.incarnation, after, request: Backoff::default() };
             let source = self.sources.entry(peer.id).or_insert_with(new);
             if source.incarnation != peer.incarnation {

@@ -5,28 +5,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+
 use star_core::{
     ClusterState, View,
-    compat::Feature,
     ids::{Epoch, Incarnation, ServerId},
     time::Time,
     view::LogEnd,
 };
 
-use crate::{config::NodeConfig, context::Facts, journal::DamagedSnapshot, retransmit::Backoff};
+use crate::{config::NodeConfig, context::Facts, journal::DamagedSnapshot, message::Body, retransmit::Backoff};
 
 /// The least size of a piece, unless it is the last one.
 const PIECE_BYTES_MIN: usize = 256;
-
-/// Both messages name the incarnation of the snapshot's owner, because another one may read its file differently.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum SnapshotMessage {
-    /// Bytes of an encoded [`DamagedSnapshot`].
-    Piece { owner: Incarnation, offset: u64, is_last: bool, bytes: Bytes },
-    /// The sender has this many bytes.
-    Received { owner: Incarnation, bytes: u64 },
-}
 
 /// The damaged snapshots of one star, each encoded as a [`DamagedSnapshot`].
 #[derive(Debug, Default)]
@@ -55,15 +45,14 @@ struct Received {
 
 impl Sending {
     /// Returns the next piece of the snapshot, if one is due.
-    fn next_piece(&mut self, now: Time, config: &NodeConfig, snapshot: &Bytes) -> Option<SnapshotMessage> {
+    fn next_piece(&mut self, now: Time, config: &NodeConfig, snapshot: &Bytes) -> Option<(Body, Bytes)> {
         let offset = self.acknowledged;
         let rest = snapshot.len().saturating_sub(offset);
         let length = rest.min(config.part_bytes.max(PIECE_BYTES_MIN));
-        (length > 0 && self.piece.try_send(now, config, length as u32)).then(|| SnapshotMessage::Piece {
-            owner: config.incarnation,
-            offset: offset as u64,
-            is_last: length == rest,
-            bytes: snapshot.slice(offset..offset + length),
+        (length > 0 && self.piece.try_send(now, config, length as u32)).then(|| {
+            let piece =
+                Body::SnapshotPiece { owner: config.incarnation, offset: offset as u64, is_last: length == rest };
+            (piece, snapshot.slice(offset..offset + length))
         })
     }
 }
@@ -92,15 +81,10 @@ impl DamagedSnapshots {
     }
 
     /// Returns the next piece of this server's snapshot for each server for which one is due.
-    pub(super) fn pieces<S>(
-        &mut self,
-        facts: &Facts<'_, S>,
-        cluster: &ClusterState,
-    ) -> Vec<(ServerId, SnapshotMessage)> {
+    pub(super) fn pieces<S>(&mut self, facts: &Facts<'_, S>, cluster: &ClusterState) -> Vec<(ServerId, (Body, Bytes))> {
         let Some(own) = &self.own else { return Vec::new() };
         let mut pieces = Vec::new();
-        let others = cluster.data_servers().filter(|peer| peer.id != facts.config.me);
-        for peer in others.filter(|peer| peer.supports(Feature::SnapshotRepair)) {
+        for peer in cluster.data_servers().filter(|peer| peer.id != facts.config.me) {
             let to = (peer.incarnation, facts.view.epoch);
             let new = || Sending { to, acknowledged: 0, piece: Backoff::default() };
             let sending = self.sending.entry(peer.id).or_insert_with(new);
@@ -112,33 +96,35 @@ impl DamagedSnapshots {
         pieces
     }
 
-    /// Handles a message, and returns the reply.
-    pub(super) fn on_message(
+    /// Handles a piece of another server's snapshot, and returns the reply.
+    pub(super) fn on_piece(
+        &mut self,
+        from: ServerId,
+        (owner, offset, is_last): (Incarnation, u64, bool),
+        bytes: &[u8],
+    ) -> Option<Body> {
+        if self.received.get(&from).is_none_or(|received| received.owner < owner) {
+            self.received.insert(from, Received { owner, bytes: Vec::new(), is_complete: false });
+        }
+        let received = self.received.get_mut(&from).filter(|one| one.owner == owner)?;
+        if offset == received.bytes.len() as u64 && !received.is_complete {
+            received.bytes.extend_from_slice(bytes);
+            received.is_complete = is_last;
+            self.unreached.take_if(|_| is_last);
+        }
+        Some(Body::SnapshotReceived { owner, bytes: received.bytes.len() as u64 })
+    }
+
+    /// Records that a server has this many bytes of this server's snapshot, and returns the next piece.
+    pub(super) fn on_received(
         &mut self,
         now: Time,
         config: &NodeConfig,
         from: ServerId,
-        message: SnapshotMessage,
-    ) -> Option<SnapshotMessage> {
-        match message {
-            SnapshotMessage::Piece { owner, offset, is_last, bytes } => {
-                if self.received.get(&from).is_none_or(|received| received.owner < owner) {
-                    self.received.insert(from, Received { owner, bytes: Vec::new(), is_complete: false });
-                }
-                let received = self.received.get_mut(&from).filter(|one| one.owner == owner)?;
-                if offset == received.bytes.len() as u64 && !received.is_complete {
-                    received.bytes.extend_from_slice(&bytes);
-                    received.is_complete = is_last;
-                    self.unreached.take_if(|_| is_last);
-                }
-                Some(SnapshotMessage::Received { owner, bytes: received.bytes.len() as u64 })
-            }
-            SnapshotMessage::Received { owner, bytes } if owner == config.incarnation => {
-                let sending = self.sending.get_mut(&from).filter(|sending| sending.acknowledged as u64 != bytes)?;
-                *sending = Sending { to: sending.to, acknowledged: bytes as usize, piece: Backoff::default() };
-                sending.next_piece(now, config, self.own.as_ref()?)
-            }
-            SnapshotMessage::Received { .. } => None,
-        }
+        bytes: u64,
+    ) -> Option<(Body, Bytes)> {
+        let sending = self.sending.get_mut(&from).filter(|sending| sending.acknowledged as u64 != bytes)?;
+        *sending = Sending { to: sending.to, acknowledged: bytes as usize, piece: Backoff::default() };
+        sending.next_piece(now, config, self.own.as_ref()?)
     }
 }

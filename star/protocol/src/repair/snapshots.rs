@@ -11,7 +11,7 @@ use star_core::{
 };
 
 use crate::{
-    compat,
+    catch_up::publish_damaged,
     config::NodeConfig,
     journal::{
         Correction, DamagedSnapshot, Known, Latest, MergeBug, MergedSnapshots, Path, SalvagedEntries, SalvagedEntry,
@@ -92,7 +92,7 @@ fn store_latest(store: &mut impl Store, latest: &Latest<'_, '_>) -> bool {
         Some(reference) => {
             let value_bytes = reference.value_bytes as usize;
             let summary = Summary { version: *version, value_bytes, digest: reference.digest };
-            compat::publish_damaged(store, key, *encoding, summary, (modified, &reference.trailer))
+            publish_damaged(store, key, *encoding, summary, (modified, &reference.trailer))
         }
     }
 }

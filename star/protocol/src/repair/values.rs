@@ -12,7 +12,6 @@ use bytes::Bytes;
 use star_core::{
     ClusterState, View,
     collections::Set,
-    compat::Feature,
     error::ErrorCode,
     ids::{ServerId, Version},
     key::Key,
@@ -88,8 +87,7 @@ impl ValueRepairs {
         if self.running.get(key).or_else(|| self.failed.get(key)).is_some_and(|repair| repair.version == version) {
             return None;
         }
-        let others =
-            cluster.data_servers().filter(|server| server.id != facts.config.me && server.supports(Feature::Repair));
+        let others = cluster.data_servers().filter(|server| server.id != facts.config.me);
         let mut sources: Vec<ServerId> = others.map(|server| server.id).collect();
         sources.sort_by_key(|id| (!facts.view.is_member(*id), !facts.view.learners.contains(id)));
         let repair = Repair { version, value_bytes: value_bytes as u32, sources: sources.into(), ..Repair::default() };
@@ -122,10 +120,7 @@ impl ValueRepairs {
         key: &Key,
     ) -> Option<ResponseBody> {
         let repair = self.failed.get_mut(key)?;
-        let older =
-            cluster.present().filter(|server| !server.supports(Feature::Repair) && server.id != facts.config.me);
-        let older = older.map(|server| server.id);
-        let unanswered = cluster.names(repair.unanswered.iter().copied().chain(older));
+        let unanswered = cluster.names(repair.unanswered.iter().copied());
         let (code, reason) = if repair.lacks_space {
             (ErrorCode::NotServing, "that server has no space for an intact copy. Try another server".into())
         } else if facts.store.is_searching_for(key) {

@@ -37,8 +37,6 @@ pub(crate) struct WaitingReads {
 /// What a replica sends at the end of the turn, and how.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
-    /// Whether all other members support peer batches ([`Body::Letter`](crate::Body::Letter)).
-    pub(crate) peers_support_batches: bool,
     pub(crate) ring: RingLink,
     pub(crate) summary: SummaryProgress,
     /// The encoded writes of this turn, which are sent at its end.

@@ -7,12 +7,10 @@ use star_core::protocol::{Input, Protocol};
 use super::*;
 use crate::{format_message, test_cluster::Cluster};
 
-const RING_LEVEL: u32 = Feature::Ring.level();
-
 impl Cluster {
     /// Starts servers whose coordinator has been busy for long enough to choose the ring.
-    fn busy(levels: &[u32], bug: Option<RingBug>) -> Self {
-        let mut cluster = Self::new(levels, |config| {
+    fn busy(members: u16, bug: Option<RingBug>) -> Self {
+        let mut cluster = Self::new(members, |config| {
             config.ring.in_flight_min = 0.0;
             config.ring_bug = bug;
         });
@@ -35,10 +33,9 @@ impl Cluster {
 }
 
 #[test]
-fn messages_grow_with_the_members_on_the_ring_and_with_their_square_otherwise() {
+fn a_batch_takes_two_messages_for_each_peer_on_the_ring_and_three_otherwise() {
     for members in [3, 5, 7] {
-        let levels = vec![RING_LEVEL; usize::from(members)];
-        let mut ring = Cluster::busy(&levels, None);
+        let mut ring = Cluster::busy(members, None);
         ring.write(0, 8);
         while ring.written == 0 {
             ring.deliver(false).expect("a message");
@@ -48,16 +45,16 @@ fn messages_grow_with_the_members_on_the_ring_and_with_their_square_otherwise() 
         assert!(ring.is_idle() && ring.delivered.len() == 2 * usize::from(members - 1), "{:?}", ring.delivered);
         assert!(ring.delivered.iter().all(|(from, to)| (from + 1) % members == *to), "{:?}", ring.delivered);
 
-        let mut direct = Cluster::new(&levels, |_| {});
+        let mut direct = Cluster::new(members, |_| {});
         direct.write(0, 8);
         direct.deliver_all();
-        assert_eq!(direct.delivered.len(), usize::from(members * (members - 1)));
+        assert_eq!(direct.delivered.len(), 3 * usize::from(members - 1), "the batch, an ack and a summary");
     }
 }
 
 #[test]
 fn writes_of_all_origins_commit_on_the_ring_also_if_a_turn_has_several_batches() {
-    let mut cluster = Cluster::busy(&[RING_LEVEL; 5], None);
+    let mut cluster = Cluster::busy(5, None);
     for origin in 0..5 {
         cluster.write_bytes(origin, 12, 4096);
     }
@@ -73,23 +70,15 @@ fn writes_of_all_origins_commit_on_the_ring_also_if_a_turn_has_several_batches()
 
 #[test]
 fn a_lone_write_goes_directly_although_the_ring_is_chosen() {
-    let mut cluster = Cluster::busy(&[RING_LEVEL; 5], None);
+    let mut cluster = Cluster::busy(5, None);
     cluster.write(2, 1);
     cluster.deliver_all();
     assert!(cluster.written == 1 && cluster.is_idle() && !cluster.has_used_ring());
 }
 
 #[test]
-fn a_star_with_a_released_member_takes_no_ring() {
-    let mut cluster = Cluster::busy(&[RING_LEVEL, RING_LEVEL, RING_LEVEL - 1], None);
-    cluster.write(0, 8);
-    cluster.deliver_all();
-    assert!(cluster.written == 8 && !cluster.has_used_ring());
-}
-
-#[test]
 fn members_leave_the_ring_if_the_coordinator_does_not_repeat_its_choice() {
-    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], None);
+    let mut cluster = Cluster::busy(3, None);
     cluster.now = cluster.now + Duration::from_secs(1);
     cluster.write(1, 8);
     cluster.deliver_all();
@@ -98,7 +87,7 @@ fn members_leave_the_ring_if_the_coordinator_does_not_repeat_its_choice() {
 
 /// Stamps take the ring, and the next ones overtake them on the direct route. Returns how many writes commit without a timeout.
 fn written_after_a_change_of_route(bug: Option<RingBug>) -> usize {
-    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], bug);
+    let mut cluster = Cluster::busy(3, bug);
     cluster.write(0, 8);
     cluster.now = cluster.now + Duration::from_secs(1);
     cluster.write(0, 1);
@@ -119,7 +108,7 @@ fn a_change_of_route_leaves_no_gap_in_the_stamps() {
 
 /// Server 2 gets the ack of server 1, and then a new view in the same turn. Returns whether it sends that ack in the new epoch.
 fn forwards_an_old_ack(bug: Option<RingBug>) -> bool {
-    let mut cluster = Cluster::busy(&[RING_LEVEL; 3], bug);
+    let mut cluster = Cluster::busy(3, bug);
     cluster.write(0, 8);
     cluster.deliver(false);
     let (from, to, message) = cluster.in_flight.pop_front().expect("a batch");

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use star_core::{
-    compat::Feature,
     error::ErrorCode,
     ids::{RequestId, ServerId},
     message::ResponseBody,
@@ -16,8 +15,8 @@ use star_core::{
 };
 
 use crate::{
-    compat::Signal,
     context::{Context, Io},
+    message::Body,
     replica::{Replica, Waiter},
     space::{LEAVE_TIMEOUT, WARN_EVERY, WARNING_LASTS},
 };
@@ -104,11 +103,7 @@ impl Replica {
             return;
         }
         self.space.blockage.next_notice = cx.now + WARN_EVERY;
-        for peer in &self.peers {
-            if cx.supports(*peer, Feature::SpaceInquiry) {
-                self.send(cx, *peer, Signal::JournalBlocked(cx.me()).encode());
-            }
-        }
+        self.broadcast(cx, Body::JournalBlocked);
     }
 
     /// Returns whether no write that is uncommitted here can be committed elsewhere, because this server has not acked it.

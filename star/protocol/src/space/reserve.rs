@@ -3,12 +3,11 @@
 //! The reserve limits only what is accepted (see `space`). A member gives a stamped write whatever space it has.
 
 use star_core::{
-    compat::Feature,
     key::Key,
     store::{NoSpace, Place, Store, StoredEncoding},
 };
 
-use crate::{context::Shared, message::WriteHead};
+use crate::message::WriteHead;
 
 /// Which space a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,9 +17,10 @@ pub(crate) enum Allowance {
 }
 
 impl Allowance {
-    /// Returns the allowance of a client's write. It gets the reserve only if all servers know it.
-    pub(crate) fn granted(shared: &Shared, wants_reserve: bool) -> Self {
-        if wants_reserve && shared.all_support(Feature::Reserve) { Self::Reserve } else { Self::Ordinary }
+    /// Returns the allowance of a write.
+    #[inline]
+    pub(crate) fn new(uses_reserve: bool) -> Self {
+        if uses_reserve { Self::Reserve } else { Self::Ordinary }
     }
 
     /// After `refusal`, places a value in the reserve if that is allowed. `bytes` are its first ones.
@@ -42,6 +42,12 @@ impl Allowance {
 }
 
 impl WriteHead {
+    /// Returns which space the write may use.
+    #[inline]
+    pub(crate) fn allowance(&self) -> Allowance {
+        Allowance::new(self.uses_reserve)
+    }
+
     /// Returns whether a store that has placed this write's value may keep it.
     #[inline]
     pub(crate) fn is_allowed_in(&self, store: &impl Store) -> bool {

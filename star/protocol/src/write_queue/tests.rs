@@ -7,7 +7,6 @@ use star_core::{
     replication::requests::{Requests, charged_bytes},
     store::{Encoding, Store},
     time::Time,
-    view::ServerRecord,
 };
 
 use super::{EXTRA_LENGTH, WAIT_MAX};
@@ -17,7 +16,7 @@ use crate::{Control, Message, NodeConfig, test_cluster::Cluster};
 const PLACED_MAX: u64 = 12;
 
 fn cluster(servers: usize, configure: impl Fn(&mut NodeConfig)) -> Cluster {
-    let mut cluster = Cluster::new(&vec![ServerRecord::LEVEL; servers], configure);
+    let mut cluster = Cluster::new(servers as u16, configure);
     cluster.nodes.iter_mut().for_each(|node| node.shared.write_queue.placed_values_max = Some(PLACED_MAX));
     cluster
 }

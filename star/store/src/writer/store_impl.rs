@@ -21,7 +21,6 @@ use crate::{
     journal::Record,
     layout::WORD,
     notes::{Applying, Notes},
-    pins::PinTable,
 };
 
 /// How much of an expected object is asked for: its head, its key and a short value.
@@ -124,10 +123,6 @@ impl Store for MappedStore {
 
     fn fetch_range(&self, key: &Key, range: Range<usize>) -> Option<&[u8]> {
         self.range_or_fetch(key, range)
-    }
-
-    fn has_older_readers(&self) -> bool {
-        PinTable::of_file(&self.geometry).has_older_reader(&*self.memory, &self.file)
     }
 
     fn take_fetched(&mut self) -> Vec<Key> {

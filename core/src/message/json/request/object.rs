@@ -57,7 +57,7 @@ pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Re
         "HOLD" => {
             let hold = fields.upload()?;
             let runs = if flag("release", fields.release)? { Vec::new() } else { vec![hold] };
-            ObjectRequest::Hold { key: key()?, hold, runs, request_id: common.request_id()? }
+            ObjectRequest::Hold { key: key()?, hold, runs, uses_reserve: false, request_id: common.request_id()? }
         }
         "STAT" | "READ" => {
             let part = if kind == "STAT" { ReadPart::Info } else { ReadPart::Bytes(fields.range()?) };

@@ -80,11 +80,16 @@ impl Step {
             Self::Stall(_) => unreachable!("a stall sends nothing"),
             Self::Hold { write, hold, .. } => {
                 let runs = ledger.writes[*write].runs.iter().map(|run| run.id).collect();
-                ObjectRequest::Hold { key: key_of(write), hold: *hold, runs, request_id }.into()
+                ObjectRequest::Hold { key: key_of(write), hold: *hold, runs, uses_reserve: false, request_id }.into()
             }
-            Self::Release { write, hold } => {
-                ObjectRequest::Hold { key: key_of(write), hold: *hold, runs: Vec::new(), request_id }.into()
+            Self::Release { write, hold } => ObjectRequest::Hold {
+                key: key_of(write),
+                hold: *hold,
+                runs: Vec::new(),
+                uses_reserve: false,
+                request_id,
             }
+            .into(),
             Self::PutChunk { write, part, bytes } => {
                 ObjectRequest::PutChunk { key: key_of(write), run: part.run, index: part.index, request_id }
                     .with_value(bytes.clone())

@@ -5,12 +5,16 @@
 
 use std::time::Duration;
 
-use star_core::{replication::catch_up::Since, store::Store, time::Time};
+use star_core::{
+    replication::catch_up::Since,
+    store::{Modified, Store},
+    time::Time,
+};
 
 use super::{Decision, Learner, Part, Step};
 use crate::{
     context::Facts,
-    message::{ChangedObject, Changes},
+    message::{ChangedObject, Changes, Content},
 };
 
 /// A server without stars reports its full disk for this long, and then is a learner for as long.
@@ -52,7 +56,11 @@ impl Learner {
         step: impl FnOnce(&Changes) -> Step,
     ) -> Decision {
         let lacks_space = learns_without_space(facts);
-        if self.skipped != Skipped::InThisPass && (!lacks_space || part.values.is_empty()) {
+        // A damaged plain value has no bytes in the part, but its entry takes space too.
+        let is_damaged = |object: ChangedObject| matches!(object.content, Content::Damaged { .. });
+        let needs_space =
+            || !part.values.is_empty() || part.changes.objects.iter().filter_map(|one| one.object).any(is_damaged);
+        if self.skipped != Skipped::InThisPass && (!lacks_space || !needs_space()) {
             let step = step(&part.changes);
             return Decision::Apply(Some(part), step);
         }
@@ -63,7 +71,8 @@ impl Learner {
         for changed in &mut part.changes.objects {
             let local = facts.store.look_up(&changed.key).0;
             let same = changed.object.take().filter(|object| Some(object.version) == local);
-            changed.object = same.map(|object| ChangedObject { value_bytes: 0, is_kept: true, ..object });
+            changed.object =
+                same.map(|object| ChangedObject { modified: Modified::NONE, content: Content::Kept, ..object });
         }
         let skipped_bytes = std::mem::take(&mut part.values).len();
         Decision::ApplyRemovals(part, skipped_bytes)

@@ -12,10 +12,9 @@ use star_core::{
 use super::{Decision, LargePart, Learner};
 use crate::{
     catch_up::{CopyPace, RecentChanges, kept, stall::Response, write_limit::WriteBudget},
-    compat::Ask,
     config::{Bug, NodeConfig},
     context::Facts,
-    message::{Changed, Changes, Evicted},
+    message::{Changed, Changes, Content, Evicted},
     retransmit::Backoff,
 };
 
@@ -26,7 +25,7 @@ const SCANS_PER_FOLLOW: u8 = 3;
 /// A source's reply.
 #[derive(Debug)]
 pub(crate) struct Reply {
-    ask: Ask,
+    ask: u64,
     pub(crate) changes: Changes,
     values: Bytes,
     /// The number of its keys that have been in memory.
@@ -34,12 +33,13 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    pub(crate) fn new(ask: Ask, changes: Changes, values: Bytes) -> Self {
+    pub(crate) fn new(ask: u64, changes: Changes, values: Bytes) -> Self {
         Self { ask, changes, values, fetched: 0 }
     }
 }
 
 /// A part as the store and the journal get it.
+#[derive(Clone, Debug)]
 pub(crate) struct Part {
     /// The position before it, which tells a range of keys from changes.
     pub(crate) since: Option<Since>,
@@ -77,9 +77,8 @@ pub(crate) enum Advance {
 
 impl Learner {
     /// Handles a source that has refused a part, because one of its values is too long.
-    pub(crate) fn on_refusal<S>(&mut self, facts: &Facts<'_, S>, ask: Ask) -> Option<Decision> {
-        self.open_request(facts, ask.number())?;
-        let value_bytes = ask.value_bytes();
+    pub(crate) fn on_refusal<S>(&mut self, facts: &Facts<'_, S>, ask: u64, value_bytes: u32) -> Option<Decision> {
+        self.open_request(facts, ask)?;
         self.transfer.large_part.is_none_or(|part| part.value_bytes < value_bytes).then(|| {
             self.transfer.large_part = Some(LargePart { value_bytes, requests: Backoff::default() });
             Decision::Poll
@@ -88,8 +87,8 @@ impl Learner {
 
     /// Handles a source that has dropped the requested changes. A member that joined or restarted recently has few of them, so the scan
     /// starts again only if the leader has dropped them too.
-    pub(crate) fn on_too_old(&mut self, facts: &Facts<'_, impl Store>, from: ServerId, ask: Ask) -> Option<Decision> {
-        self.open_request(facts, ask.number())?;
+    pub(crate) fn on_too_old(&mut self, facts: &Facts<'_, impl Store>, from: ServerId, ask: u64) -> Option<Decision> {
+        self.open_request(facts, ask)?;
         if from == facts.view.leader {
             Some(Decision::Restart)
         } else if std::mem::replace(&mut self.transfer.asks_leader, true) {
@@ -101,7 +100,7 @@ impl Learner {
 
     /// Returns the open request that a reply answers, and whether that had a place in the queue of large parts, which it no longer needs.
     pub(crate) fn accept<S>(&mut self, facts: &Facts<'_, S>, reply: &Reply) -> Option<(Since, bool)> {
-        let request = self.open_request(facts, reply.ask.number())?;
+        let request = self.open_request(facts, reply.ask)?;
         self.join.record(Response::Useless);
         Some((request, self.transfer.large_part.take().is_some()))
     }
@@ -237,8 +236,9 @@ impl Learner {
 /// Returns the size of the values that the store lacks. Only these count towards the rate limit: writes could add others without end.
 fn new_bytes(store: &impl Store, objects: &[Changed]) -> usize {
     let bytes = |changed: &Changed| {
-        let object = changed.object.filter(|object| !object.is_kept)?;
-        (store.look_up(&changed.key).0 != Some(object.version)).then_some(object.value_bytes as usize)
+        let object = changed.object?;
+        let Content::Value { bytes } = object.content else { return None };
+        (store.look_up(&changed.key).0 != Some(object.version)).then_some(bytes as usize)
     };
     objects.iter().filter_map(bytes).sum()
 }

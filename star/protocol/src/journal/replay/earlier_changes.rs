@@ -7,8 +7,8 @@ use star_core::ids::Seq;
 
 use crate::{
     catch_up::{RecentChanges, Retention},
-    journal::Change,
-    message::{Stamp, WriteHead},
+    journal::{Change, stored::StoredWrite},
+    message::Stamp,
     replica::Replica,
 };
 
@@ -24,15 +24,15 @@ impl EarlierChanges {
     /// Takes the star's next record.
     pub(super) fn take_change(&mut self, change: &Change<'_>, retention: Retention) {
         match change {
-            Change::Ready(stamp, head) => self.add_write(stamp, head.as_deref(), retention),
-            Change::ReadyByReference(stamp, head, _) => self.add_write(stamp, Some(head.as_ref()), retention),
+            Change::Ready(stamp, head) => self.add_write(stamp, head.as_ref(), retention),
+            Change::ReadyByReference(stamp, head, _) => self.add_write(stamp, Some(head), retention),
             Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) | Change::Superseded { .. } => {}
             // The others change objects or seqs without a write.
             _ => *self = Self::default(),
         }
     }
 
-    fn add_write(&mut self, stamp: &Stamp, head: Option<&WriteHead>, retention: Retention) {
+    fn add_write(&mut self, stamp: &Stamp, head: Option<&StoredWrite<'_>>, retention: Retention) {
         self.writes += 1;
         if let Some(head) = head.filter(|_| stamp.effect().is_some()) {
             self.changes.push(Seq(self.writes), &head.key, retention);

@@ -1,7 +1,5 @@
 //! Tests that the journal has the objects that a learner has stored from a part that did not fit as a whole.
 
-use star_core::store::Modified;
-
 use super::*;
 use crate::CatchUpBug;
 
@@ -11,8 +9,8 @@ fn entry(key: &str, version: u64, value_bytes: usize) -> Changed {
     let object = ChangedObject {
         version: Version(version),
         encoding: StoredEncoding::Raw,
-        value_bytes: value_bytes as u32,
-        is_kept: value_bytes == 0,
+        modified: if value_bytes == 0 { Modified::NONE } else { time(1_000) },
+        content: if value_bytes == 0 { Content::Kept } else { Content::Value { bytes: value_bytes as u32 } },
     };
     Changed { seq: Seq(0), key: Key::new(key), object: Some(object) }
 }
@@ -40,8 +38,7 @@ fn time(ms: u64) -> Modified {
 fn after_a_repeated_part(bug: Option<CatchUpBug>) -> Server {
     let mut c = with_a_partial_copy(None).restart(2, None);
     c.node.config.catch_up_bug = bug;
-    let times = [time(1_000), time(2_000), Modified::NONE].map(Modified::to_bytes).concat();
-    let values = [&b"first"[..], &vec![7; TOO_LARGE_BYTES], &times].concat();
+    let values = [&b"first"[..], &vec![7; TOO_LARGE_BYTES]].concat();
     let objects = vec![entry("a", 1, 5), entry("big", 1, TOO_LARGE_BYTES), entry("k", 7, 0)];
     c.turn(vec![view(2, 2, [&[0, 1], &[], &[2]]), whole_scan(70, objects, values)]);
     assert_eq!((c.value("a"), c.value("big")), (Some(&b"first"[..]), None));
@@ -60,7 +57,7 @@ fn a_crash_keeps_the_objects_of_a_part_that_did_not_fit() {
     assert_eq!(c.node.store().header_of(&Key::new("a")).unwrap().modified, time(1_000));
 }
 
-/// The planted bug writes the journal of release 0.2.0.
+/// The planted bug writes a journal of the kind that `migrate` detects.
 #[test]
 fn a_journal_without_a_kept_object_is_damaged_unless_the_loss_is_accepted() {
     let is_damaged = |bug, requires_kept_objects| {
@@ -69,7 +66,8 @@ fn a_journal_without_a_kept_object_is_damaged_unless_the_loss_is_accepted() {
             NodeConfig { is_durable: true, requires_kept_objects, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
         let batches = disk.iter().map(Vec::as_slice);
         let (node, found) =
-            StarNode::recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), batches).unwrap();
+            StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), batches.map(Some))
+                .unwrap();
         assert_eq!(node.lacks_kept_objects(), bug.is_some());
         assert!(node.store().look_up(&Key::new("k")).0.is_some());
         found.logs[&StarId(0)].is_damaged()

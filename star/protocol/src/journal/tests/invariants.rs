@@ -16,7 +16,7 @@ fn about_to_commit() -> Server {
         ack(A, 1),
         ack(ServerId(1), 2),
         from_leader(1, Body::Write(delete(id)), b""),
-        from_leader(1, Body::Stamps { first: Seq(2), stamps: vec![stamp] }, b""),
+        stamp_from_leader(Seq(2), stamp),
     ]);
     assert_eq!((c.node.replicas[0].committed, c.node.replicas[0].ready), (Seq(1), Seq(2)));
     c.effects.clear();
@@ -32,6 +32,8 @@ fn delete(id: WriteId) -> WriteHead {
         condition: Condition::Always,
         value_bytes: 0,
         behind: 0,
+        modified: Modified::NONE,
+        uses_reserve: false,
         pass_on: PassOn::No,
     }
 }
@@ -121,9 +123,9 @@ fn a_violation_in_the_last_event_of_a_turn_withholds_its_ack_and_its_records() {
     let mut c = about_to_commit();
     let batches = c.disk.len();
     let id = WriteId { origin: A, number: 3 };
-    let stamps = vec![Stamp { write: id, outcome: Outcome::NotFound, repeat: false }];
-    for body in [Body::Write(delete(id)), Body::Stamps { first: Seq(3), stamps }] {
-        c.node.step(Time::ZERO, from_leader(1, body, b""), &mut c.effects);
+    let stamp = Stamp { write: id, outcome: Outcome::NotFound, repeat: false };
+    for input in [from_leader(1, Body::Write(delete(id)), b""), stamp_from_leader(Seq(3), stamp)] {
+        c.node.step(Time::ZERO, input, &mut c.effects);
     }
     assert_eq!(c.node.replicas[0].ready, Seq(3));
     c.node.replicas[0].ready = Seq(4);
@@ -138,7 +140,7 @@ fn stale_and_impossible_messages_violate_nothing() {
     let stamps = vec![Stamp { write: WriteId { origin: A, number: 9 }, outcome: Outcome::NotFound, repeat: false }];
     c.turn(vec![
         ack(A, 1 << 60),
-        from_leader(1, Body::Stamps { first: Seq(1 << 60), stamps: stamps.clone() }, b""),
+        stamp_from_leader(Seq(1 << 60), stamps[0]),
         view(1, 3, [&[0, 2], &[], &[]]),
         view(1, 2, [&[0, 1, 2], &[], &[]]),
         from_leader(3, Body::Install { from: Seq(0), stamps }, b""),

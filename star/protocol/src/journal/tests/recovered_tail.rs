@@ -23,15 +23,14 @@ fn log_with_a_tail() -> Vec<Vec<u8>> {
         condition: Condition::Always,
         value_bytes: 5,
         behind: 0,
+        modified: Modified::NONE,
+        uses_reserve: false,
         pass_on: PassOn::No,
     };
     let stamp = Stamp { write: id, outcome: Outcome::Written(Version(1)), repeat: false };
     let mut c = ready_for_a_write(None);
     c.turn(vec![ack(0), ack(1)]);
-    c.turn(vec![
-        from_leader(1, Body::Write(head), b"maybe"),
-        from_leader(1, Body::Stamps { first: Seq(2), stamps: vec![stamp] }, b""),
-    ]);
+    c.turn(vec![from_leader(1, Body::Write(head), b"maybe"), stamp_from_leader(Seq(2), stamp)]);
     assert_eq!(c.node.replicas()[0].log_end(), star_core::view::LogEnd::new(Epoch(1), Seq(2), Seq(1)));
     c.disk
 }

@@ -24,7 +24,7 @@ fn from(server: ServerId, epoch: u64, body: Body, tail: &[u8]) -> Input<Message,
     Input::Message { from: server, message }
 }
 
-/// The state of [`view`] with servers of this version, after a change.
+/// The state of [`view`] after a change.
 fn state(
     incarnation: u64,
     epoch: u64,
@@ -35,7 +35,6 @@ fn state(
         panic!("expected a cluster state")
     };
     let mut state = ClusterState::clone(&state);
-    state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
     change(&mut state);
     Input::Control(Control::Cluster(state.into()))
 }
@@ -51,6 +50,8 @@ fn write(seq: u64) -> (WriteHead, Stamp) {
         condition: Condition::Always,
         value_bytes: 5,
         behind: 0,
+        modified: Modified::NONE,
+        uses_reserve: false,
         pass_on: PassOn::No,
     };
     (head, Stamp { write: id, outcome: Outcome::Written(Version(1)), repeat: false })
@@ -71,8 +72,7 @@ fn after_three_writes(mut c: Server) -> (Server, usize) {
     let second = c.disk.len() + 1;
     for seq in 1..=3 {
         let (head, stamp) = write(seq);
-        let stamps = Body::Stamps { first: Seq(seq), stamps: vec![stamp] };
-        c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
+        c.turn(vec![from_leader(1, Body::Write(head), b"value"), stamp_from_leader(Seq(seq), stamp)]);
         c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(seq), hurry: false }, b"")).into());
     }
     (c, second)
@@ -85,8 +85,7 @@ fn the_replayed_keys_are_those_after_the_snapshot() {
     c.turn(vec![Input::Tick]);
     let snapshots = c.node.store_mut().take_snapshots();
     let (head, stamp) = write(4);
-    let stamps = Body::Stamps { first: Seq(4), stamps: vec![stamp] };
-    c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
+    c.turn(vec![from_leader(1, Body::Write(head), b"value"), stamp_from_leader(Seq(4), stamp)]);
     let keys = |snapshots: &[Snapshot], disk: &[Vec<u8>]| -> Vec<Key> {
         let states = snapshots.iter().map(|snapshot| &*snapshot.state);
         Recovered::replayed_keys(states, disk.iter().map(Vec::as_slice)).map(|(_, key)| key).collect()
@@ -233,8 +232,12 @@ fn a_learner_on_a_full_disk_applies_deletes_and_takes_values_later() {
             _ => None,
         })?;
         let object = |key: &str| {
-            let object =
-                ChangedObject { version: Version(1), encoding: StoredEncoding::Raw, value_bytes: 5, is_kept: false };
+            let object = ChangedObject {
+                version: Version(1),
+                encoding: StoredEncoding::Raw,
+                modified: Modified::NONE,
+                content: Content::Value { bytes: 5 },
+            };
             Changed { seq: Seq(0), key: Key::new(key), object: Some(object) }
         };
         let changes = Changes {
@@ -315,10 +318,7 @@ fn a_reported_log_outlives_a_resumption_from_another_server() {
 fn a_resumption_leaves_no_dirty_key_of_the_writes_that_it_cuts() {
     let (mut c, _) = with_three_writes(None);
     let (head, stamp) = write(4);
-    c.turn(vec![
-        from_leader(1, Body::Write(head), b"value"),
-        from_leader(1, Body::Stamps { first: Seq(4), stamps: vec![stamp] }, b""),
-    ]);
+    c.turn(vec![from_leader(1, Body::Write(head), b"value"), stamp_from_leader(Seq(4), stamp)]);
     let mut c = c.restart(2, None);
     c.turn(vec![resumes_at(3), Input::Control(Control::Lease { until: Time(u64::MAX) })]);
     assert!(c.node.replicas()[0].serves(C));
@@ -485,7 +485,7 @@ fn a_holder_that_learns_of_a_commit_beyond_its_log_stops_serving() {
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(3), 1) };
     let store = MemoryStore::new(1, 1 << 20);
     let batches = c.disk.iter().map(Vec::as_slice);
-    let (_, found) =
-        StarNode::recover(Time::ZERO, config, store, [].into_iter(), batches).expect("the journal is readable");
+    let (_, found) = StarNode::try_recover(Time::ZERO, config, store, [].into_iter(), batches.map(Some))
+        .expect("the journal is readable");
     assert_eq!(found.logs[&StarId(0)].end(), None, "the next start does not trust the log either");
 }

@@ -6,8 +6,7 @@ use super::*;
 fn after_a_disaster_only_the_uncommitted_writes_of_a_damaged_log_get_new_versions() {
     let (mut c, lost_batch) = with_three_writes(None);
     let (head, stamp) = write(4);
-    let stamps = Body::Stamps { first: Seq(4), stamps: vec![stamp] };
-    c.turn(vec![from_leader(1, Body::Write(head), b"value"), from_leader(1, stamps, b"")]);
+    c.turn(vec![from_leader(1, Body::Write(head), b"value"), stamp_from_leader(Seq(4), stamp)]);
     let config = NodeConfig { is_durable: true, ..NodeConfig::new(C, "c", Incarnation(2), 1) };
     let log = c.disk.iter().enumerate().map(|(at, batch)| (at != lost_batch).then_some(batch.as_slice()));
     let (node, _) = StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), log)

@@ -2,16 +2,12 @@
 
 use std::{ops::Range, time::Duration};
 
-use star_core::{message::from_postcard, view::Standing};
+use star_core::view::Standing;
 
 use super::*;
-use crate::{DropBug, DropPolicy, compat::EXTENSION_CARRIER as CARRIER, extension::Extension, moved::CopyState};
+use crate::{DropBug, DropPolicy, moved::CopyState};
 
 const BOTH_VERIFIED: &[(ServerId, CopyState)] = &[(A, CopyState::Verified), (B, CopyState::Verified)];
-
-fn extension(server: ServerId, epoch: u64, message: &Extension) -> Input<Message, Control> {
-    from(server, epoch, CARRIER, &message.encode())
-}
 
 /// Returns server c as a member with three objects. It removes one object at each tick.
 fn member(replicas: usize, drop_bug: Option<DropBug>) -> Server {
@@ -22,8 +18,9 @@ fn member(replicas: usize, drop_bug: Option<DropBug>) -> Server {
         drop_bug,
         ..NodeConfig::new(C, "c", Incarnation(1), 1)
     };
-    let (node, _) = StarNode::recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), [].into_iter())
-        .expect("an empty journal");
+    let (node, _) =
+        StarNode::try_recover(Time::ZERO, config, MemoryStore::new(1, 1 << 20), [].into_iter(), [].into_iter())
+            .expect("an empty journal");
     let mut c = after_three_writes(Server { node, effects: Vec::new(), disk: Vec::new() }).0;
     c.turn(vec![Input::Tick]);
     c
@@ -45,7 +42,7 @@ impl Server {
     /// Runs a tick in each of these seconds, after these replies of the members.
     fn tick_with_replies(&mut self, seconds: Range<u64>, epoch: u64, replies: &[(ServerId, CopyState)]) {
         for now in seconds.map(second) {
-            let replies = replies.iter().map(|(server, state)| extension(*server, epoch, &Extension::Copy(*state)));
+            let replies = replies.iter().map(|(server, state)| from(*server, epoch, Body::Copy(*state), b""));
             self.turn_at(now, replies.chain([Input::Tick]).collect());
         }
     }
@@ -56,9 +53,9 @@ impl Server {
 
     /// Returns the reply of this member to a former one.
     fn copy_state(&mut self) -> Option<CopyState> {
-        self.turn(vec![extension(A, 1, &Extension::AskCopy)]);
-        self.sent().into_iter().find_map(|(_, body, tail)| match from_postcard(&tail) {
-            Ok(Extension::Copy(state)) if body == CARRIER => Some(state),
+        self.turn(vec![from(A, 1, Body::AskCopy, b"")]);
+        self.sent().into_iter().find_map(|(_, body, _)| match body {
+            Body::Copy(state) => Some(state),
             _ => None,
         })
     }
@@ -173,12 +170,4 @@ fn a_server_that_joins_again_first_ends_its_drop() {
     };
     assert!(objects_at_first_request(Some(DropBug::CatchUpDuringDrop)) > 0, "the test detects the planted bug");
     assert_eq!(objects_at_first_request(None), 0);
-}
-
-#[test]
-fn an_extension_of_a_later_release_is_ignored() {
-    let mut c = member(2, None);
-    c.turn(vec![from(A, 1, CARRIER, &[100, 1, 2, 3])]);
-    assert!(!c.sent().iter().any(|(_, body, _)| matches!(body, Body::AskFragments { .. } | Body::Fragments(_))));
-    assert!(c.copy_state().is_some());
 }

@@ -53,8 +53,7 @@ fn with_large_writes(committed: u64) -> (Server, Arc<Files>) {
     c.turn(vec![state(1, 1, ALL, |_| {}), from_leader(1, Body::Install { from: Seq(0), stamps: Vec::new() }, b"")]);
     for seq in 1..=3 {
         let (head, stamp) = large_write(seq);
-        let stamps = Body::Stamps { first: Seq(seq), stamps: vec![stamp] };
-        c.turn(vec![from(A, 1, Body::Write(head), &large(seq)), from_leader(1, stamps, b"")]);
+        c.turn(vec![from(A, 1, Body::Write(head), &large(seq)), stamp_from_leader(Seq(seq), stamp)]);
         let ready = Seq(seq.min(committed));
         c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready, hurry: false }, b"")).into());
     }
@@ -146,8 +145,8 @@ fn copied_values_are_referenced_among_small_ones() {
     let values = [b"one".to_vec(), large(7), b"three".to_vec()];
     let object = |(key, value): (&str, &Vec<u8>)| {
         let encoding = StoredEncoding::Raw;
-        let value_bytes = value.len() as u32;
-        let object = Some(ChangedObject { version: Version(7), encoding, value_bytes, is_kept: false });
+        let content = Content::Value { bytes: value.len() as u32 };
+        let object = Some(ChangedObject { version: Version(7), encoding, modified: Modified::NONE, content });
         Changed { seq: Seq(0), key: Key::new(key), object }
     };
     let changes = Changes {

@@ -34,8 +34,7 @@ impl History {
                 head.value_bytes = 0;
             }
             let value = &b"value"[..head.value_bytes as usize];
-            let stamps = Body::Stamps { first: Seq(writes), stamps: vec![stamp] };
-            c.turn(vec![from(A, 1, Body::Write(head), value), from_leader(1, stamps, b"")]);
+            c.turn(vec![from(A, 1, Body::Write(head), value), stamp_from_leader(Seq(writes), stamp)]);
             c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(writes), hurry: false }, b"")).into());
         }
         Self { disk: c.disk, snapshots, writes }
