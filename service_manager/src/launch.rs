@@ -186,7 +186,7 @@ pub(crate) fn remove_unused(path: &Path) -> Result<(), ServiceError> {
 /// Removes the journal in a directory, unless a server writes it.
 pub(crate) fn remove_unused_directory(path: &Path) -> Result<(), ServiceError> {
     if path.is_dir() && !is_in_use(&path.join("lock")) {
-        star_objstore::journal::remove(path).map_err(ServiceError::io("remove", path))?;
+        star_journal::remove(path).map_err(ServiceError::io("remove", path))?;
     }
     Ok(())
 }

@@ -79,7 +79,7 @@ pub(crate) fn remove_stores(settings: &Settings) -> Result<(), ServiceError> {
 pub(crate) fn has_journals(settings: &Settings) -> bool {
     settings
         .local_servers()
-        .is_ok_and(|servers| servers.iter().any(|server| star_objstore::journal::has_recoverable_data(&server.journal)))
+        .is_ok_and(|servers| servers.iter().any(|server| star_journal::has_recoverable_data(&server.journal)))
 }
 
 /// Whether a server is ready with all its threads that write, which are at least so many; the error says what it lacks.

@@ -1,7 +1,7 @@
 //! Passes the readable parts of a journal's damaged snapshots to the protocol, which merges them with those of other servers.
 
 use star_core::store::{Modified, Store};
-use star_objstore::journal::{Body, Entry, Journal, SnapshotItem};
+use star_journal::{Body, Entry, Journal, SnapshotItem};
 
 use crate::protocol::{RecoverError, SnapshotObject, SnapshotPart, StarNode};
 

@@ -27,19 +27,19 @@ pub(crate) fn run(input: &[u8]) -> bool {
         }
         fs::write(directory.path().join(NAMES[index]), file.bytes).expect("the directory is writable");
     }
-    let Ok((journal, errors)) = Journal::open_to_read(directory.path()) else { return false };
+    let Ok((journal, errors)) = Journal::open_to_read(directory.path(), &[]) else { return false };
     drop((journal.log().count(), journal.states().count(), journal.check_snapshots(1), journal.log_bytes()));
     journal.damaged_snapshots().for_each(drop);
     let salvaged = journal.salvage().flat_map(|(_, _, entries)| entries);
-    let entries = journal.objects().flat_map(|(_, entries)| entries.flatten()).chain(salvaged);
+    let entries = journal.objects_outside_indexes().flat_map(|(_, entries)| entries.flatten()).chain(salvaged);
     let values: Vec<_> = entries.map(|entry| journal.value_of(&entry).is_ok()).collect();
     errors.is_empty() && !values.is_empty() && !values.contains(&false)
 }
 
 fn correct_checksums(file: &mut File) {
-    // Format 4 of a log salts its checksums. Other files chain them.
+    // A log salts its checksums from format 4 on. Other files chain them.
     let seed = file.word(24).filter(|_| file.bytes.starts_with(b"STARLOG"));
-    let salt = seed.filter(|_| file.bytes[7] == b'4');
+    let salt = seed.filter(|_| file.bytes[7] >= b'4');
     let mut previous = seed.unwrap_or(0);
     let mut batch_end = 0;
     for at in file.offsets(8) {

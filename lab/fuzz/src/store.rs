@@ -49,7 +49,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
     write(&file, &options.path).expect("the directory is writable");
     if let Ok(file) = StoreFile::open(&options.path) {
         drop((file.stat(), file.verify()));
-        file.dump(|_| true);
+        file.dump(|_, _| true);
     }
     read(&options.path);
     let Ok((mut store, recovered)) = MappedStore::open(&options) else { return false };

@@ -158,10 +158,10 @@ fn damage_to_data_disks_and_their_list_is_repaired_after_a_full_stop() {
         running.stop_all(Signal::TERM);
         let [first, second, third] = [0, 1, 2].map(|offset| place.names[(round + offset) % 3].as_str());
         files_of(data_directory(&place, "two", first)).for_each(|path| damage(&path));
-        damage(&journal(first).join("log-0"));
+        damage(&journal(first).join("disks-copy"));
         damage(&journal(third).join("disks"));
         if round == 2 {
-            ["disks", "log-0"].iter().for_each(|name| damage(&journal(second).join(name)));
+            ["disks", "disks-copy"].iter().for_each(|name| damage(&journal(second).join(name)));
         }
         place.names.iter().for_each(|name| running.start(name, &[]));
         running.wait_until_up();

@@ -44,7 +44,7 @@ impl Location {
 ///
 /// Small values inside the tables of a key index have no location.
 pub(crate) fn all_values(directory: &Path) -> Vec<Location> {
-    let (journal, _) = Journal::open_to_read(directory).expect("the journal of a stopped server");
+    let (journal, _) = Journal::open_to_read(directory, &[]).expect("the journal of a stopped server");
     let mut found = Vec::new();
     let mut add = |key: &Key, value: Result<&[u8], Stored>| {
         let (position, bytes) = match value {

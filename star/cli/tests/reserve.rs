@@ -288,7 +288,7 @@ fn without_ballast() {
         for key in &keys {
             client.set(key, "value").await.expect("a write");
         }
-        let ballast = foreign.with_file_name("star/journal/test/a/spare-0");
+        let ballast = foreign.with_file_name("star/journal/test/a/ballast-0");
         fs::remove_file(ballast).expect("the ballast");
         take_all_bytes(&foreign);
         let mut deleted = 0;
@@ -351,7 +351,7 @@ fn beside_blocked_members() {
         let mut number = 0;
         let error = loop {
             for name in ["b", "c"] {
-                let _ = fs::remove_file(disk.join("test").join(name).join("spare-0"));
+                let _ = fs::remove_file(disk.join("test").join(name).join("ballast-0"));
             }
             take_all_bytes(&disk);
             if let Err(error) = impatient.delete(&long_key(number), Condition::Always).await {

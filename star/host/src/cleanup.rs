@@ -29,7 +29,7 @@ pub(crate) fn remove_store(path: &Path, ours: Option<FileId>) {
 
 /// Removes the journal of a server that does not come back.
 pub(crate) fn remove_journal(directory: &Path) {
-    if let Err(error) = star_objstore::journal::remove(directory) {
+    if let Err(error) = star_journal::remove(directory) {
         warn!(directory = %directory.display(), %error, "cannot remove the journal");
     }
 }

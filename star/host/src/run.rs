@@ -329,7 +329,7 @@ impl Run {
             } else if let Err(error) = outcome {
                 error!(%error, "the server must stop");
                 if let Some(directory) = journal.filter(|_| error.gives_journal_up())
-                    && let Err(error) = star_objstore::journal::give_up(&directory, &error.to_string())
+                    && let Err(error) = star_journal::give_up(&directory, &error.to_string())
                 {
                     let directory = directory.display();
                     error!(%error, %directory, "cannot mark the journal as abandoned; move it away before the next start");

@@ -115,7 +115,7 @@ mod tests {
     };
 
     use star_core::status::StarStatus;
-    use star_objstore::journal::Progress;
+    use star_journal::Progress;
 
     use super::*;
 

@@ -13,6 +13,7 @@ use crate::{
     directory::{Directory, Listing, Name},
     fs::{Mode, Os, if_found},
     key_index::link_copy,
+    migrate::OldFile,
 };
 
 fn open(directory: &Path) -> io::Result<Directory> {
@@ -64,7 +65,9 @@ pub fn remove(directory: &Path) -> io::Result<()> {
 impl Directory {
     /// Copies the files to an archive. Snapshots and value files are hard links, because a restarted server never writes to them.
     fn copy_to(&self, archive: &Self) -> io::Result<()> {
-        let names_disks = |name: &Name| matches!(name, Name::DiskList | Name::DiskListCopy | Name::Generation(_));
+        let names_disks = |name: &Name| {
+            matches!(name, Name::DiskList | Name::DiskListCopy | Name::Old(OldFile::DiskListCopy) | Name::Generation(_))
+        };
         for name in self.list()?.names.into_iter().filter(|name| !names_disks(name)) {
             let is_immutable = matches!(name, Name::Snapshot(_) | Name::Values(_));
             if let Name::Index(..) = name {

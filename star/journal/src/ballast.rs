@@ -3,15 +3,14 @@
 use std::{io, path::PathBuf, sync::atomic::Ordering::Relaxed};
 
 use crate::{
-    compat::ballast_name,
     directory::{Directory, Name},
     fs::{Mode, Volume},
     shared::Shared,
     space::KEPT_FREE_BYTES,
 };
 
-/// The file that holds the bytes; no log file has number 0.
-const BYTES_FILE: Name = ballast_name(0);
+/// The file that holds the bytes. The others are empty.
+const BYTES_FILE: Name = Name::Ballast(0);
 
 /// The ballast grows and shrinks in steps of this fraction of a log file.
 const STEP_DIVISOR: u64 = 32;
@@ -71,7 +70,7 @@ impl Shared {
     }
 
     fn inode_file(&self, number: u64) -> PathBuf {
-        self.directory.new_path_of(ballast_name(number))
+        self.directory.path_of(Name::Ballast(number))
     }
 
     /// Adapts the ballast to the journal's size. On a full disk, it only takes back what snapshots have freed.

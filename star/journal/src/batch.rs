@@ -1,7 +1,7 @@
 //! The framing of log and snapshot files: writes, reads and verifies checksummed batches of records, and finds intact ones after damage.
 //!
 //! In a *salted* sequence the checksums depend on a salt and the batch's number, so each batch can be verified alone and stored values
-//! cannot imitate one. Snapshots and log formats 1 to 3 are *chained*: each checksum is seeded with the previous batch's.
+//! cannot imitate one. Snapshots are *chained*: each checksum is seeded with the previous batch's.
 
 use std::{
     io::{self, Read},
@@ -10,7 +10,7 @@ use std::{
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
-use crate::fs::BLOCK;
+use crate::{fs::BLOCK, migrate};
 
 const MAGIC: [u8; 8] = *b"STARJRN1";
 
@@ -20,7 +20,7 @@ pub(crate) const HEAD_BYTES: usize = 40;
 /// The limit of the batch numbers, log file numbers and lengths that are read from files. No journal reaches it, and sums cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// On a disk, batches up to this length are padded with zeros in every format.
+/// On a disk, batches up to this length are padded with zeros.
 pub(crate) const PADDED_BYTES_MAX: usize = 32 << 10;
 
 /// The state that numbers and checksums the next batch. The default starts a chained sequence.
@@ -169,6 +169,11 @@ pub(crate) fn unsalted_head(bytes: &[u8]) -> Option<(u64, usize)> {
     Chain::default().head(bytes).map(|head| (head.number, head.length))
 }
 
+/// Returns whether this is the intact header of a chained batch in a newer format. The magic ends with the format's number.
+pub(crate) fn is_newer(head: &[u8; HEAD_BYTES]) -> bool {
+    head[..7] == MAGIC[..7] && head[7] > MAGIC[7] && word(head, 4) == xxh3_64_with_seed(&head[..32], 0)
+}
+
 /// Reads batches that were written in blocks of `block` bytes and continue `chain`, up to their end or a torn one.
 pub fn read(bytes: &[u8], block: usize, chain: Chain) -> Result<Batches<'_>, Damaged> {
     let Scan { batches, end, chain, .. } = prefix(bytes, block, chain);
@@ -240,11 +245,7 @@ impl Scan {
     fn is_plausible(&self, head: Head, bytes: &[u8], at: usize, block: usize) -> bool {
         let skipped = head.number - self.chain.number - 1;
         let fits = skipped <= ((at - self.end) / block.max(HEAD_BYTES)) as u64 && (skipped > 0 || at == self.end);
-        let is_padded = || {
-            let end = at + HEAD_BYTES + head.length;
-            bytes.get(end..end.next_multiple_of(block)).is_none_or(|padding| padding.iter().all(|byte| *byte == 0))
-        };
-        fits && (block != BLOCK || skipped == 0 || head.length > PADDED_BYTES_MAX - HEAD_BYTES || is_padded())
+        fits && (skipped == 0 || !migrate::lacks_padding(bytes, at, head.length, block))
     }
 }
 

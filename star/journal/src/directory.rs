@@ -14,10 +14,10 @@ use star_core::StarId;
 
 use crate::{
     batch::NUMBER_MAX,
-    compat,
     contents::Contents,
     directory_guard::{DirectoryGuard, is_replaced},
     fs::{File, FileSystem, Mode, if_found},
+    migrate::OldFile,
     value_log::FILE_NUMBER_MAX,
 };
 
@@ -30,13 +30,13 @@ pub(crate) enum Name {
     Values(u32),
     /// A directory with a key index of a star.
     Index(StarId, u64),
-    /// Exists while there is a key index. Its name makes older releases refuse the journal.
-    IndexMarker,
     Checkpoint,
     /// Checkpoint records that substitute for a lost batch before the log file of this number.
     SavedCheckpoint(u64),
     /// An obsolete log file, kept for reuse as a new one.
     Spare(u64),
+    /// An unused file that holds disk space or an inode.
+    Ballast(u64),
     /// Marker file: some objects are only in the memory-mapped store, so recovery must ignore the journal.
     Incomplete,
     /// Marker file `damaged`: the operator has accepted the loss of this journal, which must not be opened again. It holds the reason.
@@ -49,13 +49,15 @@ pub(crate) enum Name {
     ScrubPosition,
     /// The list of the disks that hold value files.
     DiskList,
-    /// A second copy, which exists while the list has a data disk. Its name makes older releases refuse the journal.
+    /// A second copy, which exists while the list has a data disk.
     DiskListCopy,
     /// In a data directory: the file that is read to check the disk.
     Probe,
     /// The generation of a data directory, both there and in the journal.
     Generation(u64),
     Lock,
+    /// A file that only [`crate::migrate`] uses.
+    Old(OldFile),
 }
 
 impl Name {
@@ -65,20 +67,21 @@ impl Name {
             Self::Snapshot(star) => format!("star-{}", star.0),
             Self::Values(number) => format!("values-{number}"),
             Self::Index(star, id) => format!("index-{}-{id}", star.0),
-            Self::IndexMarker => compat::INDEX_MARKER.into(),
             Self::Checkpoint => "checkpoint".into(),
             Self::SavedCheckpoint(number) => format!("checkpoint-{number}"),
             Self::Spare(number) => format!("spare-{number}"),
+            Self::Ballast(number) => format!("ballast-{number}"),
             Self::Incomplete => "incomplete".into(),
             Self::DamagedMarker => "damaged".into(),
             Self::Unsynced => "unsynced".into(),
             Self::Mount => "mount".into(),
             Self::ScrubPosition => "scrub".into(),
             Self::DiskList => "disks".into(),
-            Self::DiskListCopy => compat::DISK_LIST_COPY.into(),
+            Self::DiskListCopy => "disks-copy".into(),
             Self::Probe => "probe".into(),
             Self::Generation(number) => format!("generation-{number}"),
             Self::Lock => "lock".into(),
+            Self::Old(file) => file.text().into(),
         }
     }
 
@@ -92,7 +95,8 @@ impl Name {
         if number > number_max {
             return None;
         }
-        let numbered = [Self::Log, Self::SavedCheckpoint, Self::Spare, Self::Generation].map(|name| name(number));
+        let numbered =
+            [Self::Log, Self::SavedCheckpoint, Self::Spare, Self::Ballast, Self::Generation].map(|name| name(number));
         let narrow = [Self::Snapshot(StarId(number as u16)), Self::Values(number as u32)];
         let plain = [
             Self::Checkpoint,
@@ -103,11 +107,10 @@ impl Name {
             Self::ScrubPosition,
             Self::DiskList,
             Self::DiskListCopy,
-            Self::IndexMarker,
             Self::Probe,
             Self::Lock,
         ];
-        plain.into_iter().chain(numbered).chain(narrow).find(|name| name.text() == text)
+        plain.into_iter().chain(OldFile::NAMES).chain(numbered).chain(narrow).find(|name| name.text() == text)
     }
 
     /// Returns whether a file of this name proves that a server has written to the journal.
@@ -131,7 +134,7 @@ const NEW: &str = ".new";
 pub(crate) struct Listing {
     /// The names of all files but the leftovers, sorted.
     pub(crate) names: Vec<Name>,
-    /// Spare log files and temporary files, which are removed at startup.
+    /// Spare log files, ballast and temporary files. A start removes most of them.
     pub(crate) leftovers: Vec<PathBuf>,
 }
 
@@ -178,7 +181,7 @@ impl Directory {
         for path in self.fs.list(&self.path)? {
             let text = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             match (Name::parse(text), text.strip_suffix(NEW).and_then(Name::parse)) {
-                (Some(Name::Spare(_)), _) | (_, Some(_)) => listing.leftovers.push(path),
+                (Some(Name::Spare(_) | Name::Ballast(_)), _) | (_, Some(_)) => listing.leftovers.push(path),
                 (name, None) => listing.names.extend(name),
             }
         }
@@ -290,7 +293,7 @@ impl Directory {
     }
 
     /// Returns whether the log may have lost acknowledged writes at its end: they were unsynced, and a reboot, a remount or a failed
-    /// sync may have dropped them from the page cache. `records_mount` is false for log formats before 4, which have no mount marker.
+    /// sync may have dropped them from the page cache. With `records_mount`, a missing mount marker counts as such a failure.
     pub(crate) fn may_have_lost_tail(&self, records_mount: bool) -> io::Result<bool> {
         let Some(boot) = self.read_text(Name::Unsynced)? else { return Ok(false) };
         let is_same_mount = match self.read_text(Name::Mount)? {

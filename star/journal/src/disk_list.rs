@@ -1,7 +1,8 @@
 //! The list of the disks that hold a journal's value files, which the server and `star disk` both change.
 //!
-//! The file has the header of a log file of format 5, and then three texts for each disk, each ended by a zero byte: its role, its root
-//! and its directory. There are two copies, and the intact one with the higher generation counts.
+//! The file begins with the [prefix](crate::format) of a log file: a zero, the generation, and the checksum of the entries. It then has
+//! three texts for each disk, each ended by a zero byte: its role, its root and its directory. There are two copies, and the intact one
+//! with the higher generation counts.
 
 use std::{
     ffi::OsStr,
@@ -20,14 +21,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     JournalError,
     batch::{NUMBER_MAX, word},
-    compat::{LOG_MAGIC, REFUSED_FORMAT, refused_header},
     contents::Contents,
     directory::{Directory, Name},
+    format::{self, FORMAT, PREFIX_BYTES},
     fs::{FileSystem, Os, if_found},
+    migrate::{self, OldFile},
 };
-
-/// The magic and format, a zero, the generation, the checksum of the entries, and the checksum of these.
-const HEADER_BYTES: usize = 40;
 
 /// How long a change waits for another one.
 const LOCK_ATTEMPTS: u32 = 500;
@@ -81,7 +80,8 @@ impl DiskList {
 
     /// Reads the list for a change, and keeps others from changing it until it is dropped. The server may be running.
     pub fn edit(journal: &Path) -> Result<Self, JournalError> {
-        Self::lock(Arc::new(Os), journal)
+        let list = Self::lock(Arc::new(Os), journal)?;
+        format::check(&list.journal).map(|()| list)
     }
 
     pub(crate) fn lock(fs: Arc<dyn FileSystem>, path: &Path) -> Result<Self, JournalError> {
@@ -103,8 +103,10 @@ impl DiskList {
             bytes.map(|bytes| decode(&bytes, &path)).transpose()
         };
         let [first, copy] = [read(Name::DiskList)?, read(Name::DiskListCopy)?];
-        let newest = [&first, &copy].into_iter().flatten().flatten().max_by_key(|(generation, _)| *generation).cloned();
-        let is_unreadable = newest.is_none() && (first.is_some() || copy.is_some());
+        let old = read(Name::Old(OldFile::DiskListCopy))?;
+        let files = [&old, &first, &copy].into_iter().flatten();
+        let newest = files.clone().flatten().max_by_key(|(generation, _)| *generation).cloned();
+        let is_unreadable = files.count() > 0 && newest.is_none();
         let (generation, entries) = newest.clone().unwrap_or_default();
         let mut list = Self { journal: journal.clone(), generation, entries, needs_saving: false, is_unreadable };
         let is_copy_right = if list.data_directories().next().is_some() { copy == first } else { copy.is_none() };
@@ -227,7 +229,7 @@ impl DiskList {
         Ok(())
     }
 
-    /// After a crash, either the previous list counts, or this one. Older releases refuse the journal whenever it has a data disk.
+    /// After a crash, either the previous list counts, or this one.
     pub(crate) fn write_to(&self, directory: &Directory) -> io::Result<()> {
         let has_data_disks = self.data_directories().next().is_some();
         let bytes = self.encode();
@@ -249,21 +251,20 @@ impl DiskList {
                 texts.push(0);
             }
         }
-        [refused_header([self.generation, xxh3_64(&texts)]), texts].concat()
+        [format::encode_prefix([0, self.generation, xxh3_64(&texts)]), texts].concat()
     }
 }
 
 /// Returns the generation and the entries of a file, or `None` if it is damaged.
 fn decode(bytes: &[u8], path: &Path) -> Result<Option<(u64, Vec<DiskEntry>)>, JournalError> {
-    let Some((header, texts)) = bytes.split_at_checked(HEADER_BYTES) else { return Ok(None) };
-    if header[..7] != LOG_MAGIC || word(header, 4) != xxh3_64(&header[..32]) {
-        return Ok(None);
+    match format::of_prefix(bytes) {
+        Some(FORMAT | migrate::DISK_LIST_FORMAT) => {}
+        Some(found) if found > FORMAT => return Err(JournalError::NewerFormat { path: path.to_owned() }),
+        _ => return Ok(None),
     }
-    if header[7] > REFUSED_FORMAT {
-        return Err(JournalError::NewerFormat { path: path.to_owned() });
-    }
-    let generation = word(header, 2);
-    if header[7] != REFUSED_FORMAT || generation > NUMBER_MAX || word(header, 3) != xxh3_64(texts) {
+    let (prefix, texts) = bytes.split_at(PREFIX_BYTES);
+    let generation = word(prefix, 2);
+    if generation > NUMBER_MAX || word(prefix, 3) != xxh3_64(texts) {
         return Ok(None);
     }
     let texts: Vec<&OsStr> = texts.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();

@@ -216,11 +216,6 @@ impl Engine {
         self.shared.gauges.unstored_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Removes the ballast file, if there is one, to make space for a snapshot.
-    pub fn release_ballast(&self) {
-        self.shared.shrink_ballast(u64::MAX);
-    }
-
     /// Frees at least `bytes` of the ballast, or all of it, to make space for a snapshot. Returns false if there is none.
     pub fn shrink_ballast(&self, bytes: u64) -> bool {
         self.shared.shrink_ballast(bytes)

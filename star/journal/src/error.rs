@@ -34,9 +34,9 @@ pub enum JournalError {
         /// Why, and what to do.
         what: String,
     },
-    /// A newer release wrote the journal.
+    /// A file has a format that this program does not know yet.
     #[error(
-        "{} has the format of a newer release of Star. The file is unchanged: start the newer release",
+        "{} has a newer format than this program reads. The journal is unchanged: start the newer release of Star that wrote it",
         path.display()
     )]
     NewerFormat {

@@ -7,32 +7,24 @@ use std::{
     sync::Arc,
 };
 
-use star_core::{
-    Key, StarId,
-    store::{Hint, Store, ValueFault},
-};
+use star_core::{StarId, store::ValueFault};
 
 use crate::{
-    Body, Entry, Journal, JournalError, JournalOptions, KeyRange,
+    Body, Entry, Journal, JournalError, JournalOptions,
     directory::{Directory, Name},
+    format,
     fs::{Mode, Os},
     journal::{Access, lock},
 };
 
-/// The number of objects that are read from a key index at a time.
-const RESTORED_AT_ONCE: usize = 1024;
-
 impl Journal {
     /// Opens a journal without changing it, even one that is incomplete or given up. No server can start with it meanwhile.
     ///
+    /// `disks` has further paths at which to look for its data disks.
     /// The returned errors list [`Journal::damage`], and the reason if the journal was [given up](crate::give_up).
-    pub fn open_to_read(path: &Path) -> Result<(Self, Vec<JournalError>), JournalError> {
-        Self::open_to_read_with(path, &[])
-    }
-
-    /// Like [`Journal::open_to_read`], and also looks for its data disks at these paths.
-    pub fn open_to_read_with(path: &Path, disks: &[PathBuf]) -> Result<(Self, Vec<JournalError>), JournalError> {
+    pub fn open_to_read(path: &Path, disks: &[PathBuf]) -> Result<(Self, Vec<JournalError>), JournalError> {
         let directory = Directory::open(Arc::new(Os), path).map_err(JournalError::io("open", path))?;
+        format::check(&directory)?;
         let list = || directory.list().map_err(JournalError::io("read", path));
         let lock_path = directory.path_of(Name::Lock);
         let file = match directory.fs.open(&lock_path, Mode::Read) {
@@ -103,36 +95,6 @@ impl Journal {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Puts the objects of the usable snapshots into an empty store. Fails at the first unreadable value.
-    pub fn restore_to(&self, store: &mut impl Store) -> Result<(), JournalError> {
-        for entry in self.objects_outside_indexes().flat_map(|(_, objects)| objects) {
-            self.restore_object(store, &entry?)?;
-        }
-        for (index, _) in self.indexes() {
-            let mut rest = KeyRange::new("", None);
-            while rest.start < rest.end {
-                let interval = index.read_interval(&rest, RESTORED_AT_ONCE);
-                let interval =
-                    interval.map_err(|fault| self.read_error(fault, &format!("the keys of star {}", index.star())))?;
-                for (key, record) in interval.objects {
-                    self.restore_object(store, &record.entry(Key::new(key)))?;
-                }
-                rest.start = interval.range.end;
-            }
-        }
-        Ok(())
-    }
-
-    fn restore_object(&self, store: &mut impl Store, entry: &Entry<'_>) -> Result<(), JournalError> {
-        let Entry { key, encoding, version, .. } = entry;
-        let value = self.value_of(entry).map_err(|fault| self.read_error(fault, &format!("the value of {key:?}")))?;
-        let place = store.place(key, *encoding, value.len());
-        let place = place.map_err(|_| self.no_room(store.usage().capacity_bytes))?;
-        store.fill(place, 0, &value);
-        store.publish_with_time(key, Hint::default(), place, (*version, entry.modified()), false);
-        Ok(())
     }
 
     /// Describes a failure to read `what` from this journal.

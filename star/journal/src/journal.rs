@@ -12,8 +12,10 @@ use crate::{
     checkpoint::{Checkpoint, Records},
     directory::{Directory, Listing, Name},
     error::{Damage, DamageKind, JournalError},
+    format,
     fs::{File, FileSystem, Mode, Os},
     key_index::{IndexTree, OpenIndex, attach_indexes, open_replaced_indexes},
+    migrate,
     short_files::short_files,
     snapshot::{DamagedSnapshot, Entry, SnapshotFile},
     value_log::{DIVERGED_JOURNAL, FileHold, OLDER_JOURNAL, Rollback, ValueLog},
@@ -66,7 +68,7 @@ pub(crate) fn lock(directory: &Directory, file: &dyn File, is_shared: bool) -> R
 
 impl Journal {
     /// Opens and locks a journal. It creates a missing directory and lock file. In key indexes, it removes unused tables, and
-    /// replaces a damaged manifest or its copy. It records the new paths of data disks.
+    /// replaces a damaged manifest or its copy. It records the new paths of data disks. A journal of a newer format stays unchanged.
     ///
     /// Corrupt data is not an error here: see [`Journal::damage`] and [`Journal::log`]. A file that cannot be opened gives
     /// [`JournalError::Io`]. Only a journal that was [given up](crate::give_up) gives [`JournalError::Damaged`].
@@ -78,6 +80,7 @@ impl Journal {
         let path = options.directory.clone();
         fs.create_directory(&path).map_err(JournalError::io("create", &path))?;
         let directory = Directory::open(fs, &path).map_err(JournalError::io("open", &path))?;
+        format::check(&directory)?;
         let lock_path = directory.path_of(Name::Lock);
         let file = directory.fs.open(&lock_path, Mode::Write).map_err(JournalError::io("open", &lock_path))?;
         lock(&directory, &*file, false)?;
@@ -152,7 +155,7 @@ impl Journal {
         };
         let mut log = Recovered::load(&directory, &logs)?;
         let lacks_end = listing.names.contains(&Name::Unsynced)
-            && directory.may_have_lost_tail(log.is_salted()).map_err(failed())?;
+            && directory.may_have_lost_tail(!migrate::records_no_mount(&log)).map_err(failed())?;
         log.assemble(&evidence, lacks_end);
         // The log of an incomplete journal was not read.
         let rollback = if disks.has_later_start || disks.batch > log.last && !is_incomplete {
@@ -290,18 +293,7 @@ impl Journal {
         self.usable_snapshots().map(|snapshot| snapshot.count).sum()
     }
 
-    /// Returns the objects in the usable snapshots, by star. A star with a key index has one error instead: see [`Journal::indexes`].
-    pub fn objects(&self) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {
-        self.usable_snapshots().map(|snapshot| {
-            let refusal = snapshot.index.as_ref().map(|_| JournalError::Unusable {
-                path: self.options.directory.clone(),
-                what: format!("star {} has a key index, which this program does not read", snapshot.star),
-            });
-            (snapshot.star, refusal.map(Err).into_iter().chain(snapshot.objects()))
-        })
-    }
-
-    /// Like [`Journal::objects`], without the stars that have a key index.
+    /// Returns the objects in the usable snapshots, by star. [`Journal::indexes`] has the stars with a key index.
     pub fn objects_outside_indexes(
         &self,
     ) -> impl Iterator<Item = (StarId, impl Iterator<Item = Result<Entry<'_>, JournalError>>)> {

@@ -51,7 +51,7 @@ pub(crate) use self::{
     compactor::Compactor,
     files::link_copy,
     flush::{Flush, FlushRequest},
-    recovery::{OpenIndex, Pointer, attach_indexes, open_replaced_indexes},
+    recovery::{OpenIndex, Pointer, attach_indexes, is_newer, open_replaced_indexes},
     registry::Registry,
 };
 pub use self::{

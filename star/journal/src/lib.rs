@@ -25,7 +25,6 @@ mod archive;
 mod ballast;
 mod batch;
 mod checkpoint;
-mod compat;
 mod contents;
 mod directory;
 mod directory_guard;
@@ -36,6 +35,7 @@ mod disk_search;
 mod engine;
 mod error;
 mod findings;
+mod format;
 mod fs;
 mod inspect;
 mod io_pool;
@@ -43,6 +43,7 @@ mod journal;
 mod key_index;
 #[cfg(feature = "planted-bugs")]
 mod locate;
+mod migrate;
 pub mod pause;
 mod progress;
 mod replay_files;
@@ -65,7 +66,6 @@ use std::{path::PathBuf, time::Duration};
 
 use star_core::config::JournalConfig;
 
-pub use archive::has_recoverable_data as counts;
 pub use archive::{give_up, has_files, has_recoverable_data, is_given_up, put_aside, remove};
 pub use batch::{Batches, Chain, Damaged, Found, Scan, read, scan};
 pub use disk_list::{DiskEntry, DiskList, DiskRole};

@@ -163,7 +163,7 @@ impl Scrubber {
         let mut bytes = vec![0; FIRST_BATCH.min(extent.end as usize)];
         Uncached::open(fs, &path, 0..bytes.len() as u64, |bytes| self.pace(bytes))?.read_exact(&mut bytes)?;
         let Decoded::Intact(header) = Header::decode(&bytes, extent.number) else { return Ok(Some(0)) };
-        let start = header.first_batch() as u64;
+        let start = header.first_batch as u64;
         let mut reader = Uncached::open(fs, &path, start..extent.end, |bytes| self.pace(bytes))?;
         let bad = batch::verify(&mut reader, extent.end.saturating_sub(start), header.block, header.chain)?;
         Ok(bad.map(|offset| start + offset))

@@ -1,8 +1,7 @@
 //! Reads and writes a snapshot file, which holds all objects of one star (shard). Reading corrects bad blocks with parity.
 //!
 //! The file is a sequence of checksummed batches: the replica's state, the objects, an end mark, the parity, and the number of the first
-//! log file to replay after it. Older files have no end mark and no parity. Older releases accept the framing of a new snapshot, and then
-//! refuse the log because of its newer format.
+//! log file to replay after it. An intact file is readable without its end mark and its parity.
 
 mod damaged;
 mod entry;
@@ -32,7 +31,7 @@ pub(crate) const ALIGNMENT: usize = 8;
 const BATCH_BYTES: usize = 8 << 10;
 
 /// The prefix of the end mark, with which no encoded object starts. The first log file to replay and the star's id follow, and then
-/// the length and a second copy of the state. Release 0.1.2 has zeros instead of those two, and ignores them.
+/// the length and a second copy of the state. A length of 0 means that there is no copy.
 const END_MARK: [u8; 16] = *b"\0\0\0\0\0\0\0\0STARSNAP";
 
 /// The latest snapshot of a star, or what is readable of it.

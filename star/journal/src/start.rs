@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use parking_lot::{Condvar, Mutex};
-use star_core::StarId;
+use star_core::{StarId, planted::is_planted};
 
 use crate::{
     Engine, Event, Journal, JournalError, JournalOptions,
@@ -13,8 +13,10 @@ use crate::{
     directory::{Directory, Name},
     disk_health::DiskHealth,
     disk_monitor::DiskMonitor,
+    format::FORMAT,
     fs::Mode,
     key_index::Registry,
+    migrate,
     retention::Retention,
     scrub_position::ScrubPosition,
     shared::{Gauges, Shared},
@@ -34,9 +36,14 @@ impl Journal {
     ) -> Result<Engine, JournalError> {
         self.remove_obsolete()?;
         let path = self.directory.path.clone();
+        let failed = || JournalError::io("write to", &path);
+        // This comes first, because it frees space for the other steps on a full disk.
+        let ballast = Ballast::adopt(&self.directory, &self.listing.leftovers).map_err(failed())?;
+        if is_planted("old-files-removed-first") {
+            migrate::remove_old_files(&self.directory, &self.listing).map_err(failed())?;
+        }
         let monitor = DiskMonitor::start(&self.options, &self.directory, &self.values)?;
-        let (shared, checkpoint) =
-            self.prepare(stars, referenced, Box::new(notify)).map_err(JournalError::io("write to", &path))?;
+        let (shared, checkpoint) = self.prepare(stars, referenced, ballast, Box::new(notify)).map_err(failed())?;
         Engine::spawn(shared, checkpoint, monitor).map_err(JournalError::io("start a thread for", &path))
     }
 
@@ -44,6 +51,7 @@ impl Journal {
         self,
         stars: u16,
         referenced: Vec<BTreeSet<u32>>,
+        ballast: Ballast,
         notify: Box<dyn Fn(Event) + Send + Sync>,
     ) -> io::Result<(Shared, CheckpointFile)> {
         let mut retention = self.retention(stars, referenced);
@@ -55,7 +63,9 @@ impl Journal {
         let Self {
             options, directory, lock, listing, is_incomplete, lacks_end, values, log, checkpoint, damage, ..
         } = self;
-        let ballast = Ballast::adopt(&directory, &listing.leftovers)?;
+        if !lacks_end {
+            migrate::record_mount(&directory, &listing, &log)?;
+        }
         if log.segments.is_empty() {
             directory.sync_parents()?;
         }
@@ -75,6 +85,7 @@ impl Journal {
         }
         // This also covers renames that a killed process left unsynced.
         directory.sync()?;
+        migrate::remove_old_files(&directory, &listing)?;
         file.write_watermark(log.durable);
         values.set_durable_batch(log.durable);
         values.advance_generations(false);
@@ -155,7 +166,7 @@ fn open_log(
     match newest.map(|newest| (newest.header, newest)) {
         Some((Some(header), newest)) if !damaged.contains(&newest.number) && newest.number == last_file => {
             let log = Log::resume(options, directory, newest, header, watermark)?;
-            if !is_new_needed && log.is_current()? {
+            if !is_new_needed && header.format == FORMAT && log.suits_file_system()? {
                 retention.current = log.number;
                 return Ok(log);
             }

@@ -6,6 +6,7 @@ mod disks;
 mod formats;
 mod holes;
 mod index_crashes;
+mod migrate;
 mod moved_disks;
 mod rollback;
 mod running;

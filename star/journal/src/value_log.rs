@@ -33,7 +33,7 @@ use parking_lot::{Condvar, Mutex};
 
 pub(crate) use self::{
     copies::{best_copies, is_older_copy},
-    generation::Rollback,
+    generation::{Rollback, is_newer_generation},
     location::FILE_NUMBER_MAX,
     rollback::{DIVERGED_JOURNAL, OLDER_JOURNAL, generation_name},
     unused_copies::UnusedCopy,

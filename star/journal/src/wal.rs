@@ -21,6 +21,7 @@ use crate::{
     JournalOptions,
     batch::{self, Chain, PADDED_BYTES_MAX},
     directory::{Directory, Name},
+    format::FORMAT,
     fs::{BLOCK, File, Mode, Stat, if_found},
 };
 
@@ -121,7 +122,8 @@ impl Log {
     ) -> io::Result<Self> {
         // The standard library seeds these keys from the kernel's random source.
         let chain = Chain::salted(RandomState::new().hash_one(number).max(1), after);
-        let header = Header { number, chain, block: block_in(directory)?, previous, follows_gap };
+        let block = block_in(directory)?;
+        let header = Header { format: FORMAT, number, chain, block, first_batch: FIRST_BATCH, previous, follows_gap };
         let file = directory.fs.open(&directory.new_path_of(Name::Log(number)), Mode::Write)?;
         file.write_all_at(&header.encode(), 0)?;
         file.sync_all()?;
@@ -161,9 +163,9 @@ impl Log {
         Ok(Self { batch: std::mem::take(&mut self.batch), recent: std::mem::take(&mut self.recent), ..next })
     }
 
-    /// Returns whether new batches can go into this file: it has the current format, and suits its file system.
-    pub(crate) fn is_current(&self) -> io::Result<bool> {
-        Ok(self.chain.salt().is_some() && self.block == block_in(&self.directory)?)
+    /// Returns whether this file has the alignment of a new one. It may have been copied from another file system.
+    pub(crate) fn suits_file_system(&self) -> io::Result<bool> {
+        Ok(self.block == block_in(&self.directory)?)
     }
 
     pub(crate) fn extent(&self) -> io::Result<Extent> {

@@ -114,15 +114,6 @@ impl Readers {
     }
 }
 
-// Released names.
-pub use self::{ReturnConnection as Back, thread_count as count};
-
-impl Readers {
-    pub fn take(&self, connection: OffloadedConnection) {
-        self.adopt(connection);
-    }
-}
-
 impl Thread {
     fn wake(&self) {
         // This fails only if the eventfd's counter would overflow.

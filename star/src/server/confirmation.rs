@@ -3,7 +3,7 @@
 use star_control::{ClusterState, View};
 use star_core::ids::Incarnation;
 use star_host::HostOptions;
-use star_objstore::journal::FileHold;
+use star_journal::FileHold;
 
 /// The hold on a journal's old files, and the start of the server that it belongs to.
 #[derive(Debug)]

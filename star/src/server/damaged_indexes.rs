@@ -1,7 +1,7 @@
 //! Applies `--lose-objects` to the damaged key indexes that no other server can repair.
 
 use star_core::{ClusterState, StarId, planted::is_planted};
-use star_objstore::journal::{Journal, JournalError};
+use star_journal::{Journal, JournalError};
 use tracing::warn;
 
 use crate::protocol::{NodeConfig, Recovered};

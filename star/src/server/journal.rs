@@ -8,13 +8,11 @@ use std::{
 
 use star_control::agent::JournalFacts;
 use star_core::{Clock, server::Handle, store::Store};
-use star_objstore::{
-    MappedStore, Options,
-    journal::{
-        DiskList, Event, FileHold, Journal, JournalError, JournalOptions, ReplayFiles, has_recoverable_data,
-        is_given_up, put_aside,
-    },
+use star_journal::{
+    DiskList, Event, FileHold, Journal, JournalError, JournalOptions, ReplayFiles, has_recoverable_data, is_given_up,
+    put_aside,
 };
+use star_objstore::{MappedStore, Options};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -100,6 +98,8 @@ pub(super) fn open_with_journal(
     config.requires_kept_objects = !lose_objects;
     if lose_objects {
         journal = super::damaged_indexes::rebuild(journal, &config)?;
+    } else {
+        MappedStore::check_not_newer(&store.path)?;
     }
     let options = &journal.options().clone();
     let is_durable = journal.is_on_disk();
@@ -140,7 +140,7 @@ pub(super) fn open_with_journal(
     }
     if lose_objects && node.lacks_kept_objects() {
         warn!(
-            "--lose-objects was given: this server continues without some objects that an earlier release had copied, but not logged"
+            "--lose-objects was given: this server continues without some objects that it had copied, but not logged"
         );
     }
     if lacks_end {
@@ -227,6 +227,7 @@ pub(super) fn open_checked(
         }
     });
     match opened {
+        Err(error @ JournalError::NewerFormat { .. }) => Err(error),
         Err(error) if is_given_up(directory) || (lose_objects && matches!(error, JournalError::Unusable { .. })) => {
             let mut options = options.clone();
             if let Ok(disks) = DiskList::read(directory) {

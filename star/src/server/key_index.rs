@@ -14,7 +14,7 @@ use std::{
 
 use star_control::{ClusterState, Plane, clock::PollTimer, key_index};
 use star_core::config::KeyIndexMode;
-use star_objstore::journal::{
+use star_journal::{
     INDEXED_KEY_BYTES_MAX,
     pause::{PausePoints, Point},
 };

@@ -15,7 +15,8 @@ use star_core::{
     server::{BindError, Limits, bind_for},
 };
 use star_host::{ControlOptions, HostError};
-use star_objstore::{OpenError, journal::JournalError};
+use star_journal::JournalError;
+use star_objstore::OpenError;
 
 use crate::protocol::NodeConfig;
 

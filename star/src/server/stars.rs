@@ -8,10 +8,8 @@ use std::{path::Path, time::Duration};
 use star_control::Plane;
 use star_core::planted::is_planted;
 use star_host::{HostError, read_star_count};
-use star_objstore::{
-    Stat, StoreFile,
-    journal::{Journal, JournalError},
-};
+use star_journal::{Journal, JournalError};
+use star_objstore::{Stat, StoreFile};
 use tracing::warn;
 
 use super::{ServerOptions, StartError};

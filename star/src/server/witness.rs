@@ -1,6 +1,6 @@
 //! Reduces a server to a witness: one write thread with a minimal store, and no journal.
 
-use star_objstore::journal::has_recoverable_data;
+use star_journal::has_recoverable_data;
 use tracing::info;
 
 use super::options::ServerOptions;

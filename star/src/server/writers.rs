@@ -11,7 +11,7 @@ use star_core::{
     server::make_room,
 };
 use star_host::HostError;
-use star_objstore::journal::{DiskList, has_recoverable_data};
+use star_journal::{DiskList, has_recoverable_data};
 
 use super::{
     options::{ServerOptions, StartError},

@@ -9,9 +9,9 @@ use star_core::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    compat,
     layout::{Geometry, WORD},
     memory::Memory,
+    migrate,
 };
 
 /// Bytes before the key: lengths and encoding, version, time and checksum.
@@ -34,6 +34,24 @@ pub(crate) const CHANGING: u8 = 8;
 
 /// Stands for the version of a block that is not sealed, and has the hash of its value for a checksum.
 const HASHED: u64 = u64::MAX;
+
+/// A block's third word has the modification time above this many bits of checksum.
+const CHECKSUM_BITS: u32 = u64::BITS - Modified::BITS;
+
+/// Combines a time with the low bits of a checksum, which then cover the time too.
+#[inline]
+fn checksum_with_time(modified: Modified, checksum: u64) -> u64 {
+    const MASK: u64 = (1 << CHECKSUM_BITS) - 1;
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    let time_hash = modified.bits().wrapping_mul(GOLDEN_RATIO) >> Modified::BITS;
+    modified.bits() << CHECKSUM_BITS | (checksum ^ time_hash) & MASK
+}
+
+/// Returns the time in a result of [`checksum_with_time`].
+#[inline]
+fn time_in(word: u64) -> Modified {
+    Modified::from_bits(word >> CHECKSUM_BITS)
+}
 
 /// The sizes of a block, which decide where its parts lie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,18 +225,12 @@ impl Block {
     ) {
         memory.store(self.at / WORD + 1, version.0, Relaxed);
         let checksum = self.checksum(version, key_hash, value_hash);
-        memory.store(self.at / WORD + 2, compat::checksum_with_time(modified, checksum), Relaxed);
+        memory.store(self.at / WORD + 2, checksum_with_time(modified, checksum), Relaxed);
     }
 
-    /// Returns the modification time of a sealed block. It has no meaning while a server before 0.2.0 writes the file.
+    /// Returns the modification time of a sealed block.
     pub(crate) fn modified(self, memory: &Memory) -> Modified {
-        compat::time_in(memory.load(self.at / WORD + 2, Relaxed))
-    }
-
-    /// Converts a block of a server before 0.2.0 into one without a time.
-    pub(crate) fn clear_time(self, memory: &Memory) {
-        let checksum = memory.load(self.at / WORD + 2, Relaxed);
-        memory.store(self.at / WORD + 2, compat::checksum_with_time(Modified::NONE, checksum), Relaxed);
+        time_in(memory.load(self.at / WORD + 2, Relaxed))
     }
 
     /// Returns what [`Self::seal`] was given.
@@ -226,10 +238,12 @@ impl Block {
         (self.version(memory), self.modified(memory))
     }
 
-    /// Returns the block's time if it is as [`Self::seal`] left it, or a server before 0.2.0, which stored the whole checksum.
+    /// Returns the block's time if it is as [`Self::seal`] left it.
     pub(crate) fn verify(self, memory: &Memory, key_hash: u64, value_hash: u64) -> Option<Modified> {
         let word = memory.load(self.at / WORD + 2, Relaxed);
-        compat::verified_time(word, self.checksum(self.version(memory), key_hash, value_hash))
+        let checksum = self.checksum(self.version(memory), key_hash, value_hash);
+        migrate::time_of_whole_checksum(word, checksum)
+            .or_else(|| Some(time_in(word)).filter(|modified| word == checksum_with_time(*modified, checksum)))
     }
 
     fn checksum(self, version: Version, key_hash: u64, value_hash: u64) -> u64 {
@@ -240,5 +254,17 @@ impl Block {
             *chunk = word.to_ne_bytes();
         }
         xxh3_64(&bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_takes_42_bits_of_the_checksum() {
+        let time = Modified::from_bits(1);
+        let word = checksum_with_time(time, 0x0123_4567_89ab_cdef);
+        assert_eq!((word, time_in(word)), (1 << 22 | (0x2b_cdef ^ 0x27_8dde), time));
     }
 }

@@ -55,10 +55,10 @@ pub enum OpenError {
         /// How long it is.
         found_bytes: u64,
     },
-    /// The file was written by a newer program.
+    /// The file has a format that this program does not know yet.
     #[error(
-        "the object store {} has format {found}, which is newer than this release's format {known}. Start the newer release \
-         to keep the objects. {WAY_OUT}",
+        "the object store {} has format {found}, which is newer than this program's format {known}. To keep the objects, \
+         use the release that wrote it. {WAY_OUT}",
         path.display()
     )]
     NewerFormat {
@@ -69,11 +69,11 @@ pub enum OpenError {
         /// The newest format that is known here.
         known: u32,
     },
-    /// The file was written by an older program, whose format is not read any more.
+    /// The file has a format that a server must convert first, or one that cannot be converted.
     #[error(
-        "the object store {} has format {found}, which is older than this release's format {known}. Start the older release \
-         to keep the objects. {WAY_OUT}",
-        path.display()
+        "the object store {} has format {found}, which is older than this program's format {known}. {}",
+        path.display(),
+        if crate::migrate::converts(*found) { "Upgrade and restart its server, which converts the file" } else { WAY_OUT }
     )]
     OlderFormat {
         /// The file.

@@ -13,9 +13,10 @@ use tracing::warn;
 
 use crate::{
     error::{AtPath, OpenError},
-    header::Header,
+    header::{Description, Header},
     layout::{FORMAT, Geometry, HEADER_BYTES, Options},
     memory::Memory,
+    migrate,
 };
 
 /// Turns what the system said into an error that names the file.
@@ -82,6 +83,12 @@ pub(crate) fn open_locked(path: &Path) -> Result<Locked, OpenError> {
 
 /// Checks that a file is a whole store, and says where everything is in it.
 pub(crate) fn inspect(file: &File, path: &Path) -> Result<Geometry, OpenError> {
+    let (description, file_bytes) = describe(file, path)?;
+    description.geometry(path, file_bytes)
+}
+
+/// Returns a file's unchecked description, and its length.
+pub(crate) fn describe(file: &File, path: &Path) -> Result<(Description, u64), OpenError> {
     let file_bytes = file.metadata().map_err(failed("examine", path))?.len();
     if file_bytes < HEADER_BYTES as u64 {
         return Err(OpenError::Truncated {
@@ -91,13 +98,13 @@ pub(crate) fn inspect(file: &File, path: &Path) -> Result<Geometry, OpenError> {
         });
     }
     let header = Memory::read_only(file, HEADER_BYTES).map_err(failed("map", path))?;
-    Header(&header).geometry(path, file_bytes)
+    Ok((Header(&header).description(), file_bytes))
 }
 
-/// The same for who knows what the description should be: damage to one word of it is mended.
+/// Checks a file for its server, which knows what the description should be: damage to one word of it is mended.
 pub(crate) fn inspect_and_mend(file: &File, options: &Options, wanted: &Geometry) -> Result<Geometry, OpenError> {
     let path = options.path.as_path();
-    inspect(file, path).or_else(|error| {
+    migrate::inspect(file, path).or_else(|error| {
         let is_long_enough = file.metadata().is_ok_and(|found| found.len() == wanted.file_bytes as u64);
         let header = is_long_enough.then(|| Memory::writable(file, HEADER_BYTES)).and_then(Result::ok);
         if header.is_some_and(|header| Header(&header).mend(wanted, &options.cluster)) {
@@ -112,7 +119,7 @@ pub(crate) fn inspect_and_mend(file: &File, options: &Options, wanted: &Geometry
 #[derive(Debug)]
 pub(crate) struct OldFile {
     _file: Locked,
-    /// Its header, where it has one of this format.
+    /// Its header, unless the file is too short for one.
     header: Option<Memory>,
 }
 
@@ -136,16 +143,14 @@ impl OldFile {
         if !Header(&memory).was_store() {
             return Err(OpenError::Foreign { path: path.to_path_buf() });
         }
-        // The words of the permission are where this format has them; a file of another is left to its lease.
-        let known = Header(&memory).has_format(FORMAT);
-        Ok(Some(Self { _file: file, header: known.then_some(memory) }))
+        Ok(Some(Self { _file: file, header: Some(memory) }))
     }
 
     /// Tells the readers that still map the file.
     pub(crate) fn supersede(&self) {
-        if let Some(header) = &self.header {
-            Header(header).supersede();
-        }
+        let Some(header) = self.header.as_ref().map(Header) else { return };
+        // A file of an unknown format is left to its lease.
+        if header.has_format(FORMAT) { header.supersede() } else { migrate::supersede(header) }
     }
 }
 

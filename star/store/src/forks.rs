@@ -35,8 +35,6 @@ pub fn forks_begun() -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerProcess(u32);
 
-pub type Birthplace = OwnerProcess;
-
 impl OwnerProcess {
     /// Returns the calling process. The first call registers the fork handlers.
     pub fn current() -> Self {
@@ -53,15 +51,6 @@ impl OwnerProcess {
     #[inline]
     pub fn is_current(self) -> bool {
         self.0 == FORKS.load(Relaxed)
-    }
-
-    pub fn here() -> Self {
-        Self::current()
-    }
-
-    #[inline]
-    pub fn is_here(self) -> bool {
-        self.is_current()
     }
 }
 

@@ -18,10 +18,10 @@ use star_core::{Clock, Incarnation, StarId, Time};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    compat::{feature_word, serving_bits},
     error::OpenError,
     layout::{CLUSTER_BYTES_MAX, EXTENT_WORD, FORMAT, Geometry, HEADER_BYTES, MAGIC, STARS_MAX, WORD},
     memory::Memory,
+    migrate,
     reader::Reason,
 };
 
@@ -41,28 +41,24 @@ mod word {
     pub(super) const PID: usize = 16;
     pub(super) const BOOT: usize = 17;
     pub(super) const CLOCK: usize = 19;
-    pub(super) const TIMES: usize = 20;
-    // The permission, in cache lines that change seldom.
-    pub(super) const GENERATION: usize = 32;
-    pub(super) const LEASE: usize = 33;
-    pub(super) const SUPERSEDED: usize = 34;
+    // The permission, in cache lines that change seldom. 32 to 34 belong to `migrate`.
+    pub(super) const GENERATION: usize = 35;
+    pub(super) const LEASE: usize = 36;
+    pub(super) const SUPERSEDED: usize = 37;
     // 39, the last of this line: the extent of the index.
+    // 32 stars in each word. The lower half says that a star is served, the upper one that it has keys that are not in the file.
     pub(super) const SERVING: usize = 64;
-    pub(super) const SERVING_END: usize = 80;
-    // The stars that are served, but have keys that are not in the file. Readers before 0.2.0 see them as not served.
-    pub(super) const PARTIAL: usize = 80;
-    pub(super) const PARTIAL_END: usize = 96;
+    pub(super) const SERVING_END: usize = 96;
     // The writer's own count, away from what readers look at.
     pub(super) const PLACED: usize = 96;
-    // The number of scans of the pins that may free a chunk, and the feature word of the incarnation that counts them.
+    // The number of scans of the pins that may free a chunk.
     pub(super) const CHUNK_SCANS: usize = 104;
-    pub(super) const CHUNK_SCANS_WRITER: usize = 105;
 }
 
 const _: () = assert!(
     word::CLUSTER + CLUSTER_BYTES_MAX / WORD == word::CHECKSUM
-        && (word::SERVING_END - word::SERVING) * 64 == STARS_MAX as usize
-        && word::CHUNK_SCANS_WRITER < HEADER_BYTES / WORD
+        && (word::SERVING_END - word::SERVING) * 32 == STARS_MAX as usize
+        && word::CHUNK_SCANS < HEADER_BYTES / WORD
         && EXTENT_WORD > word::SUPERSEDED
         && EXTENT_WORD / 8 == word::GENERATION / 8
 );
@@ -73,25 +69,84 @@ const UNKNOWN_OFFSET: i64 = i64::MIN;
 /// Who writes the file, as a process; see [`Header::pid`].
 pub(crate) const PID_WORD: usize = word::PID;
 
-/// The words of a description, the magic among them.
-type Description = [u64; word::CHECKSUM + 1];
+/// The words that say what a file is, from the magic to their checksum.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Description([u64; word::CHECKSUM + 1]);
 
-fn description(geometry: &Geometry, cluster: &str) -> Description {
-    let mut words = [0; word::CHECKSUM + 1];
-    words[word::MAGIC] = MAGIC;
-    words[word::FORMAT] = u64::from(FORMAT);
-    words[word::STARS] = u64::from(geometry.stars);
-    words[word::ENTRIES] = geometry.entries_max;
-    words[word::AREA_BYTES] = geometry.area_bytes as u64;
-    words[word::CLUSTER_BYTES] = cluster.len() as u64;
-    for (word, bytes) in words[word::CLUSTER..].iter_mut().zip(cluster.as_bytes().chunks(WORD)) {
-        let mut padded = [0; WORD];
-        padded[..bytes.len()].copy_from_slice(bytes);
-        *word = u64::from_ne_bytes(padded);
+impl Description {
+    fn new(geometry: &Geometry, cluster: &str) -> Self {
+        let mut words = [0; word::CHECKSUM + 1];
+        words[word::MAGIC] = MAGIC;
+        words[word::FORMAT] = u64::from(FORMAT);
+        words[word::STARS] = u64::from(geometry.stars);
+        words[word::ENTRIES] = geometry.entries_max;
+        words[word::AREA_BYTES] = geometry.area_bytes as u64;
+        words[word::CLUSTER_BYTES] = cluster.len() as u64;
+        for (word, bytes) in words[word::CLUSTER..].iter_mut().zip(cluster.as_bytes().chunks(WORD)) {
+            let mut padded = [0; WORD];
+            padded[..bytes.len()].copy_from_slice(bytes);
+            *word = u64::from_ne_bytes(padded);
+        }
+        Self(words).sealed()
     }
-    let covered: Vec<u8> = words[word::FORMAT..word::CHECKSUM].iter().flat_map(|word| word.to_ne_bytes()).collect();
-    words[word::CHECKSUM] = xxh3_64(&covered);
-    words
+
+    pub(crate) fn format(&self) -> u64 {
+        self.0[word::FORMAT]
+    }
+
+    /// Changes the format, and leaves the checksum as it is.
+    pub(crate) fn with_format(mut self, format: u64) -> Self {
+        self.0[word::FORMAT] = format;
+        self
+    }
+
+    /// Sets the checksum. That leaves out the magic, which is stored after it.
+    pub(crate) fn sealed(mut self) -> Self {
+        let covered: Vec<u8> =
+            self.0[word::FORMAT..word::CHECKSUM].iter().flat_map(|word| word.to_ne_bytes()).collect();
+        self.0[word::CHECKSUM] = xxh3_64(&covered);
+        self
+    }
+
+    pub(crate) fn is_intact(&self) -> bool {
+        self.0 == self.sealed().0
+    }
+
+    /// Checks the description, and that the file is as long as it says.
+    pub(crate) fn geometry(&self, path: &Path, file_bytes: u64) -> Result<Geometry, OpenError> {
+        let path = || path.to_path_buf();
+        let damaged = |what| OpenError::Damaged { path: path(), what };
+        if self.0[word::MAGIC] != MAGIC {
+            return Err(OpenError::Foreign { path: path() });
+        }
+        let (found, known) = (self.format(), FORMAT);
+        if found > u64::from(known) {
+            return Err(OpenError::NewerFormat { path: path(), found, known });
+        }
+        if found < u64::from(known) {
+            return Err(OpenError::OlderFormat { path: path(), found, known });
+        }
+        if !self.is_intact() {
+            return Err(damaged("checksum"));
+        }
+        let stars = u16::try_from(self.0[word::STARS]).map_err(|_| damaged("stars"))?;
+        let geometry =
+            Geometry::new(stars, self.0[word::ENTRIES], self.0[word::AREA_BYTES]).ok_or_else(|| damaged("geometry"))?;
+        let wanted_bytes = geometry.file_bytes as u64;
+        if file_bytes < wanted_bytes {
+            return Err(OpenError::Truncated { path: path(), wanted_bytes, found_bytes: file_bytes });
+        }
+        if file_bytes > wanted_bytes {
+            return Err(damaged("length"));
+        }
+        self.cluster().map(|_| geometry).ok_or_else(|| damaged("cluster id"))
+    }
+
+    fn cluster(&self) -> Option<String> {
+        let bytes: Vec<u8> = self.0[word::CLUSTER..word::CHECKSUM].iter().flat_map(|word| word.to_ne_bytes()).collect();
+        let text = bytes.get(..usize::try_from(self.0[word::CLUSTER_BYTES]).ok()?)?;
+        str::from_utf8(text).ok().map(str::to_owned)
+    }
 }
 
 /// The header of a mapped file.
@@ -126,83 +181,43 @@ pub(crate) enum Refusal {
 impl Header<'_> {
     /// Describes a new file. The magic comes last: a file without it is nobody's.
     pub(crate) fn describe(self, geometry: &Geometry, cluster: &str) {
-        self.write_description(&description(geometry, cluster));
+        self.write_description(&Description::new(geometry, cluster));
     }
 
-    fn write_description(self, words: &Description) {
-        (word::FORMAT..words.len()).for_each(|at| self.set(at, words[at]));
-        self.0.store(word::MAGIC, MAGIC, Release);
+    pub(crate) fn description(self) -> Description {
+        Description(std::array::from_fn(|at| self.get(at)))
+    }
+
+    /// Stores the words from the last to the first, so that the format follows its checksum, and the magic follows both.
+    pub(crate) fn write_description(self, Description(words): &Description) {
+        (0..words.len()).rev().for_each(|at| self.0.store(at, words[at], Release));
     }
 
     /// Makes the description right if one word of it is not what the caller knows that it must be; false if that is not all. The
     /// format is never guessed: a file of another one may look like this.
     pub(crate) fn mend(self, geometry: &Geometry, cluster: &str) -> bool {
-        let words = description(geometry, cluster);
-        let wrong = (0..words.len()).filter(|at| self.get(*at) != words[*at]).count();
-        let is_damage = wrong == 1 && self.has_format(FORMAT);
+        let found = self.description();
+        let wanted = Description::new(geometry, cluster).with_format(found.format()).sealed();
+        let wrong = found.0.iter().zip(wanted.0).filter(|(found, wanted)| **found != *wanted).count();
+        let is_damage = wrong == 1 && migrate::converted(found).format() == u64::from(FORMAT);
         if is_damage {
-            self.write_description(&words);
+            self.write_description(&wanted);
         }
         is_damage
     }
 
-    /// Whether the file says that it is a store, of whatever format.
-    pub(crate) fn is_store(self) -> bool {
-        self.get(word::MAGIC) == MAGIC
-    }
-
-    /// Whether it was a store, also if the word that says so is damaged.
+    /// Whether it was a store, of whatever format, also if the word that says so is damaged.
     pub(crate) fn was_store(self) -> bool {
-        self.is_store() || self.has_format(FORMAT) && self.get(word::CHECKSUM) == self.checksum()
+        self.get(word::MAGIC) == MAGIC || self.description().is_intact()
     }
 
     pub(crate) fn has_format(self, format: u32) -> bool {
         self.get(word::FORMAT) == u64::from(format)
     }
 
-    /// Checks the description, and that the file is as long as it says.
-    pub(crate) fn geometry(self, path: &Path, file_bytes: u64) -> Result<Geometry, OpenError> {
-        let path = || path.to_path_buf();
-        let damaged = |what| OpenError::Damaged { path: path(), what };
-        if !self.is_store() {
-            return Err(OpenError::Foreign { path: path() });
-        }
-        let (found, known) = (self.get(word::FORMAT), FORMAT);
-        if found > u64::from(known) {
-            return Err(OpenError::NewerFormat { path: path(), found, known });
-        }
-        if found < u64::from(known) {
-            return Err(OpenError::OlderFormat { path: path(), found, known });
-        }
-        if self.get(word::CHECKSUM) != self.checksum() {
-            return Err(damaged("checksum"));
-        }
-        let stars = u16::try_from(self.get(word::STARS)).map_err(|_| damaged("stars"))?;
-        let geometry = Geometry::new(stars, self.get(word::ENTRIES), self.get(word::AREA_BYTES))
-            .ok_or_else(|| damaged("geometry"))?;
-        let wanted_bytes = geometry.file_bytes as u64;
-        if file_bytes < wanted_bytes {
-            return Err(OpenError::Truncated { path: path(), wanted_bytes, found_bytes: file_bytes });
-        }
-        if file_bytes > wanted_bytes {
-            return Err(damaged("length"));
-        }
-        self.cluster().map(|_| geometry).ok_or_else(|| damaged("cluster id"))
-    }
-
     /// The cluster's id; None if it is not one.
     pub(crate) fn cluster(self) -> Option<String> {
-        let bytes = usize::try_from(self.get(word::CLUSTER_BYTES)).ok().filter(|bytes| *bytes <= CLUSTER_BYTES_MAX)?;
-        let mut text = Vec::new();
-        self.0.copy(word::CLUSTER, bytes, &mut text);
-        String::from_utf8(text).ok()
-    }
-
-    fn checksum(self) -> u64 {
-        let mut bytes = Vec::new();
-        self.0.copy(0, word::CHECKSUM * WORD, &mut bytes);
-        // The magic is stored after the checksum was taken.
-        xxh3_64(&bytes[WORD..])
+        self.description().cluster()
     }
 
     /// Begins the life of a writer, with nothing allowed yet. Readers are shut out until [`Self::end_change`].
@@ -210,13 +225,11 @@ impl Header<'_> {
         self.begin_change();
         self.set(word::LEASE, 0);
         self.set(word::SUPERSEDED, 0);
-        (word::SERVING..word::PARTIAL_END).for_each(|at| self.set(at, 0));
+        (word::SERVING..word::SERVING_END).for_each(|at| self.set(at, 0));
     }
 
     pub(crate) fn set_writer(self, incarnation: Incarnation, pid: u32, boot: [u64; 2]) {
         self.set(word::INCARNATION, incarnation.0);
-        self.set(word::TIMES, feature_word(incarnation.0));
-        self.set(word::CHUNK_SCANS_WRITER, feature_word(incarnation.0));
         self.set(word::PID, u64::from(pid));
         self.set(word::BOOT, boot[0]);
         self.set(word::BOOT + 1, boot[1]);
@@ -241,21 +254,14 @@ impl Header<'_> {
         Incarnation(self.get(word::INCARNATION))
     }
 
-    /// Returns whether the blocks have modification times. A server before 0.2.0 changes only one of these two words.
-    pub(crate) fn has_times(self) -> bool {
-        self.get(word::TIMES) == feature_word(self.get(word::INCARNATION))
-    }
-
     /// Begins a new [`ChunkEpoch`]. The writer calls it after it has changed a chunk's slot, and before it scans the pins.
     pub(crate) fn advance_chunk_epoch(self) {
         self.0.store(word::CHUNK_SCANS, self.get(word::CHUNK_SCANS).wrapping_add(1), Release);
     }
 
-    /// Returns `None` if the writer is of a release that does not advance the epoch.
-    pub(crate) fn chunk_epoch(self) -> Option<ChunkEpoch> {
+    pub(crate) fn chunk_epoch(self) -> ChunkEpoch {
         let scans = self.0.load(word::CHUNK_SCANS, Acquire);
-        let incarnation = self.get(word::INCARNATION);
-        (self.get(word::CHUNK_SCANS_WRITER) == feature_word(incarnation)).then_some(ChunkEpoch { incarnation, scans })
+        ChunkEpoch { incarnation: self.get(word::INCARNATION), scans }
     }
 
     pub(crate) fn pid(self) -> u64 {
@@ -272,7 +278,7 @@ impl Header<'_> {
     }
 
     /// Nanoseconds that the writer's clock is ahead of a process's with this offset: time namespaces shift clocks. None if one of
-    /// the two offsets is unknown. Files of older servers name none, which reads as 0: the machine's own clock.
+    /// the two offsets is unknown.
     pub(crate) fn clock_ahead_of(self, offset: Option<i64>) -> Option<i64> {
         let of_writer = Some(self.get(word::CLOCK) as i64).filter(|offset| *offset != UNKNOWN_OFFSET);
         of_writer?.checked_sub(offset?)
@@ -295,16 +301,14 @@ impl Header<'_> {
 
     pub(crate) fn serves(self, star: StarId) -> bool {
         let (at, bit) = serving_bit(star);
-        self.get(at) & bit != 0 || self.is_partial(star)
+        self.get(at) as u32 & bit != 0
     }
 
-    /// Returns whether a star is served, but has keys that are not in the file. A server before 0.2.0 does not clear these bits.
+    /// Returns whether a star is served, but has keys that are not in the file.
     #[inline]
     pub(crate) fn is_partial(self, star: StarId) -> bool {
         let (at, bit) = serving_bit(star);
-        let load = |word| self.0.load_header(word, Acquire);
-        load(at - word::SERVING + word::PARTIAL) & bit != 0
-            && load(word::TIMES) == feature_word(load(word::INCARNATION))
+        (self.0.load_header(at, Acquire) >> 32) as u32 & bit != 0
     }
 
     /// Values that are placed and not published: what a crash would leave to be dropped.
@@ -330,12 +334,16 @@ impl Header<'_> {
 
     pub(crate) fn set_serving(self, star: StarId, serving: bool, is_partial: bool) {
         let (at, bit) = serving_bit(star);
-        let with_bit = |at, is_set| (at, if is_set { self.get(at) | bit } else { self.get(at) & !bit });
-        let [complete, partial] = serving_bits(serving, is_partial);
-        let words = [with_bit(at, complete), with_bit(at - word::SERVING + word::PARTIAL, partial)];
-        if words.iter().any(|(at, new)| self.get(*at) != *new) {
+        let [served, partial] = [u64::from(bit), u64::from(bit) << 32];
+        let bits = match (serving, is_partial) {
+            (false, _) => 0,
+            (true, false) => served,
+            (true, true) => served | partial,
+        };
+        let new = self.get(at) & !(served | partial) | bits;
+        if self.get(at) != new {
             self.begin_change();
-            words.into_iter().for_each(|(at, new)| self.set(at, new));
+            self.set(at, new);
             self.end_change();
         }
     }
@@ -360,11 +368,11 @@ impl Header<'_> {
             return Err(if superseded { Reason::Moved } else { Reason::NoLease });
         }
         let (at, bit) = serving_bit(star);
-        let is_partial = self.0.load_header(at, Acquire) & bit == 0;
-        if is_partial && !self.is_partial(star) {
+        let stars = self.0.load_header(at, Acquire);
+        if stars as u32 & bit == 0 {
             return Err(Reason::NotServing);
         }
-        Ok(Permit { generation, lease_until, is_partial })
+        Ok(Permit { generation, lease_until, is_partial: (stars >> 32) as u32 & bit != 0 })
     }
 
     /// A reader's last step: whether what it was allowed at the first has held all the time. `in_time` says whether the
@@ -387,8 +395,8 @@ impl Header<'_> {
     }
 }
 
-/// The word and the bit of a star. Stars are checked to be below [`STARS_MAX`] where the file is made.
+/// The word of a star, and its bit in each half. Stars are checked to be below [`STARS_MAX`] where the file is made.
 #[inline]
-fn serving_bit(star: StarId) -> (usize, u64) {
-    (word::SERVING + usize::from(star.0 % STARS_MAX) / 64, 1 << (star.0 % 64))
+fn serving_bit(star: StarId) -> (usize, u32) {
+    (word::SERVING + usize::from(star.0 % STARS_MAX) / 32, 1 << (star.0 % 32))
 }

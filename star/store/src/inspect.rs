@@ -26,6 +26,7 @@ use crate::{
     index::{Extent, Leftover, Links, Slot, Table, find_extent, tag},
     layout::{FORMAT, Geometry, WORD},
     memory::Memory,
+    migrate,
     notes::Notes,
     pins::{self, PinTable},
     recover::hash_of,
@@ -159,7 +160,7 @@ impl StoreFile {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, OpenError> {
         let path = path.as_ref();
         let file = File::open(path).map_err(failed("open", path))?;
-        let geometry = file::inspect(&file, path)?;
+        let geometry = migrate::inspect(&file, path)?;
         let memory = Memory::read_only(&file, geometry.file_bytes).map_err(failed("map", path))?;
         let this_boot = Header(&memory).boot() == file::boot_id()?;
         Ok(Self { memory, table: Table::new(&geometry), geometry, path: path.to_path_buf(), file, this_boot })
@@ -182,10 +183,10 @@ impl StoreFile {
         let notes = Notes::new(&self.memory, &self.geometry);
         let stars = |is: &dyn Fn(StarId) -> bool| (0..self.geometry.stars).filter(|star| is(StarId(*star))).collect();
         let mut stat = Stat {
-            format: FORMAT,
+            format: header.description().format() as u32,
             cluster: header.cluster().unwrap_or_default(),
             stars: self.geometry.stars,
-            serving: header.serving(self.geometry.stars),
+            serving: if header.has_format(FORMAT) { header.serving(self.geometry.stars) } else { Vec::new() },
             incarnation: header.incarnation(),
             writer_pid: header.pid(),
             in_use,
@@ -278,12 +279,8 @@ impl StoreFile {
 
     /// Calls `visit` for each intact object, but no chunk or hold, in no order, until it returns false. Of a live file each object is as it was at
     /// some moment: this is no linearizable read, and shows what a server without lease has.
-    pub fn dump(&self, mut visit: impl FnMut(Found) -> bool) {
-        self.dump_with_times(|found, _| visit(found));
-    }
-
-    /// Like [`Self::dump`], with the modification time of each plain value.
-    pub fn dump_with_times(&self, mut visit: impl FnMut(Found, Modified) -> bool) {
+    /// `visit` also gets the modification time of a plain value.
+    pub fn dump(&self, mut visit: impl FnMut(Found, Modified) -> bool) {
         let state = self.state(!self.in_use());
         for home in self.homes(&state) {
             for content in self.contents(home, &state).unwrap_or_default() {

@@ -8,8 +8,8 @@ use crate::error::OpenError;
 
 /// "STARSTOR" in the machine's byte order: a file from a machine of the other order is foreign.
 pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"STARSTOR");
-/// The format that this program writes, and the only one that it reads.
-pub(crate) const FORMAT: u32 = 3;
+/// The format that this program writes, and the only one that a reader accepts.
+pub(crate) const FORMAT: u32 = 4;
 /// Bytes of the header.
 pub(crate) const HEADER_BYTES: usize = 4096;
 /// Bytes of a word, the unit of every shared access.

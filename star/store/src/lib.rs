@@ -13,7 +13,6 @@ mod alloc;
 mod block;
 mod checksum;
 mod chunk;
-mod compat;
 #[cfg(feature = "writer")]
 mod copy_on_write;
 mod descriptor;
@@ -25,8 +24,6 @@ mod header;
 mod index;
 #[cfg(feature = "writer")]
 mod inspect;
-#[cfg(feature = "writer")]
-pub use star_journal as journal;
 mod layout;
 mod lease_clock;
 mod lock;
@@ -34,6 +31,7 @@ mod lock;
 mod machine;
 mod mapping;
 mod memory;
+mod migrate;
 #[cfg(feature = "writer")]
 mod new_file;
 #[cfg_attr(not(feature = "writer"), allow(dead_code, reason = "readers only read progress records"))]
@@ -62,9 +60,7 @@ mod writer;
 
 pub use error::{AtPath, OpenError};
 pub use file_mapping::{FileMapping, PrivateFileMapping, map_immutable, map_immutable_privately};
-pub use forks::Birthplace;
-pub use forks::OwnerProcess;
-pub use forks::forks_begun;
+pub use forks::{OwnerProcess, forks_begun};
 #[cfg(feature = "writer")]
 pub use inspect::{ChunkState, Damage, Found, Lookup, Stat, StoreFile, Verified};
 pub use layout::{CLUSTER_BYTES_MAX, Options, STARS_MAX};
@@ -73,8 +69,6 @@ pub use memory::SHORT_BYTES;
 pub use notices::Changes;
 #[cfg(feature = "writer")]
 pub use read_stats::ReadStats;
-#[cfg(feature = "writer")]
-pub use read_stats::Reads;
 pub use reader::{
     AHEAD, Answer, Batch, Candidate, Chunk, Described, Draft, Evicted, EvictedChunks, Listing, PinnedData, Place,
     Reader, Reason, Ref, let_go,

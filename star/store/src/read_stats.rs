@@ -12,8 +12,6 @@ pub struct ReadStats {
     answered: AtomicU64,
 }
 
-pub type Reads = ReadStats;
-
 impl ReadStats {
     /// Records that reader threads are running, and their configuration.
     pub fn set_usage(&self, usage: ReadersUsage) {
@@ -24,15 +22,6 @@ impl ReadStats {
     #[inline]
     pub fn add_answered(&self, answered: u64) {
         self.answered.fetch_add(answered, Relaxed);
-    }
-
-    pub fn begin(&self, usage: ReadersUsage) {
-        self.set_usage(usage);
-    }
-
-    #[inline]
-    pub fn note(&self, answered: u64) {
-        self.add_answered(answered);
     }
 
     pub(crate) fn usage(&self) -> Option<ReadersUsage> {

@@ -145,7 +145,8 @@ fn adopt(
     }
     keys.insert(CompactString::new(key.as_str()));
     if block.modified(memory) != modified {
-        block.clear_time(memory);
+        // Only `migrate` has accepted its checksum.
+        block.seal(memory, (block.version(memory), modified), key.hash(), value_hash);
     }
     Some((star, block.version(memory)))
 }

@@ -39,7 +39,7 @@ pub(crate) fn reserve(file: &File, bytes: usize) -> io::Result<()> {
             Err(full(&format!(
                 "no space left: {} are free, and the store needs {}. Lower [store] capacity_bytes (0 takes memory only as needed), or \
                  use a larger file system for [store] directory (in a container, raise --shm-size). A local client keeps the \
-                 previous store while it holds one of its objects, or if it is older than 0.3.0: restart such clients",
+                 previous store while it holds one of its objects: restart such clients",
                 mib(free),
                 mib(bytes as u64)
             )))

@@ -74,12 +74,14 @@ fn a_newer_format_is_named() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let mut bytes = sound(&path);
-    bytes[8] = 4;
+    bytes[8] = 5;
     fs::write(&path, &bytes).unwrap();
     for result in both(&path) {
         let error = result.unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 4, known: 3, .. }), "{error}");
+        assert!(matches!(error, OpenError::NewerFormat { found: 5, known: 4, .. }), "{error}");
     }
+    assert!(matches!(MappedStore::check_not_newer(&path), Err(OpenError::NewerFormat { .. })));
+    assert!(fs::read(&path).unwrap() == bytes);
 }
 
 #[test]
@@ -119,7 +121,7 @@ fn a_refused_store_is_told_from_none_and_goes_only_when_asked() {
     senseless[24] = 9;
     for (file, said) in [
         (changed(8, 2), "format 2, which is older"),
-        (changed(8, 4), "format 4, which is newer"),
+        (changed(8, 5), "format 5, which is newer"),
         (bytes[..bytes.len() - 1].to_vec(), "truncated"),
         (senseless, "header"),
     ] {
@@ -143,7 +145,7 @@ fn what_killed_servers_left_of_new_stores_is_removed_and_nothing_else() {
     let path = directory.path().join("store");
     let beside = |name: &str| directory.path().join(name);
     let whole = sound(&beside("store.4000000001.tmp"));
-    // The released program leaves a file of full size, described or not, with its process's number in the name.
+    // Without unnamed files, a kill leaves a file of full size, described or not, with its process's number in the name.
     let mut described = whole.clone();
     described[16 * 8..17 * 8].copy_from_slice(&4_000_000_002_u64.to_ne_bytes());
     fs::write(beside("store.4000000002.tmp"), &described).unwrap();

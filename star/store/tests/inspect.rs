@@ -80,7 +80,7 @@ fn a_dump_has_every_object() {
     store.mark_dirty(&Key::new("key-3")).unwrap();
     let file = StoreFile::open(&path).unwrap();
     let mut all = BTreeMap::new();
-    file.dump(|found| {
+    file.dump(|found, _| {
         assert_eq!(found.encoding, Encoding::Raw);
         all.insert(found.key.as_str().to_owned(), (found.version, found.value, found.dirty)).is_none()
     });
@@ -91,7 +91,7 @@ fn a_dump_has_every_object() {
     });
     assert_eq!(all, wanted.collect());
     let mut visited = 0;
-    file.dump(|_| {
+    file.dump(|_, _| {
         visited += 1;
         visited < 3
     });
@@ -167,7 +167,7 @@ fn damage_of_any_kind_is_survived_by_all_who_open_the_file_and_found_by_verify()
         let file = StoreFile::open(&path).unwrap();
         let (stat, verified) = (file.stat(), file.verify());
         let mut dumped = 0;
-        file.dump(|_| {
+        file.dump(|_, _| {
             dumped += 1;
             true
         });

@@ -11,13 +11,11 @@ use std::{
 use star_core::{
     Clock, Incarnation, Key, StarId, Version,
     config::GroupAccess,
-    store::{Encoding, MemoryStore, Store},
+    store::{Encoding, Store},
 };
 
-use star_objstore::{
-    MappedStore, Options,
-    journal::{Journal, JournalError, JournalOptions},
-};
+use star_journal::{Journal, JournalError, JournalOptions};
+use star_objstore::{MappedStore, Options};
 use star_test_support::time_limit;
 
 const STARS: u16 = 4;
@@ -226,15 +224,16 @@ fn a_read_only_open_reports_damage_and_changes_nothing() {
     let names =
         || fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()).collect::<std::collections::BTreeSet<_>>();
     let before = names();
-    let read = || Journal::open_to_read(&path).unwrap();
+    let read = || Journal::open_to_read(&path, &[]).unwrap();
     let (journal, damage) = read();
     let (second, _) = read();
     assert!(damage.is_empty(), "{damage:?}");
     assert!(matches!(Journal::open(options(directory.path())), Err(JournalError::InUse { .. })));
     journal.check_snapshots(STARS).unwrap();
-    let mut store = MemoryStore::new(STARS, u64::MAX);
-    journal.restore_to(&mut store).unwrap();
-    assert_eq!(store.usage().objects, 50);
+    let entries = journal.objects_outside_indexes().flat_map(|(_, entries)| entries).map(Result::unwrap);
+    let values: BTreeMap<_, _> =
+        entries.map(|entry| (entry.key.clone(), journal.value_of(&entry).unwrap().len())).collect();
+    assert_eq!(values.into_values().collect::<Vec<_>>(), [100; 50]);
     drop((journal, second));
     assert_eq!(names(), before);
 

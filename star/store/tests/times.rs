@@ -1,22 +1,18 @@
-//! Modification times in the mapped store, also in one that a server before 0.2.0 wrote.
+//! Modification times in the mapped store.
 
 use std::{fs::OpenOptions, os::unix::fs::FileExt, path::Path};
 
 use star_core::{
-    Incarnation, Key, Version,
+    Key, Version,
     store::{Encoding, Hint, Modified, Store},
 };
-use star_objstore::{MappedStore, Options, Reader, StoreFile};
-use xxhash_rust::xxh3::xxh3_64;
+use star_objstore::{MappedStore, Reader, StoreFile};
 
 use crate::common::{allow, options};
 
 const KEY: &str = "a key with a time";
 const TIME_MS: u64 = 1_800_000_000_000;
 const CAPACITY_BYTES: u64 = 1 << 20;
-
-/// The offset of the writer's incarnation in the file's header.
-const INCARNATION_AT: u64 = 15 * 8;
 
 fn store_with_object(path: &Path) -> MappedStore {
     let mut store = MappedStore::create(&options(path, CAPACITY_BYTES)).unwrap();
@@ -43,7 +39,7 @@ fn write_word(path: &Path, at: u64, word: u64) {
 }
 
 #[test]
-fn a_time_survives_reopening_and_resizing_and_leaves_the_words_of_older_readers() {
+fn a_time_survives_reopening_and_resizing() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     drop(store_with_object(&path));
@@ -65,27 +61,5 @@ fn every_flipped_bit_of_a_time_or_a_checksum_is_found() {
     for bit in 0..64 {
         write_word(&path, at + 16, words[2] ^ 1 << bit);
         assert_eq!(StoreFile::open(&path).unwrap().verify().damage.len(), 1, "bit {bit}");
-    }
-}
-
-#[test]
-fn the_checksum_of_an_older_server_is_valid_and_is_never_taken_for_a_time() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("store");
-    let store = store_with_object(&path);
-    let (at, words) = head(&path);
-    let covered = [words[0], words[1], xxh3_64(KEY.as_bytes()), xxh3_64(b"value")].map(u64::to_ne_bytes);
-    write_word(&path, at + 16, xxh3_64(covered.as_flattened()));
-    write_word(&path, INCARNATION_AT, 2);
-    assert_eq!(time_in_place(&path), None);
-    drop(store);
-    for incarnation in [3, 4].map(Incarnation) {
-        assert!(StoreFile::open(&path).unwrap().verify().damage.is_empty());
-        let (mut store, recovered) =
-            MappedStore::open(&Options { incarnation, ..options(&path, CAPACITY_BYTES) }).unwrap();
-        allow(&mut store);
-        assert_eq!((recovered.objects, recovered.torn), (1, 0));
-        assert_eq!(store.header_of(&Key::new(KEY)).unwrap().modified, Modified::NONE);
-        assert_eq!(time_in_place(&path), None);
     }
 }

@@ -15,10 +15,8 @@ use star_core::{
     protocol::{Effects, Input, Protocol, Token},
     time::Clock,
 };
-use star_objstore::{
-    MappedStore, Reader,
-    journal::{Journal, JournalOptions},
-};
+use star_journal::{Journal, JournalOptions};
+use star_objstore::{MappedStore, Reader};
 
 /// The server that clients ask.
 pub(crate) const ORIGIN: usize = 0;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use star_core::{ids::StarId, store::Snapshot};
-use star_objstore::journal::{Chain, read};
+use star_journal::{Chain, read};
 
 use super::settings::DiskBug;
 use crate::random::Random;

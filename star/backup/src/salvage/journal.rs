@@ -16,7 +16,7 @@ use star_core::{
     object::is_internal,
     store::{MemoryStore, Object, Store},
 };
-use star_objstore::journal::{Body, DamageKind, Entry, Journal, JournalError, KeyRange};
+use star_journal::{Body, DamageKind, Entry, Journal, JournalError, KeyRange};
 
 use super::{
     slices::{self, Loaded},
@@ -33,7 +33,7 @@ pub struct OfflineJournal {
 impl OfflineJournal {
     /// Opens a journal whose data disks may have moved to these paths.
     pub fn with_disks(path: &Path, disks: &[PathBuf]) -> Result<Self, JournalError> {
-        let (journal, damage) = Journal::open_to_read_with(path, disks)?;
+        let (journal, damage) = Journal::open_to_read(path, disks)?;
         Ok(Self { path: path.to_owned(), journal, damage })
     }
 

@@ -9,7 +9,7 @@ use star::protocol::{
     salvage::{Found, Loss, Merged, Source},
 };
 use star_core::{Version, key::Key, object::is_internal, store::Object};
-use star_objstore::journal::{Entry, Journal, JournalError, KeyRange, SnapshotItem};
+use star_journal::{Entry, Journal, JournalError, KeyRange, SnapshotItem};
 
 use super::{
     journal::OfflineJournal,

@@ -8,7 +8,7 @@ use star_core::{
     planted::test_variable,
     store::{Hint, MemoryStore, Modified, Store, Summary},
 };
-use star_objstore::journal::{Body, Entry, IndexTree, Journal, JournalError, KeyRange, Record};
+use star_journal::{Body, Entry, IndexTree, Journal, JournalError, KeyRange, Record};
 
 /// About the memory that the keys of one slice take, in all journals together.
 const SLICE_BYTES: usize = 96 << 20;

@@ -14,7 +14,7 @@ use star_core::{
     config::Config,
     storage::{DiskState, DiskStatus},
 };
-use star_objstore::journal::DiskRole;
+use star_journal::DiskRole;
 
 use self::journals::Journals;
 use crate::{

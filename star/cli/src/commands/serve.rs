@@ -5,7 +5,7 @@ use std::{io::Read, os::unix::fs::MetadataExt};
 use clap::Args;
 use star::{ServerOptions, StarServer, StartError};
 use star_core::config::{Config, Located, system_file};
-use star_objstore::journal::is_given_up;
+use star_journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 

@@ -45,8 +45,7 @@ pub(crate) fn numbered_files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
 }
 
 pub(crate) fn number_of(path: &Path, prefix: &str) -> Option<usize> {
-    // The marker of key indexes is named like a log file, with a longer number.
-    path.file_name()?.to_str()?.strip_prefix(prefix)?.parse::<u32>().ok().map(|number| number as usize)
+    path.file_name()?.to_str()?.strip_prefix(prefix)?.parse().ok()
 }
 
 /// Returns the star whose key index has this table.

@@ -116,6 +116,17 @@ pub(crate) fn attach_indexes(
     Ok(())
 }
 
+/// Returns whether an index has a newer format, and changes nothing in it. What cannot be read is left to [`attach_indexes`].
+pub(crate) fn is_newer(star: StarId, id: u64, path: &Path) -> bool {
+    let Ok(RecoveredManifest { manifest, header, .. }) = RecoveredManifest::read(path, 0) else { return false };
+    let stored = || {
+        let mirror = files::mirror(path, &manifest).ok()?;
+        let header = IndexTree::open(star, id, mirror.path()).ok()?.read(&[tag::HEADER]).ok()??;
+        Some(header.to_vec())
+    };
+    header.or_else(stored).is_some_and(|header| header.first() > Some(&FORMAT))
+}
+
 /// Returns whether a start must fail, instead of treating the index as lost.
 pub(super) fn may_open_later(error: &io::Error) -> bool {
     is_transient(error) || crate::fs::is_full(error) || error.kind() == io::ErrorKind::Interrupted

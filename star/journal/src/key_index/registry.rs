@@ -11,7 +11,6 @@ use star_core::{StarId, planted::is_planted};
 
 use super::{FlushRequest, IndexTree, link_copy, step::RESERVE_BYTES_MAX};
 use crate::{
-    compat,
     directory::{Directory, Listing, Name},
     shared::Shared,
 };
@@ -106,9 +105,6 @@ impl Registry {
         if let Some(base) = request.base.as_ref().filter(|base| !must_stay(base)) {
             return Ok(Arc::clone(base));
         }
-        directory.replace_file(Name::IndexMarker, &compat::index_marker())?;
-        directory.sync()?;
-
         let mut state = self.state.lock();
         state.last_id += 1;
         let id = state.last_id;
@@ -140,7 +136,7 @@ impl Registry {
             }
             self.remove(directory, star, id)?;
         }
-        self.remove_marker_if_unused(directory)
+        Ok(())
     }
 
     /// The star's new copy may never be completed, and this index may then have the last copy of some objects.
@@ -180,12 +176,6 @@ impl Registry {
         }
         self.state.lock().directories.remove(&(star, id));
         Ok(())
-    }
-
-    fn remove_marker_if_unused(&self, directory: &Directory) -> io::Result<()> {
-        let is_unused = self.state.lock().directories.keys().all(|(_, id)| *id == DAMAGED_ID);
-        let path = directory.path_of(Name::IndexMarker);
-        if is_unused && path.exists() { directory.remove(&path) } else { Ok(()) }
     }
 }
 

@@ -91,7 +91,7 @@ impl Obsolete {
         let Some((_, newer @ [_, ..])) = version.runs.split_last() else { return Self::default() };
         let runs = version.runs.len() as u64;
         let tombstones = newer.iter().flat_map(|run| &run.tables).map(Table::tombstone_count).sum();
-        // Release 0.2.0 may have moved tombstones into the last run. No pass looks for those.
+        // The last run may have tombstones too, if the library has compacted the tree. No pass looks for those.
         let all_tombstones: u64 = version.iter_tables().map(Table::tombstone_count).sum();
         // Each run of tables has a padding and a header. Each run of chunks has an entry, and also a chunk or a hold.
         let values = count_entries(version).saturating_sub(all_tombstones + 2 * runs);

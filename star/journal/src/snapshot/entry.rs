@@ -4,20 +4,18 @@ use std::collections::BTreeMap;
 
 use star_core::{
     Key, Version,
+    object::Trailer,
     store::{Modified, StoredEncoding},
 };
 
-use crate::{
-    compat,
-    value_log::{FILE_NUMBER_MAX, Stored},
-};
+use crate::value_log::{FILE_NUMBER_MAX, Stored};
 
 const HEAD_BYTES: usize = 17;
 
 /// A flag in the encoding byte: the entry holds the value's location instead of the value.
 const STORED: u8 = 2;
 
-/// A flag in the encoding byte: the snapshot's scan has copied the object, so all lower keys come before it. Older releases ignore it.
+/// A flag in the encoding byte: the snapshot's scan has copied the object, so all lower keys come before it.
 const SCANNED: u8 = 0x80;
 
 /// An object in a snapshot.
@@ -60,7 +58,9 @@ impl<'a> Entry<'a> {
                 (&bytes[..], STORED)
             }
         };
-        let time = (flag == 0).then(|| compat::time_as_trailer(self.encoding, value.len(), self.trailer)).flatten();
+        // Nothing else would show where a plain value ends and its time begins, so it is stored as an extended one.
+        let plain = self.encoding.plain().filter(|_| flag == 0 && !self.trailer.is_empty());
+        let time = plain.map(|plain| Trailer::for_plain(plain, value.len(), Modified::from_bytes(self.trailer)));
         let (encoding, trailer) =
             time.as_ref().map_or((self.encoding, self.trailer), |time| (StoredEncoding::Extended, time.as_ref()));
         out.extend_from_slice(&self.version.0.to_le_bytes());
@@ -91,8 +91,10 @@ impl<'a> Entry<'a> {
         let (value, trailer) =
             value.split_at_checked(if head[8] & STORED == 0 { value.len() } else { Stored::BYTES })?;
         let encoding = StoredEncoding::of_byte(head[8]);
-        let plain = (head[8] & !SCANNED == StoredEncoding::Extended as u8).then(|| compat::split_time(value)).flatten();
-        let (value, encoding, trailer) = plain.unwrap_or((value, encoding, trailer));
+        let plain =
+            (head[8] & !SCANNED == StoredEncoding::Extended as u8).then(|| Trailer::split_plain(value)).flatten();
+        let (value, encoding, trailer) =
+            plain.map_or((value, encoding, trailer), |(data, plain, time)| (data, plain.into(), time));
         Some(Self {
             trailer,
             key: Key::new(str::from_utf8(key).ok()?),

@@ -230,7 +230,7 @@ fn record(scenario: Scenario, ignored_sync: Option<Site>) -> SimFs {
 }
 
 /// Crashes at every recorded moment in several ways. Returns the number of crashes, or the first failed check.
-fn crash_everywhere(fs: &SimFs) -> Result<usize, String> {
+pub(super) fn crash_everywhere(fs: &SimFs) -> Result<usize, String> {
     let history = std::mem::take(&mut fs.state().history);
     let mut count = 0;
     let kinds: [fn(u64) -> Crash; 7] = [

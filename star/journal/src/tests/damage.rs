@@ -249,7 +249,7 @@ fn assert_corrected(fs: &SimFs) {
     assert_eq!(journal.damage().iter().map(|damage| damage.kind).collect::<Vec<_>>(), [DamageKind::Corrected]);
     assert_eq!((journal.states().collect::<Vec<_>>(), journal.count()), (vec![&b"state"[..]], 600));
     let is_right = |(number, entry): (u64, Entry<'_>)| entry.body == Body::Here(&number.to_le_bytes().repeat(30));
-    assert!((1..).zip(journal.objects().flat_map(|(_, objects)| objects.flatten())).all(is_right));
+    assert!((1..).zip(journal.objects_outside_indexes().flat_map(|(_, objects)| objects.flatten())).all(is_right));
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn a_snapshot_beyond_correction_is_left_out_and_can_be_salvaged() {
     [5, 20].into_iter().for_each(|block| fs.flip(&file, block * BLOCK));
     let journal = open(&fs).unwrap();
     let bytes = fs.read(&file);
-    assert_eq!((journal.states().count(), journal.objects().count()), (0, 0));
+    assert_eq!((journal.states().count(), journal.objects_outside_indexes().count()), (0, 0));
     assert_eq!(journal.damage()[0].kind, DamageKind::Snapshot(StarId(0)));
     let salvaged: Vec<_> = journal.salvage().map(|(star, state, objects)| (star, state, objects.count())).collect();
     assert_eq!(salvaged, [(StarId(0), Some(&b"state"[..]), 536)]);
@@ -299,7 +299,7 @@ fn lost_value_files_are_damage_and_files_that_cannot_be_opened_are_not() {
     server.snapshot(StarId(1)).unwrap();
     server.stop();
     let fault = |journal: &Journal| {
-        let entry = journal.objects().flat_map(|(_, objects)| objects.flatten()).next().unwrap();
+        let entry = journal.objects_outside_indexes().flat_map(|(_, objects)| objects.flatten()).next().unwrap();
         journal.value_of(&entry).unwrap_err()
     };
     let losses: [&dyn Fn(&SimFs); 2] =

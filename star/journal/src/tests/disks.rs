@@ -14,11 +14,9 @@ use super::{
     server::{Logging, Machine},
     sim_fs::{Crash, SimFs},
 };
-use crate::{
-    DamageKind, DiskList, DiskRole, Journal, JournalError, JournalOptions, disk_monitor::DiskMonitor, fs::FileSystem,
-};
+use crate::{DamageKind, DiskList, DiskRole, Journal, JournalOptions, disk_monitor::DiskMonitor, fs::FileSystem};
 
-const LIST_FILES: [&str; 2] = ["disks", "log-0"];
+const LIST_FILES: [&str; 2] = ["disks", "disks-copy"];
 
 pub(super) fn with_disk(fs: &SimFs) -> JournalOptions {
     ["/one", "/two"].iter().for_each(|root| fs.create_directory(root.as_ref()).unwrap());
@@ -60,7 +58,7 @@ pub(super) fn added(fs: &SimFs) {
     disks.add("/one".as_ref()).unwrap();
     disks.save().unwrap();
     fs.promise(|fs| {
-        let is_listed = fs.read(&path("log-0")).is_some() && role(fs, "/one") == Some(DiskRole::Active);
+        let is_listed = fs.read(&path("disks-copy")).is_some() && role(fs, "/one") == Some(DiskRole::Active);
         require(is_listed && open(fs).unwrap().damage().is_empty(), "the disk is lost")
     });
 }
@@ -159,16 +157,4 @@ fn a_preserved_journal_has_its_own_links_to_the_values_of_data_disks() {
     fs.list(&disk).unwrap().iter().for_each(|file| fs.remove(file).unwrap());
     fs.rename(&copy, DIRECTORY.as_ref()).unwrap();
     assert_eq!(promise.check(&fs), Ok(()));
-}
-
-#[test]
-fn a_list_of_a_later_release_is_refused() {
-    let fs = SimFs::new();
-    filled(&fs);
-    fs.edit(&path("disks"), |bytes| {
-        bytes[7] += 1;
-        let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[..32]);
-        bytes[32..40].copy_from_slice(&checksum.to_le_bytes());
-    });
-    assert!(matches!(open(&fs), Err(JournalError::NewerFormat { .. })));
 }

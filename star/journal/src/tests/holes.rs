@@ -26,7 +26,7 @@ fn object(number: u64) -> Vec<u8> {
     encode(&format!("key-{number:03}"), number, &forged)
 }
 
-/// Writes a snapshot. Release 0.1.2 wrote this many objects as one batch.
+/// Writes a snapshot. Without `has_small_batches`, all objects are in one batch.
 fn with_snapshot(has_small_batches: bool) -> SimFs {
     let fs = SimFs::new();
     drop(super::damage::start(&fs));

@@ -223,5 +223,5 @@ fn on_real_files_a_removed_log_is_saved_and_a_removed_directory_ends_the_server(
     engine.write(1, &mut b"d".to_vec(), 1);
     assert!(!engine.wait_for(1, TIMEOUT));
     drop(engine);
-    assert_eq!(summary(&Journal::open_to_read(&aside).unwrap().0), "abc");
+    assert_eq!(summary(&Journal::open_to_read(&aside, &[]).unwrap().0), "abc");
 }

@@ -91,7 +91,7 @@ impl Promise {
             return require(self.may_be_incomplete, "it does not count").map(|()| 0);
         }
         let mut snapshots = BTreeMap::new();
-        for (state, (star, objects)) in journal.states().zip(journal.objects()) {
+        for (state, (star, objects)) in journal.states().zip(journal.objects_outside_indexes()) {
             let read = |entry: Entry<'_>| (entry.version.0, journal.value_of(&entry).map(Vec::from));
             let expected = live(star, word(state, 0)).map(|write| (write, Ok(value(write))));
             require(objects.flatten().map(read).eq(expected), "a snapshot has wrong objects")?;
@@ -189,8 +189,9 @@ impl Machine {
         }
         let mut named = vec![BTreeSet::new(); STARS.into()];
         let mut stored = BTreeMap::new();
-        for (star, entry) in
-            journal.objects().flat_map(|(star, objects)| objects.flatten().map(move |entry| (star, entry)))
+        for (star, entry) in journal
+            .objects_outside_indexes()
+            .flat_map(|(star, objects)| objects.flatten().map(move |entry| (star, entry)))
         {
             if let Body::Stored(location) = entry.body {
                 named[usize::from(star.0)].insert(location.spot.file);

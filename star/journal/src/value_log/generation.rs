@@ -74,7 +74,7 @@ pub(super) enum Found {
 pub(super) enum Order {
     /// They are from the same start.
     Same,
-    /// One of them has no readable generation, as after an upgrade.
+    /// One of them has no readable generation.
     Unknown,
     JournalIsOlder,
     /// The directory is an older copy, or was continued by another copy of the journal.
@@ -89,6 +89,12 @@ fn with_checksum(words: impl IntoIterator<Item = u64>) -> Vec<u8> {
 fn checked_words(bytes: &[u8]) -> Option<Vec<u64>> {
     let rest = bytes.get(8..).filter(|rest| word(bytes, 0) == xxh3_64(rest))?;
     Some(rest.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
+}
+
+/// Returns whether these are the intact bytes of a generation in a newer format. The magic ends with the format's number.
+pub(crate) fn is_newer_generation(bytes: &[u8]) -> bool {
+    let magic = bytes.get(BLOCK..).and_then(checked_words).and_then(|words| words.first().copied());
+    magic.is_some_and(|magic| magic << 8 == MAGIC << 8 && magic > MAGIC)
 }
 
 impl Progress {

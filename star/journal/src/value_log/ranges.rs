@@ -1,7 +1,7 @@
 //! Reads a range of a value, and checks only the blocks that contain it.
 //!
-//! A long value is followed by a checksum of each block, seeded with its digest and the block's number. Releases that do not know them
-//! take them for garbage. Without them, the first read checks the whole value, and computes them for later reads.
+//! A long value is followed by a checksum of each block, seeded with its digest and the block's number. If they are missing or
+//! damaged, the first read checks the whole value, and computes them for later reads.
 
 use std::{ops::Range, sync::Arc};
 

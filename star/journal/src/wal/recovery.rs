@@ -16,6 +16,7 @@ use crate::{
     directory::{Directory, Name},
     error::{Damage, DamageKind, JournalError},
     fs::BLOCK,
+    migrate,
 };
 
 /// A log file as found at startup.
@@ -62,7 +63,7 @@ impl Segment {
     /// Finds the batches that lie before this offset.
     fn scan(&mut self, end: usize) {
         let Some(header) = self.header else { return };
-        let start = header.first_batch();
+        let start = header.first_batch;
         let bytes = self.contents.get(start..end.min(self.contents.len())).unwrap_or_default();
         let scan = batch::scan(bytes, header.block, header.chain);
         self.batches = scan.batches;
@@ -154,11 +155,6 @@ impl Recovered {
         Ok(log)
     }
 
-    /// Returns whether the last file has format 4.
-    pub(crate) fn is_salted(&self) -> bool {
-        self.segments.last().is_some_and(|last| last.chain.salt().is_some())
-    }
-
     /// Puts the batches in order, and finds the gaps between them.
     pub(crate) fn assemble(&mut self, evidence: &Evidence, lacks_end: bool) {
         let breaks = self.check_links();
@@ -186,7 +182,7 @@ impl Recovered {
             if breaks.contains(&number) {
                 self.push_gap();
             }
-            let mut at = header.first_batch();
+            let mut at = header.first_batch;
             for position in 0..self.segments[index].batches.len() {
                 let Found { number: batch, records } = self.segments[index].batches[position].clone();
                 self.skip_to(batch - 1, Some((number, at)), evidence);
@@ -215,10 +211,8 @@ impl Recovered {
             let Some(header) = segment.header else { continue };
             if let Some(next) = later {
                 let after = next.chain.number();
-                let has_other_link = match next.chain.salt() {
-                    Some(_) => next.previous != 0 && header.chain.salt() != Some(next.previous),
-                    None => segment.chain.number() >= after && segment.chain != next.chain,
-                };
+                let has_other_link = (next.previous != 0 && header.chain.salt() != Some(next.previous))
+                    || migrate::breaks_chain(segment, &next);
                 if header.chain.number() > after || (next.number == number + 1 && has_other_link) {
                     segment.header = None;
                     segment.batches = Vec::new();

@@ -52,7 +52,7 @@ pub(crate) fn search(
 fn values(file: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
     let (bytes, batches) = match Header::decode(file, number) {
         Decoded::Intact(header) | Decoded::OneCopy { header, .. } => {
-            let bytes = file.get(header.first_batch()..).unwrap_or_default();
+            let bytes = file.get(header.first_batch..).unwrap_or_default();
             (bytes, batch::scan(bytes, header.block, header.chain).batches)
         }
         Decoded::Damaged | Decoded::Newer => (file, Vec::new()),

@@ -26,19 +26,16 @@ pub(crate) use records::Records;
 pub(crate) use set::PinSet;
 
 use crate::{
-    compat::{feature_word, pin_record_count},
     layout::{Geometry, PIN_RECORD_WORDS, PIN_RECORDS, WORD},
     lock,
     words::{Claims, Words},
 };
 
-/// The word of the table's head that says how many records the writer looks at: more than were ever claimed, with the head.
+/// The word of the table's head that says how many records the writer looks at: up to the last that was ever claimed, with the head.
 const RECORDS: usize = 0;
 /// Words of a record: who claimed it, for people; how many of its slots count as used; from here on the slots.
 const PID: usize = 0;
 const USED: usize = 1;
-/// The [`feature_word`] of the pid, if the reader asks a server before it streams an object that may be collected early.
-const REPORTS_STREAMS: usize = 2;
 const SLOTS_AT: usize = 8;
 /// Pins that a record has room for.
 pub(crate) const SLOTS: usize = PIN_RECORD_WORDS - SLOTS_AT;
@@ -92,9 +89,8 @@ impl PinTable {
     fn take_over(self, memory: &impl Words, record: usize, pid: u32) {
         self.clear(memory, record);
         memory.store(self.record(record) + USED, QUICK as u64, Relaxed);
-        memory.store(self.record(record) + REPORTS_STREAMS, feature_word(pid.into()), Relaxed);
         memory.store(self.record(record) + PID, u64::from(pid), Relaxed);
-        memory.raise(self.first + RECORDS, pin_record_count(record));
+        memory.raise(self.first + RECORDS, record as u64 + 1);
     }
 
     /// Ends all pins of a record whose owner is gone. The caller has locked it.
@@ -161,17 +157,6 @@ impl PinTable {
     /// Whether there is a pin in a record. Acquire: who finds that there is none knows that their readers are done.
     fn has_pins(self, memory: &impl Words, record: usize) -> bool {
         (0..SLOTS).any(|slot| memory.load(self.slot(record, slot), Acquire) != 0)
-    }
-
-    /// Returns whether a live reader of release 0.1.2 or earlier has a record.
-    pub(crate) fn has_older_reader(self, memory: &impl Words, file: &File) -> bool {
-        let records = (memory.load(self.first + RECORDS, Relaxed) as usize).min(PIN_RECORDS);
-        (1..records).map(|record| self.record(record)).any(|record| {
-            let pid = memory.load(record + PID, Relaxed);
-            pid != 0
-                && memory.load(record + REPORTS_STREAMS, Relaxed) != feature_word(pid)
-                && lock::is_locked(file, record * WORD).unwrap_or(true)
-        })
     }
 
     /// Whether a pin names this block, which the caller has taken out of its bucket.

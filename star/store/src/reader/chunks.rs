@@ -130,7 +130,7 @@ impl Reader {
             cache.find(star, head.as_bytes()).map(|entry| (entry.epoch, Arc::clone(&entry.chunks)))
         });
         let cached = match cached {
-            Some((verified, chunks)) if epoch.is_some() && verified == epoch => return Ok(Body::Chunks(chunks)),
+            Some((verified, chunks)) if verified == epoch => return Ok(Body::Chunks(chunks)),
             other => other.map(|(_, chunks)| chunks),
         };
         let layout = self.chunk_layout(key, head)?;

@@ -6,7 +6,6 @@ use star_core::{
 };
 
 use super::{Reader, Reason, Ref, look::Live, slow_path::split};
-use crate::header::Header;
 
 /// An object as its key stores it.
 #[derive(Debug)]
@@ -48,7 +47,7 @@ impl Reader {
         let holder = self.holder.as_ref().ok_or(Reason::NoPin)?;
         let found = self.read(key.into(), &mut Live(&self.clock), |found| {
             let encoding = found.block.unmarked_encoding()?;
-            let modified_ms = found.block.modified(found.memory).ms().filter(|_| Header(found.memory).has_times());
+            let modified_ms = found.block.modified(found.memory).ms();
             let stored = holder.pin(found.block.at).map(|pin| Ref::new(pin, found.head()));
             Some(stored.map(|stored| (stored, encoding, modified_ms)).ok_or(Reason::NoPin))
         })?;

@@ -28,7 +28,7 @@ pub(super) struct CachedMapping {
     /// The head's trailer, which names the runs.
     pub(super) trailer: Box<[u8]>,
     /// The epoch from before the chunks were looked up.
-    pub(super) epoch: Option<ChunkEpoch>,
+    pub(super) epoch: ChunkEpoch,
     pub(super) chunks: Arc<MappedChunks>,
 }
 

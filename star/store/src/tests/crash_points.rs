@@ -35,7 +35,7 @@ pub(crate) fn before_a_store() {
 }
 
 /// Runs `work` until it has made so many stores; whether it was killed. What it leaves behind in memory is lost.
-fn killed_after(stores: u64, work: impl FnOnce()) -> bool {
+pub(super) fn killed_after(stores: u64, work: impl FnOnce()) -> bool {
     LEFT.set(Some(stores));
     let result = catch_unwind(AssertUnwindSafe(work));
     LEFT.set(None);
@@ -121,7 +121,7 @@ fn outcomes(before: &Contents, op: Op, version: u64) -> Vec<Contents> {
     }
 }
 
-fn options(path: &Path) -> Options {
+pub(super) fn options(path: &Path) -> Options {
     // Few buckets, so that they come into use one after another and chains of overflow buckets come and go.
     Options {
         path: path.to_path_buf(),

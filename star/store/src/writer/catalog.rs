@@ -5,9 +5,10 @@ use star_core::{
     object::{Catalog, Trailer, is_internal, is_system},
     store::{Header, StoredEncoding},
 };
+use star_journal::VALUE_BYTES_MIN;
 
 use super::MappedStore;
-use crate::{block::Block, journal::VALUE_BYTES_MIN};
+use crate::block::Block;
 
 impl MappedStore {
     /// Returns the header of the object that a block or a stub holds.

@@ -26,6 +26,7 @@ use std::{
 
 use compact_str::CompactString;
 use star_core::{Key, StarId, Time, storage::KeyIndexStatus};
+use star_journal::{IndexReader, IndexTree, RemovedKeys, Totals};
 
 use self::{
     cache::Cache,
@@ -34,7 +35,6 @@ use self::{
     reclaim::{ExtraFlush, Reclaim},
 };
 use super::tiering::walk::Walk;
-use crate::journal::{IndexReader, IndexTree, RemovedKeys, Totals};
 
 /// Changed keys, each with whether the index is known to lack it.
 pub(super) type ChangedKeys = BTreeMap<CompactString, bool>;

@@ -8,12 +8,12 @@ use star_core::{
     StarId,
     store::{Modified, NoSpace, Store},
 };
+use star_journal::{Body, Engine, Entry, Event, Journal, JournalError, Progress, Spot};
 
 use super::{
     MappedStore,
     snapshots::{ActiveSnapshot, COPIED_PER_WRITTEN},
 };
-use crate::journal::{Body, Engine, Entry, Event, Journal, JournalError, Progress, Spot};
 use crate::{
     block::Block,
     checksum,
@@ -183,14 +183,6 @@ impl MappedStore {
             bytes_when_full: None,
         });
         Ok(())
-    }
-
-    pub fn keep_journal(
-        &mut self,
-        journal: Journal,
-        notify: impl Fn(Event) + Send + Sync + 'static,
-    ) -> Result<(), JournalError> {
-        self.start_journal(journal, notify)
     }
 
     /// Waits until all records so far are on disk. Returns false after the timeout, or if the journal has failed.

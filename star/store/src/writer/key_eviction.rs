@@ -1,6 +1,7 @@
 //! Moves keys between the mapped file and their index, as [`ColdKeys`](super::ColdKeys) decides or as a write needs it.
 
 use star_core::{Clock, Key, Time, Version, object::Trailer, store::NoSpace};
+use star_journal::Record;
 
 use super::{
     MappedStore,
@@ -8,7 +9,7 @@ use super::{
     is_dirty,
     tiering::{damaged_values::marks_max, walk::Step},
 };
-use crate::{block::Block, journal::Record};
+use crate::block::Block;
 
 /// The most cold keys that a turn loads in the background.
 const LOADS_PER_TURN: usize = 512;

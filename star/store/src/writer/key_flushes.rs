@@ -9,10 +9,10 @@ use std::{
 };
 
 use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus, store::Store};
+use star_journal::{IndexTree, Totals};
 use tracing::info;
 
 use super::{MappedStore, cold::flushes::SnapshotKind, keys::keys_in_order};
-use crate::journal::{IndexTree, Totals};
 
 impl MappedStore {
     /// Returns the flag that lets keys move to a key index when memory is short. It is off at first, and any thread may change it.
@@ -36,7 +36,7 @@ impl MappedStore {
     }
 
     /// Returns the stars of which the replay has needed keys that their indexes could not read. If there are any, this store is not
-    /// usable: [reject those indexes](crate::journal::Journal::reject_index), and replay again.
+    /// usable: [reject those indexes](star_journal::Journal::reject_index), and replay again.
     pub fn rejected_indexes(&self) -> BTreeSet<StarId> {
         self.cold.rejected.borrow().clone()
     }

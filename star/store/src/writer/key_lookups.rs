@@ -4,6 +4,7 @@ use star_core::{
     Clock, Key, StarId, Time,
     store::{Availability, KeyIndex, KeyScan, Object, Store},
 };
+use star_journal::{IndexResult, Record};
 
 use super::{
     MappedStore,
@@ -12,7 +13,6 @@ use super::{
         lookups::Load,
     },
 };
-use crate::journal::{IndexResult, Record};
 
 const NO_MEMORY: &str = "its memory is full of changed keys, and no checkpoint of its key index has ended";
 
@@ -63,7 +63,6 @@ impl MappedStore {
                     fetched.push(Key::new(""));
                 }
                 IndexResult::Due(star, objects, position) => self.on_due(star, tag, &objects, position),
-                _ => {}
             }
         }
     }

@@ -21,6 +21,7 @@ use crate::{
     layout::{Geometry, Options},
     machine::Need,
     memory::Memory,
+    migrate,
     new_file::{self, Place},
     notes::{Applying, Notes},
     notices::Journal,
@@ -70,6 +71,14 @@ impl MappedStore {
             fs::remove_file(&options.path).map_err(failed("remove", &options.path))?;
         }
         Self::create_after_release(options)
+    }
+
+    /// Fails if the file at `path` is a store of a newer format. Call it before a store is replaced without the operator's consent.
+    pub fn check_not_newer(path: &Path) -> Result<(), OpenError> {
+        match fs::File::open(path).map(|file| file::inspect(&file, path)) {
+            Ok(Err(error @ OpenError::NewerFormat { .. })) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// An empty store whose file is in no place yet.
@@ -208,6 +217,7 @@ impl MappedStore {
                 .and_then(|sparse| reserve_tables(&sparse, &geometry, written))
                 .map_err(failed("reserve space for", path))?;
         }
+        migrate::convert(header);
         header.begin_life();
         let Parts { index, mut allocator, keys, highest, mut recovered, torn } = recover(&memory, &geometry, written);
         let notes = Notes::new(&memory, &geometry);

@@ -21,13 +21,13 @@ use std::{
     },
 };
 
+use star_journal::{Journal, JournalError, ReplayFiles};
 use tracing::{info, warn};
 
 use super::{MappedStore, growth::geometry_for, opening::is_out_of_space, previous_store::wait_for_release};
 use crate::{
     error::OpenError,
     file::failed,
-    journal::{Journal, JournalError, ReplayFiles},
     layout::{Geometry, Options},
     machine::{Machine, Need},
     new_file::directory_of,

@@ -13,12 +13,12 @@ use star_core::{
         Summary, Usage, ValueFault, ValueFiles, ValueRef,
     },
 };
+use star_journal::Record;
 
 use super::{Journaling, MappedStore, is_dirty};
 use crate::{
     block::{LARGE_BYTES, SHORT_BLOCK_BYTES},
     checksum,
-    journal::Record,
     layout::WORD,
     notes::{Applying, Notes},
 };

@@ -32,6 +32,7 @@ use star_core::{
     Clock, Time,
     memory::{Budget, Consumer},
 };
+use star_journal::{IoPool, JournalOptions, ValueRead, pause::PausePoints};
 
 use self::{
     clock::ClockHands,
@@ -48,10 +49,8 @@ use self::{
     verification::Verification,
     walk::Walk,
 };
-use crate::{
-    block::Block,
-    journal::{IoPool, JournalOptions, ValueRead, pause::PausePoints},
-};
+
+use crate::block::Block;
 
 /// The time between two reviews of the disk's free space and of the value files.
 const REVIEW_EVERY: Duration = Duration::from_millis(100);

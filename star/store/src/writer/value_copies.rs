@@ -6,12 +6,12 @@ use star_core::{
     Key, Version,
     store::{Modified, NoSpace, Object, Place, StoredEncoding, ValueRef},
 };
+use star_journal::Stored;
 
 use super::{MappedStore, snapshots::COPIED_PER_WRITTEN};
 use crate::{
     block::{Block, CHANGING, EVICTED},
     index::{Index, Slot},
-    journal::Stored,
 };
 
 impl MappedStore {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use compact_str::CompactString;
 use star_core::{Key, StarId, object::RunId, planted::is_planted, store::Store};
+use star_journal::{Spot, Stored, VALUE_BYTES_MIN, ValueLog};
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -16,7 +17,6 @@ use crate::{
     alloc::Allocator,
     block::{Block, CHANGING, EVICTION_CANDIDATE, Shape},
     index::{Index, Position, Slot},
-    journal::{Spot, Stored, VALUE_BYTES_MIN, ValueLog},
     layout::PAGE_BYTES,
 };
 

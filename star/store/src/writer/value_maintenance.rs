@@ -1,6 +1,7 @@
 //! Runs the background work on the value log in each turn: compaction, scrubbing and verification.
 
 use star_core::{Clock, StarId, Time, planted::is_planted, store::ValueFault};
+use star_journal::{ValueRead, pause::Point};
 
 use super::{
     Journaling, MappedStore,
@@ -11,7 +12,6 @@ use super::{
         walk::{Reach, Step, Walk},
     },
 };
-use crate::journal::{ValueRead, pause::Point};
 
 /// The most keys that compaction or a verification visits in one turn.
 const KEYS_PER_TURN: usize = 512;

@@ -7,6 +7,7 @@ use star_core::{
     Key, Version,
     store::{Object, Store, Summary, ValueFault},
 };
+use star_journal::{Stored, ValueRead, WHOLE_READ_BYTES_MAX, pause::Point};
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -21,7 +22,6 @@ use crate::{
     block::{Block, Shape},
     checksum,
     index::{Index, Position, Slot},
-    journal::{Stored, ValueRead, WHOLE_READ_BYTES_MAX, pause::Point},
 };
 
 /// The number of keys that one step of the warm-up after a start visits.

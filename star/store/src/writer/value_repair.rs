@@ -6,6 +6,7 @@ use star_core::{
     Clock, Key, Version,
     store::{Modified, NoSpace, Object, StoredEncoding, Summary},
 };
+use star_journal::{Stored, VALUE_BYTES_MIN, ValueRead};
 use tracing::info;
 
 use super::{
@@ -15,10 +16,7 @@ use super::{
         walk::{Reach, Step},
     },
 };
-use crate::{
-    block::Block,
-    journal::{Stored, VALUE_BYTES_MIN, ValueRead},
-};
+use crate::block::Block;
 
 /// The most keys that one turn visits to find the values of lost files.
 const KEYS_PER_TURN: usize = 2048;

@@ -17,7 +17,7 @@ use star_core::{
     storage::KeyIndexStatus,
     store::{Availability, KeyIndex, KeyScan, Store, ValueFault},
 };
-use star_objstore::journal::{Journal, JournalOptions};
+use star_journal::{Journal, JournalOptions};
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped, VALUE_BYTES},
@@ -181,7 +181,7 @@ fn the_index_is_removed_once_all_keys_fit_again() {
     server.idle_until("the index is removed", |server| index_directories(&server.state).is_empty());
     assert_eq!(server.index().resident_keys, 200);
     let stopped = server.stop();
-    assert!(Journal::open_to_read(&stopped.journal_path()).unwrap().0.indexes().next().is_none());
+    assert!(Journal::open_to_read(&stopped.journal_path(), &[]).unwrap().0.indexes().next().is_none());
     stopped.start().read_all();
 }
 

@@ -9,7 +9,7 @@ use star_core::{
     storage::{DiskState, DiskStatus},
     store::Store,
 };
-use star_objstore::journal::{DiskList, DiskRole};
+use star_journal::{DiskList, DiskRole};
 
 use crate::beyond_memory::{
     damage::{repair, snapshot_all, usage},

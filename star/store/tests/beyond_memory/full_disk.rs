@@ -10,7 +10,7 @@ use std::{
 };
 
 use star_core::store::Store;
-use star_objstore::journal::{Cursor, Job, Journal, JournalOptions};
+use star_journal::{Cursor, Job, Journal, JournalOptions};
 use star_test_support::time_limit;
 
 use crate::beyond_memory::server::{Server, Settings, Stopped};
@@ -141,7 +141,7 @@ fn a_server_deletes_and_starts_after_another_program_took_all_space_on_a_small_d
     let Some(mut server) = server_on_a_small_disk() else { return };
     server.fill(2_000, 1);
     server.idle_until("the ballast is written", |server| {
-        fs::metadata(server.state.journal_path().join("spare-0")).is_ok_and(|file| file.len() >= 2 << 20)
+        fs::metadata(server.state.journal_path().join("ballast-0")).is_ok_and(|file| file.len() >= 2 << 20)
     });
     let path = server.state.directory.path().join("foreign");
     let mut foreign = File::create(&path).unwrap();

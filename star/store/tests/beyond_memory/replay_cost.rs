@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, error::Error, path::Path};
 
 use star_core::{Key, store::Store};
-use star_objstore::{
-    MappedStore, Options, Reader,
-    journal::{Journal, JournalOptions},
-};
+use star_journal::{Journal, JournalOptions};
+use star_objstore::{MappedStore, Options, Reader};
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped},

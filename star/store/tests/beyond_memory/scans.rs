@@ -151,7 +151,7 @@ fn a_value_without_block_checksums_is_verified_whole_for_its_first_range() {
         |path: &std::path::Path| std::fs::read(path).unwrap().windows(9).position(|bytes| bytes == b"<large 1>");
     let (path, at) =
         stopped.files("values-").into_iter().find_map(|path| Some((path.clone(), start_of_value(&path)?))).unwrap();
-    // Earlier releases wrote the next record there.
+    // The block checksums follow the value.
     OpenOptions::new().write(true).open(path).unwrap().write_all_at(&[7; 256], (at + bytes) as u64).unwrap();
     let mut server = stopped.start();
     for start in [500_000, 0] {

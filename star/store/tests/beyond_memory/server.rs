@@ -14,10 +14,8 @@ use star_core::{
     Key, StarId, Version,
     store::{Encoding, Place, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
 };
-use star_objstore::{
-    MappedStore, Options,
-    journal::{Event, Journal, JournalOptions},
-};
+use star_journal::{Event, Journal, JournalOptions};
+use star_objstore::{MappedStore, Options};
 use star_test_support::time_limit;
 use tempfile::TempDir;
 

@@ -15,7 +15,7 @@ use star_core::{
     config::Config,
     storage::{DiskState, DiskStatus},
 };
-use star_objstore::journal::{DiskList, DiskRole, has_recoverable_data};
+use star_journal::{DiskList, DiskRole, has_recoverable_data};
 
 use crate::error::CliError;
 

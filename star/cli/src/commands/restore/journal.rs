@@ -15,7 +15,7 @@ use star_backup::{
     salvage::{Journals, Objects, StoredObject, add_losses, loss_json, loss_lines},
 };
 use star_core::{Key, cluster::write_thread_paths};
-use star_objstore::journal::has_files;
+use star_journal::has_files;
 use star_s3::restore::MissingObjects;
 
 use super::unreadable;

@@ -12,7 +12,7 @@ use star::protocol::Recovered;
 pub(crate) use star_backup::salvage::OfflineJournal;
 use star_backup::salvage::{Journals, MergeError};
 use star_core::{Incarnation, Key, object::INTERNAL_PREFIX};
-use star_objstore::journal::{JournalError, KeyRange};
+use star_journal::{JournalError, KeyRange};
 
 use super::dump::print_object;
 use crate::{

@@ -156,7 +156,7 @@ pub(super) fn dump(global: &GlobalArgs, path: &Path, prefix: &str) -> CliResult 
     let mut written = Ok(());
     let mut evicted = 0;
     let mut exit = Exit::Done;
-    file.dump_with_times(|found, modified| {
+    file.dump(|found, modified| {
         if !found.key.as_str().starts_with(prefix) {
             return true;
         }

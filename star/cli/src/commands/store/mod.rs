@@ -13,7 +13,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use star_objstore::journal::JournalError;
+use star_journal::JournalError;
 
 use crate::{
     args::GlobalArgs,

@@ -276,7 +276,7 @@ fn a_dropped_index_has_no_open_file() {
     assert_eq!(open_files.find(|path| path.starts_with(&directory)), None);
 }
 
-/// Release 0.2.0 has the library compact an index, which spreads its tables over several levels.
+/// A stored index may have been compacted by the library, which spreads its tables over several levels.
 #[test]
 fn the_library_and_star_continue_each_others_compactions() {
     let mut model = Model::filled();

@@ -13,9 +13,8 @@ use star_core::{
     memory::{Budget, Consumer},
     store::KeyScan,
 };
+use star_journal::{Interval, Record};
 use typed_arena::Arena;
-
-use crate::journal::{Interval, Record};
 
 const KEPT_FOR: Duration = Duration::from_secs(1);
 

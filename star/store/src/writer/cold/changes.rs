@@ -1,9 +1,9 @@
 //! Tracks the keys that differ from their index, and counts the objects that are only there.
 
 use star_core::{Key, planted::is_planted, store::Header};
+use star_journal::{Record, Stored};
 
 use super::{ColdKeys, StarIndex};
-use crate::journal::{Record, Stored};
 
 impl StarIndex {
     /// Counts an object whose key leaves memory.

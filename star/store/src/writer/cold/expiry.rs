@@ -7,12 +7,12 @@ use star_core::{
     object::{Catalog, Trailer},
     store::Header,
 };
+use star_journal::IndexJob;
 
 use super::{
     ColdKeys,
     eviction::{Occupancy, THROTTLED_FROM},
 };
-use crate::journal::IndexJob;
 
 /// The pause after a read that has found nothing.
 const PAUSE: Duration = Duration::from_millis(500);

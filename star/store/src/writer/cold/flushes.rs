@@ -13,15 +13,13 @@ use star_core::{
     StarId, Time,
     memory::{Budget, Consumer},
 };
+use star_journal::{IndexTree, Totals};
 
 use super::{
     ChangedKeys, ColdKeys, ExtraFlush, StarIndex,
     eviction::{EVICTED_FROM, Occupancy, THROTTLED_FROM},
 };
-use crate::{
-    journal::{IndexTree, Totals},
-    writer::keys::SortedKeys,
-};
+use crate::writer::keys::SortedKeys;
 
 /// After this long without a write, a star with this many changed keys gets a flush. A start then has little to replay.
 const IDLE_AFTER: Duration = Duration::from_secs(1);

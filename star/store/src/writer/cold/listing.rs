@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use star_core::StarId;
+use star_journal::{Interval, KeyRange};
 
 use super::ColdKeys;
-use crate::{
-    journal::{Interval, KeyRange},
-    writer::keys::{SortedKeys, keys_in_order},
-};
+use crate::writer::keys::{SortedKeys, keys_in_order};
 
 /// A blocking read takes this many objects at first, and then twice as many each time.
 const READ_OBJECTS_MIN: usize = 8;

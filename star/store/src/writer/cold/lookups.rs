@@ -7,12 +7,12 @@ use star_core::{
     planted::is_planted,
     store::{Availability, KeyScan, ValueFault},
 };
+use star_journal::{IndexJob, IndexReader, IndexResult, Interval, Record};
 
 use super::{
     ColdKeys, StarIndex,
     cache::{FetchedScan, Lookup, ScanInFlight, Unreadable},
 };
-use crate::journal::{IndexJob, IndexReader, IndexResult, Interval, Record};
 
 /// The most scans in flight. Each may return some megabytes.
 const SCANS_MAX: usize = 4;

@@ -1,9 +1,9 @@
 //! Accounts for the values in the value log whose keys are only in a key index.
 
 use star_core::{Key, StarId};
+use star_journal::{Stored, Totals};
 
 use super::{Tiering, fetch_cache::FetchCache, ranges::Ranges};
-use crate::journal::{Stored, Totals};
 
 impl Tiering {
     /// Counts the values of an index that a start has opened. If a file lacks some, a walk finds their keys.

@@ -10,9 +10,9 @@ use std::{
 };
 
 use star_core::Time;
+use star_journal::{JournalOptions, ValueLog};
 
 use super::{copies::Copies, file_table::FileTable, in_flight::InFlight, walk::Walk};
-use crate::journal::{JournalOptions, ValueLog};
 
 /// The most files that one round empties, and the most unused files that one review tries to remove.
 const SOURCES_MAX: usize = 4096;

@@ -10,13 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{Key, collections::Map, store::REFERENCED_BYTES_MIN};
+use star_journal::{IoPool, Job, JournalOptions, Spot, Stored, Stripes, ValueLog};
 
 use super::file_table::FileTable;
-use crate::{
-    block::Block,
-    journal::{IoPool, Job, JournalOptions, Spot, Stored, Stripes, ValueLog},
-    memory::Memory,
-};
+use crate::{block::Block, memory::Memory};
 
 /// Values and snapshots leave this much of the disk to the write-ahead log, so that deletes keep working.
 pub(crate) const LOG_RESERVE_BYTES: u64 = 8 << 20;

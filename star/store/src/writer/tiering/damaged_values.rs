@@ -12,6 +12,7 @@ use star_core::{
     storage::{DiskState, DiskStatus},
     store::ValueFault,
 };
+use star_journal::{Record, Stored, ValueLog};
 use tracing::{info, warn};
 
 use super::{
@@ -19,7 +20,6 @@ use super::{
     census::{Census, CorruptRecords},
     walk::Walk,
 };
-use crate::journal::{Record, Stored, ValueLog};
 
 /// How long reads of a value fail at once after its file could not be opened.
 const INACCESSIBLE_FOR: Duration = Duration::from_secs(1);

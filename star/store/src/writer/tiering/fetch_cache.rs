@@ -60,7 +60,7 @@ impl FetchCache {
             self.order.push_back(key.clone());
         }
         // Emptied entries count too, as the shortest value that is evicted.
-        while self.bytes.max(self.order.len() * crate::journal::VALUE_BYTES_MIN) > bytes_max {
+        while self.bytes.max(self.order.len() * star_journal::VALUE_BYTES_MIN) > bytes_max {
             let oldest = self.order.pop_front().and_then(|oldest| self.values.remove(&oldest));
             self.bytes -= oldest.map_or(0, |(_, value)| value.len());
         }

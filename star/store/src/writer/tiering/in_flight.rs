@@ -3,8 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use star_core::{Key, Version, collections::Map};
-
-use crate::journal::{IoPool, Stored, ValueRead};
+use star_journal::{IoPool, Stored, ValueRead};
 
 /// Compaction starts a read only while fewer reads and bytes are in flight. Clients' reads queue behind them.
 const BACKGROUND_READS_MAX: usize = 128;

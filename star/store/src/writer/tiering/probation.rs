@@ -6,9 +6,9 @@
 use std::collections::VecDeque;
 
 use star_core::{Key, Version, planted::is_planted};
+use star_journal::VALUE_BYTES_MIN;
 
 use super::clock::low_watermark;
-use crate::journal::VALUE_BYTES_MIN;
 
 /// This fraction of the store is left to values on probation, so that several readers of one value find it in memory.
 const PROBATION_DIVISOR: u64 = 32;

@@ -3,8 +3,7 @@
 use std::{cell::Cell, collections::VecDeque, ops::Range, sync::Arc};
 
 use star_core::{Key, Version, collections::Map};
-
-use crate::journal::{Stored, ValueRange};
+use star_journal::{Stored, ValueRange};
 
 /// What an entry takes beside its digests.
 const ENTRY_BYTES: usize = 200;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use star_core::{Clock, Time, store::JournalUsage};
+use star_journal::{JournalOptions, VALUE_BYTES_MIN};
 
 use super::walk::{Step, Walk};
-use crate::journal::{JournalOptions, VALUE_BYTES_MIN};
 
 /// The cost of visiting a key, and the minimum cost of a read, in bytes of the rate limit.
 const KEY_COST: u64 = 64;

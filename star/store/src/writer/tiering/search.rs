@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 
 use star_core::{Key, store::REFERENCED_BYTES_MIN};
-
-use crate::journal::{Stored, ValueRead};
+use star_journal::{Stored, ValueRead};
 
 /// One search returns about this many bytes of values that are too large for the log.
 const LARGE_BYTES_MAX: usize = 64 << 20;

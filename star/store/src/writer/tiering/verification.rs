@@ -6,12 +6,10 @@ use std::{
 };
 
 use star_core::{StarId, Time};
+use star_journal::{IoPool, ValueRead};
 
 use super::walk::{Reach, Step, Walk};
-use crate::{
-    journal::{IoPool, ValueRead},
-    writer::{cold::ColdKeys, keys::SortedKeys},
-};
+use crate::writer::{cold::ColdKeys, keys::SortedKeys};
 
 /// The most checks that wait for the I/O thread, including those of the scrubber.
 const IN_FLIGHT_MAX: usize = 64;

@@ -7,13 +7,11 @@ use star_core::{
     Key, StarId,
     store::{Availability, KeyScan},
 };
+use star_journal::{Interval, KeyRange, Record};
 
-use crate::{
-    journal::{Interval, KeyRange, Record},
-    writer::{
-        cold::ColdKeys,
-        keys::{SortedKeys, keys_in_order},
-    },
+use crate::writer::{
+    cold::ColdKeys,
+    keys::{SortedKeys, keys_in_order},
 };
 
 /// The number of cold keys that are read at a time.

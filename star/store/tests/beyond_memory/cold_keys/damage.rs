@@ -6,8 +6,9 @@ use std::{
 };
 
 use star_core::Version;
-use star_objstore::journal::{DamageKind, KeyRange};
+use star_journal::{DamageKind, JournalError, KeyRange};
 use star_test_support::PausePoint;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::*;
 
@@ -36,7 +37,7 @@ fn read_ahead_ends_with_the_replay_and_leaves_damage_to_it() {
         let tables = files_in(&index.join("tables"));
         flip_bit(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap(), 100);
     }
-    let (journal, _) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+    let (journal, _) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
     let (sender, taken) = mpsc::channel();
     let endless = (0..KEYS).cycle().map(|number| Key::new(name(number))).map(|key| (key.star(STARS), key));
     let keys = endless.inspect(move |_| sender.send(()).unwrap());
@@ -53,7 +54,7 @@ struct Salvaged {
 impl Salvaged {
     /// `None` if the tool cannot open the index. Checks that it has every object that a lookup finds.
     fn read(stopped: &Stopped) -> Option<Self> {
-        let (journal, ..) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+        let (journal, ..) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
         let (index, _) = journal.indexes().find(|(index, _)| index.star() == StarId(0))?;
         let mut versions = BTreeMap::new();
         let gaps = index.salvage(&KeyRange::new("", None), |key, record| _ = versions.insert(key, record.version()));
@@ -126,7 +127,7 @@ fn salvage_loses_nothing_with_the_metadata_of_a_table() {
             assert!(salvaged.versions == intact.versions && salvaged.gaps.is_empty(), "{table:?} at {offset}");
             assert!(fs::read(table).unwrap() == damaged, "a tool changes nothing");
 
-            let (_, errors) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+            let (_, errors) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
             let named = format!("tables/{} is missing or not intact", table.file_name().unwrap().display());
             assert!(matches!(&errors[..], [error] if error.to_string().contains(&named)), "{errors:?}");
             let of_server = Journal::open(JournalOptions::new(stopped.journal_path())).unwrap();
@@ -295,7 +296,7 @@ fn no_single_byte_of_a_table_keeps_a_tool_from_opening_its_index() {
         for offset in (bytes.saturating_sub(4_000)..bytes).step_by(97) {
             flip_bit(table, offset);
             Salvaged::read(&stopped).unwrap_or_else(|| panic!("{table:?} at {offset}")).count_losses(&intact);
-            let (journal, _) = Journal::open_to_read(&stopped.journal_path()).unwrap();
+            let (journal, _) = Journal::open_to_read(&stopped.journal_path(), &[]).unwrap();
             let (index, _) = journal.indexes().next().unwrap();
             let number: u64 = table.file_name().unwrap().to_str().unwrap().parse().unwrap();
             let is_named = index.verify_tables().unwrap() == [number];
@@ -322,4 +323,25 @@ fn an_index_replaces_its_lost_snapshot_file() {
     let stopped = with_flushes();
     stopped.files("star-").iter().for_each(|file| fs::remove_file(file).unwrap());
     start(stopped).read_all();
+}
+
+#[test]
+fn an_index_of_a_newer_format_is_refused_before_any_index_is_changed() {
+    let stopped = with_flushes();
+    let indexes = index_directories(&stopped);
+    let path = indexes.last().unwrap().join("manifest-copy");
+    let (number, manifest, mut header): (u64, Vec<u8>, Vec<u8>) =
+        star_core::message::from_postcard(&std::fs::read(&path).unwrap()[16..]).unwrap();
+    header[0] += 1;
+    let mut body = Vec::new();
+    star_core::message::to_postcard(&(number, manifest, header), &mut body);
+    std::fs::write(path, [&xxh3_128(&body).to_le_bytes()[..], &body].concat()).unwrap();
+    // Opening an index removes the tables that its manifest does not name.
+    let unused: Vec<_> = indexes.iter().map(|index| index.join("tables/999999")).collect();
+    unused.iter().for_each(|table| std::fs::write(table, b"").unwrap());
+
+    let opened = Journal::open(JournalOptions::new(stopped.journal_path()));
+    assert!(matches!(opened, Err(JournalError::NewerFormat { .. })));
+    assert!(matches!(Journal::open_to_read(&stopped.journal_path(), &[]), Err(JournalError::NewerFormat { .. })));
+    assert!(unused.iter().all(|table| table.exists()));
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use star_core::Clock;
-use star_objstore::journal::{IndexJob, IndexResult, RemovedKeys};
+use star_journal::{IndexJob, IndexResult, RemovedKeys};
 use star_test_support::wait_until;
 
 use super::*;

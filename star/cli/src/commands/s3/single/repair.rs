@@ -11,7 +11,7 @@ use star_control::{
     plane::Revision,
 };
 use star_core::{Clock, cluster::ServerInfo, config::Config, security::ServerMode};
-use star_objstore::journal::has_recoverable_data;
+use star_journal::has_recoverable_data;
 use star_raft::{RaftOptions, StartError, recovery};
 use tracing::warn;
 

@@ -10,7 +10,8 @@ use star_core::{
     cluster::{write_thread_name, write_thread_paths},
     config::{Config, SyncMode},
 };
-use star_objstore::{StoreFile, journal::JournalError};
+use star_journal::JournalError;
+use star_objstore::StoreFile;
 
 use crate::{commands::store::journal::OfflineJournal, error::CliError, output};
 

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf};
 
 use star_control::{ClusterState, Versioned};
 use star_core::config::{Backend, Config};
-use star_objstore::journal::has_recoverable_data;
+use star_journal::has_recoverable_data;
 use star_raft::{RaftOptions, StartError, recovery};
 
 use super::raft_options;
