@@ -140,7 +140,7 @@ case "${1:-}" in
     soak)
         libraries+=(torch transformers peft sentence-transformers sentencepiece datasets zarr 'dask[dataframe]' s3torchconnector runai-model-streamer runai-model-streamer-s3)
         environment="$target/python-test/soak-environment"
-        suites=(star/python/tests star/s3/tests/test_pytorch_clients.py star/s3/tests/test_key_commands.py)
+        suites=(star/python/tests star/s3/tests/test_pytorch_clients.py)
         selection=soak
         prepare "${2:-}"
         run_suites "${@:2}"

@@ -35,7 +35,6 @@ use crate::{
         status::StatusArgs,
         store::StoreArgs,
         up::UpArgs,
-        upgrade::UpgradeArgs,
         watch::WatchArgs,
     },
 };
@@ -135,8 +134,6 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Create, list, verify and prune a repository of encrypted, incremental backups
     Repo(RepoArgs),
-    /// Show whether an upgrade is finalized, or finalize it
-    Upgrade(UpgradeArgs),
     /// Inspect or salvage this machine's mapped stores and journals (write-ahead logs)
     Store(StoreArgs),
     /// Run commands interactively, or from a script on stdin

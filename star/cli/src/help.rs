@@ -18,8 +18,7 @@ const GROUPS: [Group; 5] = [
     Group {
         heading: "Administration",
         commands: &[
-            "status", "server", "disk", "index", "keys", "apply", "config", "backup", "restore", "repo", "upgrade",
-            "store",
+            "status", "server", "disk", "index", "keys", "apply", "config", "backup", "restore", "repo", "store",
         ],
     },
     Group { heading: "Help", commands: &["completions", "man", "help"] },

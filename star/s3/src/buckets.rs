@@ -76,7 +76,7 @@ pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error>
 
 /// Returns the rules that make servers enforce the denies of all buckets' policies.
 ///
-/// A bucket whose record is damaged, or of a newer release, keeps its rules in `previous`.
+/// A bucket whose record is damaged, or has an unknown format, keeps its rules in `previous`.
 pub async fn deny_rules(client: &StarClient, previous: &[DenyRule]) -> Result<Vec<DenyRule>, S3Error> {
     let store = Store::new(client.clone());
     let of_bucket = async |name: &str| {

@@ -42,7 +42,9 @@ pub struct Acceptor {
 /// An accepted connection. It belongs to no runtime yet, so any thread can serve it.
 #[derive(Debug)]
 pub struct Connection {
+    /// The accepted socket.
     pub socket: TcpStream,
+    /// The client's address.
     pub peer: SocketAddr,
     /// Counts the connection against the limit until it is dropped.
     pub slot: OwnedSemaphorePermit,

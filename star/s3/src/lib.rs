@@ -20,7 +20,6 @@ mod api;
 mod auth;
 mod body;
 pub mod buckets;
-mod compat;
 pub mod decoders;
 pub mod embedded;
 mod error;
@@ -36,7 +35,6 @@ pub mod rollback;
 mod server;
 pub mod share;
 mod store;
-pub mod upgrade;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 

@@ -27,8 +27,8 @@ pub use crate::store::remove_receipt;
 use crate::{
     error::S3Error,
     store::{
-        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, cluster_record_key, entries_of,
-        is_changed_since,
+        Bucket, Entry, Name, Object, Records, SavedObject, Store, check_bucket_name, entries_of, is_changed_since,
+        is_obsolete,
     },
 };
 
@@ -74,7 +74,7 @@ pub fn last_backup_prefix() -> String {
 pub fn classify(key: &str) -> KeyInfo {
     let Some(record) = Records::parse(key) else {
         let role = match key {
-            _ if key == cluster_record_key() || key.starts_with(&last_backup_prefix()) => Role::Transient,
+            _ if is_obsolete(key) || key.starts_with(&last_backup_prefix()) => Role::Transient,
             _ if key.starts_with(SYSTEM_PREFIX) => Role::Data,
             _ => Role::Object,
         };

@@ -51,9 +51,6 @@ class Cluster:
     def native(self, key_name: str = "admin") -> starstore.Client:
         return starstore.connect(key_file=self.directory / f"{key_name}.key", timeout=TIMEOUT)
 
-    def s3_format(self) -> int:
-        return int(json.loads(self.star("upgrade", "status", "--json"))["s3_format"])
-
     @contextmanager
     def gateway(self, *flags: str) -> Iterator[RestartableGateway]:
         """Runs a gateway for the duration of a `with` block."""

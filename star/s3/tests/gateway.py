@@ -55,8 +55,6 @@ class Key(NamedTuple):
 ADMIN = Key("TESTADMIN", "secret/of+the-tests")
 #: The flags of every gateway: a free port, a line of JSON when it is ready, and no process left behind.
 FLAGS = ("--listen", "127.0.0.1:0", "--json", "--until-stdin-closes")
-#: Makes a debug build begin with the records of versions that release 0.1.2 wrote.
-OLD_FORMAT = {"STAR_S3_FORMAT": "1"}
 
 
 def unique_name() -> str:

@@ -71,13 +71,6 @@ class Run:
         for model in self.models:
             Bucket.create(gateways[0].s3, model.name, ObjectLockEnabledForBucket=model.has_lock)
         self.creation_times = [bucket["CreationDate"] for bucket in gateways[0].s3.list_buckets()["Buckets"]]
-        self.has_old_records = cluster.s3_format() == 1
-
-    def finalize(self) -> None:
-        self.log.append("finalize")
-        self.cluster.star("upgrade", "finalize")
-        self.has_old_records = False
-        self.compare_everything()
 
     def step(self) -> None:
         """Runs an operation on a key, and compares its bucket and the key with the model."""
@@ -306,8 +299,7 @@ class Run:
             for row, probability in [(last, 0.5), (self.random.choice(rows), 0.1)]:
                 if row.version and self.chance(probability):
                     self.remove_version(row.key, str(row.version.id))
-            # With the old records, a listing starts the key again if a write has replaced the marker `null`.
-            if self.chance(0.15) and not (self.has_old_records and last.version and last.version.id == "null"):
+            if self.chance(0.15):
                 self.key = last.key if last.version else self.key
                 self.put()
             rows = [row for row in self.model.rows(prefix, delimiter) if row.position() > last.position()]

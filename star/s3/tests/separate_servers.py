@@ -1,4 +1,4 @@
-"""A closed cluster whose servers each have their own configuration, key folder, data disks and program."""
+"""A closed cluster whose servers each have their own configuration, key folder and data disks."""
 
 from __future__ import annotations
 
@@ -72,12 +72,12 @@ class SeparateServers(ExitStack):
         self.callback(process.kill)
         return process
 
-    def start(self, name: str, program: str = STAR, *flags: str) -> None:
+    def start(self, name: str, *flags: str) -> None:
         words = ["serve", "--name", name]
         if name not in self.founders:
             founders = ",".join(self.addrs[founder] for founder in self.founders)
             words = ["server", "add", name, self.addrs[name], "--connect", founders]
-        command = [program, "--config", "config.toml", *words, *flags]
+        command = [STAR, "--config", "config.toml", *words, *flags]
         self.servers[name] = self.spawn(name, command, self.directory / name)
 
     def stop(self, name: str) -> None:
@@ -110,22 +110,22 @@ class SeparateServers(ExitStack):
                 is_over.set()
                 done.result()
 
-    def gateway(self, program: str = STAR) -> AbstractContextManager[Gateway]:
+    def gateway(self) -> AbstractContextManager[Gateway]:
         """Runs a gateway on the first server's machine. Its address is always the same."""
         flags = ["--listen", self.gateway_addr, "--json", "--until-stdin-closes"]
-        command = [program, "--config", "config.toml", "s3", *flags]
+        command = [STAR, "--config", "config.toml", "s3", *flags]
         return running(command, self.directory / self.founders[0], dict(os.environ))
 
-    def command(self, *words: str, program: str = STAR) -> list[str]:
-        return [program, "--config", "config.toml", *words]
+    def command(self, *words: str) -> list[str]:
+        return [STAR, "--config", "config.toml", *words]
 
-    def attempt(self, *words: str, program: str = STAR) -> subprocess.CompletedProcess[str]:
-        command = self.command(*words, program=program)
+    def attempt(self, *words: str) -> subprocess.CompletedProcess[str]:
+        command = self.command(*words)
         return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=TIMEOUT)
 
-    def star(self, *words: str, program: str = STAR) -> str:
+    def star(self, *words: str) -> str:
         """Runs a command that must succeed, and returns its output."""
-        done = self.attempt(*words, program=program)
+        done = self.attempt(*words)
         assert done.returncode == 0, f"star {' '.join(words)}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
         return done.stdout
 

@@ -8,18 +8,19 @@ import pytest
 from botocore.exceptions import BotoCoreError
 from buckets import Bucket, current, history, tag_set
 from checks import MIB, data
-from gateway import OLD_FORMAT, single
+from gateway import single
+from migrate_lists import rewrite_as_lists
 from restoring import attempt, bodies, listed, paused_backup
 
 PAUSE = b"<the backup pauses here>"
 Backup = tuple[str, dict[str, object], set[tuple[str, str, str]]]
 
 
-@pytest.fixture(scope="module", params=[{}, OLD_FORMAT], ids=["index", "list"])
+@pytest.fixture(scope="module", params=["index", "list"])
 def backup(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Backup:
     """A backup file, and the current objects and the history of the bucket `docs` at the end of the run."""
     directory = tmp_path_factory.mktemp("backup")
-    with single(directory, **request.param) as gateway:
+    with single(directory) as gateway:
         bucket, native = (Bucket.create(gateway.client(), name).set_versioning() for name in ["docs", "native"])
         bucket.put("large", PAUSE + data(20 * MIB))
         for key in ["again", "undeleted"]:
@@ -30,6 +31,8 @@ def backup(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
             gateway.star("del", f"native/{key}")
         for key in ["a-deleted", "a-replaced", "a-tagged"]:
             bucket.put(key, b"old")
+        if request.param == "list":
+            rewrite_as_lists(gateway.native())
         with paused_backup(gateway, PAUSE):
             bucket.delete("a-deleted")
             bucket.put("a-replaced", b"new")

@@ -1,4 +1,4 @@
-"""A closed cluster with data disks and keys on disk is upgraded from 0.2.0, and then everything happens at once.
+"""A closed cluster with data disks and keys on disk does everything at once.
 
 It grows and makes backups while a member is sick, workers read through their caches, and servers are killed.
 
@@ -31,7 +31,6 @@ from gateway import STAR, Gateway, Key, run
 from history_checks import check_history, check_replicas, objects_in_journal, reads_of, reads_of_backup
 from recorded_clients import MIB, MODELS, SMALL_KEYS, Operation, RecordedClient, digest, new_value, small_value
 from recorded_versions import KEYS, RecordedVersions
-from released_program import RELEASE, released_program
 from separate_servers import SeparateServers, Status
 from times import TIMEOUT
 
@@ -106,16 +105,16 @@ class Scenario:
         fields = json.loads((self.directory / "app.key").read_text())
         return Bucket(gateway.client(Key(fields["id"], fields["secret"])), BUCKET)
 
-    def create(self, released: str) -> None:
-        """Creates and fills the cluster with the released program."""
+    def create(self) -> None:
+        """Creates and fills the cluster."""
         cluster = self.cluster
-        cluster.star("keys", "init", program=released)
+        cluster.star("keys", "init")
         for name in FOUNDERS:
             cluster.install(name, STARS)
-            cluster.start(name, released)
+            cluster.start(name)
         cluster.wait_until_well()
-        cluster.star("keys", "add", "app", "--write", "", program=released)
-        cluster.star("keys", "add", "worker", "--read", "model/", program=released)
+        cluster.star("keys", "add", "app", "--write", "")
+        cluster.star("keys", "add", "worker", "--read", "model/")
         store = starstore.connect(key_file=self.directory / "app.key", timeout=TIMEOUT)
         with (self.directory / "client-fill.out").open("w") as output:
             client = RecordedClient(store, output, f"{self.seed} fill")
@@ -125,18 +124,17 @@ class Scenario:
             for key, size in {**MODELS, **archives}.items():
                 assert client.put(key, new_value(client.draw, size))
         store.close()
-        bucket = self.bucket_at(self.gateways.enter_context(cluster.gateway(released)))
+        bucket = self.bucket_at(self.gateways.enter_context(cluster.gateway()))
         bucket.create_bucket()
         self.versions = RecordedVersions(bucket.set_versioning(), f"{self.seed} s3")
         self.versions.write_in_parts(KEYS[0])
         for _ in range(3 * len(KEYS)):
             self.versions.step()
-        status = cluster.wait_for_status(
+        cluster.wait_for_status(
             "keys and values are on disk", lambda status: all(uses_its_disks(status, name) for name in FOUNDERS)
         )
-        assert {line["version"] for line in status["servers"]} == {RELEASE}
         assert "keys: required, with TLS" in cluster.attempt("status").stdout
-        self.report(f"release {RELEASE} is filled")
+        self.report("the cluster is filled")
 
     @contextmanager
     def load(self) -> Iterator[None]:
@@ -189,11 +187,11 @@ class Scenario:
             "all clients make progress", lambda: all(now > then + 1 for now, then in zip(self.progress(), before))
         )
 
-    def upgrade(self) -> None:
-        """Follows docs/operate/upgrade.md."""
+    def restart_one_by_one(self) -> None:
+        """Restarts the gateway, and then each server."""
         cluster = self.cluster
         self.wait_for_clients()
-        cluster.star("backup", "before-upgrade.bak")
+        cluster.star("backup", "before-restart.bak")
         cluster.star("keys", "export", "keys.bak")
         cluster.wait_until_well()
         self.versions.is_gateway_restarting = True
@@ -205,10 +203,8 @@ class Scenario:
             cluster.stop(name)
             cluster.start(name)
             cluster.star("status", "--check", "--wait", "9m")
-        cluster.star("upgrade", "finalize")
-        version = cluster.star("--version").split()[1]
-        assert version != RELEASE and {line["version"] for line in cluster.wait_until_well()["servers"]} == {version}
-        self.report(f"upgraded to {version}")
+        cluster.wait_until_well()
+        self.report("all are restarted")
 
     def repository(self) -> list[str]:
         return ["--repo", str(self.directory / "repository"), "--passphrase-file", str(self.directory / "passphrase")]
@@ -252,7 +248,7 @@ class Scenario:
         for name in self.draw.sample(victims, len(victims)):
             # Some return within their lease, and others after their stars have continued without them.
             time.sleep(self.draw.choice([0, 0.5, 3, 8]) / len(victims))
-            self.cluster.start(name, STAR, *(() if name in FOUNDERS else flags))
+            self.cluster.start(name, *(() if name in FOUNDERS else flags))
         return self.finish_backup(backup)
 
     def grow_with_faults(self) -> list[Backup]:
@@ -273,7 +269,7 @@ class Scenario:
             first = self.start_paused_backup()
             for name in added:
                 cluster.install(name)
-                cluster.start(name, STAR, SLOW_COPIES)
+                cluster.start(name, SLOW_COPIES)
             status = cluster.wait_for_status(
                 f"stars move to {added} while {sick} is demoted",
                 lambda status: sick in demoted(status) and receivers(status) & set(added),
@@ -367,15 +363,14 @@ def objects_of(cluster: SeparateServers, key_file: Path) -> dict[str, tuple[str,
 
 @pytest.mark.soak
 @pytest.mark.timeout(3600 + 600 * SIZE)
-def test_an_upgraded_cluster_grows_and_is_backed_up_while_servers_are_sick_and_killed(tmp_path: Path) -> None:
-    released = released_program()
+def test_a_cluster_grows_and_is_backed_up_while_servers_are_sick_and_killed(tmp_path: Path) -> None:
     seed = int(os.environ.get("TOGETHER_SEED") or random.randrange(10**6))
     print(f"\nTOGETHER_SEED={seed} TOGETHER_SIZE={SIZE}; the logs are in {tmp_path}", flush=True)
     with SeparateServers(tmp_path, FOUNDERS, SETTINGS + SMALL_STORE) as cluster:
         scenario = Scenario(cluster, seed)
-        scenario.create(released)
+        scenario.create()
         with scenario.load():
-            scenario.upgrade()
+            scenario.restart_one_by_one()
             backups = scenario.grow_with_faults()
         # This one builds on all earlier runs, and must equal the cluster.
         backups.append(scenario.finish_backup(scenario.start_backup()))

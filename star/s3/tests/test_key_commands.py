@@ -1,9 +1,8 @@
-"""Tests of the commands that change client keys, and of their refusal beside release 0.2.0."""
+"""Tests of the commands that change client keys."""
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,16 +12,14 @@ import pytest
 import starstore
 from buckets import Bucket
 from checks import outcome
-from gateway import ADMIN, FLAGS, Gateway, Key, run, running, single, unique_name
-from released_program import released_program
+from gateway import Gateway, Key, single, unique_name
 from times import TIMEOUT, wait_until
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
-    """A store of its own. Its keys' document has format 3, so no later command waits for older gateways."""
+    """A store of its own."""
     with single(tmp_path_factory.mktemp("keys")) as gateway:
-        gateway.add_key("--read", "none/", "--expires", "90d")
         yield gateway
 
 
@@ -139,72 +136,3 @@ def test_the_last_use_of_each_secret_is_kept_outside_the_keys_document(tmp_path:
         assert key["old_secret"]["last_used_ms"] >= key["created_ms"] and key["last_used_ms"] is None
         done = attempt(gateway, "revoke", "app", "--old-secret")
         assert done.returncode == 0 and "in the last 15 minutes" in done.stderr, done
-
-
-@pytest.fixture(scope="module")
-def released() -> str:
-    return released_program()
-
-
-def assert_changes_are_refused(gateway: Gateway, why: str) -> None:
-    """Checks that with the key `app`. Plain keys must still be added and revoked."""
-    before = listed(gateway, "app")
-    assert_refused(gateway, why, "edit", "app", "--read", "other/")
-    assert_refused(gateway, why, "new-secret", "app")
-    assert_refused(gateway, why, "add", "brief", "--read", "a/", "--expires", "1d")
-    assert_refused(gateway, why, "add", "brief", "--policy", allow_reads(gateway))
-    assert listed(gateway, "app") == before and not (gateway.directory / "brief.key").exists()
-    gateway.star("keys", "revoke", gateway.add_key("--read", "a/").id)
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_changes_are_refused_beside_a_released_server(released: str, tmp_path: Path) -> None:
-    with running([released, "s3", "--single", *FLAGS], tmp_path, ADMIN.environment()) as gateway:
-        gateway.add_key("--read", "a/", name="app")
-        assert_changes_are_refused(gateway, "these servers have an earlier release")
-        assert "do not record" in attempt(gateway, "list").stderr
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_changes_are_refused_beside_a_released_gateway_and_can_be_undone_for_one(released: str, tmp_path: Path) -> None:
-    with single(tmp_path) as gateway:
-        bucket = Bucket.create(gateway.client())
-        bucket.put("k")
-        first = gateway.add_key("--read", bucket.name, name="app")
-        old_star = [released, *gateway.star_command()[1:]]
-        with running([*old_star, "s3", *FLAGS], tmp_path, dict(os.environ)):
-            assert_changes_are_refused(gateway, "gateway of release 0.2.0")
-
-        gateway.star("keys", "edit", "app", "--expires", "1d")
-        second = new_secret(gateway, "app")
-        assert subprocess.run([*old_star, "keys", "list"], cwd=tmp_path, timeout=TIMEOUT).returncode == 1
-        gateway.star("keys", "edit", "app", "--expires", "never")
-        gateway.star("keys", "revoke", "app", "--old-secret")
-        # Format 1 shows that no probe is left.
-        assert json.loads(gateway.star("keys", "export", "-"))["format"] == 1
-        assert first.id in run([*old_star, "keys", "list"], tmp_path, dict(os.environ))
-        with running([*old_star, "s3", *FLAGS], tmp_path, dict(os.environ)) as old:
-            assert Bucket(old.client(second), bucket.name).read("k") == b"data"
-            assert outcome(lambda: Bucket(old.client(first), bucket.name).read("k")) == "SignatureDoesNotMatch"
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_a_site_is_restored_beside_a_released_gateway(
-    released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("STAR_REPO", str(tmp_path / "repository"))
-    monkeypatch.setenv("STAR_REPO_PASSPHRASE", "passphrase")
-    with single(tmp_path, "--data", "old") as gateway:
-        bucket = Bucket.create(gateway.client())
-        bucket.put("k")
-        key = gateway.add_key("--read", bucket.name, "--expires", "1d")
-        for words in (["repo", "init"], ["backup"], ["repo", "site", "new"]):
-            gateway.star(*words)
-    with single(tmp_path, "--data", "new") as gateway:
-        with running([released, *gateway.star_command("s3", *FLAGS)[1:]], tmp_path, ADMIN.environment()):
-            gateway.star("restore", "--site")
-        with gateway.another() as new:
-            assert Bucket(new.client(key), bucket.name).read("k") == b"data"

@@ -21,7 +21,7 @@ deny = partial(statement, "Deny", principal=None)
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
-    """A store of its own, because older releases cannot read keys with policies."""
+    """A store of its own."""
     with single(tmp_path_factory.mktemp("policies")) as started:
         yield started
 

@@ -10,14 +10,11 @@ from pathlib import Path
 
 import pytest
 from cluster import closed_cluster
-from gateway import OLD_FORMAT
 from model_comparison import Mismatch, compare_listings
 from model_operations import GATEWAY_FLAGS, WRITER, Run
 from model_reference import KEYS
 
 STEPS = 100
-#: The records of versions: those of a new cluster, those of release 0.1.2, or these until the middle of the run.
-MODES = ["new", "old", "finalized"]
 #: A planted bug must be found in so many runs. Nearly always the first finds it.
 RUNS_MAX = 20
 #: Each planted bug, and the operations that can show it. To save time, the search chooses these more often.
@@ -51,35 +48,32 @@ def runs(directory: Path, servers: int, variables: dict[str, str]) -> Iterator[C
             yield partial(Run, cluster, [first, second])
 
 
-def complete(run: Run, finalizes: bool = False) -> None:
+def complete(run: Run, before_step: Callable[[int], None] = lambda _: None) -> None:
     for step in range(STEPS):
-        if finalizes and step == STEPS // 2:
-            run.finalize()
+        before_step(step)
         run.step()
     run.compare_everything()
 
 
-def cases() -> list[object]:
-    if seeds := chosen_seeds():
-        return [(mode, seed) for mode in MODES for seed in seeds]
-    # The gate runs the mode that has both kinds of records.
-    return [pytest.param(mode, seed, marks=() if mode == "finalized" else LONG) for seed, mode in enumerate(MODES)]
+@contextmanager
+def explaining_failure(run: Run, seed: int, directory: Path, test: str) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        print(*(f"{step}: {line}" for step, line in enumerate(run.log)), sep="\n")
+        print("The model then had:", *(row for row in run.model.rows()), sep="\n")
+        print(f"Seed {seed} failed. The logs are in {directory}. To replay it, except for the moments of kills:")
+        print(f"MODEL_SEEDS={seed} scripts/python.sh test target/debug/star -k {test}")
+        raise
 
 
-@pytest.mark.parametrize(("mode", "seed"), cases())
-def test_star_agrees_with_the_model(tmp_path: Path, mode: str, seed: int) -> None:
-    with runs(tmp_path, 3, {} if mode == "new" else OLD_FORMAT) as begin:
+# The gate runs the variant in test_migrate.py, which has both kinds of records.
+@pytest.mark.parametrize("seed", chosen_seeds() or [pytest.param(0, marks=LONG)])
+def test_star_agrees_with_the_model(tmp_path: Path, seed: int) -> None:
+    with runs(tmp_path, 3, {}) as begin:
         run = begin(seed, ())
-        assert run.has_old_records == (mode != "new")
-        try:
-            complete(run, finalizes=mode == "finalized")
-        except BaseException:
-            print(*(f"{step}: {line}" for step, line in enumerate(run.log)), sep="\n")
-            print("The model then had:", *(row for row in run.model.rows()), sep="\n")
-            print(f"Seed {seed} failed. The logs are in {tmp_path}. To replay it, except for the moments of kills:")
-            print(f"MODEL_SEEDS={seed} scripts/python.sh test target/debug/star -k 'agrees_with_the_model and {mode}'")
-            raise
-        assert run.cluster.s3_format() == (1 if mode == "old" else 2)
+        with explaining_failure(run, seed, tmp_path, "star_agrees_with_the_model"):
+            complete(run)
 
 
 @LONG

@@ -11,7 +11,7 @@ import starstore
 from buckets import Bucket
 from checks import MIB, data, outcome, refused
 from forms import form
-from gateway import ADMIN, OLD_FORMAT, S3, Gateway, single, unique_name
+from gateway import ADMIN, S3, Gateway, single, unique_name
 from policies import NativeConnection, policy, set_policy, statement
 from raw_http import fetch, send
 from times import wait_until
@@ -211,20 +211,6 @@ def test_a_gateway_without_the_key_folder_refuses_a_deny(gateway: Gateway, bucke
             set_policy(through, statement("Deny", "DeleteObject", f"{bucket.name}/*"))
         assert "native clients could avoid" in str(raised.value)
         publish(through)
-
-
-def test_new_settings_wait_for_the_end_of_an_upgrade(tmp_path: Path) -> None:
-    with single(tmp_path, **OLD_FORMAT) as gateway:
-        bucket = Bucket.create(gateway.client())
-        bucket.put("k", ACL="public-read")
-        for effect in ("Allow", "Deny"):
-            with pytest.raises(Exception, match="star upgrade finalize"):
-                set_policy(bucket, statement(effect, "GetObject", f"{bucket.name}/*"))
-        assert "star upgrade finalize" in fails(gateway, "keys", "add", "backup", "--add", "b/")
-        assert "star upgrade finalize" in fails(gateway, "s3", "quota", bucket.name, "--objects", "1")
-        gateway.star("upgrade", "finalize")
-        gateway.add_key("--add", "b/", name="backup")
-        set_policy(bucket, statement("Deny", "GetObject", f"{bucket.name}/*"))
 
 
 def test_an_admin_can_always_replace_a_policy(gateway: Gateway, bucket: Bucket) -> None:

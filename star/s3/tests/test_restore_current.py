@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from buckets import Bucket, current, history, tag_set
 from checks import MIB, data, from_now, refused
-from gateway import OLD_FORMAT, S3, Gateway, single
+from gateway import S3, Gateway, single
 from policies import set_ownership
 from raw_http import fetch
 from restoring import listed
@@ -56,7 +57,7 @@ def check_rollback(gateway: Gateway, bucket: Bucket, wanted: dict[str, Any], cha
     assert history(bucket) == after
 
 
-def check_all_changes(gateway: Gateway) -> None:
+def check_all_changes(gateway: Gateway, before_backup: Callable[[], None] = lambda: None) -> None:
     bucket, native = Bucket.create(gateway.client()), gateway.native()
     bucket.put("null", b"before versioning")
     bucket.set_versioning()
@@ -67,6 +68,7 @@ def check_all_changes(gateway: Gateway) -> None:
     bucket.delete("marker")
     native.delete(f"{bucket.name}/unlinked")
     native.set(f"{bucket.name}/native", b"saved")
+    before_backup()
     back_up(gateway, bucket)
     wanted = current(bucket)
 
@@ -87,11 +89,6 @@ def check_all_changes(gateway: Gateway) -> None:
 
 def test_every_kind_of_change_is_listed_and_undone(gateway: Gateway) -> None:
     check_all_changes(gateway)
-
-
-def test_the_same_holds_with_the_records_of_an_earlier_release(tmp_path: Path) -> None:
-    with single(tmp_path, **OLD_FORMAT) as gateway:
-        check_all_changes(gateway)
 
 
 def test_suspended_versioning_loses_no_null_version(gateway: Gateway, bucket: Bucket) -> None:

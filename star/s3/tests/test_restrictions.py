@@ -289,7 +289,7 @@ def test_a_key_is_revoked_although_a_bucket_is_unreadable(tmp_path: Path) -> Non
         bucket = Bucket.create(gateway.client())
         key, _ = writer_of(gateway, bucket)
         set_policy(bucket, deny_deletes(bucket, key))
-        gateway.star("set", f"{RECORDS}{bucket.name}/#bucket", "of a later release")
+        gateway.star("set", f"{RECORDS}{bucket.name}/#bucket", "not a record")
         fields = json.loads(gateway.star("keys", "revoke", key.id, "--json"))
         assert fields["denied_in"] == [bucket.name] and bucket.name in fields["unread_buckets"][0]
         assert key.id not in gateway.star("keys", "list")

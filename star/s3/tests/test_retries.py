@@ -20,7 +20,7 @@ from botocore.exceptions import BotoCoreError
 from buckets import Bucket, Upload, tag_set
 from checks import KIB, checksum, data, etag, race, refused
 from faulty_proxy import Exchange, proxy_to
-from gateway import ADMIN, OLD_FORMAT, S3, Gateway, Key, single
+from gateway import ADMIN, S3, Gateway, Key, single
 from importing import finish, start_import
 from raw_http import Connection, Request, Response, send
 from signer import SIGNED_CHUNKS, UNSIGNED, UNSIGNED_TRAILER, Signer
@@ -78,12 +78,6 @@ def fast(gateway: Gateway) -> Iterator[Gateway]:
         yield second
 
 
-@pytest.fixture(scope="module")
-def old_format(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
-    with single(tmp_path_factory.mktemp("old"), "--data", "data", **OLD_FORMAT) as started:
-        yield started
-
-
 def retry_at_once(attempts: int, caught_exception: Exception | None, **_: object) -> int | None:
     """Tells boto3 to repeat a request that got no response, without its usual delay."""
     return 0 if caught_exception and attempts < 20 else None
@@ -125,11 +119,8 @@ def test_eight_writers_learn_the_true_outcome(gateway: Gateway, s3: S3, state: s
     assert len({exchange.request[INVOCATION_ID] for exchange in proxy.exchanges}) == 3 * 2 * WRITERS
 
 
-@pytest.mark.parametrize(
-    ("store", "state"), [("gateway", ""), *itertools.product(["gateway", "old_format"], STATES[1:])]
-)
-def test_a_retry_changes_nothing(request: pytest.FixtureRequest, store: str, state: str) -> None:
-    gateway: Gateway = request.getfixturevalue(store)
+@pytest.mark.parametrize("state", STATES)
+def test_a_retry_changes_nothing(gateway: Gateway, state: str) -> None:
     bucket = create_bucket(gateway.client(), state)
     # The last two conditions still hold after their first attempts.
     writes = [(CREATE, b"one"), ({"if-match": etag(b"one")}, b"two"), ({"if-match": etag(b"two")}, b"two")]
@@ -143,12 +134,12 @@ def test_a_retry_changes_nothing(request: pytest.FixtureRequest, store: str, sta
     assert len(bucket.versions()) == (4 if state == "Enabled" else 1)
 
 
-def test_a_retry_leaves_no_content_behind(old_format: Gateway) -> None:
-    put = Put(create_bucket(old_format.client(), "Enabled"), "k", CREATE, b"<the only content>")
-    assert result(put.send(old_format)) == result(put.send(old_format))
-    old_format.star("backup", "file", "--bucket", put.bucket.name)
+def test_a_retry_leaves_no_content_behind(gateway: Gateway, tmp_path: Path) -> None:
+    put = Put(create_bucket(gateway.client(), "Enabled"), "k", CREATE, b"<the only content>")
+    assert result(put.send(gateway)) == result(put.send(gateway))
+    gateway.star("backup", str(tmp_path / "file"), "--bucket", put.bucket.name)
     # A backup has the current object and each content.
-    assert (old_format.directory / "file").read_bytes().count(put.body) == 2
+    assert (tmp_path / "file").read_bytes().count(put.body) == 2
 
 
 def test_a_retry_after_versioning_has_begun(gateway: Gateway, bucket: Bucket) -> None:

@@ -8,13 +8,14 @@ import shlex
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from buckets import Bucket, current, history
 from checks import MIB, data, from_now
-from gateway import OLD_FORMAT, S3, STAR, Gateway, single, unique_name
+from gateway import S3, STAR, Gateway, single, unique_name
 from policies import set_ownership, set_policy, statement
 from raw_http import fetch
 from times import TIMEOUT, wait_until
@@ -49,7 +50,7 @@ def roll_back(gateway: Gateway, location: str, to: str, *flags: str, bug: str = 
     return Result(done.returncode, {line["key"]: line["status"] for line in lines}, last)
 
 
-def check_changes(gateway: Gateway) -> None:
+def check_changes(gateway: Gateway, before_rollback: Callable[[], None] = lambda: None) -> None:
     bucket, native = Bucket.create(gateway.client()), gateway.native()
     bucket.put("null", b"before versioning")
     bucket.set_versioning()
@@ -77,6 +78,7 @@ def check_changes(gateway: Gateway) -> None:
     # No listing of versions dates these deletes.
     native.delete(f"{bucket.name}/natively deleted")
     native.delete(f"{bucket.name}/temporary")
+    before_rollback()
     before = current(bucket)
 
     changes = dict.fromkeys([*restored, "large", "native", "null"], "RESTORED")
@@ -97,11 +99,6 @@ def check_changes(gateway: Gateway) -> None:
 
 def test_every_change_is_rolled_back_once_and_can_be_undone(gateway: Gateway) -> None:
     check_changes(gateway)
-
-
-def test_the_same_holds_with_the_records_of_an_earlier_release(tmp_path: Path) -> None:
-    with single(tmp_path, **OLD_FORMAT) as gateway:
-        check_changes(gateway)
 
 
 def test_keys_without_their_old_version_are_listed_also_after_a_restore(

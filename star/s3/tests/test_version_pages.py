@@ -3,21 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from buckets import Bucket
 from checks import refused
-from gateway import OLD_FORMAT, S3, Gateway, single
-
-
-@pytest.fixture(scope="module", params=["new records", "old records"])
-def s3(request: pytest.FixtureRequest, gateway: Gateway, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3]:
-    if request.param == "new records":
-        yield gateway.client()
-    else:
-        with single(tmp_path_factory.mktemp("old"), **OLD_FORMAT) as old:
-            yield old.client()
 
 
 def put_versions(bucket: Bucket, count: int, key: str = "k") -> list[str]:
@@ -58,11 +47,9 @@ def test_a_page_ends_at_a_null_version_that_is_deleted(versioned: Bucket) -> Non
     assert [ids(page) for page in pages] == [older]
 
 
-def test_a_page_ends_at_a_null_version_that_is_replaced(gateway: Gateway) -> None:
-    """This needs the new records: the old ones keep the marker `null`, which a gateway of 0.1.2 may receive."""
-    bucket = Bucket.create(gateway.client()).set_versioning()
-    pages, older = list_up_to_null(bucket)
-    bucket.set_versioning("Suspended").put("k")
+def test_a_page_ends_at_a_null_version_that_is_replaced(versioned: Bucket) -> None:
+    pages, older = list_up_to_null(versioned)
+    versioned.set_versioning("Suspended").put("k")
     assert [ids(page) for page in pages] == [older]
 
 
@@ -93,16 +80,3 @@ def test_a_marker_without_a_place_is_refused(versioned: Bucket) -> None:
     put_versions(versioned, 2)
     with refused(400, "InvalidArgument"):
         versioned.list_object_versions(KeyMarker="k", VersionIdMarker="of-another-store")
-
-
-def test_a_listing_continues_across_the_migration(tmp_path: Path) -> None:
-    with single(tmp_path, **OLD_FORMAT) as gateway:
-        bucket = Bucket.create(gateway.client()).set_versioning()
-        written, listed = put_versions(bucket, 9), []
-        for number, page in enumerate(bucket.version_pages(2)):
-            listed += ids(page)
-            bucket.delete("k", VersionId=listed[-1])
-            if number == 1:
-                gateway.star("upgrade", "finalize")
-        assert listed == written
-        assert bucket.versions() == written[:-1:2]

@@ -28,7 +28,6 @@ pub(crate) mod stat;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod up;
-pub(crate) mod upgrade;
 pub(crate) mod watch;
 
 use crate::{
@@ -68,7 +67,6 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Backup(args) => backup::run(&global, &args),
         Command::Restore(args) => restore::run(&global, &args),
         Command::Repo(args) => repo::run(&global, &args),
-        Command::Upgrade(args) => upgrade::run(&global, &args),
         Command::Shell(args) => shell::run(&global, &args),
         Command::Check(args) => check::run(&global, &args),
         Command::Demo(args) => demo::run(&global, &args),

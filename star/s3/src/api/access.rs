@@ -11,10 +11,9 @@ use star_core::{
 
 use super::{Call, call::Target};
 use crate::{
-    compat,
     error::{Code, Result, S3Error, ensure},
     policy::{Action, Attempt, Policy, Right},
-    store::{Acl, Bucket, Name},
+    store::{Acl, Bucket, Name, is_upload_of},
 };
 
 impl Call {
@@ -226,7 +225,7 @@ impl Call {
             || action == Action::ListMultipartUploadParts && may(Verb::Read)
             || action == Action::AbortMultipartUpload && may(Verb::Delete)
             || self.is_granted(bucket, action, name.as_str())
-            || compat::is_upload_of(id, self.key_id())
+            || is_upload_of(id, self.key_id())
             || is_planted("add-changes-other-uploads");
         ensure!(is_allowed, AccessDenied, "this key may only add objects, and has not begun this upload");
         Ok(())

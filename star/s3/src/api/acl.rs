@@ -84,12 +84,11 @@ fn parse_xml(policy: &Element) -> Result<Acl> {
     canned.into_iter().find(|acl| of_groups.iter().eq(group_grants(*acl))).ok_or_else(unsupported)
 }
 
-/// Returns the ACL to store for the one that a request asks for.
+/// Returns the ACL that a request asks for, unless the bucket refuses it.
 fn accept(bucket: &Bucket, acl: Acl) -> Result<Acl> {
     let is_blocked = acl != Acl::Private && bucket.access.blocks().block_public_acls;
     ensure!(!is_blocked, AccessDenied, "the bucket's public access block refuses public ACLs");
-    // A gateway of 0.1.2 would drop it from some records, and keep it in others.
-    Ok(if bucket.is_finalized() { acl } else { Acl::Private })
+    Ok(acl)
 }
 
 /// Returns the ACL of a new object.

@@ -44,7 +44,7 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
         return Err(exists());
     }
-    if is_new && ownership.is_some() && call.store().bucket(name).await?.is_finalized() {
+    if is_new && ownership.is_some() {
         let set = |bucket: &mut Bucket| {
             // The bucket may have the restrictions of a deleted one.
             if call.is_admin() && asked.is_some() || !bucket.has_acls_disabled_by_admin() {

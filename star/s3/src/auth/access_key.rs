@@ -1,7 +1,6 @@
 //! One key that may sign requests.
 
 use std::{
-    panic::UnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -45,9 +44,6 @@ pub struct AccessKey {
     derived: Mutex<Option<DerivedKey>>,
 }
 
-// The shared keys would remove this trait of the released type. Their only mutable parts are a cache and a time.
-impl UnwindSafe for AccessKey {}
-
 /// The signing key for the scope of the last version 4 signature.
 #[derive(Debug)]
 struct DerivedKey {
@@ -84,7 +80,7 @@ impl AccessKey {
     pub fn for_secret(record: &KeyRecord, secret: &Secret) -> Self {
         let parse = |text: &String| {
             Policy::parse(text, Subject::Key).unwrap_or_else(|error| {
-                warn!(name = record.name, %error, "a key may do nothing, because this release cannot enforce its policy");
+                warn!(name = record.name, %error, "a key may do nothing, because this program cannot enforce its policy");
                 Policy::default()
             })
         };

@@ -170,6 +170,5 @@ impl Policy {
 fn listed<T>(selection: &Selection<T>) -> &[T] {
     match selection {
         Selection::Only(items) | Selection::Except(items) => items,
-        _ => &[],
     }
 }

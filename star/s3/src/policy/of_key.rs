@@ -29,7 +29,6 @@ impl Policy {
         let has_all = |resources: &Selection<Pattern>| match resources {
             Selection::Only(patterns) => patterns.iter().any(|pattern| pattern.matches_all_under(prefix)),
             Selection::Except(patterns) => !patterns.iter().any(|pattern| pattern.may_match_under(prefix)),
-            _ => false,
         };
         self.always_allows(action, has_all, |resources| resources.may_select_under(prefix))
     }

@@ -68,19 +68,25 @@ impl Endpoint {
 /// A key of another server. A temporary one has a session token.
 #[derive(Clone, Debug)]
 pub struct SigningKey {
+    /// The access key.
     pub id: String,
+    /// The secret key.
     pub secret: Secret,
+    /// The token of a temporary key.
     pub session_token: Option<Secret>,
 }
 
 /// How a client behaves.
 pub struct ClientOptions {
+    /// The key that signs requests.
     pub key: SigningKey,
     /// The region of the first request. The server may name another one.
     pub region: String,
     /// How long a request may make no progress.
     pub timeout: Duration,
+    /// The value of the header `User-Agent`.
     pub user_agent: &'static str,
+    /// Decides whether a failed attempt is repeated.
     pub may_retry: Box<dyn Fn(&FailedAttempt<'_>) -> bool>,
     /// Sees the headers of every response.
     pub on_response: Box<dyn Fn(&HeaderMap)>,

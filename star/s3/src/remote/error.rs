@@ -10,15 +10,32 @@ pub enum RequestError {
     /// The key or the region cannot be put into a header.
     InvalidCredentials,
     /// The file of certificates cannot be used.
-    Certificates { path: PathBuf, reason: String },
+    Certificates {
+        /// The file.
+        path: PathBuf,
+        /// Why it is unusable.
+        reason: String,
+    },
     /// There is no connection.
-    Unreachable { address: String, reason: String },
+    Unreachable {
+        /// The server's address.
+        address: String,
+        /// What has failed.
+        reason: String,
+    },
     /// TLS has failed.
     Tls(String),
     /// A connection has ended or stalled.
     Interrupted(String),
     /// The server has responded with an error. The code is empty unless that is an error of S3.
-    Refused { status: u16, code: String, message: String },
+    Refused {
+        /// The HTTP status.
+        status: u16,
+        /// The S3 error code.
+        code: String,
+        /// The server's message.
+        message: String,
+    },
     /// The response is not what S3 defines.
     Invalid(String),
 }

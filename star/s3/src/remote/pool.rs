@@ -150,7 +150,9 @@ async fn handshake(host: &Authority, stream: impl AsyncRead + AsyncWrite + Unpin
 
 /// A response whose body may still be arriving. Its connection is used again if the body was read.
 pub struct Response {
+    /// The HTTP status.
     pub status: StatusCode,
+    /// The headers.
     pub headers: HeaderMap,
     body: Incoming,
     has_ended: bool,

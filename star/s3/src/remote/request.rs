@@ -3,18 +3,24 @@
 /// The methods that change nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
+    /// `GET`.
     Get,
+    /// `HEAD`.
     Head,
 }
 
 /// A request before it is encoded and signed.
 #[derive(Clone, Debug)]
 pub struct Request<'a> {
+    /// The HTTP method.
     pub method: Method,
     /// Empty for a request about no bucket.
     pub bucket: &'a str,
+    /// The path, which begins with a slash.
     pub path: String,
+    /// The parameters of the query.
     pub query: Vec<(&'static str, String)>,
+    /// The headers, except those that the client adds.
     pub headers: Vec<(&'static str, String)>,
     /// Whether status 404 counts as a success.
     pub accepts_missing: bool,

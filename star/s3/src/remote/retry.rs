@@ -12,6 +12,7 @@ const PAUSE_MS_MAX: u64 = 5000;
 /// What decides whether a request is sent again.
 #[derive(Debug)]
 pub struct FailedAttempt<'a> {
+    /// Why the attempt has failed.
     pub error: &'a RequestError,
     /// The first attempt has number 1.
     pub number: u32,

@@ -22,6 +22,7 @@ impl Content {
 
 /// A client that can also write.
 pub struct Writer {
+    /// The client that sends the requests.
     pub client: Client,
 }
 

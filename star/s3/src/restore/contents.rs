@@ -39,7 +39,7 @@ pub(crate) async fn relocated_id(client: &StarClient, name: &Name, id: &str) -> 
     let Some((identity, _)) = id.rsplit_once('.') else { return Ok(None) };
     let saved = name.content(id);
     let colocated = client.colocated_key(name.content(identity), name.as_str())?;
-    // The restore of an earlier release has kept the backup's key.
+    // Versions may name a content that the cluster has only under the backup's key.
     if colocated == saved || exists(client, &saved).await? && !exists(client, &colocated).await? {
         return Ok(None);
     }

@@ -117,12 +117,13 @@ impl Access {
 }
 
 impl Bucket {
-    /// Returns its policy. Fails if a newer release has written one with parts that this one does not enforce.
+    /// Returns its policy. Fails if that has parts that this program does not enforce.
     pub(crate) fn policy(&self) -> Result<Option<&Policy>> {
         let Some(text) = &self.access.policy else { return Ok(None) };
         let parsed = self.access.parsed.get_or_init(|| Policy::parse(text, Subject::Bucket(&self.name)));
         let unusable = |error: &crate::S3Error| {
-            let why = format!("the policy of the bucket {} needs a newer release: {}", self.name, error.message);
+            let why =
+                format!("the policy of the bucket {} needs an upgrade of this program: {}", self.name, error.message);
             Code::InternalError.because(why)
         };
         parsed.as_ref().map(Some).map_err(unusable)

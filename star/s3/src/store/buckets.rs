@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, OnceCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
@@ -11,8 +11,8 @@ use star_client::Version;
 use star_core::{Clock, object::SYSTEM_PREFIX};
 
 use super::{
-    Access, Backoff, DefaultRetention, Format, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space, Store,
-    Tags, check_bucket_name, decode, encode, object::is_default,
+    Access, Backoff, DefaultRetention, FormatTwo, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space,
+    Store, Tags, check_bucket_name, decode, encode, format::is_numbered, migrate, object::is_default,
 };
 use crate::{
     error::{Code, Result, ensure},
@@ -32,10 +32,11 @@ pub(crate) enum Versioning {
     Suspended,
 }
 
-/// Unknown fields are refused, so that an older gateway does not drop the settings of a newer one.
+/// Unknown fields are refused, so that a change of the record cannot drop a setting.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Bucket {
+    format: FormatTwo,
     #[serde(skip)]
     pub(crate) name: String,
     #[serde(skip)]
@@ -51,35 +52,34 @@ pub(crate) struct Bucket {
     pub(crate) tags: Tags,
     pub(crate) cors: Option<Element>,
     pub(crate) lifecycle: Option<Element>,
-    /// The format of new version records. A gateway of 0.1.2 refuses the field, and shows its name.
-    #[serde(rename = "format (upgrade this gateway to 0.2.0 or later)", skip_serializing_if = "is_default")]
-    pub(crate) format: Format,
     #[serde(skip_serializing_if = "Access::is_unset")]
     pub(crate) access: Access,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) quota: Option<Quota>,
-    /// For each setting that an import has copied: its fingerprints at the source and here, at that time. Further entries
-    /// mark the restrictions that no admin has set.
+    /// For each setting that an import has copied: its fingerprints at the source and here, at that time.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) imported: BTreeMap<String, [u32; 2]>,
+    /// The restrictions that a key without admin rights has set.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) not_by_admin: BTreeSet<Restriction>,
     #[serde(skip)]
     rules: OnceCell<Vec<Rule>>,
 }
 
 impl Bucket {
+    /// Decodes the record of a bucket, or of the restrictions that one has left.
+    pub(super) fn decode(key: &str, record: &[u8]) -> Result<Self> {
+        if is_numbered(record) { decode(key, record) } else { migrate::decode_bucket(key, record) }
+    }
+
     pub(crate) fn missing(name: &str) -> crate::S3Error {
         Code::NoSuchBucket.because(format!("the bucket {name} does not exist"))
     }
 
-    /// Returns the enabled lifecycle rules; none if a newer release has written them.
+    /// Returns the enabled lifecycle rules; none if this program cannot parse them.
     pub(crate) fn rules(&self) -> &[Rule] {
         self.rules
             .get_or_init(|| self.lifecycle.as_ref().and_then(|stored| rules::parse(stored).ok()).unwrap_or_default())
-    }
-
-    /// Returns whether no gateway of 0.1.2 serves it. Those know neither [`Access`] nor quotas.
-    pub(crate) fn is_finalized(&self) -> bool {
-        self.format == Format::Index
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -118,7 +118,8 @@ impl Store {
         if cache.len() >= CACHED_MAX {
             cache.clear();
         }
-        let bucket = Rc::new(Bucket { name: name.to_owned(), version: record.version(), ..decode(&key, &record)? });
+        let bucket =
+            Rc::new(Bucket { name: name.to_owned(), version: record.version(), ..Bucket::decode(&key, &record)? });
         cache.insert(name.to_owned(), Rc::clone(&bucket));
         Ok(Some(bucket))
     }
@@ -160,8 +161,7 @@ impl Store {
             return Ok(false);
         }
         let versioning = if has_object_lock { Versioning::Enabled } else { Versioning::Never };
-        let format = Box::pin(self.fix_cluster_format()).await?;
-        let bucket = Bucket { region, versioning, has_object_lock, format, ..Bucket::default() };
+        let bucket = Bucket { region, versioning, has_object_lock, ..Bucket::default() };
         let mut bucket = bucket.created_at(Clock.unix_ms()).reopened(name);
         bucket.set_author(Restriction::ObjectLock, is_admin || !has_object_lock);
         let kept = self.kept_restrictions(name).await?;
@@ -185,15 +185,7 @@ impl Store {
         loop {
             backoff.wait().await?;
             let mut bucket = Rc::unwrap_or_clone(self.bucket(name).await?).reopened(name);
-            let has_new_settings = |bucket: &Bucket| !bucket.access.is_unset() || bucket.quota.is_some();
-            let may_have_them = bucket.is_finalized() || has_new_settings(&bucket);
             change(&mut bucket)?;
-            ensure!(
-                may_have_them || !has_new_settings(&bucket),
-                InvalidBucketState,
-                "servers or gateways of 0.1.2 may still run, and they do not enforce this setting. \
-                 Upgrade them, and run `star upgrade finalize`"
-            );
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
                 InvalidRequest,

@@ -6,8 +6,10 @@ use star_client::ObjectInfo;
 
 use super::{
     Bucket, Change, Entry, History, NULL_VERSION, Name, Object, Position, Records, SavedVersion, Store, decode,
-    history::{Record, index::IndexRecord},
+    format::is_numbered,
+    history::index::{Head, IndexRecord},
     listing::PAGE_ENTRIES,
+    migrate,
     position::hash,
 };
 use crate::{
@@ -21,16 +23,19 @@ use crate::{
 /// The most versions that one change adds.
 const ADDITIONS_MAX: usize = 100;
 
+fn decode_head(key: &str, value: &[u8]) -> Result<Head> {
+    if is_numbered(value) { decode(key, value) } else { Ok(migrate::decode_list(key, value)?.0) }
+}
+
 /// Returns the entries of a backup's history or index record, the newest first.
 pub(crate) fn entries_of(kind: Records, key: &str, value: &[u8]) -> Result<Vec<Entry>> {
     if kind == Records::Index {
         return Ok(vec![decode::<IndexRecord>(key, value)?.entry]);
     }
-    let mut entries = match Record::decode(key, value)? {
-        Record::List(list) => list.versions,
-        // A backup reads the index after the head. It lacks only what a change in progress has not written yet.
-        Record::Head(head) => head.intent.map(|intent| intent.written).unwrap_or_default(),
-    };
+    let Head { intent, inline, .. } = decode_head(key, value)?;
+    // A backup reads the index after the head. It lacks only the inline entries, and what a change in progress has not written yet.
+    let mut entries = intent.map(|intent| intent.written).unwrap_or_default();
+    entries.extend_from_slice(inline.entries());
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.position));
     Ok(entries)
 }
@@ -46,7 +51,7 @@ pub(crate) fn is_changed_since(
         // New tags rewrite an old entry, possibly before the marker of a native delete is written.
         return Ok(is_later(Some(decode::<IndexRecord>(key, value)?.entry.added_ms)));
     }
-    Ok(is_later(info.modified_ms) || Record::decode(key, value)?.has_intent())
+    Ok(is_later(info.modified_ms) || decode_head(key, value)?.intent.is_some())
 }
 
 /// How the object that a backup has under a key was restored.
@@ -265,7 +270,7 @@ fn displaced_id(null: &Entry) -> String {
 struct Merge<'a> {
     history: &'a History<'a>,
     is_dry_run: bool,
-    /// The position of the previous entry. The positions in a list may differ between the backup and the cluster.
+    /// The position of the previous entry. Derived positions may differ between the backup and the cluster.
     ceiling: Position,
     /// The position of the first entry, unless its content is missing.
     first_position: Option<Position>,
@@ -374,7 +379,7 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Makes a version name its restored content, if it has lost the one under the key that an earlier release restored it to.
+    /// Makes a version name its restored content, if it has lost the one under the key that it had in the backup.
     async fn relink(&mut self, live: &Entry, saved: &Entry) -> Result<()> {
         if let Some((old, new)) = live.content_id().zip(saved.content_id())
             && old != new

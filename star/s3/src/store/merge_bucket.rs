@@ -5,7 +5,7 @@ use std::rc::Rc;
 use star_client::Version;
 use star_core::planted::is_planted;
 
-use super::{Acl, Backoff, Bucket, Ownership, Records, Space, Store, Versioning, decode, encode, statements};
+use super::{Acl, Backoff, Bucket, Ownership, Records, Space, Store, Versioning, encode, statements};
 use crate::{
     error::Result,
     lifecycle::rules,
@@ -23,7 +23,6 @@ pub(crate) struct MergedBucket {
 /// Returns a bucket's settings after a restore. Versioning and object lock are turned on, but never off.
 fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
     let mut merged = if overwrites { saved.clone() } else { live.clone() };
-    merged.format = live.format;
     merged.has_object_lock = live.has_object_lock || saved.has_object_lock;
     merged.default_retention = merged.default_retention.or(live.default_retention);
     merged.versioning = match (live.versioning, saved.versioning) {
@@ -32,7 +31,7 @@ fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
         (_, Versioning::Enabled) if overwrites => Versioning::Enabled,
         (kept, _) => kept,
     };
-    merged.copy_authors(live);
+    merged.not_by_admin.clone_from(&live.not_by_admin);
     merged
 }
 
@@ -54,14 +53,14 @@ fn withhold(merged: &mut Bucket, live: &Bucket) -> Vec<&'static str> {
         merged.access.ownership = live.access.ownership;
         withheld.push("ownership controls");
     }
-    // Rules of a newer release may expire anything.
+    // Rules that this program cannot parse may expire anything.
     let added = merged.lifecycle.as_ref().map(|new| rules::newly_expiring(live.lifecycle.as_ref(), new));
     if added.is_some_and(|prefixes| !prefixes.is_ok_and(|prefixes| prefixes.is_empty())) {
         merged.lifecycle.clone_from(&live.lifecycle);
         withheld.push("lifecycle rules");
     }
     withheld.extend(merged.restrict(live));
-    merged.copy_authors(live);
+    merged.not_by_admin.clone_from(&live.not_by_admin);
     withheld
 }
 
@@ -102,7 +101,7 @@ fn merge_missing(kept: Option<&Bucket>, saved: &Bucket, options: MergeOptions) -
 impl Store {
     pub(crate) async fn merge_bucket(&self, name: &str, value: &[u8], options: MergeOptions) -> Result<MergedBucket> {
         let key = Records::Bucket.key(name, "");
-        let saved = decode::<Bucket>(&key, value)?.reopened(name);
+        let saved = Bucket::decode(&key, value)?.reopened(name);
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
@@ -116,9 +115,6 @@ impl Store {
                 return Ok(merged);
             }
             merged.bucket = merged.bucket.reopened(name);
-            if live.is_none() {
-                merged.bucket.format = self.fix_cluster_format().await?;
-            }
             let expected = live.as_ref().map_or(Version(0), |live| live.version);
             if self.write_record(&key, &merged.bucket, expected, Space::Ordinary).await?.is_none() {
                 continue;

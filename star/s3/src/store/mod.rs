@@ -10,6 +10,7 @@ pub(crate) mod import;
 mod listing;
 mod merge;
 mod merge_bucket;
+mod migrate;
 mod names;
 mod object;
 mod position;
@@ -39,10 +40,10 @@ pub(crate) use self::{
     buckets::{Bucket, Versioning},
     current::SavedVersion,
     delete::{Delete, Deleted, REMOVALS_MAX},
-    format::{Format, cluster_record_key},
     history::{Change, History, removals::REMOVALS_KEPT_DAYS},
     listing::{Listed, Query, READ_ALL, VersionRow},
     merge::{Newest, SavedObject, entries_of, is_changed_since},
+    migrate::is_obsolete,
     names::{Name, Records},
     object::{EqualParts, Labels, Object, STORED_HEADERS, Tags},
     position::{Position, hash},
@@ -52,7 +53,7 @@ pub(crate) use self::{
     restrictions::Restriction,
     retention::{DefaultRetention, Mode, Retention},
     rollback::{OldVersion, Step},
-    uploads::{Completed, Part, Upload, UploadState},
+    uploads::{Completed, Part, Upload, UploadState, is_upload_of},
     versions::{Entry, NULL_VERSION},
 };
 pub use self::{
@@ -80,7 +81,6 @@ impl Space {
         options
     }
 
-    /// Unlike a plain SET, such a write is refused while an older server would list the record as an object.
     fn record_options(self) -> WriteOptions {
         self.apply(WriteOptions::default().content_type("application/json"))
     }
@@ -144,7 +144,7 @@ fn encode(record: &impl Serialize) -> String {
 
 fn decode<T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T> {
     serde_json::from_slice(bytes).map_err(|error| {
-        Code::InternalError.because(format!("the record {key:?} is of a newer release, or damaged: {error}"))
+        Code::InternalError.because(format!("the record {key:?} has an unknown format, or is damaged: {error}"))
     })
 }
 

@@ -102,7 +102,7 @@ impl From<EqualParts> for (u64, u16) {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Object {
     /// Its metadata is only the user's.
     pub(crate) info: ObjectInfo,

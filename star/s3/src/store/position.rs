@@ -65,7 +65,7 @@ impl Position {
         format!("v{:032x}", self.0)
     }
 
-    /// Returns the position that an id names. Foreign ids name none: `null`, and those of earlier releases and of other stores.
+    /// Returns the position that an id names. Foreign ids name none: `null`, and random ones, and those of other stores.
     pub(super) fn of_id(id: &str) -> Option<Self> {
         Self::parse(id.strip_prefix('v')?)
     }

@@ -87,7 +87,7 @@ impl Store {
 
 /// Removes what lets the gateway recognize a retry of the object's write. A restored object is not the result of that request.
 pub fn remove_receipt(attributes: &mut Attributes) {
-    // The rest of the text must stay as it is: restores compare it, and it may have fields of a newer release.
+    // The rest of the text must stay as it is: restores compare it, and it may have fields that this program does not know.
     if let Some(entry) = attributes.metadata.get_mut(Attributes::S3_ENTRY)
         && let Some((start, receipt)) = entry.strip_suffix(r#""}"#).and_then(|text| text.rsplit_once(r#","receipt":""#))
         && receipt.bytes().all(|byte| byte.is_ascii_hexdigit())

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use serde::{Deserialize, Serialize};
 use star_client::Version;
 use star_core::{planted::is_planted, security::Verb};
 
@@ -14,8 +15,9 @@ use crate::{
     policy::{Policy, Subject},
 };
 
-/// A restriction that any key with `--write` may set. It is an admin's unless the bucket's record marks it.
-#[derive(Clone, Copy, Debug)]
+/// A restriction that any key with `--write` may set. It is an admin's unless it is in [`Bucket::not_by_admin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Restriction {
     ObjectLock,
     DefaultRetention,
@@ -32,6 +34,19 @@ impl DefaultRetention {
 }
 
 impl Bucket {
+    pub(crate) fn is_by_admin(&self, restriction: Restriction) -> bool {
+        !self.not_by_admin.contains(&restriction)
+    }
+
+    /// Records whether an admin has set a restriction.
+    pub(crate) fn set_author(&mut self, restriction: Restriction, is_admin: bool) {
+        if is_admin {
+            self.not_by_admin.remove(&restriction);
+        } else {
+            self.not_by_admin.insert(restriction);
+        }
+    }
+
     fn admin_denies(&self) -> Vec<Statement> {
         let mut denies = statements::split(self.access.policy_text());
         denies.retain(|statement| statement.is_deny && self.is_by_admin(Restriction::Deny(statement.fingerprint)));
@@ -96,7 +111,7 @@ impl Bucket {
                 self.check_may_grant(key_id)?;
             }
         }
-        self.clear_authors_of_denies();
+        self.not_by_admin.retain(|restriction| !matches!(restriction, Restriction::Deny(_)));
         for deny in new.iter().filter(|statement| statement.is_deny && !protected.contains(statement)) {
             self.set_author(Restriction::Deny(deny.fingerprint), is_admin);
         }
@@ -124,7 +139,6 @@ impl Bucket {
     /// Returns a bucket that has only those of its settings that need an admin to lift; `None` if there are none.
     pub(super) fn restrictions(&self) -> Option<Self> {
         let mut kept = Self::default().reopened(&self.name);
-        kept.format = self.format;
         kept.quota = self.quota;
         kept.default_retention = self.admin_retention();
         kept.has_object_lock =
@@ -198,11 +212,11 @@ impl Bucket {
 impl Store {
     /// Returns the restrictions that a deleted bucket has left under its name. They count only while the bucket does not exist.
     pub(super) async fn kept_restrictions(&self, name: &str) -> Result<Option<Bucket>> {
-        let found = self.read_record::<Bucket>(&Records::Restrictions.key(name, "")).await?;
-        Ok(found.map(|(version, mut kept)| {
-            kept.version = version;
-            kept.reopened(name)
-        }))
+        let key = Records::Restrictions.key(name, "");
+        let Some(found) = self.client.get(&key).await? else { return Ok(None) };
+        let mut kept = Bucket::decode(&key, &found.value)?.reopened(name);
+        kept.version = found.version;
+        Ok(Some(kept))
     }
 
     /// Returns a bucket, or else the restrictions that it has left.

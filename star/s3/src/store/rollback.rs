@@ -126,7 +126,7 @@ fn doubt_absence(
         return Some(UNVERSIONED);
     }
     let oldest = oldest?;
-    // Gateways of earlier releases apply the rules without recording removals.
+    // A key may lack the record of what the rules have removed.
     let may_have_expired = || bucket.rules().iter().any(|rule| rule.may_have_removed(name.key(), oldest.added_ms));
     if is_native(oldest) {
         Some(WRITTEN_NATIVELY)

@@ -1,19 +1,21 @@
 //! Multipart uploads. A part is an object in the star of its future object, which then shares the part's chunks.
 
+use std::collections::BTreeMap;
+
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::{Deserialize, Serialize};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use star_client::{Condition, Expiry, ListEntry, Staged, Version, WriteOptions};
 use star_core::Clock;
 
 use super::{
     Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, WRITES_IN_FLIGHT, encode,
-    listing::PAGE_ENTRIES, written,
+    listing::PAGE_ENTRIES, object::Meta, written,
 };
 use crate::{
     body::checksum::{Checksum, Method},
-    compat::upload_id,
     error::{Code, Result, S3Error, ensure},
-    http::text::{DAY_MS, random_id},
+    http::text::{DAY_MS, hex, random_id},
 };
 
 /// After this time, the servers delete an unfinished upload.
@@ -24,6 +26,8 @@ const RESULT_LIFETIME_MS: u64 = 3_600_000;
 const COMPLETION_MS_MAX: u64 = 120_000;
 /// The content type of a completed upload's record, by which listings skip it.
 const COMPLETED: &str = "completed";
+/// The digits of an upload's id that hold its time and a random number.
+const UNIQUE_DIGITS: usize = 36;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) enum UploadState {
@@ -50,9 +54,45 @@ pub(crate) struct Upload {
     version: Version,
     began_ms: u64,
     /// The future object's headers, metadata and labels.
+    #[serde(serialize_with = "FutureObject::write", deserialize_with = "FutureObject::read")]
     pub(crate) object: Object,
     pub(crate) checksum: Option<Method>,
     pub(crate) state: UploadState,
+}
+
+/// The stored form of [`Upload::object`], which does not change with the types of the servers' protocol.
+#[derive(Serialize, Deserialize)]
+struct FutureObject {
+    info: FutureInfo,
+    meta: Meta,
+}
+
+#[derive(Serialize, Deserialize)]
+struct FutureInfo {
+    attributes: FutureAttributes,
+}
+
+#[derive(Serialize, Deserialize)]
+struct FutureAttributes {
+    content_type: Option<String>,
+    metadata: BTreeMap<String, String>,
+}
+
+impl FutureObject {
+    fn write<S: Serializer>(object: &Object, serializer: S) -> Result<S::Ok, S::Error> {
+        let Object { info, meta } = object.clone();
+        let attributes =
+            FutureAttributes { content_type: info.attributes.content_type, metadata: info.attributes.metadata };
+        Self { info: FutureInfo { attributes }, meta }.serialize(serializer)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Object, D::Error> {
+        let Self { info: FutureInfo { attributes }, meta } = Self::deserialize(deserializer)?;
+        let mut object = Object { meta, ..Object::default() };
+        object.info.attributes.content_type = attributes.content_type;
+        object.info.attributes.metadata = attributes.metadata;
+        Ok(object)
+    }
 }
 
 impl Upload {
@@ -71,6 +111,17 @@ pub(crate) struct Part {
 
 impl Part {
     pub(crate) const NUMBER_MAX: u64 = 10_000;
+}
+
+/// Returns the id of an upload: the first of these digits, and a hash of the key that begins it.
+fn upload_id(digits: &str, key_id: Option<&str>) -> String {
+    let unique = &digits[..UNIQUE_DIGITS];
+    let hash = digest(&SHA256, format!("{unique}{}", key_id.unwrap_or_default()).as_bytes());
+    format!("{unique}{}", hex(&hash.as_ref()[..4]))
+}
+
+pub(crate) fn is_upload_of(id: &str, key_id: Option<&str>) -> bool {
+    id.get(..UNIQUE_DIGITS).is_some_and(|unique| id == upload_id(unique, key_id))
 }
 
 impl Store {
@@ -233,5 +284,19 @@ impl Store {
                 return Ok(rows);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_id_names_its_key_in_44_digits() {
+        let id = upload_id(&"0".repeat(44), Some("app"));
+        assert_eq!(id, "0000000000000000000000000000000000001a6a5e55");
+        assert!(is_upload_of(&id, Some("app")));
+        assert!(!is_upload_of(&id, Some("other")));
+        assert!(!is_upload_of("short", Some("app")));
     }
 }

@@ -14,7 +14,7 @@ pub(crate) const NULL_VERSION: &str = "null";
 #[serde(deny_unknown_fields)]
 pub(crate) struct Entry {
     pub(crate) id: String,
-    /// Format 1 does not store it.
+    /// An inline entry stores it only if it cannot be derived.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) position: Position,
     /// When it entered the history. The entry before it is noncurrent since then, or longer.

@@ -121,9 +121,8 @@ impl Store {
             conditions.check(history.newest().and_then(Entry::etag))?;
             let entry = history.next_entry(id).with_content(Some(content_id.clone()), object);
             let id = entry.id.clone();
-            // A refusal now would leave the content behind. A list may need much space, to be rewritten or migrated.
-            let space = if history.is_list() { Space::Ordinary } else { Space::Reserve };
-            let change = Change { space, ..history.push(entry).await? };
+            // A refusal now would leave the content behind.
+            let change = Change { space: Space::Reserve, ..history.push(entry).await? };
             // While versioning is suspended, it replaces a null version below a delete marker.
             conditions.check_may_replace(change.removed.iter().any(|entry| entry.content.is_some()))?;
             Ok((change, Added::Version(id)))

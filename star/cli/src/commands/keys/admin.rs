@@ -139,22 +139,6 @@ impl<'a> Admin<'a> {
         Ok(Box::pin(StarClient::connect(&addrs, options)).await?)
     }
 
-    /// Fails while a server or a gateway of an earlier release may run. Those know neither rights by action nor deny rules.
-    pub(crate) async fn check_upgraded(&self) -> Result<(), CliError> {
-        let client = self.client(WAIT_MAX).await?;
-        let status =
-            Box::pin(star_s3::upgrade::status(&client)).await.map_err(|error| CliError::new(error.message()))?;
-        if !status.has_only_new_servers {
-            return Err(CliError::new("a server runs a release before 0.2.0. Upgrade it first"));
-        }
-        if !status.is_finalized {
-            return Err(CliError::new(
-                "gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`",
-            ));
-        }
-        Ok(())
-    }
-
     pub(crate) async fn remove(&self, id: &str) -> Result<Keyring, CliError> {
         let remove = |keyring: &mut Keyring| {
             keyring.keys.retain(|key| key.id != id);

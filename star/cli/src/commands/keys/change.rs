@@ -117,15 +117,6 @@ impl Admin<'_> {
                 return Err(error.context(REFUSED).hint(hint));
             }
         }
-        // Format 3 has passed this check, which reads objects. So rights can be narrowed while those are unavailable.
-        if requirement > Requirement::Nothing && !before.needs_format_3() {
-            let what = if requirement == Requirement::Rules {
-                "cannot give keys rights by action, or denies"
-            } else {
-                REFUSED
-            };
-            Box::pin(self.check_upgraded()).await.map_err(|error| error.context(what))?;
-        }
         for (old, key) in changed_keys(before, after) {
             if key.rights.admin && old.is_some_and(|old| !old.rights.admin) {
                 Box::pin(denies::check_new_admin(self, before, key)).await?;

@@ -56,7 +56,7 @@ impl DenyRules {
                 "the denies of all buckets may take {RULES_BYTES_MAX} bytes. Remove some"
             )));
         }
-        admin.check_upgraded().await
+        Ok(())
     }
 
     /// Copies the rules. After a change of a policy, it must write even equal ones: that fails a slower copy of the previous policy.
@@ -73,9 +73,6 @@ impl DenyRules {
             let is_open = !rules.is_empty() && keyring.is_required != Some(true);
             if rules == keyring.deny_rules && !always_writes {
                 return Ok(());
-            }
-            if !rules.is_empty() && !keyring.needs_new_release() {
-                admin.check_upgraded().await?;
             }
             keyring.deny_rules = rules;
             if admin.write(revision, &keyring).await? {

@@ -5,8 +5,7 @@ use std::{cell::RefCell, collections::BTreeMap, fs, net::SocketAddr, process, rc
 use bytes::Bytes;
 use futures_util::future::join_all;
 use star_core::{
-    ClusterState, ErrorCode,
-    compat::Feature,
+    ClusterState,
     error::Failure,
     gateways::{HEARTBEAT_EVERY, Heartbeat, Message},
     message::{Response, ResponseBody, Wire, frame::FrameKind},
@@ -52,7 +51,7 @@ pub(super) fn describe(args: &S3Args, bound: SocketAddr) -> Heartbeat {
 /// Returns the addresses of the servers that track gateways. Only the first write thread of each does.
 pub(super) fn receivers(state: &ClusterState) -> Vec<String> {
     let first_threads = state.present().filter(|record| record.name == record.machine_name());
-    first_threads.filter(|record| record.supports(Feature::Gateways)).map(|record| record.addr.clone()).collect()
+    first_threads.map(|record| record.addr.clone()).collect()
 }
 
 /// Sends a message to one server.
@@ -76,9 +75,7 @@ struct Refusals(BTreeMap<String, String>);
 impl Refusals {
     /// Records a server's response. Returns the cause of a refusal if it has changed, so that it needs a warning.
     fn record(&mut self, addr: &str, refusal: Option<Failure>) -> Option<String> {
-        // A server that was downgraded since the last discovery cannot tell that the message is from a gateway.
-        let is_older = |one: &Failure| one.code == ErrorCode::BadRequest && !one.message.contains("gateway");
-        let Some(cause) = refusal.filter(|one| !is_older(one)).map(|one| one.message) else {
+        let Some(cause) = refusal.map(|one| one.message) else {
             self.0.remove(addr);
             return None;
         };
@@ -202,13 +199,14 @@ impl Sender {
 
 #[cfg(test)]
 mod tests {
+    use star_core::ErrorCode;
+
     use super::*;
 
     #[test]
     fn a_refusal_is_reported_once_for_each_change_of_its_cause() {
         let full = Some((ErrorCode::Overloaded, "too many gateways"));
         let too_long = Some((ErrorCode::BadRequest, "a gateway's message is too long"));
-        let older = Some((ErrorCode::BadRequest, "unknown variant"));
         let mut refusals = Refusals::default();
         for (addr, response, is_reported) in [
             ("a", full, true),
@@ -217,7 +215,6 @@ mod tests {
             ("a", too_long, true),
             ("a", None, false),
             ("a", too_long, true),
-            ("c", older, false),
         ] {
             let refusal = response.map(|(code, text)| Failure { code, message: text.to_owned() });
             assert_eq!(refusals.record(addr, refusal).is_some(), is_reported, "{addr}: {response:?}");

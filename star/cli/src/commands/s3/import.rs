@@ -215,7 +215,6 @@ impl Progress {
                 self.bar.suspend(print).ok();
             }
             Event::Warning(text) => self.bar.suspend(|| output::note(format!("warning: {}", output::printable(text)))),
-            _ => {}
         }
     }
 

@@ -2,11 +2,11 @@
 
 use star_client::Version;
 
-use super::{History, Record, index::Head, list::List, publish::crash_point, removals::Pending};
+use super::{History, index::Head, publish::crash_point, removals::Pending};
 use crate::{
     error::{Result, S3Error},
     store::{
-        Backoff, Bucket, Changes, Entry, Format, Name, Space, Store, Usage,
+        Backoff, Bucket, Changes, Entry, Name, Space, Store, Usage,
         versions::{is_published, unless_marker},
     },
 };
@@ -50,6 +50,8 @@ pub(super) struct Plan {
     pub(super) newest: Option<Entry>,
     /// The version of the key's object, or 0, if the change must replace it.
     pub(super) expected: Option<Version>,
+    /// Whether the inline entries get records of their own.
+    pub(super) moves_inline: bool,
 }
 
 impl Plan {
@@ -85,28 +87,49 @@ impl Store {
             };
             let changes =
                 Changes { added: Usage::of_entries(&change.added), removed: Usage::of_entries(&change.removed) };
-            // A migration needs space, so it must not delay a delete.
-            if bucket.format == Format::Index && before.is_list() && change.space == Space::Ordinary {
-                Box::pin(before.migrate()).await?;
-                continue;
-            }
+            // The move needs space, so a change that only frees space does not try it.
+            let grows = !change.added.is_empty() || change.space == Space::Ordinary;
+            let moves_inline = grows && !before.head.inline.is_empty();
             let pending = before.pending_removals(&change);
             if !pending.is_covered_by(&recorded) {
                 Box::pin(self.record_removals(name, &pending)).await?;
                 recorded = pending;
             }
-            if let Some((revision, record)) = Box::pin(before.commit(change, bucket.format)).await? {
-                let finished = self.finish(name, revision, record).await;
+            if let Some((revision, head)) = Box::pin(before.commit(change)).await? {
+                let finished = self.finish(name, revision, head).await;
                 self.count(bucket, changes).await;
-                return finished.map(|()| result);
+                finished?;
+                if moves_inline && let Err(error) = Box::pin(self.move_inline(name)).await {
+                    tracing::debug!(key = name.as_str(), %error, "the versions stay in the key's head");
+                }
+                return Ok(result);
             }
         }
     }
 
-    async fn finish(&self, name: &Name, revision: Version, record: Record) -> Result<()> {
+    /// Gives a key's inline entries records of their own, unless another change comes first. No version changes.
+    async fn move_inline(&self, name: &Name) -> Result<()> {
+        let before = self.history(name).await?;
+        if before.head.inline.is_empty() {
+            return Ok(());
+        }
+        let head = Head::after(&before, &Plan { moves_inline: true, ..before.plan(Change::default()).await? }).await?;
+        match self.write_record(&name.history(), &head, before.revision, Space::Ordinary).await {
+            Ok(Some(revision)) => head.complete(self, name, revision).await.map(drop),
+            unwritten => {
+                // On a full cluster, the fence takes a part of the reserve.
+                if let Some(intent) = &head.intent {
+                    intent.end_fence(self, name).await?;
+                }
+                unwritten.map(drop)
+            }
+        }
+    }
+
+    async fn finish(&self, name: &Name, revision: Version, head: Box<Head>) -> Result<()> {
         crash_point("decided");
         let complete = async {
-            if !self.complete_change(name, revision, record).await? {
+            if !head.complete(self, name, revision).await? {
                 self.history(name).await?;
             }
             Ok(())
@@ -116,20 +139,13 @@ impl Store {
 }
 
 impl History<'_> {
-    /// Decides to convert a list to format 2, unless the history is outdated. The next read of the history completes that.
-    pub(in crate::store) async fn migrate(&self) -> Result<()> {
-        let plan = self.plan(Change::default()).await?;
-        let head = Head::after(self, &plan).await?;
-        self.store.write_record(&self.name.history(), &head, self.revision, Space::Ordinary).await.map(drop)
-    }
-
     /// Writes the history record with an intent. Returns `None` if the history is outdated.
-    pub(in crate::store) async fn commit(&self, change: Change, format: Format) -> Result<Option<(Version, Record)>> {
+    pub(in crate::store) async fn commit(&self, change: Change) -> Result<Option<(Version, Box<Head>)>> {
         let Self { store, name, revision, .. } = *self;
         let space = change.space;
         if revision == Version(0) && self.object.is_some() {
             // "Still absent" would not show that the object was recorded and deleted meanwhile.
-            return List::default().write(store, name, revision, space).await.map(|_| None);
+            return store.write_record(&name.history(), &Head::of_new_key(), revision, space).await.map(|_| None);
         }
         let mut plan = self.plan(change).await?;
         if let Some(stored) = unless_marker(plan.newest.as_ref()).filter(|newest| !plan.added.contains(newest))
@@ -149,7 +165,7 @@ impl History<'_> {
                 newest.id = newest.id.take().or(copy.clone());
             }
         }
-        let written = self.write_intent(&plan, format, space).await;
+        let written = self.write_intent(&plan, space).await;
         let is_unapplied = written.as_ref().map_or_else(S3Error::is_refusal, Option::is_none);
         if let Some(id) = copy.filter(|_| is_unapplied) {
             store.client.delete_many(&[name.content(&id)]).await?;
@@ -157,23 +173,13 @@ impl History<'_> {
         written
     }
 
-    async fn write_intent(&self, plan: &Plan, format: Format, space: Space) -> Result<Option<(Version, Record)>> {
+    async fn write_intent(&self, plan: &Plan, space: Space) -> Result<Option<(Version, Box<Head>)>> {
         let Self { store, name, revision, .. } = *self;
         if self.unrecorded.is_some() && (plan.expected.is_some() || plan.newest.is_none() || self.object.is_none()) {
             self.forget_first_seen().await?;
         }
-        match &self.record {
-            Record::List(old) if format == Format::List || self.is_list() => {
-                let list = old.after(self, plan).await?;
-                self.retire_from_list(&plan.deleted().collect::<Vec<_>>(), &list.versions).await?;
-                Ok(list.write(store, name, revision, space).await?.map(|revision| (revision, Record::List(list))))
-            }
-            _ => {
-                let head = Head::after(self, plan).await?;
-                let written = store.write_record(&name.history(), &head, revision, space).await?;
-                Ok(written.map(|revision| (revision, Record::Head(Box::new(head)))))
-            }
-        }
+        let head = Box::new(Head::after(self, plan).await?);
+        Ok(store.write_record(&name.history(), &head, revision, space).await?.map(|revision| (revision, head)))
     }
 
     async fn plan(&self, change: Change) -> Result<Plan> {
@@ -189,11 +195,9 @@ impl History<'_> {
             plan.discarded = take(&mut plan.removed);
             let relabeled = take(&mut plan.updated);
             let is_replaced = plan.added.iter().any(|entry| entry.position > unrecorded.position);
-            // Without a list, its id would become `null`.
-            let empties_list = self.is_list() && plan.removed.len() as u64 == self.record.count();
             // A marker's id depends on the revision.
             let is_marker = unrecorded.content.is_none();
-            let must_record = records_unrecorded || relabeled.is_some() || is_replaced || empties_list || is_marker;
+            let must_record = records_unrecorded || relabeled.is_some() || is_replaced || is_marker;
             if plan.discarded.is_none() && must_record {
                 let mut entry = relabeled.unwrap_or_else(|| unrecorded.clone());
                 entry.added_ms = self.first_seen_ms().await?.unwrap_or(entry.added_ms);
@@ -216,7 +220,7 @@ impl History<'_> {
     /// Returns the newest recorded entry that is not among `removed`.
     async fn newest_except(&self, removed: &[Entry]) -> Result<Option<Entry>> {
         let stays = |entry: &Entry| removed.iter().all(|gone| gone.position != entry.position);
-        let Some(newest) = self.record.newest() else { return Ok(None) };
+        let Some(newest) = self.newest_recorded() else { return Ok(None) };
         if stays(newest) {
             return Ok(Some(newest.clone()));
         }

@@ -1,42 +1,53 @@
-//! Format 2: each version has a record of its own, and the history record is a head of constant size.
+//! Each version has a record of its own, and the history record is a head of constant size.
 
 use futures_util::{StreamExt, TryStreamExt, future::try_join, stream};
 use serde::{Deserialize, Serialize};
 use star_client::{Condition, Expiry, Version};
 use star_core::object::RunId;
 
-use super::{History, Record, alias::Alias, change::Plan, publish::crash_point};
+use super::{History, alias::Alias, change::Plan, inline::Inline, publish::crash_point};
 use crate::{
     error::{Result, is_replaced},
-    store::{Entry, FormatTwo, Name, Position, Space, Store, WRITES_IN_FLIGHT, decode, encode, listing::PAGE_ENTRIES},
+    store::{
+        Entry, FormatTwo, Name, Position, Space, Store, WRITES_IN_FLIGHT, decode, encode, listing::PAGE_ENTRIES,
+        object::is_default,
+    },
 };
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::store) struct Head {
-    /// The first field, by which a head is told from a list.
     format: FormatTwo,
     /// The number of recorded entries. A head without any keeps the id of an unrecorded object from becoming `null`.
-    pub(super) count: u64,
+    pub(in crate::store) count: u64,
     /// A copy of the newest entry's record.
-    pub(super) newest: Option<Entry>,
+    pub(in crate::store) newest: Option<Entry>,
     pub(in crate::store) intent: Option<Intent>,
+    /// Whether the key has never had a recorded entry.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::store) is_new: bool,
+    /// While it has the entries, their records may be missing or outdated.
+    #[serde(default, skip_serializing_if = "Inline::is_empty")]
+    pub(in crate::store) inline: Inline,
 }
 
 /// What remains to do of a change. Every step may be repeated.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::store) struct Intent {
     /// The version of the key's object before the change, or 0. `None` if the object stays.
-    expected: Option<Version>,
+    pub(in crate::store) expected: Option<Version>,
     /// Guards every write whose key may be absent, against a delayed gateway.
     pub(in crate::store) fence: Option<RunId>,
     /// The entries whose records are written.
     pub(in crate::store) written: Vec<Entry>,
     /// The foreign ids that were deleted, with their positions.
-    retired: Vec<(String, Position)>,
+    pub(in crate::store) retired: Vec<(String, Position)>,
     /// The records and contents to delete, with their versions: a restore may write the same keys again.
-    garbage: Vec<(String, Version)>,
+    pub(in crate::store) garbage: Vec<(String, Version)>,
+    /// Whether the inline entries move to records of their own. That is given up if they do not fit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::store) moves_inline: bool,
 }
 
 /// The record of one version.
@@ -48,11 +59,18 @@ pub(in crate::store) struct IndexRecord {
 }
 
 impl Head {
+    pub(super) fn of_new_key() -> Self {
+        Self { is_new: true, ..Self::default() }
+    }
+
     pub(super) async fn find(&self, history: &History<'_>, id: &str) -> Result<Option<Entry>> {
         let History { store, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(None) };
         if newest.id == id || self.count == 1 {
             return Ok((newest.id == id).then(|| newest.clone()));
+        }
+        if !self.inline.is_empty() {
+            return Ok(self.inline.entries().iter().rfind(|entry| entry.id == id).cloned());
         }
         let read = async |position: Option<Position>| -> Result<Option<Entry>> {
             // An entry above the newest belongs to a later change, which may not be published yet.
@@ -62,7 +80,7 @@ impl Head {
         };
         match read(Position::of_id(id)).await? {
             Some(entry) => Ok(Some(entry)),
-            None => read(store.alias(name, id).await?.map(|alias| alias.position)).await,
+            None => read(store.alias(name, id).await?).await,
         }
     }
 
@@ -70,6 +88,10 @@ impl Head {
     pub(super) async fn below(&self, history: &History<'_>, position: Position, limit: usize) -> Result<Vec<Entry>> {
         let History { store, name, .. } = *history;
         let Some(newest) = &self.newest else { return Ok(Vec::new()) };
+        if !self.inline.is_empty() {
+            let lower = self.inline.entries().iter().rev().filter(|entry| entry.position < position);
+            return Ok(lower.take(limit).cloned().collect());
+        }
         let mut entries = Vec::from_iter((newest.position < position && limit > 0).then(|| newest.clone()));
         let prefix = name.index("");
         // The tilde sorts behind the suffix that selects the star.
@@ -92,15 +114,13 @@ impl Head {
         Ok(entries)
     }
 
-    /// Returns the head after a change, with its intent. The change of a list must be empty, and then migrates it.
+    /// Returns the head after a change, with its intent.
     pub(super) async fn after(before: &History<'_>, plan: &Plan) -> Result<Self> {
         let History { store, name, .. } = *before;
-        let mut written = match &before.record {
-            Record::List(list) => list.versions.clone(),
-            Record::Head(_) => Vec::new(),
-        };
-        written.extend(plan.added.iter().chain(&plan.updated).cloned());
-        let count = (before.record.count() + plan.added.len() as u64).saturating_sub(plan.removed.len() as u64);
+        let is_inline = !before.head.inline.is_empty();
+        let inline = if is_inline { before.head.inline.after(plan) } else { Inline::default() };
+        let written: Vec<_> = plan.added.iter().chain(&plan.updated).filter(|_| !is_inline).cloned().collect();
+        let count = (before.head.count + plan.added.len() as u64).saturating_sub(plan.removed.len() as u64);
         let mut garbage = Vec::new();
         for entry in &plan.removed {
             let content = entry.content_id().map(|id| name.content(id));
@@ -110,21 +130,22 @@ impl Head {
         }
         let mut retired = Vec::new();
         for entry in plan.deleted().filter(|entry| entry.has_foreign_id()) {
-            if count == 0 {
-                // No listing can continue in this key.
+            if count == 0 || is_inline {
+                // No listing can continue in this key, or the head has the position.
                 garbage.extend(store.key_with_version(store.alias_key(name, &entry.id)?).await?);
             } else {
                 retired.push((entry.id.clone(), entry.position));
             }
         }
-        let needs_fence = !written.is_empty() || !retired.is_empty() || plan.creates_object();
+        let needs_fence = !written.is_empty() || !retired.is_empty() || plan.creates_object() || plan.moves_inline;
         let fence = if needs_fence { Some(store.client.create_fence(name.as_str()).await?) } else { None };
-        let intent = Intent { expected: plan.expected, fence, written, retired, garbage };
-        Ok(Self { format: FormatTwo, count, newest: plan.newest.clone(), intent: Some(intent) })
+        let intent =
+            Intent { expected: plan.expected, fence, written, retired, garbage, moves_inline: plan.moves_inline };
+        Ok(Self { count, newest: plan.newest.clone(), intent: Some(intent), inline, ..Self::default() })
     }
 
     /// Carries out the intent. Returns whether it is known to be complete.
-    pub(super) async fn complete(mut self, store: &Store, name: &Name, revision: Version) -> Result<bool> {
+    pub(in crate::store) async fn complete(mut self, store: &Store, name: &Name, revision: Version) -> Result<bool> {
         let Some(mut intent) = self.intent.take() else { return Ok(true) };
         let publish = async {
             match intent.expected {
@@ -132,16 +153,25 @@ impl Head {
                 None => Ok(true),
             }
         };
-        let is_done = try_join(intent.write_records(store, name), publish).await? == (true, true);
+        let is_done = match try_join(intent.write_records(store, name, &self.inline), publish).await {
+            Err(error) if error.is_no_space && intent.moves_inline => {
+                // The records that are written stay. Each is deleted with its entry, or replaced by the next move.
+                intent.end_fence(store, name).await?;
+                store.write_record(&name.history(), &self, revision, Space::Reserve).await?;
+                return Err(error);
+            }
+            results => results? == (true, true),
+        };
         crash_point("applied");
         if !is_done && !store.has_revision(name, revision).await? {
             return Ok(false);
         }
-        if let Some(fence) = intent.fence {
-            store.client.end_fence(name.as_str(), fence).await?;
-        }
+        intent.end_fence(store, name).await?;
         if is_done {
             store.delete_versions(&intent.garbage).await?;
+            if intent.moves_inline {
+                self.inline = Inline::default();
+            }
         } else {
             // The new fence counts only if the intent is still in the record.
             intent.fence = Some(store.client.create_fence(name.as_str()).await?);
@@ -157,21 +187,32 @@ impl Head {
 }
 
 impl Intent {
+    pub(super) async fn end_fence(&self, store: &Store, name: &Name) -> Result<()> {
+        let Some(fence) = self.fence else { return Ok(()) };
+        Ok(store.client.end_fence(name.as_str(), fence).await?)
+    }
+
     /// Returns `false` if the fence has ended.
-    async fn write_records(&self, store: &Store, name: &Name) -> Result<bool> {
+    async fn write_records(&self, store: &Store, name: &Name, inline: &Inline) -> Result<bool> {
+        let (written, retired, space) = if self.moves_inline {
+            // They may be more than the reserve holds, and no delete would be accepted afterwards.
+            (inline.entries(), inline.retired(), Space::Ordinary)
+        } else {
+            (&self.written[..], &self.retired[..], Space::Reserve)
+        };
         let mut records = Vec::new();
-        for entry in &self.written {
+        for entry in written {
             let record = IndexRecord { format: FormatTwo, entry: entry.clone() };
             records.push((store.index_key(name, entry.position)?, encode(&record), Expiry::Never));
             if entry.has_foreign_id() {
                 records.push((store.alias_key(name, &entry.id)?, encode(&Alias::at(entry.position)), Expiry::Never));
             }
         }
-        for (id, position) in &self.retired {
+        for (id, position) in retired {
             records.push((store.alias_key(name, id)?, encode(&Alias::at(*position)), Alias::expiry_after_delete()));
         }
         let write = async |(key, value, expiry): (String, String, Expiry)| {
-            let mut options = Space::Reserve.record_options();
+            let mut options = space.record_options();
             options.fence = self.fence;
             options.expiry = expiry;
             store.client.put(&key, value, options, Condition::Always).await.map(drop)

@@ -1,4 +1,4 @@
-//! Reads the versions of a key, in either format.
+//! Reads the versions of a key.
 //!
 //! A compare-and-set of the key's history record decides a change, and leaves an intent. Whoever finds the intent completes the change, and
 //! then removes the intent. So a gateway may stop at any step, and nobody waits for it.
@@ -6,7 +6,7 @@
 mod alias;
 mod change;
 pub(super) mod index;
-pub(super) mod list;
+pub(super) mod inline;
 mod native;
 mod publish;
 pub(super) mod removals;
@@ -14,52 +14,14 @@ pub(super) mod removals;
 use star_client::Version;
 
 pub(crate) use self::change::Change;
-use self::{index::Head, list::List};
+use self::index::Head;
 use super::{
     Backoff, Entry, NULL_VERSION, Name, Object, Position, Store, decode,
+    format::is_numbered,
+    migrate,
     versions::{is_published, require_content},
 };
 use crate::error::Result;
-
-/// The value of a key's history record.
-#[derive(Clone, Debug)]
-pub(super) enum Record {
-    /// Format 1. A missing record counts as an empty list.
-    List(List),
-    /// Format 2.
-    Head(Box<Head>),
-}
-
-impl Record {
-    pub(super) fn decode(key: &str, bytes: &[u8]) -> Result<Self> {
-        if bytes.starts_with(br#"{"format":"#) {
-            decode(key, bytes).map(Self::Head)
-        } else {
-            decode(key, bytes).map(List::with_positions).map(Self::List)
-        }
-    }
-
-    pub(super) fn has_intent(&self) -> bool {
-        match self {
-            Self::List(list) => list.intent.is_some(),
-            Self::Head(head) => head.intent.is_some(),
-        }
-    }
-
-    fn newest(&self) -> Option<&Entry> {
-        match self {
-            Self::List(list) => list.versions.last(),
-            Self::Head(head) => head.newest.as_ref(),
-        }
-    }
-
-    fn count(&self) -> u64 {
-        match self {
-            Self::List(list) => list.versions.len() as u64,
-            Self::Head(head) => head.count,
-        }
-    }
-}
 
 /// A key's state at one moment at which no change was in progress.
 ///
@@ -70,7 +32,7 @@ pub(crate) struct History<'a> {
     pub(super) name: &'a Name,
     /// The version of the record; 0 if there is none.
     revision: Version,
-    record: Record,
+    head: Box<Head>,
     pub(super) object: Option<Object>,
     /// A write or delete that the record does not know: one of a native client, or from before versioning. It is the newest entry.
     pub(super) unrecorded: Option<Entry>,
@@ -82,16 +44,23 @@ impl Store {
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let (revision, record) = match self.client.get(&key).await? {
-                Some(found) => (found.version, Record::decode(&key, &found.value)?),
-                None => (Version(0), Record::List(List::default())),
+            let (revision, head) = match self.client.get(&key).await? {
+                Some(found) if is_numbered(&found.value) => (found.version, decode(&key, &found.value)?),
+                Some(old) => (old.version, Box::pin(migrate::read_list(self, name, old.version, &old.value)).await?),
+                None => (Version(0), Head::of_new_key()),
             };
-            if record.has_intent() && !star_core::planted::is_planted("drop-intent") {
-                Box::pin(self.complete_change(name, revision, record)).await?;
+            if head.intent.is_some() && !star_core::planted::is_planted("drop-intent") {
+                // The entries stay inline if their records do not fit.
+                if let Err(error) = Box::pin(head.complete(self, name, revision)).await
+                    && (!error.is_no_space || self.has_revision(name, revision).await?)
+                {
+                    return Err(error);
+                }
                 continue;
             }
+            let head = Box::new(head);
             let object = self.stat(name.as_str()).await?;
-            let mut history = History { store: self, name, revision, record, object, unrecorded: None };
+            let mut history = History { store: self, name, revision, head, object, unrecorded: None };
             history.unrecorded = history.find_unrecorded().await?;
             if history.is_current().await? {
                 return Ok(history);
@@ -99,16 +68,8 @@ impl Store {
         }
     }
 
-    async fn has_revision(&self, name: &Name, revision: Version) -> Result<bool> {
+    pub(super) async fn has_revision(&self, name: &Name, revision: Version) -> Result<bool> {
         Ok(self.client.stat(&name.history()).await?.unwrap_or_default().version == revision)
-    }
-
-    /// Carries out a record's intent. Returns whether it is known to be complete.
-    pub(super) async fn complete_change(&self, name: &Name, revision: Version, record: Record) -> Result<bool> {
-        match record {
-            Record::List(list) => list.complete(self, name, revision).await,
-            Record::Head(head) => head.complete(self, name, revision).await,
-        }
     }
 }
 
@@ -118,25 +79,20 @@ impl History<'_> {
     }
 
     pub(crate) fn newest(&self) -> Option<&Entry> {
-        self.unrecorded.as_ref().or(self.record.newest())
+        self.unrecorded.as_ref().or(self.newest_recorded())
     }
 
     pub(super) fn newest_recorded(&self) -> Option<&Entry> {
-        self.record.newest()
+        self.head.newest.as_ref()
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.record.count() + u64::from(self.unrecorded.is_some())
+        self.head.count + u64::from(self.unrecorded.is_some())
     }
 
     /// Returns whether no version has been recorded.
     pub(super) fn is_new(&self) -> bool {
-        matches!(&self.record, Record::List(list) if list.versions.is_empty())
-    }
-
-    /// Returns whether it is in format 1, which released gateways may share.
-    pub(super) fn is_list(&self) -> bool {
-        matches!(&self.record, Record::List(list) if !list.versions.is_empty())
+        self.head.is_new
     }
 
     /// Returns whether the content with this id is stored.
@@ -159,10 +115,7 @@ impl History<'_> {
     }
 
     pub(super) async fn find_recorded(&self, id: &str) -> Result<Option<Entry>> {
-        match &self.record {
-            Record::List(list) => Ok(list.versions.iter().rfind(|entry| entry.id == id).cloned()),
-            Record::Head(head) => head.find(self, id).await,
-        }
+        self.head.find(self, id).await
     }
 
     /// Returns the version with this id, or the current one. Fails unless it has content.
@@ -179,19 +132,16 @@ impl History<'_> {
         let is_below = |entry: &&Entry| entry.position < position;
         let mut entries: Vec<_> = self.unrecorded.iter().filter(is_below).take(limit).cloned().collect();
         let limit = limit - entries.len();
-        match &self.record {
-            Record::List(list) => entries.extend(list.versions.iter().rev().filter(is_below).take(limit).cloned()),
-            Record::Head(head) => entries.extend(head.below(self, position, limit).await?),
-        }
+        entries.extend(self.head.below(self, position, limit).await?);
         Ok(entries)
     }
 
     /// Returns the highest position up to `wanted` that no entry has.
     pub(super) async fn free_position(&self, mut wanted: Position) -> Result<Position> {
         loop {
-            let is_taken = match &self.record {
-                Record::List(list) => list.versions.binary_search_by_key(&wanted, |entry| entry.position).is_ok(),
-                Record::Head(_) => self.store.client.stat(&self.store.index_key(self.name, wanted)?).await?.is_some(),
+            let is_taken = match self.head.inline.entries() {
+                [] => self.store.client.stat(&self.store.index_key(self.name, wanted)?).await?.is_some(),
+                inline => inline.binary_search_by_key(&wanted, |entry| entry.position).is_ok(),
             };
             if !is_taken {
                 return Ok(wanted);
@@ -207,9 +157,9 @@ impl History<'_> {
         Ok(Change { added: vec![entry], removed: Vec::from_iter(replaced), ..Change::default() })
     }
 
-    /// The ids are those that earlier releases give, because their gateways may serve the same key.
+    /// The id derives from what is stored, so that every gateway gives the same one.
     async fn find_unrecorded(&self) -> Result<Option<Entry>> {
-        if is_published(self.record.newest(), self.object.as_ref()) {
+        if is_published(self.newest_recorded(), self.object.as_ref()) {
             return Ok(None);
         }
         let Some(object) = &self.object else {

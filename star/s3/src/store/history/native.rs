@@ -27,7 +27,7 @@ struct FirstSeen {
 impl History<'_> {
     /// Returns the version of the unrecorded object, if it makes recorded versions noncurrent.
     fn replacing_object(&self) -> Option<Version> {
-        let replaces = self.unrecorded.is_some() && self.record.count() > 0;
+        let replaces = self.unrecorded.is_some() && self.head.count > 0;
         self.object.as_ref().filter(|_| replaces).map(|object| object.info.version)
     }
 

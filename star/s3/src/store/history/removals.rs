@@ -9,8 +9,8 @@ use crate::{
     error::{Result, S3Error},
     http::text::DAY_MS,
     store::{
-        Backoff, FormatTwo, NULL_VERSION, Name, Position, Records, Space, Store, encode, listing::PAGE_ENTRIES,
-        object::is_default, written,
+        Backoff, FormatTwo, NULL_VERSION, Name, Position, Records, Space, Store, encode, format::check_format,
+        listing::PAGE_ENTRIES, object::is_default, written,
     },
 };
 
@@ -102,7 +102,7 @@ impl Store {
             Ok(None) => return Ok((Version(0), Vec::new())),
             Ok(Some(found)) => match serde_json::from_slice::<RemovalsRecord>(&found.value) {
                 Ok(record) => return Ok((found.version, record.removals)),
-                Err(_) => found.version,
+                Err(_) => check_format(&key, &found.value).map(|()| found.version)?,
             },
             Err(error) if error.is_damaged => self.client.stat(&key).await?.unwrap_or_default().version,
             Err(error) => return Err(error),

@@ -71,14 +71,10 @@ impl Target {
         Self { store: Store::new(client.clone()), name: name.to_owned(), source, is_dry_run }
     }
 
-    /// Creates the bucket, unless it exists. Fails if an older release may still serve it.
+    /// Creates the bucket, unless it exists.
     pub async fn create(&self) -> Result<()> {
         if !self.is_dry_run {
             self.store.create_bucket(&self.name, None, false, true).await?;
-        }
-        if self.store.find_bucket(&self.name).await?.is_some_and(|bucket| !bucket.is_finalized()) {
-            let why = "servers or gateways of 0.1.2 may still run. Upgrade them, and run `star upgrade finalize`";
-            return Err(Code::InvalidBucketState.because(why).into());
         }
         if self.recorded_setting(SOURCE).await? != Some(self.source.to_record()) {
             self.record_setting(SOURCE, self.source.to_record()).await?;

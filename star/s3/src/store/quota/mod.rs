@@ -152,7 +152,7 @@ impl Store {
     /// Sets or removes a bucket's quota. Returns the usage, which it measures first if there is a quota.
     pub(crate) async fn set_quota(&self, name: &str, quota: Option<Quota>) -> Result<Option<Usage>> {
         let before = self.bucket(name).await?;
-        if quota.is_some() && before.quota.is_none() && before.is_finalized() {
+        if quota.is_some() && before.quota.is_none() {
             // The quota applies from its first moment. The scan below finds what is written meanwhile.
             let used = self.measure(&before).await?;
             let start = |record: &mut UsageRecord| std::mem::replace(&mut record.used, used) != used;

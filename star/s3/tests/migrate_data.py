@@ -1,6 +1,6 @@
 """A data directory of `star s3 --single` that release 0.1.2 wrote, and what that release showed of it.
 
-Its key folder protects nothing else. To write both again: STAR_PROGRAM=PATH_OF_0.1.2 python released_data.py
+Its key folder protects nothing else. To write both again: STAR_PROGRAM=PATH_OF_0.1.2 python migrate_data.py
 """
 
 from __future__ import annotations
