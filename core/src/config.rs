@@ -116,7 +116,7 @@ impl Config {
     /// The configuration of a file (`None`: of no file), the environment variables of `env` that begin with
     /// [`ENV_PREFIX`] and have `__` between section and key, and `overrides`: pairs of `section.key` and value, as
     /// flags give them. Later layers win. Values are written as in the file; quotes around strings may be left out.
-    /// A leading `~` in a path is the home directory, unless an earlier release left data in a directory named `~`.
+    /// A leading `~` in a path is the home directory.
     pub fn load(
         path: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
@@ -140,9 +140,6 @@ impl Config {
     /// directory finds the same files. A relative path is relative to the directory of the configuration file that has it,
     /// or, in a variable or a flag, to the working directory. Without a file, and with no other `service.directory`, that is
     /// `$XDG_STATE_HOME/star` or `~/.local/state/star`, as `env` has these variables.
-    ///
-    /// Earlier versions took all paths relative to the working directory. What they left there is used where nothing is at
-    /// the place that counts now, and [`Located::notes`] says so.
     pub fn locate(
         path: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,

@@ -29,6 +29,7 @@ pub mod memory;
 pub mod message;
 #[cfg(feature = "server")]
 pub mod metrics;
+mod migrate;
 pub mod network;
 pub mod note;
 pub mod object;

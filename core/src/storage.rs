@@ -52,7 +52,7 @@ pub struct KeyIndexStatus {
     pub damaged_stars: Vec<StarId>,
     /// How often the write thread has read the index itself, and so may have waited for the disk.
     pub blocking_reads: u64,
-    /// The state of its compaction; `None` from a server of release 0.2.0.
+    /// The state of its compaction; `None` from a store that cannot have an index.
     pub compaction: Option<IndexCompactionStatus>,
 }
 

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use star_client::{ClientError, Options, StarClient};
 use star_control::{LeaseConfig, PlanConfig};
 use star_core::{
     Clock, Incarnation, ServerId,
@@ -19,7 +20,6 @@ use star_core::{
 use star_host::{ControlOptions, StartTimeout};
 
 use crate::{
-    client::{ClientError, Options, StarClient},
     protocol::NodeConfig,
     server::{ServerOptions, StarServer},
 };

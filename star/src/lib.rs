@@ -5,7 +5,6 @@
 //! * [`StarClient`] and [`BlockingClient`] read, write, list and watch objects. A program that needs only a client can depend on the
 //!   smaller package `star-client`.
 //! * [`StarServer`] runs one server in this process. [`StarCluster`] runs a temporary cluster, for tests and examples.
-//! * [`protocol`] is the replication protocol without I/O, which both the server and the simulator drive.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -27,7 +26,6 @@ pub use cluster::{LocalError, StarCluster};
 #[doc(hidden)]
 pub use damaged_snapshots::add_damaged_snapshots;
 pub use server::{ServerOptions, StarServer, StartError, control_plane};
-pub use star_client as client;
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Cache, CacheError, CacheUsage, Capacity,
     CasOutcome, ClientError, ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure,
@@ -35,6 +33,7 @@ pub use star_client::{
     Room, Spool, SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
 };
 pub use star_host::ControlOptions;
+#[doc(hidden)]
 pub use star_protocol as protocol;
 
 /// Runs the Rust examples of the README and the manual as doc tests.

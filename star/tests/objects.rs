@@ -137,7 +137,7 @@ fn a_slow_reader_keeps_its_version_and_all_other_chunks_are_collected() {
 fn plain_calls_take_values_above_the_limit_of_one_request() {
     let cluster = block_on(long_lease::cluster(1));
     let client = BlockingClient::connect(&addrs(&cluster), options(Transport::Auto)).expect("a client");
-    let value = pattern(client.client().expect("a client").value_bytes_max().expect("a limit") + 1, 3);
+    let value = pattern(client.client().expect("a client").value_bytes_max() + 1, 3);
     // The store has space for only a few of them, so the replaced ones must go at once.
     let version = (0..8).map(|_| client.set("k", value.clone()).expect("a write")).last();
     let found = client.get_many(&["k", "none"]).expect("a read");

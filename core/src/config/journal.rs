@@ -59,7 +59,7 @@ pub enum SyncMode {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyIndexMode {
-    /// As its cluster says: on if release 0.2.0 or later has created that, and then as `star index` sets it.
+    /// As its cluster says: on in a new cluster, and then as `star index` sets it.
     #[default]
     Auto,
     /// It may.

@@ -2,11 +2,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
 use super::{Config, ConfigError, ServiceConfig, StoreConfig, SyncMode};
+use crate::migrate::paths::DirectorySetting;
 
 /// The folder of `[service]` in the one of the user's state.
 const STATE_NAME: &str = "star";
@@ -56,17 +57,14 @@ impl Surroundings<'_> {
             config.journal.sync = SyncMode::Always;
         }
         let mut notes: Vec<String> = of_this_user(&mut config.store.directory).into_iter().collect();
-        let cluster = [config.cluster.name.as_str()];
-        let services = ["control", "redis", "redis.json", "objstore.json"];
         let of_user = self.of_user().filter(|_| self.file.is_none() && config.service == ServiceConfig::default());
         let paths = [
-            ("store.directory", &mut config.store.directory, &cluster[..], None),
-            ("journal.directory", &mut config.journal.directory, &cluster[..], None),
-            ("control.directory", &mut config.control.directory, &cluster[..], None),
-            ("service.directory", &mut config.service.directory, &services[..], of_user),
+            ("store.directory", &mut config.store.directory, None),
+            ("journal.directory", &mut config.journal.directory, None),
+            ("control.directory", &mut config.control.directory, None),
+            ("service.directory", &mut config.service.directory, of_user),
         ];
-        for (key, path, entries, default) in paths {
-            let is_used = |directory: &Path| entries.iter().any(|entry| directory.join(entry).exists());
+        for (key, path, default) in paths {
             // An empty path is no path: it stands for another setting.
             if path.is_absolute() || path.as_os_str().is_empty() {
                 continue;
@@ -78,25 +76,7 @@ impl Surroundings<'_> {
             }
             let base = || self.of_file().unwrap_or_else(|| self.working_directory.to_owned());
             let place = default.unwrap_or_else(|| base().join(&*path));
-            *path = if is_same(&here, &place) || !is_used(&here) {
-                place
-            } else if is_used(&place) {
-                notes.push(format!(
-                    "using {} and ignoring {}, which an earlier version left in the working directory; set {key} to \
-                     choose the other",
-                    place.display(),
-                    here.display()
-                ));
-                place
-            } else {
-                notes.push(format!(
-                    "using {}, which an earlier version left in the working directory. A start from another directory \
-                     will not find it: stop all servers and move it to {}, or set {key}",
-                    here.display(),
-                    place.display()
-                ));
-                here
-            };
+            *path = DirectorySetting { key, cluster: &config.cluster.name }.choose(place, here, &mut notes);
         }
         Located { config, notes }
     }
@@ -118,11 +98,6 @@ fn of_this_user(directory: &mut PathBuf) -> Option<String> {
         format!("using {} for this user's stores, because {} belongs to another user", own.display(), shared.display());
     *directory = own;
     Some(note)
-}
-
-pub(super) fn is_same(one: &Path, other: &Path) -> bool {
-    one == other
-        || fs::canonicalize(one).ok().is_some_and(|one| fs::canonicalize(other).is_ok_and(|other| one == other))
 }
 
 /// The working directory; the error names it.

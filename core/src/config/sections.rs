@@ -39,6 +39,7 @@ pub struct ClusterConfig {
     pub replicas: u16,
     /// The key folder, which need not exist: see [`super::Config::key_folder`].
     pub keys_directory: PathBuf,
+    /// Whether `stars` was left unset: see [`Self::fixed_stars`].
     pub stars_setting: StarsSetting,
 }
 

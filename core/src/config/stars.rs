@@ -8,7 +8,7 @@ pub(super) const DEFAULT_STARS: u16 = 8;
 /// The stars of a new cluster that sets `replicas`. They fill equal disks to 90 % or more, for up to 24 servers.
 const SHARDED_STARS: u16 = 64;
 
-/// Whether a loaded configuration has left `stars` unset. The released field cannot say so.
+/// Whether a loaded configuration has left `stars` unset.
 #[derive(Clone, Copy, Debug, Default, Eq)]
 pub struct StarsSetting {
     pub(super) is_unset: bool,

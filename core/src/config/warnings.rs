@@ -1,4 +1,4 @@
-//! Finds settings that are valid, but probably mistakes. They are not errors, because released versions accept them.
+//! Finds settings that are valid, but probably mistakes. They are not errors, because working configurations may have them.
 
 use std::net::IpAddr;
 

@@ -328,9 +328,9 @@ impl Access {
     pub(crate) fn deny(&self, refusal: Refusal) -> Denial {
         self.count(refusal);
         let text = match refusal {
-            Refusal::NoKey => format!(
-                "{KeyRequired}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it (release 0.1.2 or later)"
-            ),
+            Refusal::NoKey => {
+                format!("{KeyRequired}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it")
+            }
             Refusal::ServerFrame => format!(
                 "{KeyRequired}, and only its servers may send this. Copy the cluster's key folder to this machine"
             ),

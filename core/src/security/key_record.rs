@@ -172,11 +172,6 @@ impl KeyRecord {
     pub fn accepts(&self, secret: &Secret, now_ms: u64) -> bool {
         self.secrets().any(|(own, expires_ms)| own == secret && expires_ms.is_none_or(|expires_ms| now_ms < expires_ms))
     }
-
-    /// Returns whether it has an expiry, an old secret or a policy. Releases before 0.3.0 know none of these.
-    pub fn needs_format_3(&self) -> bool {
-        self.expires_ms.is_some() || self.old_secret.is_some() || !self.policies.is_empty()
-    }
 }
 
 #[cfg(test)]

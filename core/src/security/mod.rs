@@ -42,6 +42,8 @@ pub(crate) use self::key_record::PREFIXES_MAX;
 #[cfg(feature = "server")]
 pub use self::key_use::{KEY_USE_DOCUMENT, LastUses, RECORD_USE_EVERY, UseRecorder};
 #[cfg(feature = "server")]
+pub(crate) use self::keyring::KeyringContents;
+#[cfg(feature = "server")]
 pub use self::{
     access::{Access, Action, Denial},
     certificates::Certificates,

@@ -56,11 +56,6 @@ impl Rights {
         self.admin || self.prefixes().any(|own| own.starts_with(prefix) || prefix.starts_with(own))
     }
 
-    /// Returns whether it has rights that releases before 0.2.0 do not know.
-    pub fn has_single_actions(&self) -> bool {
-        !(self.add.is_empty() && self.put.is_empty() && self.delete.is_empty())
-    }
-
     /// Returns the prefixes of all its rights.
     pub fn prefixes(&self) -> impl Iterator<Item = &String> {
         [&self.read, &self.write, &self.add, &self.put, &self.delete].into_iter().flatten()

@@ -14,9 +14,13 @@ pub const EXPIRY_WARNING: Duration = Duration::from_hours(30 * 24);
 /// When a certificate is valid, in seconds since 1970, and its names in DER.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity<'a> {
+    /// The name of the CA that has signed it.
     pub issuer: &'a [u8],
+    /// Its own name.
     pub subject: &'a [u8],
+    /// The start of its validity.
     pub not_before_s: u64,
+    /// The end of its validity.
     pub not_after_s: u64,
 }
 

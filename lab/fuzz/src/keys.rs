@@ -29,7 +29,6 @@ pub(crate) fn document_seeds() -> Vec<Vec<u8>> {
     keyring.keys.push(KeyRecord::generate("shop", Rights::default()).expect("a valid name"));
     let file = r#"{"id":"STAR1","secret":"s","addresses":["127.0.0.1:7000"],"server_name":"star.internal","ca":""}"#;
     let mut format_3 = keyring.clone();
-    format_3.probes.push(1);
     let key = &mut format_3.keys[0];
     key.expires_ms = Some(2);
     key.policies.push(r#"{"Statement":[]}"#.into());

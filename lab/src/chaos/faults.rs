@@ -292,7 +292,7 @@ async fn set_links(shared: &Shared, at: &[ServerInfo], to: &[ServerInfo], is_cut
     for (at, to) in at.iter().flat_map(|at| to.iter().map(move |to| (at, to))) {
         let server = to.name.as_str().into();
         let fault = if is_cut { Fault::FailLink { server } } else { Fault::FixLink { server } };
-        faults::ask_with(&at.addr, &fault, ANSWER_WITHIN, &shared.config.admin_credentials()).await?;
+        faults::ask(&at.addr, &fault, ANSWER_WITHIN, &shared.config.admin_credentials()).await?;
     }
     Ok(())
 }

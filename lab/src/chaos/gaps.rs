@@ -40,7 +40,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// Returns the phase's key in the JSON report. Released keys do not follow changes of the labels.
+    /// Returns the phase's key in the JSON report. Scripts read it, so it does not follow changes of the label.
     pub(super) fn json_name(self) -> &'static str {
         match self {
             Self::Quiet => "nothing, to compare",

@@ -55,7 +55,7 @@ impl Metric {
 #[derive(Debug, Default)]
 pub(super) struct Cells(Vec<Cell>);
 
-/// A cell in JSON. Released readers expect one cell of Star for each row and size, so its second placement is nested in the first.
+/// A cell in JSON. Star has one for each row and size, so its second placement is nested in the first.
 #[derive(Serialize)]
 struct Entry<'a> {
     #[serde(flatten)]
@@ -90,7 +90,7 @@ impl Cells {
         let known = self.0.iter().position(|cell| cell.is_of(servers, row, system) && cell.layout == layout);
         let index = known.unwrap_or_else(|| {
             self.0.push(Cell {
-                row: row.json_name(),
+                row: row.name.to_owned(),
                 system: system.name(),
                 layout,
                 servers,
@@ -155,7 +155,7 @@ impl Cells {
 
 impl Cell {
     fn is_of(&self, servers: u16, row: &Row, system: SystemArg) -> bool {
-        (self.servers, self.system) == (servers, system.name()) && self.row == row.json_name()
+        (self.servers, self.system) == (servers, system.name()) && self.row == row.name
     }
 
     fn is_other_placement_of(&self, first: &Self) -> bool {

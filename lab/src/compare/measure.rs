@@ -273,7 +273,8 @@ async fn leaders(system: &System, targets: &[Target]) -> Result<Vec<usize>, CliE
         return Ok(Vec::new());
     }
     let known: Vec<_> = targets.iter().map(|target| (target.addr.clone(), target.addr.clone())).collect();
-    let heads = bench::leaders(&status::gather(&known, Duration::from_secs(5)).await, targets);
+    let heads =
+        bench::leaders(&status::gather_with(&known, Duration::from_secs(5), &star::Credentials::none()).await, targets);
     if heads.is_empty() { Err(CliError::new("CRAQ's nodes do not name the heads of their chains")) } else { Ok(heads) }
 }
 

@@ -84,14 +84,9 @@ pub(super) fn can_sync(system: SystemArg) -> bool {
 }
 
 impl Row {
-    /// Returns the name that identifies the row in JSON output. It keeps the wording of earlier releases.
-    pub(super) fn json_name(&self) -> String {
-        self.name.replace("in flight", "under way")
-    }
-
-    /// Returns whether `--rows PREFIX` selects the row, under either name.
+    /// Returns whether `--rows PREFIX` selects the row.
     pub(super) fn matches(&self, prefix: &str) -> bool {
-        self.name.starts_with(prefix) || self.json_name().starts_with(prefix)
+        self.name.starts_with(prefix)
     }
 
     /// Returns false for a row of synced writes and a system that has no disk.
@@ -167,9 +162,8 @@ mod tests {
     }
 
     #[test]
-    fn released_row_names_still_select_their_rows() {
-        assert_eq!(SET_256.json_name(), "SET, 256 under way on 4 connections");
-        assert!(SET_256.matches("SET, 256 under way") && SET_256.matches("SET, 256 in flight"));
+    fn a_prefix_selects_its_rows() {
+        assert!(SET_256.matches("SET, 256 in flight"));
         assert!(!SET_64.matches("SET, 256"));
     }
 

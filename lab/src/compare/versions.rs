@@ -4,7 +4,7 @@ use std::{io::ErrorKind, process::Command};
 
 use crate::bench::SystemArg;
 
-/// Returns the versions of Star and of the installed peers among `systems`, such as `star 0.1.2, redis 7.0.15`.
+/// Returns the versions of Star and of the installed peers among `systems`, such as `star 1.2.3, redis 7.0.15`.
 pub(super) fn describe(systems: &[SystemArg]) -> String {
     let mut programs = Vec::new();
     for system in systems.iter().map(|system| system.without_tls()) {

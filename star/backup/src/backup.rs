@@ -7,7 +7,7 @@ mod sink;
 use std::{io::Write, time::Duration};
 
 use star_client::{ErrorCode, StarClient};
-use star_core::{ClusterState, StarId, compat::Feature, planted::is_planted};
+use star_core::{ClusterState, StarId, planted::is_planted};
 use star_s3::restore::{is_match, is_selected, record_prefixes};
 
 use self::{copier::Copier, listing::Listing, sink::Sink};
@@ -113,8 +113,7 @@ async fn copy_all<W: Write + Send + 'static>(
         copier.summary.has_matches |= !page.is_empty();
         copier.copy_page(&page).await?;
     }
-    let prefixes = if listing.lacks_descriptions { Vec::new() } else { record_prefixes(&options.prefix) };
-    for prefix in prefixes {
+    for prefix in record_prefixes(&options.prefix) {
         let mut records = Listing::new(client, &prefix, stars.clone());
         loop {
             let mut page = match records.next().await {
@@ -133,10 +132,7 @@ async fn copy_all<W: Write + Send + 'static>(
         }
     }
     let after = cluster_state::current(client, options.timeout).await?;
-    // Objects may have had attributes since then.
-    let upgrade = (listing.lacks_descriptions && after.supports(Feature::Objects))
-        .then(|| "the last server was upgraded".to_owned());
-    match cluster_state::loss_between(before, &after).or(upgrade) {
+    match cluster_state::loss_between(before, &after) {
         Some(loss) => copier.add_gap(format!("{loss} during the run")).await,
         None => Ok(()),
     }

@@ -4,7 +4,6 @@
 
 mod frame;
 mod input;
-mod legacy;
 mod reader;
 mod scanner;
 #[cfg(test)]
@@ -19,6 +18,10 @@ pub use self::{
     reader::{Item, Reader, Record},
     value::FileValue,
     writer::Writer,
+};
+pub(crate) use self::{
+    input::Window,
+    value::{Block, Suffix, rest_of_block},
 };
 
 /// The first bytes of the file. The last of them is the format version.

@@ -26,6 +26,7 @@ mod error;
 mod fetch;
 pub mod file;
 mod flaw;
+mod migrate;
 mod names;
 pub mod repository;
 pub mod restore;

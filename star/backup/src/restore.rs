@@ -44,8 +44,6 @@ pub struct Options {
     pub dry_run: bool,
     /// How long to wait for a server that reports the cluster's state.
     pub timeout: Duration,
-    /// The longest value that the servers accept, if they are too old to report it.
-    pub value_bytes_max: u64,
 }
 
 impl Default for Options {
@@ -58,7 +56,6 @@ impl Default for Options {
             only_damaged: false,
             dry_run: false,
             timeout: cluster_state::DEFAULT_TIMEOUT,
-            value_bytes_max: 64 << 20,
         }
     }
 }

@@ -22,8 +22,11 @@ use crate::file::Writer;
 /// The totals of a salvage, and what it could not recover.
 #[derive(Default)]
 pub struct Report {
+    /// The number of objects written.
     pub objects: u64,
+    /// The total length of their values.
     pub value_bytes: u64,
+    /// The writes that no journal has, by star.
     pub losses: Vec<Loss>,
     /// The keys whose values are unreadable in every journal.
     pub unreadable: Vec<String>,
@@ -34,6 +37,7 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether nothing was lost, unreadable or skipped.
     pub fn is_complete(&self) -> bool {
         self.losses.is_empty() && self.unreadable.is_empty() && self.skipped.is_empty()
     }

@@ -150,12 +150,6 @@ pub(crate) enum Command {
     Fault(FaultArgs),
     /// Inject random faults under load, and check that no write is lost and no read is stale
     Chaos(LabArgs),
-    /// Run a CRAQ process, like the program `craq`
-    #[command(hide = true)]
-    Craq(LabArgs),
-    /// Run a process of the Raft key-value store, like the program `raft`
-    #[command(hide = true)]
-    Raft(LabArgs),
     /// Print a shell completion script
     Completions(CompletionsArgs),
     /// Write the manual pages into a directory

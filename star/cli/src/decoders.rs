@@ -31,6 +31,7 @@ pub fn read_backup(file: &[u8], value_bytes_max: u64) -> Result<Vec<Object>, Cli
     Ok(objects)
 }
 
+/// Returns a backup file with these objects.
 pub fn write_backup(objects: &[Object]) -> io::Result<Vec<u8>> {
     let mut writer = Writer::new(Vec::new())?;
     for (key, info, value) in objects {

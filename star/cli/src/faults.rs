@@ -21,12 +21,7 @@ struct Links {
 
 /// Asks the server at `addr` for a fault. Returns the names of the servers whose links it has cut from then on; none
 /// where its process has ended.
-pub async fn ask(addr: &str, fault: &Fault, timeout: Duration) -> Result<Vec<String>, CliError> {
-    ask_with(addr, fault, timeout, &Credentials::none()).await
-}
-
-/// Like [`ask`], for a cluster that may require keys.
-pub async fn ask_with(
+pub async fn ask(
     addr: &str,
     fault: &Fault,
     timeout: Duration,

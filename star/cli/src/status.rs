@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 pub use star_admin::status::{
-    Arrival, ClusterStatus, PlaneLine, ServerLine, StarLine, UP, ask, ask_through, gather, gather_with, led_by,
+    Arrival, ClusterStatus, PlaneLine, ServerLine, StarLine, UP, ask, ask_through, gather_with, led_by,
 };
 pub(crate) use star_admin::status::{
     Health, buckets, memory, moves, newest, security, settings, single_client, status_texts, storage,

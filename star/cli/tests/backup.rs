@@ -182,7 +182,7 @@ fn a_restored_value_keeps_its_time_and_is_read_in_place() {
     let keys = ["small", "large", "old"];
     assert_eq!(keys.map(time), times);
     let store = star_objstore::Reader::open(place.stores().join("test/a")).expect("the server's store");
-    // The fast path reads only what every release reads in place.
+    // The fast path reads only plain values.
     wait_until("the values are plain", || {
         keys.iter().all(|key| store.try_get(star_core::KeyRef::new(key), |_| Some(())).is_some())
     });

@@ -253,9 +253,9 @@ fn followers_survive_every_kill_on_triton() {
     drop(servers);
 }
 
-/// Reads the files as 0.1.1 does: each part with one plain GET, which the server refuses above its limit.
+/// Reads each part with one plain GET, which the server refuses above its limit.
 #[test]
-fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
+fn a_part_has_at_most_the_limit_of_a_value_and_a_record_may_be_longer() {
     const LIMIT: usize = 5 << 20;
     let place = Place::new(1).with("[limits]\nvalue_bytes_max = \"5 MiB\"");
     let _server = Cluster::serve(&place);
@@ -289,8 +289,9 @@ fn a_file_is_one_object_unless_a_released_follower_could_not_read_that() {
     for (path, _) in files {
         std::fs::remove_file(place.path().join("m").join(path)).expect("a file");
     }
-    let refused = small.run(&["model", "push", "m", place.path().join("m").to_str().expect("UTF-8")]).expect(1);
-    assert!(refused.stderr.contains("the list of files of model \"m\" is too long"), "{refused:#?}");
+    small.run(&["model", "push", "m", place.path().join("m").to_str().expect("UTF-8")]).expect(0);
+    assert!(small.run(&["get", "models/m"]).expect(0).stdout.len() > 4 << 10);
+    assert!(small.run(&["model", "ls", "--json"]).expect(0).stdout.contains("\"m\""));
 }
 
 /// 200 MiB, more than any value may have, in a cluster with a small limit.

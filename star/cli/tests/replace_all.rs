@@ -102,7 +102,7 @@ impl Deployment {
         let names: Vec<&String> = self.machines.iter().map(|machine| &machine.name).collect();
         let are_all = |found: &[String]| found.len() == names.len() && names.iter().all(|name| found.contains(name));
         wait_until(&format!("{names:?} hold all stars and vote"), || {
-            let cluster = block_on(status::gather(&known, Duration::from_secs(5)));
+            let cluster = block_on(status::gather_with(&known, Duration::from_secs(5), &star::Credentials::none()));
             let votes = |plane: &PlaneStatus| plane.role == "member" && are_all(&plane.voters);
             let mut planes = cluster.servers.iter().map(|server| server.own.as_ref()?.plane.as_ref());
             cluster.servers.len() == names.len()

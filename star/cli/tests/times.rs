@@ -130,7 +130,7 @@ fn times_survive_catch_up_replay_snapshots_eviction_and_a_restore() {
     empty.run(&["restore", &backup]).expect(0);
     assert_eq!(agreed_times(&empty), times, "after a restore");
     let store = star_objstore::Reader::open(empty.stores().join("test/a")).expect("the server's store");
-    // The fast path reads only what every release reads in place.
+    // The fast path reads only plain values.
     wait_until("the restored value is plain", || store.try_get(KeyRef::new("t/first-1"), |_| Some(())).is_some());
 }
 

@@ -31,8 +31,8 @@ pub enum ClientError {
     /// [`Transport::Shm`](crate::Transport::Shm) was requested, but no mapped store of the cluster can be opened on this machine.
     #[error("cannot open a mapped store (shared memory) on this machine: {0}; use the transport auto or tcp")]
     NoMappedStore(String),
-    /// A response did not match its request. The server may run an incompatible release.
-    #[error("unexpected response from a server: {0}; check that it runs a compatible version of Star")]
+    /// A response did not match its request.
+    #[error("unexpected response from a server: {0}; check that the address is that of a Star server")]
     Unexpected(String),
 }
 

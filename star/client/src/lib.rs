@@ -23,7 +23,6 @@ mod blocked;
 mod blocking;
 mod bulk;
 mod cache;
-mod compat;
 mod directory;
 mod ears;
 mod error;
@@ -412,7 +411,7 @@ impl StarClient {
                 Response { body: ResponseBody::Error(failure), value: Bytes::new() }
             }
             Ok(response) => response,
-            Err(error) if may_be_done => return Err(compat::keep_doubt(&request, error).with_unknown_outcome()),
+            Err(error) if may_be_done => return Err(error.with_unknown_outcome()),
             Err(error) => return Err(error),
         };
         let is_forgotten = match &response.body {

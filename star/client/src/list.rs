@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 
 use super::{
     ClientError, StarClient,
-    compat::explain_old_server,
     directory::{Attempt, Server},
 };
 
@@ -69,10 +68,6 @@ impl StarClient {
     ///
     /// With a `delimiter` such as `/`, all keys that contain it after the prefix are combined into one entry for each *common prefix*,
     /// like the folders of a directory. An empty `delimiter` combines nothing.
-    ///
-    /// # Errors
-    ///
-    /// `DISABLED` if a server is older than 0.1.2.
     pub async fn scan(
         &self,
         prefix: &str,
@@ -84,7 +79,7 @@ impl StarClient {
             let (prefix, delimiter, after) = (prefix.into(), delimiter.into(), after.map(CompactString::from));
             Request::from(ObjectRequest::Scan { prefix, after, delimiter, limit, stars: stars.to_vec() })
         };
-        self.list_all_stars(ask, limit).await.map_err(explain_old_server)
+        self.list_all_stars(ask, limit).await
     }
 
     /// Sends the request that `ask` makes to servers that serve all stars between them.

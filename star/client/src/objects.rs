@@ -18,9 +18,7 @@ mod writer;
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, Version,
-    message::{
-        Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, Response, ResponseBody, WriteOptions,
-    },
+    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run},
     store::Encoding,
 };
@@ -31,7 +29,7 @@ pub(crate) use self::{no_space::RetryQueue, pacer::Pacer};
 pub use self::{
     reader::ObjectReader, spool::Spool, spooling_writer::SpoolingWriter, staged::Staged, writer::ObjectWriter,
 };
-use crate::{CasOutcome, ClientError, Object, StarClient, compat::explain_old_server, mapped::MappedRead, outcome};
+use crate::{CasOutcome, ClientError, Object, StarClient, mapped::MappedRead, outcome};
 
 /// How often a read of a whole object starts again because the object was replaced meanwhile.
 const READ_ATTEMPTS: usize = 8;
@@ -44,10 +42,6 @@ const DELETES_IN_FLIGHT: usize = 256;
 
 impl StarClient {
     /// Stores `value` of any size under `key`, with attributes and an expiry time, if `condition` holds.
-    ///
-    /// # Errors
-    ///
-    /// `DISABLED` while a server of the cluster is older than 0.1.2, unless a plain [`Self::write`] can store the object.
     ///
     /// # Examples
     ///
@@ -69,25 +63,17 @@ impl StarClient {
     ) -> Result<CasOutcome, ClientError> {
         let key = Key::new(key);
         let value = value.into();
-        let encoding = options.encoding;
-        let is_plain = options.is_plain();
-        let written = if value.len() <= self.chunk_bytes() {
-            self.put_head(&key, (value.clone(), Vec::new()), options, condition).await
+        if value.len() <= self.chunk_bytes() {
+            self.put_head(&key, (value, Vec::new()), options, condition).await
         } else {
             self.put_chunks(&key, &value, options, condition).await
-        };
-        match written {
-            Err(error) if error.has_code(ErrorCode::Disabled) && is_plain && self.fits_one_value(value.len()) => {
-                self.write_value(key, value, encoding, condition).await
-            }
-            written => written,
         }
     }
 
     /// Like [`Self::put`], but never splits `value` into chunks. It may have up to [`Self::value_bytes_max`] bytes.
     ///
     /// This is for restores. With [`Condition::Restore`] and only `options.modified_ms`, the object is stored as by [`Self::set`], but
-    /// with that time. Clients of all releases then read it in place.
+    /// with that time.
     pub async fn put_unchunked(
         &self,
         key: &str,
@@ -106,8 +92,7 @@ impl StarClient {
         encoding: Encoding,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
-        let mut full = None;
-        if self.fits_one_value(value.len()) {
+        if value.len() <= self.value_bytes_max() {
             let deadline = Clock.now() + self.inner.options.give_up_after;
             let ticket = self.inner.names.take(1, deadline).await?;
             let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: ticket.request_id() };
@@ -117,14 +102,13 @@ impl StarClient {
             // first may have taken effect. That is unknown if `finish_write` sends it again under a new id.
             let is_unapplied = !may_be_done && answer.as_ref().is_err_and(|error| error.has_code(ErrorCode::NoSpace));
             match self.finish_write(request, &ticket, answer, may_be_done, deadline).await {
-                Err(error) if is_unapplied => full = Some(error),
+                Err(_) if is_unapplied => {}
                 response => return outcome(response?.body),
             }
         }
         let mut options = WriteOptions::default();
         options.encoding = encoding;
-        let written = self.put_chunks(&key, &value, options, condition).await;
-        written.map_err(|error| full.filter(|_| error.has_code(ErrorCode::Disabled)).unwrap_or(error))
+        self.put_chunks(&key, &value, options, condition).await
     }
 
     pub(crate) async fn put_chunks(
@@ -156,7 +140,7 @@ impl StarClient {
             Box::pin(self.call_with_reserve(request, value)).await
         } else {
             let request = request.with_value(value);
-            self.inner.no_space.run(|| self.call_object(request.clone())).await
+            self.inner.no_space.run(|| self.call(request.clone())).await
         };
         outcome(response?.body)
     }
@@ -267,18 +251,12 @@ impl StarClient {
     }
 
     /// Returns the longest value that the servers accept in one request (`[limits] value_bytes_max`). Longer ones are stored in chunks.
-    ///
-    /// `None` if the servers are older than 0.1.2, and do not report it.
-    pub fn value_bytes_max(&self) -> Option<usize> {
+    pub fn value_bytes_max(&self) -> usize {
         self.inner.servers.value_bytes_max()
     }
 
-    pub(crate) fn fits_one_value(&self, bytes: usize) -> bool {
-        self.value_bytes_max().is_none_or(|limit| bytes <= limit)
-    }
-
     pub(crate) fn chunk_bytes(&self) -> usize {
-        let bytes = self.value_bytes_max().map_or(CHUNK_BYTES, |limit| limit.min(CHUNK_BYTES));
+        let bytes = self.value_bytes_max().min(CHUNK_BYTES);
         if bytes < PAGE_BYTES_MAX { bytes } else { bytes - bytes % PAGE_BYTES_MAX }
     }
 
@@ -296,38 +274,20 @@ impl StarClient {
         }
     }
 
-    /// Sends a read. A server before 0.1.2 has only plain objects, and sends the whole value instead.
+    /// Sends a read. Returns `None` if the key has no object.
     pub(crate) async fn read_object(
         &self,
         key: &Key,
         part: ReadPart,
         if_version: Option<Version>,
     ) -> Result<Option<(ObjectResponse, Bytes)>, ClientError> {
-        let response = match self.call_object(ObjectRequest::Read { key: key.clone(), part, if_version }.into()).await {
-            Err(error) if error.has_code(ErrorCode::Disabled) => {
-                self.call(RequestBody::Get { key: key.clone() }.into()).await?
-            }
-            response => response?,
-        };
+        let response = self.call(ObjectRequest::Read { key: key.clone(), part, if_version }.into()).await?;
         match response.body {
             ResponseBody::Object(body) => Ok(Some((*body, response.value))),
             ResponseBody::NotFound => Ok(None),
             ResponseBody::Conflict { .. } => Err(replaced(key)),
-            ResponseBody::Value { version, encoding } => {
-                let info = ObjectInfo::plain(version, response.value.len() as u64, encoding);
-                let ReadPart::BytesOrRuns(range) = part else {
-                    return Ok(Some((ObjectResponse::Info(info), Bytes::new())));
-                };
-                let range = range.within(info.size);
-                let bytes = response.value.slice(range.start as usize..range.end as usize);
-                Ok(Some((ObjectResponse::Bytes(info, range.start), bytes)))
-            }
             other => Err(ClientError::unexpected(other)),
         }
-    }
-
-    async fn call_object(&self, request: Request) -> Result<Response, ClientError> {
-        self.call(request).await.map_err(explain_old_server)
     }
 }
 

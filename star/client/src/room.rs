@@ -68,7 +68,7 @@ impl StarClient {
 
     /// `None`: not here, or not now.
     async fn create_in_place(&self, key: &Key, value_bytes: u64) -> Result<Option<Value>, ClientError> {
-        let fits = value_bytes >= ROOM_BYTES_MIN && self.fits_one_value(value_bytes as usize);
+        let fits = value_bytes >= ROOM_BYTES_MIN && value_bytes as usize <= self.value_bytes_max();
         let Some((server, path)) = self.local_origin(key).filter(|_| fits) else {
             return Ok(None);
         };

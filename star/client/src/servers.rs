@@ -170,6 +170,7 @@ impl Servers {
     }
 
     fn record_limit(&self, status: &ServerStatus) {
+        // A CRAQ server reports none.
         if status.value_bytes_max > 0 {
             self.value_bytes_max.fetch_min(status.value_bytes_max, Ordering::Relaxed);
         }
@@ -177,8 +178,8 @@ impl Servers {
 
     /// Returns the longest value that all servers are known to accept.
     #[inline]
-    pub(super) fn value_bytes_max(&self) -> Option<usize> {
-        Some(self.value_bytes_max.load(Ordering::Relaxed)).filter(|limit| *limit < u64::MAX)?.try_into().ok()
+    pub(super) fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max.load(Ordering::Relaxed).try_into().unwrap_or(usize::MAX)
     }
 
     /// What is known now.

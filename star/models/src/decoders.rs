@@ -6,14 +6,17 @@ use serde_json::{Map, Value};
 
 use crate::{Tensor, infer, npy, onnx, pbtxt, triton::Answer};
 
+/// Decodes an array in the format of `numpy.save`.
 pub fn npy(file: &[u8]) -> Result<Tensor, String> {
     npy::read("x", file)
 }
 
+/// Decodes the inputs and outputs of an ONNX model.
 pub fn onnx(file: &[u8]) -> io::Result<()> {
     onnx::summarize(Cursor::new(file), file.len() as u64).map(drop)
 }
 
+/// Converts a model's `config.pbtxt` to JSON.
 pub fn pbtxt(text: &str) -> Result<Map<String, Value>, String> {
     pbtxt::to_json(text)
 }

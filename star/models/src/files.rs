@@ -1,9 +1,9 @@
-//! Writes and reads the files of models. A file is one object, unless a follower of 0.1.1 could not read that: it then has several parts.
+//! Writes and reads the files of models. A long file has several parts, which spread over the stars.
 
 use std::io::Read;
 
 use bytes::Bytes;
-use star_client::{ClientError, Condition, ErrorCode, NetworkError, WriteOptions};
+use star_client::{ClientError, Condition, ErrorCode, WriteOptions};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::{
@@ -12,11 +12,9 @@ use crate::{
     source::Content,
 };
 
-/// The longest object that a client of 0.1.1 accepts with its default settings.
+/// The length of a part, unless the cluster's limit for a value is lower.
 const PART_BYTES_MAX: usize = 64 << 20;
-/// No cluster has a limit this small.
-const PART_BYTES_MIN: usize = 256;
-/// The unit in which a file is read. A part up to this size is a plain value, which servers of every release store.
+/// The unit in which a file is read. A part up to this size is a plain value.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A file that is being read for a push.
@@ -61,7 +59,7 @@ impl Models {
         if sum(xxh3_128(&bytes)) == file.xxh3 { Ok(bytes) } else { Err(damaged()) }
     }
 
-    /// Stores a file of a push, in the largest parts that the cluster accepts.
+    /// Stores a file of a push. `progress` gets the length of each piece that was sent.
     pub(crate) async fn store_file(
         &self,
         begun: &Stored,
@@ -71,72 +69,34 @@ impl Models {
         content: &Content,
         progress: &mut impl FnMut(u64),
     ) -> Result<File, ModelError> {
-        let mut part_bytes = self.client.value_bytes_max().map_or(PIECE_BYTES, |limit| limit.min(PART_BYTES_MAX));
-        let key = |part| part_key(&begun.name, push, number, part);
-        // A further attempt reads the same bytes again.
-        let mut reported = 0;
-        let mut report = |bytes: u64| {
-            progress(bytes.saturating_sub(reported));
-            reported = reported.max(bytes);
-        };
-        loop {
-            let mut input = Input { content, reader: content.open()?, bytes: 0, hash: Xxh3::new() };
-            match self.store_parts(begun, key, part_bytes, &mut input, &mut report).await {
-                Ok(()) => {
-                    let xxh3 = sum(input.hash.digest128());
-                    return Ok(File { path: path.to_owned(), bytes: input.bytes, part_bytes, xxh3 });
-                }
-                // Older servers store no chunks, and do not report their limit. Smaller parts overwrite those of this attempt.
-                Err(ModelError::Store(error))
-                    if (is_too_large(&error) || error.has_code(ErrorCode::Disabled)) && part_bytes > PART_BYTES_MIN =>
-                {
-                    part_bytes = (part_bytes / 2).min(PIECE_BYTES);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Stores all parts of a file. `report` gets the number of bytes that were sent so far.
-    async fn store_parts(
-        &self,
-        begun: &Stored,
-        key: impl Fn(u64) -> String,
-        part_bytes: usize,
-        input: &mut Input<'_>,
-        report: &mut impl FnMut(u64),
-    ) -> Result<(), ModelError> {
+        let part_bytes = self.client.value_bytes_max().min(PART_BYTES_MAX);
+        let mut input = Input { content, reader: content.open()?, bytes: 0, hash: Xxh3::new() };
         for part in 0.. {
             let mut piece = input.read(part_bytes)?;
             if piece.is_empty() {
                 break;
             }
             self.check_not_overtaken(begun).await?;
+            let key = part_key(&begun.name, push, number, part);
             if piece.len() < PIECE_BYTES || piece.len() == part_bytes {
-                self.client.set(&key(part), piece).await?;
-                report(input.bytes);
+                self.client.set(&key, piece.clone()).await?;
+                progress(piece.len() as u64);
                 continue;
             }
-            // With an attribute, older servers refuse the stream at once. Without one, the writer would buffer it for a single SET.
-            let options = WriteOptions::default().content_type("application/octet-stream");
-            let mut writer = self.client.writer(&key(part), options);
+            let mut writer = self.client.writer(&key, WriteOptions::default());
             let mut left = part_bytes;
             while !piece.is_empty() {
                 writer.append(&piece).await?;
-                report(input.bytes);
+                progress(piece.len() as u64);
                 left -= piece.len();
                 piece = input.read(left)?;
             }
             writer.commit(Condition::Always).await?;
         }
-        Ok(())
+        Ok(File { path: path.to_owned(), bytes: input.bytes, part_bytes, xxh3: sum(input.hash.digest128()) })
     }
 }
 
 fn sum(hash: u128) -> String {
     format!("{hash:032x}")
-}
-
-pub(crate) fn is_too_large(error: &ClientError) -> bool {
-    error.has_code(ErrorCode::TooLarge) || matches!(error, ClientError::Network(NetworkError::RequestTooLarge { .. }))
 }

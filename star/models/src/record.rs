@@ -29,7 +29,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Parses a stored record. Every release writes `pushes`, so JSON without it belongs to another program, and must not be replaced.
+    /// Parses a stored record. Every record has `pushes`, so JSON without it belongs to another program, and must not be replaced.
     pub(crate) fn decode(bytes: &[u8]) -> serde_json::Result<Self> {
         let fields: Map<String, Value> = serde_json::from_slice(bytes)?;
         if !fields.contains_key("pushes") {

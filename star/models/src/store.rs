@@ -15,7 +15,6 @@ use star_core::{Version, message::Condition, session::random_number};
 
 use crate::{
     ModelError, Source,
-    files::is_too_large,
     record::{File, Model, RECORDS, Record, check_name, parts_of, push_of, record_key},
 };
 
@@ -181,18 +180,7 @@ impl Models {
 
     async fn write(&self, name: &str, expected: Version, record: &Record) -> Result<CasOutcome, ModelError> {
         let value = serde_json::to_vec(record).expect("a record serializes to JSON");
-        let too_long = |why: String| {
-            let cure = "push fewer files, such as one archive, or raise limits.value_bytes_max on the servers and for this client";
-            ModelError::wrong(format!("the list of files of model {name:?} is too long: {why}"), cure)
-        };
-        // A longer record would be stored in chunks, and a follower of 0.1.1 could then list no model at all.
-        if let Some(limit) = self.client.value_bytes_max().filter(|limit| value.len() > *limit) {
-            return Err(too_long(format!("it has {} bytes, and the limit is {limit}", value.len())));
-        }
-        match self.client.compare_and_set(&record_key(name), Condition::IfVersion(expected), value).await {
-            Err(error) if is_too_large(&error) => Err(too_long(error.to_string())),
-            outcome => Ok(outcome?),
-        }
+        Ok(self.client.compare_and_set(&record_key(name), Condition::IfVersion(expected), value).await?)
     }
 
     /// Fails if the record has changed since `mine` was written.

@@ -17,7 +17,7 @@ pub(crate) async fn write(
     (options, condition): (WriteOptions, Condition),
 ) -> Result<CasOutcome, ClientError> {
     let bytes: usize = parts.iter().map(|part| part.len()).sum();
-    if options.is_plain() && client.value_bytes_max().is_none_or(|limit| bytes <= limit) {
+    if options.is_plain() && bytes <= client.value_bytes_max() {
         if bytes >= ROOM_FROM_BYTES {
             match client.create(key, bytes).await {
                 Ok(mut room) if room.is_in_place() => {

@@ -130,7 +130,7 @@ class ObjectInfo:
     def size(self) -> int: ...
     @property
     def modified(self) -> datetime | None:
-        """The time of the write, in UTC. It may be missing if a server before 0.2.0 was in the cluster then."""
+        """The time of the write, in UTC. An object may have none."""
     @property
     def expires(self) -> datetime | None: ...
     @property

@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LoopState = tuple[Operations, list[Subscription]]
 
-#: Has no effect: the number of operations in flight is not limited. Programs of earlier releases may read it.
-UNDER_WAY = 32
-
 
 class AsyncClient:
     """The operations of `starstore.Client` for asyncio. A read from shared memory completes at once.

@@ -124,7 +124,7 @@ def decode(file: memoryview, size: int | None = None) -> tuple[list[Entry], dict
         if end > size:
             raise ValueError(f"its header describes {end} bytes, and it has {size}")
     if not is_dense or end != size:
-        # Not an error, because release 0.1.1 reads such files, and they may be stored already.
+        # Not an error, because all tensors are readable, and such a file may be stored already.
         warnings.warn(NOT_DENSE, RuntimeWarning, stacklevel=2)
     tied = json_object(metadata.get(TIED, "{}"), "its list of tied weights")
     if not all(isinstance(stored, str) for stored in tied.values()):

@@ -37,16 +37,13 @@ def format_of(store: starstore.Client, name: str) -> object:
     return json.loads(bytes(store[manifest.key_of(name, "manifest")]))["format"]
 
 
-def test_each_adapter_makes_a_revision_that_release_0_2_refuses(
-    store: starstore.Client, name: str, tmp_path: Path
-) -> None:
+def test_each_adapter_makes_a_revision(store: starstore.Client, name: str, tmp_path: Path) -> None:
     ids = {huggingface.push(store, name, save(tmp_path, 1))}
-    assert format_of(store, name) == 1
     for number in (1, 2):
         add(tmp_path, {"adapter_config.json": b"{}", "adapter_model.safetensors": weights(number)})
         ids.add(huggingface.push(store, name, tmp_path))
         assert huggingface.get(store, name).files["adapter_model.safetensors"] == weights(number)
-    assert len(ids) == 3 and format_of(store, name) == 2
+    assert len(ids) == 3 and format_of(store, name) == 3
     with pytest.raises(starstore.ModelError, match="not a valid safetensors file"):
         huggingface.push(store, name, add(tmp_path, {"adapter_model.safetensors": weights(3)[:-1]}))
 

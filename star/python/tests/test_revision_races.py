@@ -9,12 +9,11 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from test_cache import Server
 from test_model_parts import add, weights
-from test_revisions import released, server  # noqa: F401
+from test_revisions import server  # noqa: F401
 from times import TIMEOUT
 
 import starstore
@@ -69,8 +68,8 @@ class Actor:
             with suppress(Killed, starstore.UnavailableError, starstore.ConflictError, KeyError):
                 action(store)
         except BaseException as error:
-            # Release 0.2.0 refuses a plain folder, and a rollback finds that a concurrent change has dropped its files.
-            if not any(text in str(error) for text in ("has format 3", "were deleted or overwritten")):
+            # A rollback finds that a concurrent change has dropped its files.
+            if "were deleted or overwritten" not in str(error):
                 self.error = error
         store.close()
         self.next_call = None
@@ -78,10 +77,9 @@ class Actor:
 
 
 class Simulation:
-    def __init__(self, server: Server, released: Any, folder: Path, seed: int) -> None:  # noqa: ANN401, F811
+    def __init__(self, server: Server, folder: Path, seed: int) -> None:  # noqa: F811
         self.server = server
         self.store = server.writer
-        self.released = released
         self.random = random.Random(seed)
         self.name = f"races/{uuid.uuid4().hex}"
         # They have the same weights, which plain folders reuse.
@@ -98,8 +96,6 @@ class Simulation:
             partial(push, all_files=True): 6,
             huggingface.rollback: 8,
             huggingface.delete: 2,
-            partial(self.released.push, source=folder): 8,
-            self.released.delete: 1,
         }
         action = self.random.choices(list(weighted), list(weighted.values()))[0]
         return Actor(self.server.address, lambda store: action(store, self.name))
@@ -163,17 +159,15 @@ def delete_after_reading(store: starstore.Client, name: str) -> None:
 )
 def test_no_interleaving_loses_a_kept_revision(
     server: Server,  # noqa: F811
-    released: Any,  # noqa: ANN401, F811
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     seeds: range,
     has_planted_bug: bool,
 ) -> None:
-    for module in (huggingface, released):
-        monkeypatch.setattr(module.write, "locked", lambda *_: nullcontext())
+    monkeypatch.setattr(huggingface.write, "locked", lambda *_: nullcontext())
     if has_planted_bug:
         monkeypatch.setattr(change, "delete_unused_files", delete_after_reading)
     with pytest.raises(AssertionError, match="lacks files") if has_planted_bug else nullcontext():
         for seed in seeds:
             print("seed", seed)
-            Simulation(server, released, tmp_path, seed).run(changes=12)
+            Simulation(server, tmp_path, seed).run(changes=12)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
-import subprocess
-import sys
 import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -27,8 +24,6 @@ from starstore.huggingface import hashing, manifest, plain, read, sources
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
-RELEASE = "fdf09418"
-
 
 @pytest.fixture
 def name() -> str:
@@ -45,22 +40,6 @@ def server() -> Iterator[Server]:
 @pytest.fixture
 def store(server: Server) -> starstore.Client:
     return server.writer
-
-
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Any:  # noqa: ANN401
-    """The module `huggingface` of release 0.2.0, on today's client."""
-    folder = tmp_path_factory.mktemp("released")
-    command = ["git", "archive", f"{RELEASE}:star/python/starstore/huggingface"]
-    archive = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"git does not have commit {RELEASE}: {archive.stderr.decode()}")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=folder, check=True)
-    spec = importlib.util.spec_from_file_location(f"starstore.{folder.name}", folder / "__init__.py")
-    assert spec and spec.loader
-    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 def kept(store: starstore.Client, name: str) -> list[int]:
@@ -180,31 +159,6 @@ def test_a_model_and_its_plain_form_are_two_revisions(store: starstore.Client, n
     huggingface.push(store, name, model, all_files=True)
     assert format_of(store, name) == 3 and not model.is_current()
     assert huggingface.rollback(store, name) == model.id and model.is_current()
-
-
-def test_release_0_2_reads_the_current_revision_and_deletes_no_kept_one(
-    store: starstore.Client,
-    name: str,
-    tmp_path: Path,
-    released: Any,  # noqa: ANN401
-) -> None:
-    first = released.push(store, name, save(tmp_path, 1, count=5 * MIB // 4))
-    assert huggingface.push(store, name, tmp_path, keep=3) == first and huggingface.revisions(store, name)[0].time
-    huggingface.push(store, name, save(tmp_path, 2))
-    assert number_of(released.get(store, name)) == 2
-    released.push(store, name, save(tmp_path, 3))
-    assert kept(store, name) == [3, 2, 1]
-    assert huggingface.rollback(store, name, first) == first == released.get(store, name).id
-    assert number_of(released.get(store, name)) == 1 and kept(store, name) == [1, 3, 2]
-
-    huggingface.push(store, name, tmp_path, all_files=True)
-    for call in (released.get, released.delete, lambda *both: released.push(*both, tmp_path)):
-        with pytest.raises(starstore.FormatError, match="upgrade starstore"):
-            call(store, name)
-    huggingface.rollback(store, name)
-    assert released.delete(store, name) and huggingface.revisions(store, name) == []
-    huggingface.push(store, name, save(tmp_path, 4))
-    assert kept(store, name) == [4] and len(uploads(store, name)) == 1
 
 
 PLAIN_FOLDERS = {

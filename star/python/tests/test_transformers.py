@@ -263,7 +263,6 @@ def test_an_adapter_is_applied(
     monkeypatch.setitem(sys.modules, "peft", None)
     with pytest.raises(ImportError, match="pip install peft"):
         huggingface.load(store, "tuned")
-    # This is what release 0.2.0 has stored.
     current = manifest.read(store, "tuned")
     assert current.current is not None
     del current.current.sizes["adapter_model.safetensors"]

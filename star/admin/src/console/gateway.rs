@@ -137,9 +137,11 @@ impl Gateway {
 
 impl Connected {
     async fn new(state: &State) -> Result<Self, Error> {
-        let mut settings = Settings::default();
-        settings.deny_store = Some(state.options.program.deny_store());
-        settings.access_log.clone_from(&state.options.s3_access_log);
+        let settings = Settings {
+            deny_store: Some(state.options.program.deny_store()),
+            access_log: state.options.s3_access_log.clone(),
+            ..Settings::default()
+        };
         let keys = Keys::default();
         let options = state.client_options(access::GIVE_UP_AFTER, state.credentials());
         let service = Box::pin(Service::connect(&state.seed_addrs(), options, keys.clone(), settings)).await;
@@ -149,9 +151,7 @@ impl Connected {
 }
 
 fn admin_rights() -> Rights {
-    let mut rights = Rights::default();
-    rights.admin = true;
-    rights
+    Rights { admin: true, ..Rights::default() }
 }
 
 /// Returns the admin key of the process's gateway.

@@ -35,7 +35,9 @@ pub struct GatewayLine {
     pub address: String,
     /// `up`, `not ready`, `missing` or `unknown`.
     pub state: &'static str,
+    /// Its process id.
     pub pid: u32,
+    /// The version of its program.
     pub version: String,
     /// The time since its last heartbeat, or since the servers' start.
     pub silent_ms: u64,

@@ -65,7 +65,7 @@ pub struct PlaneLine {
     pub backend: String,
     /// The server that leads it, if it is embedded and somebody does.
     pub leader: Option<String>,
-    /// The servers that vote in it. Empty for Redis, and if all servers are 0.1.1 or older.
+    /// The servers that vote in it. Empty for Redis.
     pub voters: Vec<String>,
 }
 
@@ -133,7 +133,7 @@ pub struct ServerLine {
     pub pid: Option<u32>,
     /// How it is, in one or two words; [`UP`] if it is ready.
     pub state: &'static str,
-    /// The version of its program; `None` if it did not answer, or is 0.1.1 or older and reports none.
+    /// The version of its program; `None` if it did not answer.
     pub version: Option<String>,
     /// Whether it listens beyond the loopback interface, and requires no key: whoever reaches its port has all objects.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -211,11 +211,6 @@ fn state(readiness: Readiness) -> &'static str {
 
 /// Asks these servers, by name and address, and all others of their cluster. A server whose name is not known goes by
 /// its address until it says its name.
-pub async fn gather(known: &[(String, String)], timeout: Duration) -> ClusterStatus {
-    gather_with(known, timeout, &Credentials::none()).await
-}
-
-/// Like [`gather`], for a cluster that may require keys.
 pub async fn gather_with(known: &[(String, String)], timeout: Duration, credentials: &Credentials) -> ClusterStatus {
     let mut texts = BTreeMap::new();
     let mut lines = ask_all(known.to_vec(), timeout, credentials, &mut texts).await;

@@ -57,7 +57,7 @@ struct Advisor<'a> {
 
 impl Advisor<'_> {
     fn findings(&self, name: &str) -> Option<&JournalFindings> {
-        // A server of an earlier release reports none.
+        // A server without a journal reports none.
         self.storage.findings.get(name).filter(|findings| !findings.directory.is_empty())
     }
 

@@ -53,7 +53,7 @@ pub(crate) async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus,
     }
 }
 
-/// Asks the servers that have responded again, and returns their statuses by name. The released types lack the newer fields.
+/// Asks the servers that have responded again, and returns their statuses by name. The text also has the sections that `ServerStatus` omits.
 pub async fn status_texts(
     cluster: &ClusterStatus,
     timeout: Duration,

@@ -24,7 +24,7 @@ pub fn lines(status: &SettingsStatus) -> Vec<String> {
             "the cluster adopts its settings later"
         };
         lines.push(format!(
-            "{effect}, because these servers have not reported theirs: {}. Start them with release 0.3.0 or later, or remove them",
+            "{effect}, because these servers have not reported theirs: {}. Start them, or remove them",
             status.unreported.join(" ")
         ));
     }

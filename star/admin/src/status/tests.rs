@@ -39,7 +39,10 @@ fn a_star_that_a_server_does_not_serve_is_found() {
 fn a_server_that_answers_only_the_first_request_is_a_problem() {
     use star_core::health::ProblemKind;
 
-    let line = ServerLine { version: Some("0.3.0".to_owned()), ..ServerLine::new("a".to_owned(), String::new(), UP) };
+    let line = ServerLine {
+        version: Some(star_core::VERSION.to_owned()),
+        ..ServerLine::new("a".to_owned(), String::new(), UP)
+    };
     let cluster = ClusterStatus { servers: vec![line], stars: Vec::new(), arriving: Vec::new(), plane: None };
     let is_reported = |texts: &std::collections::BTreeMap<String, String>| {
         let health = judgement::judge(&cluster, &storage::Storage::of(&cluster, texts));

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo, ObjectReader, StarClient};
+use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectReader, StarClient};
 use star_core::{object::CHUNK_BYTES, planted::is_planted};
 use star_s3::restore::version_of_content;
 
@@ -107,12 +107,10 @@ impl<'a, W: Write + Send + 'static> Copier<'a, W> {
 
     /// Writes the result of a batch. The listed description applies only to the listed version.
     async fn add(&mut self, entry: &ListEntry, object: Option<Object>) -> Result<(), Error> {
-        let Some(Object { value, version, encoding }) = object else { return self.copy_one(&entry.key).await };
-        let plain = ObjectInfo::plain(version, value.len() as u64, encoding);
-        let info = entry.object.as_ref().unwrap_or(&plain);
-        if info.version != version {
+        let Some(Object { value, version, .. }) = object else { return self.copy_one(&entry.key).await };
+        let Some(info) = entry.object.as_ref().filter(|info| info.version == version) else {
             return self.copy_one(&entry.key).await;
-        }
+        };
         self.sink.write(|writer| writer.begin(&entry.key, info)).await?;
         self.sink.append(&value).await?;
         self.count(info.size);

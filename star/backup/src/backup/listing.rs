@@ -1,7 +1,7 @@
 //! Lists the objects of a backup with their descriptions, one page ahead of the copying.
 
 use futures_util::future::{join_all, try_join_all};
-use star_client::{ClientError, ErrorCode, ListEntry, StarClient};
+use star_client::{ClientError, ListEntry, StarClient};
 use star_core::{
     Key, StarId,
     message::{ObjectRequest, ObjectResponse, ResponseBody},
@@ -12,21 +12,18 @@ const PAGE_KEYS: u32 = 1000;
 /// The least number of keys that are requested from one star.
 const STAR_PAGE_KEYS_MIN: u32 = 16;
 
-/// The pages of a listing. If a server is older than 0.1.2, all objects are plain, and the entries have no descriptions.
+/// The pages of a listing.
 pub(crate) struct Listing {
     client: StarClient,
     prefix: String,
     /// The stars to list, if not all are served.
     stars: Option<Vec<StarId>>,
-    /// Whether some page came without descriptions.
-    pub(crate) lacks_descriptions: bool,
     next: Option<JoinHandle<Result<Page, ClientError>>>,
 }
 
 struct Page {
     entries: Vec<ListEntry>,
     more: bool,
-    lacks_descriptions: bool,
 }
 
 impl Listing {
@@ -36,9 +33,7 @@ impl Listing {
 
     /// Lists the keys that follow `after`.
     pub(crate) fn after(client: &StarClient, prefix: &str, stars: Option<Vec<StarId>>, after: Option<String>) -> Self {
-        let lacks_descriptions = client.value_bytes_max().is_none();
-        let mut listing =
-            Self { client: client.clone(), prefix: prefix.to_owned(), stars, lacks_descriptions, next: None };
+        let mut listing = Self { client: client.clone(), prefix: prefix.to_owned(), stars, next: None };
         listing.request(after);
         listing
     }
@@ -46,7 +41,6 @@ impl Listing {
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListEntry>>, ClientError> {
         let Some(next) = self.next.take() else { return Ok(None) };
         let page = next.await.expect("list tasks neither panic nor are aborted")?;
-        self.lacks_descriptions = page.lacks_descriptions;
         if let Some(last) = page.entries.last().filter(|_| page.more) {
             self.request(Some(last.key.clone()));
         }
@@ -57,21 +51,12 @@ impl Listing {
         let client = self.client.clone();
         let prefix = self.prefix.clone();
         let stars = self.stars.clone();
-        let only_keys = self.lacks_descriptions;
         self.next = Some(tokio::spawn(async move {
             if let Some(stars) = stars {
                 return scan_stars(&client, &prefix, after.as_deref(), &stars).await;
             }
-            if !only_keys {
-                match client.scan(&prefix, "", after.as_deref(), PAGE_KEYS).await {
-                    Ok(page) => return Ok(Page { entries: page.entries, more: page.more, lacks_descriptions: false }),
-                    Err(error) if error.has_code(ErrorCode::Disabled) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            let page = client.list(&prefix, after.as_deref(), PAGE_KEYS).await?;
-            let entries = page.keys.into_iter().map(|key| ListEntry::new(key, None)).collect();
-            Ok(Page { entries, more: page.more, lacks_descriptions: true })
+            let page = client.scan(&prefix, "", after.as_deref(), PAGE_KEYS).await?;
+            Ok(Page { entries: page.entries, more: page.more })
         }));
     }
 }
@@ -106,7 +91,7 @@ async fn scan_stars(
     let mut entries: Vec<_> = pages.into_iter().flat_map(|page| page.entries).collect();
     entries.retain(|entry| end.as_ref().is_none_or(|end| entry.key <= *end));
     entries.sort_by(|one, other| one.key.cmp(&other.key));
-    Ok(Page { entries, more: end.is_some(), lacks_descriptions: false })
+    Ok(Page { entries, more: end.is_some() })
 }
 
 async fn scan_star(
@@ -121,7 +106,7 @@ async fn scan_star(
     if let ResponseBody::Object(response) = client.call(scan.into()).await?.body
         && let ObjectResponse::Entries { entries, more } = *response
     {
-        return Ok(Page { entries, more, lacks_descriptions: false });
+        return Ok(Page { entries, more });
     }
     Err(ClientError::Unexpected("a listing without entries".to_owned()))
 }

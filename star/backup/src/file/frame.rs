@@ -21,7 +21,7 @@ const CHECKSUM_SEED: u64 = 3;
 
 /// The file that a frame belongs to, and its place there.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(crate) struct Place {
     /// A random number, which also marks the start of each frame.
     pub(super) file_id: u64,
     pub(super) offset: u64,

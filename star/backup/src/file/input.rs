@@ -42,9 +42,9 @@ impl Input for &[u8] {
 
 /// An input with its name in messages.
 #[derive(Clone, Copy)]
-pub(super) struct NamedInput<'a> {
+pub(crate) struct NamedInput<'a> {
     pub(super) input: &'a dyn Input,
-    pub(super) name: &'a str,
+    pub(crate) name: &'a str,
 }
 
 impl NamedInput<'_> {
@@ -80,10 +80,10 @@ impl NamedInput<'_> {
 }
 
 /// A buffer for reads that mostly ascend.
-pub(super) struct Window<'a> {
-    pub(super) file: NamedInput<'a>,
+pub(crate) struct Window<'a> {
+    pub(crate) file: NamedInput<'a>,
     /// The length of the file.
-    pub(super) size: u64,
+    pub(crate) size: u64,
     /// The offset of `buffer` in the file.
     start: u64,
     buffer: Vec<u8>,
@@ -108,7 +108,7 @@ impl<'a> Window<'a> {
     }
 
     /// Returns `length` bytes from `offset` on; `None` if the file ends earlier.
-    pub(super) fn exactly(&mut self, offset: u64, length: usize) -> Result<Option<&[u8]>, Error> {
+    pub(crate) fn exactly(&mut self, offset: u64, length: usize) -> Result<Option<&[u8]>, Error> {
         Ok(self.at_least(offset, length)?.get(..length))
     }
 }

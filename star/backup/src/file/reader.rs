@@ -6,10 +6,12 @@ use super::{
     FileValue, Input, MAGIC, ObjectHeader,
     frame::{EMPTY_FRAME_BYTES, Frame},
     input::{NamedInput, Window},
-    legacy::LegacyReader,
     scanner::Scanner,
 };
-use crate::{Error, Flaw};
+use crate::{
+    Error, Flaw,
+    migrate::{OldReader, has_old_magic},
+};
 
 /// An object in a backup.
 #[derive(Debug)]
@@ -35,7 +37,7 @@ pub enum Item<'a> {
 pub struct Reader<'a>(Format<'a>);
 
 enum Format<'a> {
-    Legacy(Box<LegacyReader<'a>>),
+    Old(Box<OldReader<'a>>),
     Frames(Box<Scanner<'a>>),
 }
 
@@ -51,8 +53,8 @@ impl<'a> Reader<'a> {
             file_id = file_id_at(&mut window, last)?;
         }
         if file_id.is_none() {
-            if magic == b"STARBAK1" || magic == b"STARBAK2" {
-                return Ok(Self(Format::Legacy(Box::new(LegacyReader::new(window)?))));
+            if has_old_magic(&magic) {
+                return Ok(Self(Format::Old(Box::new(OldReader::new(window)?))));
             }
             file_id = search_file_id(&mut window)?;
         }
@@ -68,7 +70,7 @@ impl<'a> Reader<'a> {
     /// Returns the next object or flaw; `None` at the end. It reads and verifies the object's whole value.
     pub fn next_item(&mut self) -> Result<Option<Item<'a>>, Error> {
         match &mut self.0 {
-            Format::Legacy(reader) => Ok(reader.next()?.map(Item::Object)),
+            Format::Old(reader) => Ok(reader.next()?.map(Item::Object)),
             Format::Frames(scanner) => scanner.next(),
         }
     }
@@ -76,7 +78,7 @@ impl<'a> Reader<'a> {
     /// Returns when the backup began, if the frames so far have said that.
     pub(crate) fn started_ms(&self) -> Option<u64> {
         match &self.0 {
-            Format::Legacy(_) => None,
+            Format::Old(_) => None,
             Format::Frames(scanner) => scanner.started_ms,
         }
     }
@@ -84,7 +86,7 @@ impl<'a> Reader<'a> {
     /// Skips to the start of a later record. Afterwards, flaws and the check at the end are meaningless.
     pub(crate) fn skip_to(&mut self, position: u64) {
         match &mut self.0 {
-            Format::Legacy(reader) => reader.position = position,
+            Format::Old(reader) => reader.position = position,
             Format::Frames(scanner) => scanner.position = position,
         }
     }

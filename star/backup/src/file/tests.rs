@@ -47,7 +47,7 @@ fn backup(objects: &[Object]) -> Vec<u8> {
 }
 
 /// Appends the end marker and the checksum of formats 1 and 2.
-fn with_legacy_end(records: &[u8], count: u64) -> Vec<u8> {
+fn with_file_checksum(records: &[u8], count: u64) -> Vec<u8> {
     let bytes = [records, &[0; 8], &count.to_le_bytes()].concat();
     [&bytes[..], &xxhash_rust::xxh3::xxh3_64(&bytes).to_le_bytes()].concat()
 }
@@ -153,11 +153,11 @@ fn format_3_is_stable() {
 fn formats_1_and_2_are_read_whole_or_refused() {
     let value = pattern(BLOCK_BYTES + 3);
     let records = [b"STARBAK1\x07\0\0\0\0\0\0\0\0\x01\0\0\0\x03\0\x10\0k", &value[..]].concat();
-    assert!(read(&with_legacy_end(&records, 1)).objects == [object("k", 7, Encoding::Raw, &value)]);
+    assert!(read(&with_file_checksum(&records, 1)).objects == [object("k", 7, Encoding::Raw, &value)]);
 
     let record = b"\x07\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0k[2]";
     // The first record is abandoned.
-    let intact = with_legacy_end(&[b"STARBAK2", &record[..], &[0], record, &[1]].concat(), 2);
+    let intact = with_file_checksum(&[b"STARBAK2", &record[..], &[0], record, &[1]].concat(), 2);
     assert_eq!(read(&intact).objects, [object("k", 7, Encoding::Json, b"[2]")]);
     for end in 8..intact.len() {
         assert!(matches!(try_read(&&intact[..end]), Err(Error::Truncated { .. })), "{end}");

@@ -15,7 +15,7 @@ use crate::Error;
 pub(super) const BLOCK_BYTES: u64 = 1 << 20;
 
 /// Returns the number of bytes from `offset` to the end of its block, in a value of `size` bytes.
-pub(super) fn rest_of_block(offset: u64, size: u64) -> usize {
+pub(crate) fn rest_of_block(offset: u64, size: u64) -> usize {
     (BLOCK_BYTES - offset % BLOCK_BYTES).min(size - offset) as usize
 }
 
@@ -26,7 +26,7 @@ pub(super) fn block_checksum(hash: u64, record: Place, offset: u64) -> u64 {
 
 /// What follows each block.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Suffix {
+pub(crate) enum Suffix {
     /// Format 1.
     Nothing,
     /// Format 2: 1, or 0 if the record is abandoned.
@@ -37,7 +37,7 @@ pub(super) enum Suffix {
 
 /// The state of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Block {
+pub(crate) enum Block {
     Valid,
     /// The record ends here, and is not part of the backup.
     Abandoned,
@@ -45,7 +45,7 @@ pub(super) enum Block {
 }
 
 impl Suffix {
-    pub(super) fn bytes(self) -> usize {
+    pub(crate) fn bytes(self) -> usize {
         match self {
             Self::Nothing => 0,
             Self::Mark => 1,
@@ -54,7 +54,7 @@ impl Suffix {
     }
 
     /// Checks the block at `offset` of a value. `stored` includes the suffix.
-    pub(super) fn check(self, stored: &[u8], offset: u64) -> Block {
+    pub(crate) fn check(self, stored: &[u8], offset: u64) -> Block {
         let (block, mut suffix) = stored.split_at(stored.len() - self.bytes());
         let (found, valid, abandoned) = match self {
             Self::Nothing => return Block::Valid,
@@ -77,11 +77,11 @@ impl Suffix {
 /// A value in a backup file that was intact when its record was read.
 #[derive(Clone, Copy)]
 pub struct FileValue<'a> {
-    pub(super) file: NamedInput<'a>,
+    pub(crate) file: NamedInput<'a>,
     /// The position of its first block in the file.
-    pub(super) start: u64,
-    pub(super) size: u64,
-    pub(super) suffix: Suffix,
+    pub(crate) start: u64,
+    pub(crate) size: u64,
+    pub(crate) suffix: Suffix,
 }
 
 impl FileValue<'_> {

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use star_client::{ClientError, StarClient};
-use star_core::{Clock, compat::Feature, planted::is_planted};
+use star_core::{Clock, planted::is_planted};
 use tokio::runtime::Handle;
 
 use self::{cluster::Cluster, copier::Copier, known::Known, session::Session};
@@ -98,9 +98,6 @@ impl Repository {
         loop {
             runs += 1;
             let state = cluster.first_state(options, on_event)?;
-            if !state.supports(Feature::Objects) {
-                return Err(RepositoryError::OldServers);
-            }
             let header = Header {
                 started_ms: options.started_ms.unwrap_or_else(|| Clock.unix_ms()),
                 cluster: state.cluster.clone(),

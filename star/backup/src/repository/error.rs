@@ -67,8 +67,6 @@ pub enum RepositoryError {
     Interrupted,
     #[error("nothing in the cluster matches {0:?}. Check the name, and that the client key may read it")]
     NoMatch(String),
-    #[error("a repository needs servers of release 0.2.0 or later. Upgrade them, or back up into a file")]
-    OldServers,
     #[error("cannot use a temporary file: {0}. Set TMPDIR to a directory with enough free space")]
     Temporary(String),
     #[error(transparent)]

@@ -114,19 +114,17 @@ pub(super) struct Target {
     /// `None` if S3 records are written like objects.
     pub(super) merger: Option<Merger>,
     pub(super) is_dry_run: bool,
-    /// The generation of the new versions; `None` if some server cannot restore versions.
-    pub(super) generation: Option<u32>,
-    /// Some server stores no attributes, times or chunks.
-    pub(super) only_plain: bool,
+    /// The generation of the new versions.
+    pub(super) generation: u32,
     pub(super) stars: u16,
     /// The longest value of one request.
     pub(super) value_bytes_max: u64,
 }
 
 impl Target {
-    /// Returns whether an object is written in one request. A plain one stays plain, so that older clients still read it in place.
+    /// Returns whether an object is written in one request. A plain one stays plain, because that is the fastest to read.
     pub(super) fn is_one_write(&self, info: &ObjectInfo) -> bool {
-        info.size <= self.value_bytes_max && (info.size <= CHUNK_BYTES as u64 || self.only_plain || is_plain(info))
+        info.size <= self.value_bytes_max && (info.size <= CHUNK_BYTES as u64 || is_plain(info))
     }
 
     /// Adapts a content, or its copy, to the number of stars.
@@ -153,7 +151,7 @@ impl Target {
                 wanted.rule = Rule::FillContent;
                 wanted.noncurrent = Some(version);
             }
-            Ok(_) => wanted.rule = Rule::Covered,
+            Ok(Plan::Covered) => wanted.rule = Rule::Covered,
             Err(error) => return self.not_merged(&wanted.key, error).await.map(Some),
         }
         Ok(None)
@@ -197,7 +195,7 @@ impl Target {
             (Found::Nothing, _) => Step::Write(Version(0)),
             (_, Rule::FillContent) | (Found::SameBytes(_) | Found::Equal(_), Rule::Immutable) => unchanged,
             (Found::SameBytes(_), _) => Step::Compare,
-            (Found::Equal(has), _) if has >= info.version || self.generation.is_none() => unchanged,
+            (Found::Equal(has), _) if has >= info.version => unchanged,
             (Found::Equal(has), _) => Step::Write(has),
             (Found::Different(has), Rule::Overwrite) => Step::Replace(has),
             (Found::Different(has), _) => conflict(has, false),
@@ -253,7 +251,7 @@ impl Target {
         let version = if self.is_dry_run {
             self.version_of(&wanted.key).await?
         } else {
-            // No object has this version, so the conflict returns the real one, also from a server before 0.1.2.
+            // No object has this version, so the conflict returns the real one.
             let (CasOutcome::Conflict(has) | CasOutcome::Written(has)) =
                 self.write(wanted, value, Version(u64::MAX)).await?;
             has
@@ -266,10 +264,7 @@ impl Target {
 
     async fn write(&self, wanted: &Wanted, value: &impl Value, expected: Version) -> Result<CasOutcome, Error> {
         let Wanted { key, info, .. } = wanted;
-        let condition = match self.generation {
-            Some(generation) => Condition::Restore { expected, generation },
-            None => Condition::IfVersion(expected),
-        };
+        let condition = Condition::Restore { expected, generation: self.generation };
         if self.is_shareable(info) {
             let mut written = Box::pin(self.share(wanted, value, condition)).await?;
             if written.is_none() && self.is_one_write(info) {

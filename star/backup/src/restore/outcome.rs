@@ -55,10 +55,6 @@ pub enum Status {
     },
     /// A bucket keeps these settings, because those of the backup would widen access, lift a limit or expire objects.
     SettingsWithheld(Vec<&'static str>),
-    /// It has attributes or an expiry time, which servers before 0.1.2 cannot store.
-    UnsupportedAttributes,
-    /// It needs chunks, which servers before 0.1.2 cannot store.
-    UnsupportedSize,
     /// Neither the source nor the cluster has the content of this version.
     ContentMissing,
     /// A backup without flaws lacks the content of this version, as it does if the version is deleted during the run.
@@ -93,19 +89,14 @@ pub struct Totals {
     pub expired: u64,
     /// Versions that were skipped, because they were deleted during the backup.
     pub deleted: u64,
-    /// Skipped, because older servers cannot store them.
-    pub unsupported: u64,
     /// Versions without content, and what could not be merged.
     pub failed: u64,
-    /// Objects whose modification time older servers cannot store. These are also counted by their outcome.
-    pub without_time: u64,
 }
 
 impl Totals {
     /// Returns the number of all outcomes.
     pub fn all(&self) -> u64 {
-        let skipped =
-            self.conflicts + self.not_current + self.withheld + self.expired + self.deleted + self.unsupported;
+        let skipped = self.conflicts + self.not_current + self.withheld + self.expired + self.deleted;
         self.restored + self.unchanged + skipped + self.failed
     }
 
@@ -121,7 +112,6 @@ impl Totals {
                 self.conflicts += 1;
                 self.replaceable += u64::from(*is_replaceable);
             }
-            Status::UnsupportedAttributes | Status::UnsupportedSize => self.unsupported += 1,
             Status::ContentMissing | Status::NotMerged(_) => self.failed += 1,
             Status::SettingsAssumed { .. } => {}
         }

@@ -59,7 +59,6 @@ pub(super) async fn current_outcome(target: &Target, current: CurrentOutcome) ->
         Ok(CurrentStatus::NotCurrent { version_id, is_deleted, is_deleted_in_backup }) => {
             (version_id, Status::NotCurrent { is_deleted, is_deleted_in_backup })
         }
-        Ok(_) => (None, Status::NotCurrent { is_deleted: false, is_deleted_in_backup: false }),
         Err(error) => (None, target.not_merged(&key, error).await?),
     };
     Ok(Outcome { key, version_id, status })

@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
-use star_client::{ObjectInfo, StarClient};
-use star_core::{Clock, Version, compat::Feature};
+use star_client::StarClient;
+use star_core::{Clock, Version};
 use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify, remove_receipt};
 use tokio::task::LocalSet;
 
 use super::{
     Options, Outcome, Pass, Source, Status, Totals, Value,
-    object::{Rule, Target, Wanted, is_plain},
+    object::{Rule, Target, Wanted},
     records::{Record, current_outcome, merge_bucket, merge_versions},
     replaces_history,
     scheduler::Scheduler,
@@ -50,21 +50,16 @@ impl<'a> Restorer<'a> {
             return Err(Error::VersionTooHigh(highest));
         }
         let state = cluster_state::current(client, options.timeout).await?;
-        let only_plain = !state.supports(Feature::Objects);
-        let mut merge_options = MergeOptions::default();
-        merge_options.overwrite = options.overwrite;
-        merge_options.all_settings = options.all_settings;
-        merge_options.make_current = options.make_current;
-        merge_options.dry_run = options.dry_run;
-        let merges = !only_plain && !options.only_damaged && !replaces_history();
+        let Options { overwrite, all_settings, make_current, dry_run, .. } = *options;
+        let merge_options = MergeOptions { overwrite, all_settings, make_current, dry_run };
+        let merges = !options.only_damaged && !replaces_history();
         let target = Rc::new(Target {
             client: client.clone(),
             merger: merges.then(|| Merger::new(client, merge_options)),
             is_dry_run: options.dry_run,
-            generation: state.supports(Feature::Repair).then_some(generation),
-            only_plain,
+            generation,
             stars: state.stars.len().max(1) as u16,
-            value_bytes_max: client.value_bytes_max().map_or(options.value_bytes_max, |limit| limit as u64),
+            value_bytes_max: client.value_bytes_max() as u64,
         });
         Ok(Self {
             options,
@@ -77,11 +72,6 @@ impl<'a> Restorer<'a> {
             totals: Totals::default(),
             on_outcome,
         })
-    }
-
-    /// Returns whether restored objects get higher versions than they had. The servers of the first releases cannot do that.
-    pub fn raises_versions(&self) -> bool {
-        self.target.generation.is_some()
     }
 
     /// Returns the totals so far, also after [`Self::run`] has failed or was dropped.
@@ -136,9 +126,9 @@ impl<'a> Restorer<'a> {
     pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
         let ObjectHeader { key, mut info } = header;
         remove_receipt(&mut info.attributes);
-        if let Some(status) = self.admit(&mut info) {
+        if info.expires_ms.is_some_and(|deadline| deadline <= Clock.unix_ms()) {
             self.target.merger.iter().for_each(|merger| merger.skip_object(&key));
-            self.report(&Outcome::new(key, status));
+            self.report(&Outcome::new(key, Status::Expired));
             return Ok(());
         }
         let target = Rc::clone(&self.target);
@@ -174,22 +164,6 @@ impl<'a> Restorer<'a> {
             Role::Removals => Rule::FillContent,
             _ if overwrite => Rule::Overwrite,
             _ => Rule::Add,
-        }
-    }
-
-    /// Returns why an object cannot be restored, if so. For older servers, it removes the modification time.
-    fn admit(&mut self, info: &mut ObjectInfo) -> Option<Status> {
-        if info.expires_ms.is_some_and(|deadline| deadline <= Clock.unix_ms()) {
-            Some(Status::Expired)
-        } else if !self.target.only_plain {
-            None
-        } else if !is_plain(info) {
-            Some(Status::UnsupportedAttributes)
-        } else if info.size > self.target.value_bytes_max {
-            Some(Status::UnsupportedSize)
-        } else {
-            self.totals.without_time += u64::from(info.modified_ms.take().is_some());
-            None
         }
     }
 

@@ -214,7 +214,7 @@ impl Scheduler {
         for ((wanted, _), found) in batch.iter().zip(found).filter(|((wanted, _), _)| !is_system(&wanted.key)) {
             let after = previous.replace(wanted.key.as_str());
             let Found::SameBytes(version) = *found else { continue };
-            if self.target.only_plain || wanted.rule.only_repairs() {
+            if wanted.rule.only_repairs() {
                 *found = Found::Equal(version);
                 continue;
             }

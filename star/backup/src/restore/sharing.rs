@@ -92,7 +92,7 @@ impl<V: Value> Value for Started<'_, V> {
 impl Target {
     /// Returns whether an object is stored in chunks, which others can share.
     pub(super) fn is_shareable(&self, info: &ObjectInfo) -> bool {
-        !self.only_plain && (!self.is_one_write(info) || info.size >= SHARED_BYTES_MIN && !is_plain(info))
+        !self.is_one_write(info) || info.size >= SHARED_BYTES_MIN && !is_plain(info)
     }
 
     /// Returns a number that objects have in common if they may have shared chunks. `first` is the beginning of the value.

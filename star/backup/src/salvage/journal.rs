@@ -25,8 +25,11 @@ use super::{
 
 /// A journal that is open for reading. No server can use it while it is open.
 pub struct OfflineJournal {
+    /// Its directory.
     pub path: PathBuf,
+    /// Its files.
     pub journal: Journal,
+    /// The damage that was found when it was opened.
     pub damage: Vec<JournalError>,
 }
 
@@ -118,6 +121,7 @@ impl OfflineJournal {
         Ok((node, recovered, loaded))
     }
 
+    /// Divides the keys into ranges that are loaded one at a time.
     pub fn slices(&self) -> Result<Vec<KeyRange>, JournalError> {
         slices::slices([&self.journal].into_iter())
     }
@@ -137,6 +141,7 @@ impl OfflineJournal {
         Ok(findings)
     }
 
+    /// Replays the journal, and returns the objects of one slice.
     pub fn contents(&self, slice: KeyRange) -> Result<Contents<'_>, JournalError> {
         let stars = self.metadata()?.cluster.map(|cluster| cluster.stars.len() as u16);
         if stars.is_none() && !self.damage.is_empty() {
@@ -161,6 +166,7 @@ impl OfflineJournal {
         })
     }
 
+    /// Returns the error for damage in this journal.
     pub fn damaged(&self, what: String) -> JournalError {
         JournalError::Damaged { path: self.path.clone(), what }
     }

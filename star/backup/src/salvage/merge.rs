@@ -20,14 +20,19 @@ use super::{
 /// Why journals cannot be merged.
 #[derive(Debug, thiserror::Error)]
 pub enum MergeError {
+    /// A journal cannot be opened.
     #[error(transparent)]
     Open(JournalError),
+    /// A journal cannot be read.
     #[error(transparent)]
     Read(JournalError),
+    /// Every replay has failed, for these reasons.
     #[error("no journal can be replayed: {}", .0.join("; "))]
     NoReplay(Vec<String>),
+    /// The cluster is unknown.
     #[error("no journal has a readable record of its cluster")]
     NoCluster,
+    /// Two journals name these different clusters.
     #[error("the journals belong to different clusters: {0} and {1}")]
     DifferentClusters(String, String),
 }
@@ -164,6 +169,7 @@ type LoggedValues<'j> = BTreeMap<(Key, Version), Vec<&'j [u8]>>;
 
 /// The merged objects of one slice of some journals, with all chunks.
 pub struct Objects<'j> {
+    /// The newest copy of each object.
     pub merged: Merged<'j>,
     entries: Entries<'j>,
     journals: &'j [OfflineJournal],
@@ -225,6 +231,7 @@ fn lacks_snapshot(loss: &Loss) -> bool {
     loss.missing.first().is_some_and(|first| *first.start() == 1)
 }
 
+/// Describes a loss in JSON.
 pub fn loss_json(loss: &Loss) -> serde_json::Value {
     json!({
         "star": loss.star.0,
@@ -236,6 +243,7 @@ pub fn loss_json(loss: &Loss) -> serde_json::Value {
     })
 }
 
+/// Describes a loss in lines of text.
 pub fn loss_lines(loss: &Loss) -> Vec<String> {
     let ranges = loss.missing.iter().map(|range| match (range.start(), range.end()) {
         (first, last) if first == last => format!("no journal has write {first}"),

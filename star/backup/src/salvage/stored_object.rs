@@ -33,7 +33,9 @@ impl Chunks for Lookup<'_> {
 
 /// An object as its user wrote it.
 pub struct StoredObject<'s> {
+    /// Its key.
     pub key: &'s Key,
+    /// Its version, size, times and attributes.
     pub info: ObjectInfo,
     /// The value under its own key.
     value: Cow<'s, [u8]>,

@@ -159,9 +159,7 @@ where
     W: Write + Send + 'static,
 {
     let client = connection::transfer_client(global, &args.connect).await?;
-    let mut options = Options::default();
-    options.prefix = args.selection.prefix();
-    options.timeout = args.connect.timeout;
+    let options = Options { prefix: args.selection.prefix(), timeout: args.connect.timeout };
     let progress = value::waiting("reading");
     let mut flaws = FlawList::default();
     let mut on_event = |event: Event<'_>| match event {
@@ -170,7 +168,6 @@ where
             progress.suspend(|| print_flaw(flaw));
             flaws.add(flaw);
         }
-        _ => {}
     };
     let written = backup::write(&client, &options, out, name, &mut on_event).await;
     progress.finish_and_clear();

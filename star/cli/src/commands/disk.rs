@@ -162,9 +162,7 @@ impl Command<'_> {
                 || "no server with a journal responds".to_owned(),
                 |name| format!("server {name} reports no disks"),
             );
-            return Err(
-                CliError::new(who).hint("`star status` shows which servers run; releases before 0.2.0 report none")
-            );
+            return Err(CliError::new(who).hint("`star status` shows which servers run"));
         }
         if self.global.json {
             output::json_line(&json!({ "disks": disks }))?;

@@ -91,7 +91,7 @@ pub(super) async fn have(
     timeout: Duration,
     credentials: &Credentials,
 ) -> CliResult {
-    let failed_links = faults::ask_with(addr, fault, timeout, credentials).await?;
+    let failed_links = faults::ask(addr, fault, timeout, credentials).await?;
     let has_ended = *fault == Fault::FailProcess;
     let state = if has_ended { json!({"ended": true}) } else { json!({"failed_links": failed_links}) };
     let what = match &failed_links[..] {

@@ -7,7 +7,6 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 use star_admin::status::key_index;
 use star_control::key_index::{is_enabled, read_choice, write_choice};
-use star_core::compat::Feature;
 
 use super::server::state;
 use crate::{
@@ -24,8 +23,7 @@ Examples:
   star index compact    free the space of deleted objects now, and wait for that
 The servers notice a change within seconds, and keep serving. They also compact by themselves.
 `compact` exits with 1 unless every server has confirmed the end. Ctrl-C ends only the wait.
-A server's own setting [store] key_index = \"on\" or \"off\" takes precedence.
-Releases before 0.2.0 cannot open a journal that has an index.";
+A server's own setting [store] key_index = \"on\" or \"off\" takes precedence.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Choice {
@@ -55,9 +53,6 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         let (_, state) = state(&plane).await?;
         if let Some(choice) = args.choice {
             write_choice(&plane, choice == Choice::On).await?;
-        }
-        if !state.supports(Feature::KeyIndex) {
-            output::note("some servers are older than 0.2.0, and keep all keys in memory until you upgrade them");
         }
         Ok::<_, crate::error::CliError>(is_enabled(read_choice(&plane).await?, &state))
     })?;

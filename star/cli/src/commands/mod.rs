@@ -71,9 +71,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Check(args) => check::run(&global, &args),
         Command::Demo(args) => demo::run(&global, &args),
         Command::Fault(args) => fault::run(&global, &args),
-        Command::Bench(_) | Command::Compare(_) | Command::Chaos(_) | Command::Craq(_) | Command::Raft(_) => {
-            laboratory::run()
-        }
+        Command::Bench(_) | Command::Compare(_) | Command::Chaos(_) => laboratory::run(),
         Command::Config(_) => config::run(&global),
         Command::Completions(args) => completions::run(&args),
         Command::Man(args) => man::run(&args),

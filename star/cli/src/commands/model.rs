@@ -155,7 +155,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ModelArgs) -> CliResult {
 }
 
 async fn models(global: &GlobalArgs, connect: &ConnectArgs) -> Result<Models, CliError> {
-    Ok(Models::new(connection::client(global, connect).await?))
+    Ok(Models::new(connection::transfer_client(global, connect).await?))
 }
 
 fn failed(error: ModelError) -> CliError {

@@ -141,6 +141,5 @@ fn state_name(state: RunState) -> &'static str {
         RunState::Unreadable => "unreadable",
         RunState::Running => "running",
         RunState::Interrupted => "interrupted",
-        _ => "unknown",
     }
 }

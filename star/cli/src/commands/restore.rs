@@ -109,15 +109,15 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
-    let mut options = Options::default();
-    options.prefix = args.selection.prefix();
-    options.overwrite = args.overwrite;
-    options.make_current = args.make_current;
-    options.all_settings = args.all_settings;
-    options.only_damaged = args.damaged;
-    options.dry_run = args.dry_run;
-    options.timeout = args.connect.timeout;
-    options.value_bytes_max = settings::load(global)?.limits.frame_bytes_max();
+    let options = Options {
+        prefix: args.selection.prefix(),
+        overwrite: args.overwrite,
+        make_current: args.make_current,
+        all_settings: args.all_settings,
+        only_damaged: args.damaged,
+        dry_run: args.dry_run,
+        timeout: args.connect.timeout,
+    };
     let Some(path) = &args.file else {
         if args.place.is_given() {
             return repository::run(global, args, &options);
@@ -238,12 +238,6 @@ fn restore(
         let mut signals = Signals::new()?;
         let client = connection::transfer_client(global, &args.connect).await?;
         let mut restorer = Restorer::new(&client, options, highest, &mut on_outcome).await.map_err(explain)?;
-        if !restorer.raises_versions() {
-            output::note(
-                "warning: some servers run an older release, so restored objects may get lower versions than they had. A stale \
-                 compare-and-set can then succeed. Upgrade all servers, and run the restore again",
-            );
-        }
         let done = tokio::select! {
             done = restorer.run(source) => Some(done),
             () = signals.next() => None,

@@ -73,7 +73,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &SetArgs) -> CliResult {
         let (progress, interrupt) = (progress(&input), Interrupt::on_signals_if(input.is_long())?);
         let upload =
             Upload { client: &client, key: &args.key, options, condition, progress: &progress, interrupt: &interrupt };
-        let outcome = upload.store(input, config.limits.value_bytes_max).await?;
+        let outcome = upload.store(input).await?;
         progress.finish_and_clear();
         report(global, &args.key, outcome)
     })

@@ -57,9 +57,6 @@ where each server's memory is, the S3 gateways, the age of the last backup, and 
 Exit code with --check: 0 all is well, 5 degraded, 1 some or all keys are unavailable.
 Exit code without it: 1 if no server answers or a star has lost all its members, and otherwise 0.";
 
-/// Shown for a server that responds without a version. Later releases report theirs.
-const UNREPORTED_VERSION: &str = "<= 0.1.1";
-
 /// A longer next step is printed only once, however many problems share it.
 const REPEATED_BYTES_MAX: usize = 120;
 
@@ -353,7 +350,7 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
             row.push(of(|journal| output::bytes(journal.log_bytes + journal.snapshot_bytes + journal.value_bytes)));
             row.push(of(|journal| format!("{:.1} ms", journal.sync_us as f64 / 1e3)));
         }
-        row.push(server.version.clone().unwrap_or_else(|| of(|_| UNREPORTED_VERSION.to_owned())));
+        row.push(server.version.clone().unwrap_or_else(|| "-".to_owned()));
         row.extend(zones.map(|state| state.server_named(&server.name).map_or("-", |one| one.zone_name()).to_owned()));
         table.add_row(row);
     }

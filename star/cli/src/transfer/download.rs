@@ -161,7 +161,6 @@ impl Download {
     }
 }
 
-/// Servers before 0.1.2 report no limit, and send every value as a whole.
 fn memory_bytes(client: &StarClient) -> u64 {
-    client.value_bytes_max().map_or(u64::MAX, |limit| MEMORY_BYTES.max(limit as u64))
+    MEMORY_BYTES.max(client.value_bytes_max() as u64)
 }

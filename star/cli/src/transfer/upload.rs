@@ -4,7 +4,7 @@ use indicatif::ProgressBar;
 use star::{CasOutcome, Condition, StarClient, Version, WriteOptions};
 
 use super::input::{Input, SHORT_STREAM_BYTES};
-use crate::{error::CliError, interrupt::Interrupt, output};
+use crate::{error::CliError, interrupt::Interrupt};
 
 /// One write. An interrupt or a failing input ends it before the commit, so the key stays as it was.
 #[derive(Debug)]
@@ -18,13 +18,9 @@ pub(crate) struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    /// Stores the input with a plain SET where possible, because older servers accept that and older clients read it in place.
-    ///
-    /// `configured_bytes_max` stands in for the value limit of servers that do not report theirs.
-    pub(crate) async fn store(self, mut input: Input, configured_bytes_max: u64) -> Result<CasOutcome, CliError> {
-        let reported = self.client.value_bytes_max().map(|limit| limit as u64);
-        // An older server would send the whole value for this check.
-        if input.is_long() && self.condition != Condition::Always && reported.is_some() {
+    /// Stores the input as a plain value where possible, because that is the fastest to read.
+    pub(crate) async fn store(self, mut input: Input) -> Result<CasOutcome, CliError> {
+        if input.is_long() && self.condition != Condition::Always {
             let version = self.client.stat(self.key).await?.map_or(Version(0), |info| info.version);
             if !self.condition.holds(version) {
                 return Ok(CasOutcome::Conflict(version));
@@ -33,25 +29,18 @@ impl Upload<'_> {
         if !self.options.is_plain() {
             return Ok(self.stream(input).await?.0);
         }
-        let limit = reported.unwrap_or(configured_bytes_max);
+        let limit = self.client.value_bytes_max() as u64;
         let buffer_max = match input.size() {
             Some(size) if size > limit => None,
             Some(size) if input.is_file() => return self.fill_room(input, size as usize).await,
-            None if reported.is_some() => Some(limit.min(SHORT_STREAM_BYTES)),
-            _ => Some(limit),
+            None => Some(limit.min(SHORT_STREAM_BYTES)),
+            Some(_) => Some(limit),
         };
         if let Some(bytes_max) = buffer_max
             && let Some(value) = self.interrupt.guard(input.read_all(bytes_max)).await?
         {
             self.progress.inc(value.len() as u64);
             return Ok(self.client.write(self.key, value.into(), self.options.encoding, self.condition).await?);
-        }
-        if reported.is_none() {
-            let text = format!("{} exceeds the object size limit of {}", input.name(), output::bytes(limit));
-            return Err(CliError::new(text).hint(
-                "objects of any size need release 0.1.2 or later on all servers. If the servers have a higher limit, add \
-                 `--set limits.value_bytes_max=SIZE`",
-            ));
         }
         Ok(self.stream(input).await?.0)
     }

@@ -11,7 +11,7 @@ use crate::keys::{
     server::Server,
 };
 
-/// Starts a server with the key `app`. Its expiry gives the document format 3, so that only this command looks for older gateways.
+/// Starts a server with the key `app`.
 fn start(bug: Option<&str>) -> (Server, KeyFile) {
     let server = Server::start_with_bug(1, "epoll", "", bug);
     let key = server.cluster.new_key("app", &["--write", "shop/", "--expires", "90d"]);

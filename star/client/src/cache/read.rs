@@ -195,7 +195,7 @@ impl StarClient {
             return Entry::by_description(&(cluster, scope, value), size);
         }
         if head.runs.is_empty() && modified_ms.is_none() {
-            let text = format!("{key:?} is from a release before 0.2.0, so nothing identifies it: write it again");
+            let text = format!("{key:?} has no modification time, so nothing identifies it: write it again");
             return Err(io::Error::other(text));
         }
         let beginning = xxhash_rust::xxh3::xxh3_64(&head.first_bytes);

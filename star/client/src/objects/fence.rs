@@ -29,10 +29,7 @@ impl StarClient {
     }
 
     pub(super) async fn write_hold(&self, key: Key, hold: RunId, runs: Vec<RunId>) -> Result<(), ClientError> {
-        self.call_object(
-            ObjectRequest::Hold { key, hold, runs, uses_reserve: false, request_id: RequestId::Unnamed }.into(),
-        )
-        .await
-        .map(drop)
+        let request = ObjectRequest::Hold { key, hold, runs, uses_reserve: false, request_id: RequestId::Unnamed };
+        self.call(request.into()).await.map(drop)
     }
 }

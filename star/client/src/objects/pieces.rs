@@ -98,7 +98,7 @@ async fn read_chunk(
     }
     let range = (part.range.start as u64..part.range.end as u64).into();
     let request = ObjectRequest::ReadChunk { key: key.clone(), run: part.run, index: part.index, range };
-    let response = client.call_object(request.into()).await?;
+    let response = client.call(request.into()).await?;
     match response.body {
         ResponseBody::Object(_) if response.value.len() == part.range.len() => Ok(detached(response.value)),
         ResponseBody::NotFound if client.stat(key.as_str()).await?.is_some_and(|info| info.version == version) => {

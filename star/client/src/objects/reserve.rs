@@ -10,20 +10,18 @@ use crate::{ClientError, StarClient};
 
 impl StarClient {
     /// Sends a `Put` or a `Hold`, and asks for the reserve if it is refused for lack of space.
-    ///
-    /// Servers before 0.2.0 cannot decode that second request. The first refusal is then the result.
     pub(super) async fn call_with_reserve(
         &self,
         request: ObjectRequest,
         value: Bytes,
     ) -> Result<Response, ClientError> {
         let attempt = || async {
-            let refusal = match self.call_object(request.clone().using_reserve(false).with_value(value.clone())).await {
-                Err(error) if error.has_code(ErrorCode::NoSpace) => error,
-                result => return result,
-            };
-            let result = self.call_object(request.clone().using_reserve(true).with_value(value.clone())).await;
-            result.map_err(|error| if error.has_code(ErrorCode::Disabled) { refusal } else { error })
+            match self.call(request.clone().using_reserve(false).with_value(value.clone())).await {
+                Err(error) if error.has_code(ErrorCode::NoSpace) => {
+                    self.call(request.clone().using_reserve(true).with_value(value.clone())).await
+                }
+                result => result,
+            }
         };
         self.inner.no_space_in_reserve.run(attempt).await
     }

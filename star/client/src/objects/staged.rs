@@ -64,11 +64,7 @@ impl Staged {
             return Ok(());
         }
         let request = ObjectRequest::CheckSpace { key: Key::new(key), value_bytes: self.value.len() as u32 };
-        match self.client.inner.no_space_in_reserve.run(|| self.client.call_object(request.clone().into())).await {
-            // Older servers have no reserve.
-            Err(error) if error.has_code(ErrorCode::Disabled) => Ok(()),
-            response => response.map(drop),
-        }
+        self.client.inner.no_space_in_reserve.run(|| self.client.call(request.clone().into())).await.map(drop)
     }
 
     /// Makes the bytes the object of `key` if `condition` holds.
@@ -141,7 +137,7 @@ impl StarClient {
         let whole = value.len() - value.len() % PAGE_BYTES_MAX;
         let run = Run::new(random_id(), value.len() as u64, whole as u32);
         let [first, second] = [0, 1].map(|index| ChunkId::new(key.clone(), run.id, index));
-        let rest = async { whole == value.len() || self.call_object(second.put(value.slice(whole..))).await.is_ok() };
+        let rest = async { whole == value.len() || self.call(second.put(value.slice(whole..))).await.is_ok() };
         let (pages, has_rest) = tokio::join!(self.put_chunk_in_place(&first, &value[..whole]), rest);
         pages.filter(|()| has_rest).map(|()| run)
     }

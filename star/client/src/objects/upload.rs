@@ -77,7 +77,7 @@ impl Upload {
             }
             let request = id.put(chunk);
             // A conflict means that an earlier attempt has stored the chunk.
-            outcome(client.inner.no_space.run(|| client.call_object(request.clone())).await?.body).map(drop)
+            outcome(client.inner.no_space.run(|| client.call(request.clone())).await?.body).map(drop)
         });
     }
 

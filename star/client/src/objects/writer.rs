@@ -10,16 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{
-    ErrorCode, Key,
+    Key,
     message::{Condition, WriteOptions},
 };
 use tokio::{io::AsyncWrite, task::JoinSet};
 
 use super::{Staged, upload::Upload};
 use crate::{CasOutcome, ClientError, StarClient};
-
-/// No server accepts a longer value.
-const VALUE_BYTES_LIMIT: usize = 2 << 30;
 
 /// Writes one object as a stream, from [`StarClient::writer`]. It buffers at most 16 MiB.
 ///
@@ -43,8 +40,6 @@ enum State {
     /// The only task takes the upload's hold.
     Starting(JoinSet<Result<Upload, ClientError>>),
     Uploading(Upload),
-    /// Some server stores no chunks, with this error. The object must fit into one value.
-    OneValue(ClientError),
     Failed(ClientError),
 }
 
@@ -91,9 +86,7 @@ impl ObjectWriter {
     pub async fn commit(self, condition: Condition) -> Result<CasOutcome, ClientError> {
         let Self { client, key, options, buffer, state, .. } = self;
         match state {
-            State::Small | State::Starting(_) | State::OneValue(_) => {
-                client.put(key.as_str(), buffer, options, condition).await
-            }
+            State::Small | State::Starting(_) => client.put(key.as_str(), buffer, options, condition).await,
             State::Uploading(mut upload) => {
                 if !buffer.is_empty() && upload.ready().await.is_ok() {
                     upload.send(buffer.into());
@@ -113,7 +106,7 @@ impl ObjectWriter {
     pub(super) async fn stage_after(self, mut runs: Vec<star_core::object::Run>) -> Result<Staged, ClientError> {
         let Self { client, key, buffer, state, chunk_bytes, .. } = self;
         let mut upload = match state {
-            State::Failed(error) | State::OneValue(error) => return Err(error),
+            State::Failed(error) => return Err(error),
             State::Uploading(upload) => upload,
             _ if runs.is_empty() => return Ok(Staged::of_value(client, key, buffer.into()).await),
             _ if buffer.is_empty() => return Ok(Staged::new(client, Bytes::new(), runs, None)),
@@ -143,7 +136,7 @@ impl ObjectWriter {
     pub(super) async fn send_chunk(&mut self, chunk: Bytes) -> Result<(), ClientError> {
         if matches!(self.state, State::Small) {
             let begun = Upload::begin(self.client.clone(), self.key.clone(), self.chunk_bytes).await;
-            self.state = self.state_after(begun);
+            self.state = begun.map_or_else(State::Failed, State::Uploading);
         }
         match &mut self.state {
             State::Uploading(upload) => upload.ready().await.map(|()| upload.send(chunk)),
@@ -169,14 +162,6 @@ impl ObjectWriter {
         self.commit(condition).await
     }
 
-    fn state_after(&self, begun: Result<Upload, ClientError>) -> State {
-        match begun {
-            Ok(upload) => State::Uploading(upload),
-            Err(error) if error.has_code(ErrorCode::Disabled) && self.options.is_plain() => State::OneValue(error),
-            Err(error) => State::Failed(error),
-        }
-    }
-
     /// Returns whether background tasks work for this writer.
     pub(crate) fn has_tasks(&self) -> bool {
         matches!(self.state, State::Uploading(_))
@@ -194,12 +179,6 @@ impl ObjectWriter {
             let space = self.chunk_bytes.saturating_sub(self.buffer.len());
             match &mut self.state {
                 State::Failed(error) => return Poll::Ready(Err(error.clone())),
-                State::OneValue(error) => {
-                    match self.client.value_bytes_max().unwrap_or(VALUE_BYTES_LIMIT).saturating_sub(self.buffer.len()) {
-                        0 => self.state = State::Failed(error.clone()),
-                        space => return Poll::Ready(Ok(space)),
-                    }
-                }
                 _ if space > 0 => return Poll::Ready(Ok(space)),
                 State::Small => {
                     let begin = Upload::begin(self.client.clone(), self.key.clone(), self.chunk_bytes);
@@ -207,7 +186,8 @@ impl ObjectWriter {
                 }
                 State::Starting(task) => {
                     let joined = ready!(task.poll_join_next(context)).expect("the set has one task");
-                    self.state = self.state_after(joined.unwrap_or_else(|error| Err(ClientError::unexpected(error))));
+                    let begun = joined.unwrap_or_else(|error| Err(ClientError::unexpected(error)));
+                    self.state = begun.map_or_else(State::Failed, State::Uploading);
                 }
                 State::Uploading(upload) => {
                     ready!(upload.poll_ready(context))?;
@@ -231,7 +211,7 @@ impl AsyncWrite for ObjectWriter {
         match &mut self.get_mut().state {
             State::Uploading(upload) => upload.poll_in_flight(context, 0).map_err(io::Error::other),
             State::Failed(error) => Poll::Ready(Err(io::Error::other(error.clone()))),
-            State::Small | State::Starting(_) | State::OneValue(_) => Poll::Ready(Ok(())),
+            State::Small | State::Starting(_) => Poll::Ready(Ok(())),
         }
     }
 

@@ -36,7 +36,7 @@ def choose(name: str, paths: Collection[str], options: dict[str, Any]) -> str | 
         raise ModelError(f"{name!r} has no adapter {f'in {folder!r}' if folder else 'at its top'}: {hint}")
     if posixpath.join(folder, ADAPTER_WEIGHTS) not in paths:
         if not folder:
-            raise ModelError(f"an earlier release stored {name!r} without its adapter: push the model again")
+            raise ModelError(f"{name!r} was stored without its adapter: push the model again")
         raise ModelError(f"{name!r} lacks {folder}/{ADAPTER_WEIGHTS}: save the adapter as safetensors, and push again")
     try:
         importlib.import_module("peft")

@@ -82,8 +82,7 @@ def _finish(store: Client, name: str, announced: History | None, current: Publis
     if announced is not None:
         settled = announced.settled(current)
         if current and announced.pending and announced.pending_keep and announced.pending.upload == current.upload:
-            kept = settled.in_front(current)[: settled.keep]
-            settled = settled._replace(revisions=tuple(one for one in kept if one.can_be_kept))
+            settled = settled._replace(revisions=settled.revisions[: settled.keep])
         with suppress(ConflictError):
             history.replace(store, name, settled)
     delete_unused_files(store, name)
@@ -119,8 +118,7 @@ def _delete_unused(store: Client, name: str, keys: list[str], state: State) -> N
     for key in keys:
         location = key.removeprefix(prefix)
         upload, slash, _ = location.partition("/")
-        # A push of release 0.2.0 names its upload only in the manifest.
-        if not slash or not manifest.UPLOAD_ID.fullmatch(upload) or upload == state.manifest.pending:
+        if not slash or not manifest.UPLOAD_ID.fullmatch(upload):
             continue
         if upload in used_uploads:
             if location not in used:

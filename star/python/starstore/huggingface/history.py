@@ -1,4 +1,4 @@
-"""The history of a name: its kept revisions. It has a key of its own, because release 0.2.0 rewrites the manifest."""
+"""The history of a name: its kept revisions. It has a key of its own, so that readers need not transfer it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from ..client import Client
 
 FORMAT = 1
-#: More would take space that a store for release 0.2.0 may not have.
 DEFAULT_KEEP = 1
 
 
@@ -35,16 +34,11 @@ class History(NamedTuple):
             return History(version=self.version)
         is_committed = self.pending is not None and self.pending.upload == current.upload
         keep = (self.pending_keep if is_committed else None) or self.keep
-        revisions = self.in_front(current) if current.can_be_kept else self.revisions
-        return History(keep, revisions, version=self.version)
+        return History(keep, self.in_front(current), version=self.version)
 
     def in_front(self, current: Published) -> tuple[Published, ...]:
         """Returns `current`, followed by the other revisions."""
-        return self.complete(current), *(one for one in self.revisions if one.identity != current.identity)
-
-    def complete(self, current: Published) -> Published:
-        """Returns a manifest's revision with the fields that a push of release 0.2.0 may have dropped."""
-        return next((one for one in (self.pending, *self.revisions) if one and one.upload == current.upload), current)
+        return current, *(one for one in self.revisions if one.identity != current.identity)
 
 
 class State(NamedTuple):
@@ -56,7 +50,7 @@ class State(NamedTuple):
     @property
     def current(self) -> Published | None:
         """The current revision."""
-        return self.manifest.current and self.history.complete(self.manifest.current)
+        return self.manifest.current
 
     @property
     def keep(self) -> int:

@@ -18,11 +18,10 @@ from typing import Any, NamedTuple
 
 from ..client import Client
 from ..errors import FormatError
-from .selection import ADAPTER_CONFIG, ADAPTER_WEIGHTS, is_safe_path
+from . import migrate
+from .selection import is_safe_path
 
-#: All formats have the same fields. Release 0.2.0 refuses 2, a model with an adapter, and 3, a plain folder.
 FORMAT = 3
-#: The uploads of release 0.2.0 lack the `r`. That release deletes no others.
 UPLOAD_ID = re.compile(r"r?[0-9a-f]{32}")
 DIGEST = "starstore-digest"
 SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -54,11 +53,6 @@ class Published(NamedTuple):
     #: The SHA-256 of the large local files that were pushed, by their fingerprints.
     fingerprints: dict[str, str] = {}
 
-    @property
-    def can_be_kept(self) -> bool:
-        """Whether its files outlast a push of release 0.2.0."""
-        return self.upload.startswith("r")
-
     def location(self, path: str) -> str:
         """Returns the key of a file, without `NAME/.revisions/`."""
         return self.reused.get(path) or f"{self.upload}/{path}"
@@ -78,13 +72,13 @@ class Manifest(NamedTuple):
     """The state of one model. `version` is that of its key, and 0 if the key has no object."""
 
     current: Published | None = None
-    #: The only change that can still commit. For release 0.2.0, that is its upload.
+    #: The only change that can still commit.
     pending: str | None = None
     version: int = 0
 
     @property
     def upload(self) -> str | None:
-        """What identifies the current revision, also after release 0.2.0 has dropped some of its fields."""
+        """What identifies the current revision."""
         return self.current.upload if self.current else None
 
 
@@ -157,8 +151,10 @@ def read(store: Client, name: str) -> Manifest:
     if not version:
         return Manifest()
     match fields:
-        case {"format": 1 | 2 | 3, "current": current, "pending": str() | None as pending}:
+        case {"format": 1 | 2 | 3 as number, "current": current, "pending": str() | None as pending}:
             if (parsed := parse_revision(current)) or current is None:
+                if parsed and number != FORMAT:
+                    parsed = migrate.complete(store, name, parsed)
                 return Manifest(parsed, pending, version)
     raise FormatError(f"{key!r} is not the manifest of a model: delete that key, and push the model again")
 
@@ -188,13 +184,5 @@ def replace(store: Client, name: str, old: Manifest, current: Published | None, 
     if current is None and pending is None:
         store.delete(key, if_version=old.version)
         return Manifest()
-    fields = {"format": _format_of(current), "current": current and current._asdict(), "pending": pending}
+    fields = {"format": FORMAT, "current": current and current._asdict(), "pending": pending}
     return Manifest(current, pending, write_json(store, key, fields, old.version))
-
-
-def _format_of(current: Published | None) -> int:
-    if current is None:
-        return 1
-    if not current.weights:
-        return 3
-    return 2 if {ADAPTER_CONFIG, ADAPTER_WEIGHTS} <= current.sizes.keys() else 1

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..errors import FormatError, ModelError, ReplacedError, UnavailableError
+from ..errors import ModelError, ReplacedError, UnavailableError
 from . import history, manifest
 from .caller import warn
 from .folders import cache_of
@@ -20,7 +20,6 @@ from .manifest import Contents, Poller, Published, checked_name, key_of
 from .progress import progress
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, CONFIG, WEIGHT_FILE, select
-from .upload import time_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -70,8 +69,7 @@ def revisions(store: Client, name: str | os.PathLike[str]) -> list[RevisionInfo]
     name = checked_name(store, name)
     found: list[RevisionInfo] = []
     for one in history.read_state(store, name).kept:
-        seconds = time_of(store, name, one)
-        pushed = None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+        pushed = None if one.time is None else datetime.fromtimestamp(one.time, UTC)
         found.append(RevisionInfo(one.id, pushed, sum(one.sizes.values()), is_current=not found))
     return found
 
@@ -169,9 +167,6 @@ def _fetch(
 
 def _read_published(store: Client, name: str, chosen: Published) -> Revision | None:
     """Returns `None` if the revision was deleted meanwhile."""
-    if chosen.can_be_kept and not chosen.digests:
-        with suppress(FormatError):
-            chosen = history.read(store, name).complete(chosen)
     keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
     files = _fetch(store, name, keys, chosen.sizes, chosen.digests, set(chosen.executables))
     for path, size in chosen.sizes.items():

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..errors import ConflictError, ModelError, ReplacedError, TooLargeError
+from ..errors import ModelError, ReplacedError, TooLargeError
 from . import manifest
 from .change import make_current
 from .hashing import in_parallel
@@ -49,16 +49,15 @@ def is_intact(store: Client, name: str, revision: Published) -> bool:
 
 def publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:
     """Stores `files` as a new revision, and makes it current."""
-    reusable = [one for one in state.kept if one.can_be_kept]
     digests = _digests(files, plans)
     by_digest = {
         one.digests.get(path): entry
-        for one in reversed(reusable)
+        for one in reversed(state.kept)
         for path, entry in stored_files(store, name, one).items()
     }
     unchanged = {path: by_digest[digest] for path, digest in digests.items() if digest in by_digest}
     if files.selection.weights:
-        # Release 0.2.0 reads all files below one upload.
+        # Other tools read all files of a model below its `Revision.prefix`.
         upload, shared = _choose_upload(store, name, unchanged)
         reused = {}
     else:
@@ -107,33 +106,6 @@ def _write_all(title: str, plans: dict[str, Plan], write: Callable[[str, Callabl
                     write(path, advance)
     finally:
         threads.shutdown(cancel_futures=True)
-
-
-def copy_current(store: Client, name: str, state: State) -> None:
-    """Moves the current revision, if it is intact, into an upload that release 0.2.0 never deletes."""
-    assert state.current is not None
-    entries = stored_files(store, name, state.current)
-    if len(entries) != len(state.current.sizes):
-        return
-    upload, _ = _choose_upload(store, name, entries)
-
-    def write_files() -> None:
-        for path, entry in entries.items():
-            try:
-                store._share_chunks(entry.key, entry.version, key_of(name, upload, path))
-            except ReplacedError as error:
-                raise ConflictError(entry.key, 0) from error
-
-    revision = state.current._replace(upload=upload, time=time_of(store, name, state.current))
-    make_current(store, name, state, revision, None, write_files)
-
-
-def time_of(store: Client, name: str, revision: Published) -> float | None:
-    """Returns the time of a revision's push. Release 0.2.0 has not recorded it, but its files have one."""
-    if revision.time is not None:
-        return revision.time
-    entry = store.stat(key_of(name, revision.location(min(revision.sizes))))
-    return entry.modified.timestamp() if entry and entry.modified else None
 
 
 def _choose_upload(store: Client, name: str, existing: dict[str, ObjectInfo]) -> tuple[str, dict[str, ObjectInfo]]:

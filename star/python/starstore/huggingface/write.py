@@ -19,7 +19,7 @@ from .plan import Plan, plan_files
 from .read import get, weights_in_folder
 from .selection import CONFIG, DOCUMENTATION
 from .sources import Folder, Source, open_local
-from .upload import copy_current, is_intact, publish
+from .upload import is_intact, publish
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -89,7 +89,7 @@ def rollback(store: Client, name: str | os.PathLike[str], revision: str | None =
         target = state.kept[1] if revision is None else state.find(name, revision)
         if not is_intact(store, name, target):
             raise ModelError(f"files of revision {target.id} of {name!r} were deleted or overwritten: push it again")
-        make_current(store, name, _preserve_current(store, name, state, target.id, state.keep), target, state.keep)
+        make_current(store, name, state, target, state.keep)
     return target.id
 
 
@@ -167,7 +167,7 @@ def _is_other_source(name: str, repository: str, current: Published | None) -> b
         return False
     if current is not None and current.repository is not None:
         return current.repository != repository
-    # Release 0.2.0 has not recorded the repository, and an old name on the hub has no owner.
+    # A revision may record no repository, and an old name on the hub has no owner.
     return Path(repository).parent.is_dir() and cached_snapshot(repository, None) is None
 
 
@@ -196,7 +196,6 @@ def _store(store: Client, name: str, files: Source, before: Manifest | None, kee
             return False
         _check_replacement(store, name, state, files)
         keep = keep or state.keep
-        state = _preserve_current(store, name, state, files.id, keep)
         if stored:
             make_current(store, name, state, stored, keep)
         else:
@@ -235,20 +234,6 @@ def _is_done(state: State, stored: Published | None, keep: int | None) -> bool:
     # A push that ended right after its commit has not updated the history.
     is_recorded = state.history.pending is None or state.history.pending.upload != stored.upload
     return is_recorded and (keep is None or (keep == state.keep and len(state.kept) <= keep))
-
-
-def _preserve_current(store: Client, name: str, state: State, successor: str, keep: int) -> State:
-    """Copies a revision of release 0.2.0 that must outlast its replacement. Returns the state after that."""
-    if keep == 1 or state.current is None or state.current.can_be_kept or state.current.id == successor:
-        return state
-    try:
-        copy_current(store, name, state)
-    except StoreFullError as error:
-        raise StoreFullError(
-            f"{error}\nTo keep the current revision of {name!r}, which release 0.2.0 has pushed, the store needs "
-            "space for a copy of it. To do without a rollback, push with keep=1"
-        ) from error
-    return _read_again(store, name, state)
 
 
 def _publish(store: Client, name: str, state: State, files: Source, plans: dict[str, Plan], keep: int) -> None:

@@ -183,6 +183,6 @@ export async function show() {
   const mode = keyring.is_required ? "Clients without a key are refused." : "The cluster is still open: `star keys require` closes it.";
   heading.append(html("span", { class: "muted" }, ...withCode(mode)), html("button", { class: "primary", onclick: add }, "Add a key"));
   const list = table(["Name", "Rights", "Expiry and use", ""], keyring.keys.map(row));
-  const remark = html("p", { class: "muted small footnote" }, "The last use can be two minutes behind. Servers and gateways before 0.3.0 record none.");
+  const remark = html("p", { class: "muted small footnote" }, "The last use can be two minutes behind.");
   update(byId("keys-page"), heading, html("div", { class: "card list" }, list), remark);
 }

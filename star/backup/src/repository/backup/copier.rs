@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use star_client::{ErrorCode, ListEntry, Object, ObjectInfo};
+use star_client::{ClientError, ErrorCode, ListEntry, Object, ObjectInfo};
 use star_core::{StarId, Version, object::is_system};
 use star_s3::restore::{Role, classify, content_of_copy, is_match, is_selected, record_prefixes};
 
@@ -107,7 +107,6 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         loop {
             match self.cluster.call(listing.next()) {
                 Ok(None) => return Ok(()),
-                Ok(Some(_)) if listing.lacks_descriptions => return Err(RepositoryError::OldServers),
                 Ok(Some(mut page)) => {
                     stall = Stall::default();
                     after = page.last().map(|entry| entry.key.clone()).or(after);
@@ -162,7 +161,9 @@ impl<'a, 's, 'k> Copier<'a, 's, 'k> {
         let mut contents = Vec::with_capacity(entries.len());
         let mut small = Vec::new();
         for (at, ListEntry { key, object, .. }) in entries.iter().enumerate() {
-            let info = object.as_ref().ok_or(RepositoryError::OldServers)?;
+            let info = object
+                .as_ref()
+                .ok_or_else(|| ClientError::Unexpected(format!("{key:?} is listed without a description")))?;
             let mut extents = self.known.unchanged(key, info, self.manifest.earlier(key))?;
             if extents.is_none() && info.size >= SHARED_BYTES_MIN && is_system(key) {
                 extents = self.known.content(key, info.size)?;

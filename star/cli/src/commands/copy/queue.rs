@@ -31,7 +31,7 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(context: Arc<Context>, jobs_max: usize, report: Report) -> Self {
-        let value_bytes_max = context.client.value_bytes_max().map_or(u64::MAX, |limit| limit as u64);
+        let value_bytes_max = context.client.value_bytes_max() as u64;
         Self { context, report, running: JoinSet::new(), jobs_max, buffer_bytes: 0, value_bytes_max, deferred: None }
     }
 

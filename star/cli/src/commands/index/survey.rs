@@ -17,9 +17,6 @@ pub(super) async fn indexes(global: &GlobalArgs, config: &Config) -> BTreeMap<St
         if matches!(own.readiness(), Readiness::Starting { .. }) {
             // It may not have opened its journal yet.
             indexes.retain(|name, index| *name != server.name || !index.stars.is_empty());
-        } else if server.version.is_none() {
-            // Releases that report no version have no index.
-            indexes.insert(server.name.clone(), KeyIndexStatus::default());
         }
     }
     indexes

@@ -1,12 +1,11 @@
 //! The access of `star keys` to a running cluster: its list of client keys, and what its servers report.
 
-use std::{collections::BTreeSet, fs::File, io::Read, path::Path, time::Duration};
+use std::{fs::File, io::Read, path::Path, time::Duration};
 
 use star::{StarClient, Transport};
-use star_control::{CasOutcome, ClusterState, ControlPlane, Plane, document::CLUSTER_KEY, plane::Revision};
+use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
 use star_core::{
     Clock,
-    compat::Feature,
     config::Config,
     security::{
         Certificates, FolderContents, KEY_USE_DOCUMENT, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring,
@@ -101,26 +100,6 @@ impl<'a> Admin<'a> {
         Ok(document.and_then(|bytes| LastUses::decrypt(&bytes, &self.contents.secret)).unwrap_or_default())
     }
 
-    /// Returns the names of the servers that lack [`Feature::KeyChanges`], also of stopped ones.
-    pub(super) async fn servers_without_key_changes(&self) -> Result<Vec<String>, CliError> {
-        let deadline = Clock.now() + WAIT_MAX;
-        loop {
-            // A new cluster writes the keys' document before its first server registers.
-            let document = self.get(CLUSTER_KEY).await?.1;
-            let state = document.map(|bytes| ClusterState::decode(&bytes)).transpose().map_err(CliError::new)?;
-            if let Some(state) = state.filter(|state| !state.servers.is_empty()) {
-                let older = state.present().filter(|server| !server.supports(Feature::KeyChanges));
-                let names: BTreeSet<_> = older.map(|server| server.machine_name().to_owned()).collect();
-                return Ok(names.into_iter().collect());
-            }
-            if Clock.now() >= deadline {
-                return Err(CliError::new("the cluster has not been created yet")
-                    .hint("start all servers of the configuration"));
-            }
-            tokio::time::sleep(RETRY_AFTER).await;
-        }
-    }
-
     /// Adds a key, unless its name is taken.
     pub(crate) async fn insert(&self, key: &KeyRecord) -> Result<Keyring, CliError> {
         let insert = |keyring: &mut Keyring| {
@@ -204,7 +183,7 @@ impl<'a> Admin<'a> {
     }
 
     fn remember(&self, keyring: &Keyring) {
-        // A read-only folder only lacks the protection against a downgrade.
+        // A read-only folder only lacks the protection against connections without TLS.
         self.folder.set_known_required(keyring.is_required == Some(true)).ok();
     }
 
@@ -259,7 +238,7 @@ impl<'a> Admin<'a> {
                     _ if server.own.is_none() => {
                         server.error.as_deref().unwrap_or("it does not respond: start it, or remove it")
                     }
-                    None => "it has no key folder, or is older than 0.1.2",
+                    None => "it has no key folder",
                     Some(SecurityStatus { note: Some(note), .. }) => note,
                     Some(status) if status.folder != self.certificates.folder => "it has another key folder",
                     Some(status) => problem(status)?,

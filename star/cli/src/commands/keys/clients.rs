@@ -229,12 +229,10 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
     }
     loop {
         let (revision, document) = admin.document().await?;
-        let mut empty = Keyring::default();
+        document.as_deref().map(Keyring::check_format).transpose()?;
         let old = document.as_ref().and_then(|bytes| Keyring::decrypt(bytes, &admin.contents.secret).ok());
-        let old = old.unwrap_or_default();
-        empty.deny_rules = old.deny_rules;
-        empty.probes = old.probes;
-        empty.is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
+        let is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
+        let empty = Keyring { is_required, keys: Vec::new(), deny_rules: old.unwrap_or_default().deny_rules };
         if admin.write(revision, &empty).await? {
             let denies = Denies::find(admin, &empty, |_| true).await;
             denies.warn(None);
@@ -244,8 +242,7 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
 }
 
 pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
-    let mut keyring = admin.read().await?.1;
-    keyring.probes.clear();
+    let keyring = admin.read().await?.1;
     let secret = &admin.contents.secret;
     // An empty list may be the result of a loss, and the file the last copy of the keys.
     let may_replace =

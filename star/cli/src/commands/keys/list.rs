@@ -9,9 +9,6 @@ pub(super) async fn run(admin: &Admin<'_>) -> Result<(), CliError> {
     let mut keyring = admin.read().await?.1;
     keyring.keys.sort_by(|one, other| one.name.cmp(&other.name));
     let uses = admin.last_uses().await?;
-    if !keyring.keys.is_empty() {
-        warn_of_unrecorded_uses(admin).await;
-    }
     if admin.global.json {
         for key in &keyring.keys {
             let mut fields = import::json(key);
@@ -51,21 +48,4 @@ fn describe_expiry(expires_ms: Option<u64>) -> String {
 
 pub(super) fn describe_use(used_ms: Option<u64>) -> String {
     used_ms.map_or_else(|| "none recorded".to_owned(), output::time)
-}
-
-/// Warns if a secret may be in use although the cluster has no record of that.
-pub(super) async fn warn_of_unrecorded_uses(admin: &Admin<'_>) {
-    match admin.servers_without_key_changes().await {
-        Ok(older) if older.is_empty() => {}
-        Ok(older) => output::note(format!(
-            "warning: these servers have an earlier release, and do not record the use of keys: {}",
-            older.join(", ")
-        )),
-        Err(error) => {
-            output::note(format!(
-                "warning: cannot tell whether all servers record the use of keys: {}",
-                error.message()
-            ));
-        }
-    }
 }

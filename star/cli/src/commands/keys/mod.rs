@@ -10,7 +10,6 @@ mod flags;
 pub(crate) mod import;
 mod list;
 mod minio;
-mod probe;
 mod require;
 mod rotate;
 mod secrets;
@@ -187,7 +186,7 @@ fn init(global: &GlobalArgs, config: &Config, ca: Option<&PathBuf>, server_name:
 /// Fails if a server of the cluster has a key folder. Servers with different ones cannot reach each other.
 async fn check_first_folder(global: &GlobalArgs, config: &Config) -> Result<(), CliError> {
     let known = connection::servers(&global.connect, config);
-    let servers = status::gather(&known, Duration::from_secs(1)).await.servers;
+    let servers = status::gather_with(&known, Duration::from_secs(1), &star::Credentials::none()).await.servers;
     match servers.iter().find(|server| server.error.is_some() || admin::security(server).is_some()) {
         Some(server) => Err(CliError::new(format!("server {} has a key folder already", server.name))
             .hint("copy that one here. To replace it, stop all servers first")),

@@ -14,7 +14,7 @@ use super::{
     clients::{PrivateOutput, find, find_mut, key_file_path, write_key_file},
     credentials,
     flags::Expires,
-    list::{describe_use, warn_of_unrecorded_uses},
+    list::describe_use,
     report,
 };
 use crate::{error::CliError, output};
@@ -103,6 +103,5 @@ pub(super) async fn revoke_old(admin: &Admin<'_>, name: &str) -> Result<(), CliE
     if used_ms.is_some_and(|used_ms| Clock.unix_ms().saturating_sub(used_ms) < RECENT_MS) {
         output::note("warning: a client has used that secret in the last 15 minutes. It needs the new one now");
     }
-    warn_of_unrecorded_uses(admin).await;
     Ok(())
 }

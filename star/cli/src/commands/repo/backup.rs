@@ -62,11 +62,13 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
 }
 
 async fn back_up(global: &GlobalArgs, args: &BackupArgs, repository: &Repository, interrupt: &Interrupt) -> CliResult {
-    let mut options = BackupOptions::default();
-    options.prefix = args.selection.prefix();
-    options.needs_match = args.selection.bucket.is_some();
-    options.stall_max = args.wait;
-    options.stop = interrupt.flag();
+    let mut options = BackupOptions {
+        prefix: args.selection.prefix(),
+        needs_match: args.selection.bucket.is_some(),
+        stall_max: args.wait,
+        stop: interrupt.flag(),
+        ..BackupOptions::default()
+    };
     if let Some(bytes) = test_variable("TEST_STAR_CHECKPOINT_BYTES").and_then(|bytes| bytes.parse().ok()) {
         options.checkpoint_bytes = bytes;
     }
@@ -195,7 +197,6 @@ impl Events {
                 self.progress.bar.suspend(|| print_flaw(flaw));
                 self.flaws.add(flaw);
             }
-            _ => {}
         }
     }
 }

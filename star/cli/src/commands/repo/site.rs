@@ -118,8 +118,9 @@ impl Keys {
     }
 
     fn keyring(&self) -> Result<Keyring, CliError> {
+        Keyring::check_format(self.export.as_bytes())?;
         let keyring = Keyring::decrypt(self.export.as_bytes(), &self.secret()?);
-        keyring.map_err(|_| CliError::new("the saved client keys are invalid, or of a newer release"))
+        keyring.map_err(|_| CliError::new("the saved client keys are invalid"))
     }
 }
 

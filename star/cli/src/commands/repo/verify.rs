@@ -93,7 +93,6 @@ impl Findings {
                 progress.note(&format!("warning: cannot record the damage: {error}"));
                 self.is_unrecorded = true;
             }
-            _ => {}
         }
     }
 

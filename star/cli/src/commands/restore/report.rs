@@ -57,10 +57,6 @@ pub(super) fn print_outcome(global: &GlobalArgs, options: &Options, outcome: &Ou
         Status::SettingsWithheld(names) => {
             ("SETTINGS_WITHHELD", format!("skipped a part of {}: {}", name(), names.join(", ")))
         }
-        Status::UnsupportedAttributes => {
-            ("UNSUPPORTED", format!("skipped: {} has attributes or an expiry time", name()))
-        }
-        Status::UnsupportedSize => ("UNSUPPORTED", format!("skipped: {} exceeds [limits] value_bytes_max", name())),
         Status::ContentMissing => ("CONTENT_MISSING", format!("skipped: {} has no content in the backup", name())),
         Status::DeletedDuringBackup => {
             ("DELETED", format!("skipped: {} was deleted during the backup, or had lost its content before", name()))
@@ -120,10 +116,8 @@ pub(super) fn summary(options: &Options, totals: Totals) -> String {
 /// Prints the totals and the next steps. The fields of `details` extend or replace those of the JSON line.
 pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Finished, details: Value) -> CliResult {
     let totals = finished.totals;
-    let Totals {
-        restored, unchanged, conflicts, not_current, unchecked, withheld, expired, unsupported, failed, ..
-    } = totals;
-    let incomplete = unsupported + failed + unchecked + finished.unenforced_denies.len() as u64;
+    let Totals { restored, unchanged, conflicts, not_current, unchecked, withheld, expired, failed, .. } = totals;
+    let incomplete = failed + unchecked + finished.unenforced_denies.len() as u64;
     let (status, exit) = match (conflicts + not_current + withheld, incomplete) {
         (0, 0) => ("OK", Exit::Done),
         (_, 0) => ("CONFLICT", Exit::Error),
@@ -142,7 +136,6 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
             "unenforced_denies": finished.unenforced_denies,
             "expired": expired,
             "deleted": totals.deleted,
-            "unsupported": unsupported,
             "failed": failed,
             "dry_run": options.dry_run,
         });
@@ -169,7 +162,7 @@ pub(super) fn print_totals(global: &GlobalArgs, options: &Options, finished: &Fi
 }
 
 fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
-    let Totals { conflicts, replaceable, unsupported, failed, without_time, .. } = totals;
+    let Totals { conflicts, replaceable, failed, .. } = totals;
     let (was, were) = if options.dry_run { ("would be", "would be") } else { ("was", "were") };
     match replaceable {
         0 => {}
@@ -204,16 +197,6 @@ fn print_advice(global: &GlobalArgs, options: &Options, totals: Totals) {
         output::note(
             "the skipped settings would widen access, lift a limit or expire objects; use --overwrite --all-settings to restore them too",
         );
-    }
-    if without_time > 0 {
-        let objects = output::objects(without_time);
-        output::note(format!("warning: servers before 0.1.2 store no modification times. This affects {objects}"));
-    }
-    if unsupported > 0 {
-        let objects = output::objects(unsupported);
-        output::note(format!(
-            "skipped {objects} that older servers cannot store. Upgrade them, and run the restore again"
-        ));
     }
     if failed > 0 {
         output::note(format!(

@@ -67,7 +67,6 @@ pub(super) struct Session {
     global: GlobalArgs,
     connect: ConnectArgs,
     servers: Vec<(String, String)>,
-    value_bytes_max: u64,
     any: StarClient,
     /// One server alone, with its name.
     used: Option<(String, StarClient)>,
@@ -84,8 +83,7 @@ pub(super) fn takes_key(command: &str) -> bool {
 impl Session {
     pub(super) fn new(global: GlobalArgs, connect: ConnectArgs, config: &Config, any: StarClient) -> Self {
         let servers = connection::servers(&global.connect, config);
-        let value_bytes_max = config.limits.value_bytes_max;
-        Self { global, connect, servers, value_bytes_max, any, used: None, shows_time: false }
+        Self { global, connect, servers, any, used: None, shows_time: false }
     }
 
     pub(super) fn client(&self) -> &StarClient {
@@ -182,7 +180,7 @@ impl Session {
         // The shell handles Ctrl-C itself, by dropping the command.
         let (options, interrupt) = (WriteOptions::default(), &Interrupt::default());
         let upload = Upload { client: self.client(), key, options, condition, progress: &progress, interrupt };
-        let outcome = upload.store(input, self.value_bytes_max).await?;
+        let outcome = upload.store(input).await?;
         progress.finish_and_clear();
         set::report(&self.global, key, outcome)
     }

@@ -3,11 +3,30 @@
 use std::{fs, path::Path};
 
 use serde_json::json;
-use star_test_support::{Process, Run, Signal, free_addr, star, wait_until};
+use star_control::{ControlPlane, plane::Revision};
+use star_core::{config::Config, security::KEYS_DOCUMENT};
+use star_test_support::{Process, Run, Signal, block_on, free_addr, star, wait_until};
 use tempfile::TempDir;
 
 use super::{assert_closed, assert_fails, assert_reads, assert_says, copy_folder};
 use crate::keys::cluster::KeysCluster;
+
+#[test]
+fn a_list_of_keys_in_a_future_format_is_refused_and_stays() {
+    const FUTURE: &[u8] = br#"{"format":4,"required":true,"keys":"unknown"}"#;
+    let cluster = KeysCluster::closed(1, "");
+    let config =
+        Config::locate(Some(&cluster.place.config()), std::iter::empty(), &[]).expect("a configuration").config;
+    let plane = || star::control_plane(&config).expect("a control plane");
+    let read = || block_on(async { plane().get(KEYS_DOCUMENT).await }).expect("a response");
+    let revision = read().map_or(Revision::ABSENT, |found| found.revision);
+    block_on(async { plane().compare_and_set(KEYS_DOCUMENT, revision, FUTURE.into(), &[]).await }).expect("a write");
+    for command in [&["list"][..], &["add", "app", "--admin"], &["revoke", "--all"]] {
+        assert_fails(&cluster.run(&[&["keys"], command].concat()), "has format 4");
+    }
+    assert_eq!(read().expect("a document").value, FUTURE);
+    assert_closed(&cluster.place.addrs[0]);
+}
 
 #[test]
 fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {

@@ -180,7 +180,7 @@ async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: 
         add(&mut planned)?;
         Box::pin(admin.check_change(&present, &planned)).await
     } else {
-        Box::pin(admin.add_first_keys(add)).await.map(drop)
+        Box::pin(admin.change_keys(add)).await.map(drop)
     };
     outcome.map(|()| missing).map_err(|error| error.context("cannot restore the client keys"))
 }
@@ -199,8 +199,7 @@ fn missing_keys(revision: Revision, present: &Keyring, saved: &Keyring) -> Resul
     let missing: Vec<_> = missing.collect();
     // A revocation leaves no record but the document's revision. It takes two writes to add a key and to revoke it, and one to set
     // `is_required`. All saved keys are added with one write, so a cluster that has only some has revoked the others.
-    // Each probe of an interrupted command has taken a write too.
-    let revision_after_revocation = 2 + u64::from(present.is_required.is_some()) + present.probes.len() as u64;
+    let revision_after_revocation = 2 + u64::from(present.is_required.is_some());
     let may_have_revoked = revision.0 >= revision_after_revocation || !present.keys.iter().all(is_automatic);
     if may_have_revoked && !missing.is_empty() {
         return Err(format!("has changed its keys, and may have revoked these: {}", missing.join(" ")));

@@ -1,4 +1,6 @@
-//! Reads formats 1 and 2. They have one checksum for the whole file, so no record of a damaged file can be trusted.
+//! Reads the backup files of 0.1.1 (format 1) and of 0.1.2 (format 2).
+//!
+//! They have one checksum for the whole file, so no record of a damaged file can be trusted.
 
 use star_core::{
     Version,
@@ -8,19 +10,23 @@ use star_core::{
 };
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{
-    FileValue, ObjectHeader, Record,
-    input::Window,
-    value::{Block, Suffix, rest_of_block},
+use crate::{
+    Error,
+    file::{Block, FileValue, ObjectHeader, Record, Suffix, Window, rest_of_block},
 };
-use crate::Error;
 
 /// Far more than the largest attributes need.
 const TRAILER_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct LegacyReader<'a> {
+/// Returns whether the first bytes of a file are those of format 1 or 2.
+pub(crate) fn has_old_magic(magic: &[u8]) -> bool {
+    magic == b"STARBAK1" || magic == b"STARBAK2"
+}
+
+/// A reader of format 1 or 2.
+pub(crate) struct OldReader<'a> {
     window: Window<'a>,
-    pub(super) position: u64,
+    pub(crate) position: u64,
     checksum: Xxh3,
     records: u64,
     /// Format 1 has 4-byte sizes, no trailers and no marks.
@@ -28,8 +34,8 @@ pub(super) struct LegacyReader<'a> {
     has_ended: bool,
 }
 
-impl<'a> LegacyReader<'a> {
-    pub(super) fn new(window: Window<'a>) -> Result<Self, Error> {
+impl<'a> OldReader<'a> {
+    pub(crate) fn new(window: Window<'a>) -> Result<Self, Error> {
         let mut reader =
             Self { window, position: 0, checksum: Xxh3::new(), records: 0, is_format_1: false, has_ended: false };
         reader.is_format_1 = reader.array()? == *b"STARBAK1";
@@ -37,7 +43,7 @@ impl<'a> LegacyReader<'a> {
     }
 
     /// Reads the next object that is not abandoned. At the end, verifies the checksum and returns `None`.
-    pub(super) fn next(&mut self) -> Result<Option<Record<'a>>, Error> {
+    pub(crate) fn next(&mut self) -> Result<Option<Record<'a>>, Error> {
         while !self.has_ended {
             let start = self.position;
             let version = Version(u64::from_le_bytes(self.array()?));
