@@ -2,22 +2,14 @@
 //!
 //! `DESIGN/wire.md` lists both. Other crates have a `compat` module for their own encodings.
 
-mod document;
 mod marker;
 
 pub(crate) use self::marker::is_about_credentials;
-pub use self::{
-    document::{Impairment, Symptom},
-    marker::{Marker, names_setting},
-};
+pub use self::marker::{Marker, names_setting};
 use crate::{
     error::{ErrorCode, Failure},
     view::{ClusterState, ServerRecord},
 };
-
-/// The first byte of a gateway's message in a frame of kind `Local`. The released enum `Local` cannot gain a variant for it.
-#[cfg(feature = "server")]
-pub(crate) const GATEWAY_TAG: u8 = 0x7f;
 
 /// Something that only servers from a certain feature level on understand.
 ///

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ids::{Epoch, StarId, number},
+    migrate,
     view::{ClusterState, View},
 };
 
@@ -28,7 +29,7 @@ impl ClusterState {
     /// an earlier one of the same name.
     pub fn new(cluster: impl Into<String>, stars: u16) -> Self {
         let stars = (0..stars).map(|star| View { star: StarId(star), ..View::default() }).collect();
-        Self { format: Self::FORMAT, cluster: cluster.into(), servers: Vec::new(), stars, recovery: None }
+        Self { format: Self::FORMAT, cluster: cluster.into(), stars, key_index_by_default: true, ..Self::default() }
     }
 
     /// The document: JSON, so that people can read it where it is kept.
@@ -44,14 +45,18 @@ impl ClusterState {
         }
         let unreadable = |error| format!("cannot parse the cluster document: {error}");
         let Format { format } = serde_json::from_slice(document).map_err(unreadable)?;
-        if format != Self::FORMAT {
-            return Err(format!(
-                "the cluster document has format {format}, but this program supports format {}; run the same version \
-                 on all servers",
-                Self::FORMAT
-            ));
+        let state: Self = match format {
+            Self::FORMAT => serde_json::from_slice(document),
+            migrate::DOCUMENT_FORMAT => migrate::cluster_document(document),
+            _ => {
+                return Err(format!(
+                    "the cluster document has format {format}, but this program supports format {}. It was left unchanged; run the \
+                     version of Star that wrote it",
+                    Self::FORMAT
+                ));
+            }
         }
-        let state: Self = serde_json::from_slice(document).map_err(unreadable)?;
+        .map_err(unreadable)?;
         state.check()?;
         Ok(state)
     }
@@ -133,7 +138,7 @@ impl ClusterState {
                     view.star, before.epoch, view.epoch
                 ));
             }
-            if view.epoch == before.epoch && view.without_droppable_fields() != before.without_droppable_fields() {
+            if view.epoch == before.epoch && view != before && !migrate::is_same_view(view, before) {
                 return Err(format!("star {} has two different views in epoch {}", view.star, view.epoch));
             }
         }
@@ -195,7 +200,7 @@ mod tests {
     fn documents_that_make_no_sense_are_refused_by_name() {
         type Spoil = fn(&mut ClusterState);
         let broken: [(&str, Spoil); 13] = [
-            ("format 4", |state| state.format = 4),
+            ("format 5", |state| state.format = 5),
             ("is listed at index 0", |state| state.servers[0].id = ServerId(7)),
             ("are named \"a\"", |state| state.servers[1].name = "a".into()),
             ("star 5 is listed", |state| state.stars[0].star = StarId(5)),

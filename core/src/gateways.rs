@@ -8,8 +8,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::registry::Registry;
-use crate::compat::GATEWAY_TAG;
 
+/// The first byte of a gateway's message, which tells it from the other frames of kind `Local`.
+const GATEWAY_TAG: u8 = 0x7f;
 /// The field of a server's status that has its [`Entry`] of each gateway.
 pub const STATUS_FIELD: &str = "gateways";
 /// How often a gateway sends a heartbeat to each server.
@@ -53,7 +54,7 @@ pub enum Message {
 }
 
 impl Message {
-    /// Returns the header of a frame of kind `Local`. Its content is JSON, so that later releases can add fields.
+    /// Returns the header of a frame of kind `Local`. Its content is JSON.
     pub fn encode(&self) -> Vec<u8> {
         let mut header = vec![GATEWAY_TAG];
         serde_json::to_writer(&mut header, self).expect("a message has only texts and numbers");

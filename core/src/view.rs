@@ -1,6 +1,10 @@
 //! What the control plane keeps: who is in the cluster, and the view of every star.
+//!
+//! These types are stored as JSON, in the control plane and in journals. A change of a name or a meaning needs a new
+//! [`ClusterState::FORMAT`].
 
 mod disaster;
+mod impairments;
 mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     disaster::{LastView, Recovery},
+    impairments::{Impairment, Symptom},
     recovery::{Held, LogEnd, RecoveryGoal, Replayed, Returning},
 };
 use crate::{
@@ -30,6 +35,9 @@ pub struct ClusterState {
     /// The latest disaster recovery, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
+    /// Whether the key index is on unless an operator has turned it on or off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub key_index_by_default: bool,
 }
 
 /// A server of the cluster.
@@ -47,23 +55,40 @@ pub struct ServerRecord {
     pub pid: u32,
     /// The path of its mapped store, for processes on the same machine.
     pub store: Option<String>,
-    /// Whether it keeps a journal. A server that knows of none drops this when it writes the document.
+    /// Whether it keeps a journal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub journals: bool,
-    /// Whether it understands letters. Servers that know nothing of them drop this, too.
+    /// Whether it understands letters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_letters: bool,
     /// The machine that it shares with the server of this name, so that no star relies on both. Empty: it is the first server of
-    /// its machine. A server that knows of none drops this when it writes the document.
+    /// its machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub machine: String,
     /// Whether it is to be in views. The planner goes by it; see `DESIGN/planner.md`.
     #[serde(default, skip_serializing_if = "Standing::is_active")]
     pub standing: Standing,
-    /// The living servers that it says it cannot reach. Only what a server that lives says of one that lives counts. It also
-    /// encodes [`ClusterState::is_ailing`] and [`Self::is_witness`].
+    /// The living servers that it says it cannot reach. Only what a server that lives says of one that lives counts.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<ServerId>,
+    /// The servers that it reports as [slow](Symptom::Slow).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub slow_peers: BTreeSet<ServerId>,
+    /// The servers that it reports as [flapping](Symptom::Flapping).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub flapping_peers: BTreeSet<ServerId>,
+    /// Whether it reports a peer, although its configuration forbids demotions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forbids_demotions: bool,
+    /// Whether it asks to be left out of all views, because its disk is slow or nearly full.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_trouble: bool,
+    /// Whether the planner keeps it out of its views, because others report it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub demoted: bool,
+    /// Whether it only votes in the control plane, and holds no star.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// What its store held of each star when this life began. A star's is dropped as soon as the server is in its view again:
     /// from then on the store changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -80,13 +105,15 @@ pub struct ServerRecord {
     /// its members while it lived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<BTreeSet<StarId>>,
-    /// Which messages it can decode: see [`Self::LEVEL`]. A released server drops this field, and those below, when it writes the
-    /// document.
+    /// Which messages it can decode: see [`Self::LEVEL`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub level: u32,
     /// Whether its journal is on a disk, and not on a memory file system.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub durable: bool,
+    /// Whether its latest incarnation kept a journal, but `durable` was not recorded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_durable: bool,
     /// The failure domain that it names; empty if it names none. See [`Self::zone_name`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
@@ -313,11 +340,16 @@ impl View {
 
 impl ClusterState {
     /// The format that this version writes.
-    pub const FORMAT: u32 = 3;
+    pub const FORMAT: u32 = 4;
 
     /// The cluster's name in the configuration; [`Self::cluster`] tells its foundations apart as well.
     pub fn name(&self) -> &str {
         self.cluster.rsplit_once('-').map_or("", |(name, _)| name)
+    }
+
+    /// Returns the [`Self::cluster`] of a new cluster. It is unique because incarnations are, so two clusters of one name do not mix.
+    pub fn new_id(name: &str, founder: Incarnation) -> String {
+        format!("{name}-{:x}", founder.0)
     }
 
     /// The server of this name.

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Probe;
 use crate::{
-    compat::Impairment,
     status::{PlaneStatus, ServerStatus},
-    view::{ClusterState, ServerRecord, Standing, View},
+    view::{ClusterState, Impairment, ServerRecord, Standing, View},
 };
 
 /// Returns the most recent cluster state that these servers report. If they are of several clusters, the one with most servers wins.

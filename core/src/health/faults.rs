@@ -10,10 +10,10 @@ use super::{
     text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
 };
 use crate::{
-    compat::{Feature, Impairment, Marker, is_about_credentials},
+    compat::{Marker, is_about_credentials},
     network::is_name,
     status::{Readiness, ServerStatus},
-    view::{ServerRecord, Standing},
+    view::{Impairment, ServerRecord, Standing},
 };
 
 /// Adds the servers' problems to `problems`, which holds the causes of an outage. Leaves out what only follows from another problem.
@@ -33,7 +33,7 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
         let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
         let records = unexplained.filter_map(|name| cluster.record(name));
         let expected: Vec<_> = records.filter(|record| !cluster.is_drained(record) || is_voter(&record.name)).collect();
-        problems.extend(silent(cluster, quorum, &expected));
+        problems.extend(silent(cluster, &expected));
     }
     for name in &cluster.foreign {
         let cause = format!("{name} belongs to another cluster");
@@ -92,7 +92,7 @@ fn key_folder(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<P
 }
 
 /// Returns the problems of servers that should respond and do not.
-fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&ServerRecord]) -> Vec<Problem> {
+fn silent(cluster: &Cluster<'_>, records: &[&ServerRecord]) -> Vec<Problem> {
     let mut problems = Vec::new();
     let (blocked, others): (Vec<&ServerRecord>, Vec<_>) = records.iter().partition(|record| cluster.is_blocked(record));
     if !blocked.is_empty() {
@@ -127,11 +127,7 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
         problems.push(Problem::new(ProblemKind::Down, &[name], cause, action));
     }
     if !down.is_empty() {
-        // Removing a voter frees its place only if all servers can follow a membership change.
-        let is_voter = quorum.is_some_and(|quorum| down.iter().any(|name| quorum.voters.contains(name)));
-        let is_fixed = is_voter && !can_change_voters(cluster);
         let action = match down.as_slice() {
-            _ if is_fixed => format!("restart {}", plural(down.len(), "it", "them")),
             [name] if is_awaited(cluster, name) => {
                 format!("start it; if it is lost for good, see `star server remove {name} --lose-objects`")
             }
@@ -151,10 +147,6 @@ fn silent(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, records: &[&Server
 
 fn is_awaited(cluster: &Cluster<'_>, name: &str) -> bool {
     cluster.state.and_then(|state| state.recovery.as_ref()).is_some_and(|recovery| recovery.awaited.contains(name))
-}
-
-fn can_change_voters(cluster: &Cluster<'_>) -> bool {
-    cluster.state.is_some_and(|state| state.supports(Feature::VoterChanges))
 }
 
 /// Returns the problem of a server's control-plane member. Its write threads share that member.
@@ -277,7 +269,7 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
 fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
     // The views do not show whether a former member is about to return, so its own report decides.
     let mut past = cluster.views().iter().flat_map(|view| &view.past);
-    if record.supports(Feature::Spares) && past.any(|past| past.members.contains(&record.id)) {
+    if past.any(|past| past.members.contains(&record.id)) {
         return false;
     }
     let most = |zone: Option<&str>| {
@@ -289,15 +281,14 @@ fn is_spare(cluster: &Cluster<'_>, record: &ServerRecord) -> bool {
 
 /// Returns a problem of the set of voters.
 fn voters(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
-    let action = |otherwise| if can_change_voters(cluster) { otherwise } else { "upgrade all servers" };
     let is_removed = |name: &&str| cluster.record(name).is_some_and(|record| record.standing == Standing::Removed);
     if let Some(name) = quorum.voters.iter().copied().find(is_removed).filter(|_| quorum.is_reported) {
-        let action = action("wait, and if this lasts, add a server with `star server add`");
+        let action = "wait, and if this lasts, add a server with `star server add`";
         let cause = format!("{name} is removed, but still a voter");
         return Some(Problem::new(ProblemKind::Member, &[name], cause, action));
     }
     let active = cluster.records().filter(|record| record.machine.is_empty() && record.standing.is_active()).count();
     let only = quorum.voters.first().filter(|_| quorum.voters.len() == 1 && active >= 3)?;
     let cause = format!("{only} is the only voter among {active} servers");
-    Some(Problem::new(ProblemKind::OneVoter, &[], cause, action("wait until the control plane has added voters")))
+    Some(Problem::new(ProblemKind::OneVoter, &[], cause, "wait until the control plane has added voters"))
 }

@@ -38,7 +38,7 @@ impl<'a> Quorum<'a> {
     }
 }
 
-/// Estimates the voters of servers before 0.1.2, which report only their own role. They have 1, 3 or 5 voters, which never change.
+/// Estimates the 1, 3 or 5 voters from the servers' roles, for when no working member has a log.
 ///
 /// A server that does not respond counts as a voter if it can be one, so the estimate never promises too much.
 fn estimate<'a>(cluster: &Cluster<'a>) -> BTreeSet<&'a str> {

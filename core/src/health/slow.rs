@@ -8,9 +8,8 @@ use super::{
     text::{list, plural},
 };
 use crate::{
-    compat::{Feature, Impairment, Symptom},
     planted::is_planted,
-    view::{ServerRecord, View},
+    view::{Impairment, ServerRecord, Symptom, View},
 };
 
 const WHAT_TO_CHECK: &str = "check its CPU load, its disk and its network";
@@ -115,8 +114,6 @@ fn describe_demotion(cluster: &Cluster<'_>, name: &str, reports: &Reports<'_>, r
         "its stars would keep too few replicas. Start any server that is down, or add one".to_owned()
     } else if reports.is_demotion_off {
         format!("[replication] demote_slow_servers is false. {drain}")
-    } else if !cluster.state.is_some_and(|state| state.supports(Feature::Demotion)) {
-        format!("some servers run an older release. {drain}")
     } else if is_demotion_due(cluster, name, reports) {
         return "It is about to be demoted".to_owned();
     } else if let [only] = reporters {

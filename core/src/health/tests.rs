@@ -28,7 +28,6 @@ fn cluster(servers: &str, voters: &str, stars: &[&str]) -> Case {
             addr: format!("host:{}", 7000 + id),
             machine: name.split_once('.').map_or("", |(machine, _)| machine).into(),
             zone: zone.into(),
-            level: ServerRecord::LEVEL,
             ..ServerRecord::default()
         });
     }
@@ -106,9 +105,8 @@ impl Case {
         self.status(names, |own| own.plane.as_mut().unwrap().note = Some(note.into()))
     }
 
-    fn released(self) -> Self {
-        self.state(|state| state.servers.iter_mut().for_each(|record| record.level = 0))
-            .status("*", |own| own.plane.as_mut().unwrap().voters.clear())
+    fn voters_unknown(self) -> Self {
+        self.status("*", |own| own.plane.as_mut().unwrap().voters.clear())
     }
 
     fn disk(self, name: &str, journal: JournalUsage) -> Self {
@@ -131,7 +129,7 @@ fn a_healthy_cluster_says_what_may_fail() {
     let any_one = "3 servers are up, and any 1 of them may fail";
     let table = [
         (three(), 1, None, any_one),
-        (three().released(), 1, None, any_one),
+        (three().voters_unknown(), 1, None, any_one),
         (five("a b c d e", &["a b c d e"]), 2, None, "5 servers are up, and any 2 of them may fail"),
         (five("a b c", &["a b c d e"]), 1, None, "5 servers are up, and any 1 of them may fail"),
         (five("a b c d e", &["a b", "c d"]), 1, None, "5 servers are up, and any 1 of them may fail"),
@@ -210,7 +208,6 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
     let usage = JournalUsage::default();
     let table = [
         (without_c().down("c"), Down, 0, "c is down", "restart it, or run `star server remove c`"),
-        (without_c().released().down("c"), Down, 0, "c is down", "restart it"),
         (
             without_c().standing(2, Standing::Draining).down("c"),
             Down,
@@ -297,11 +294,11 @@ fn a_degraded_cluster_names_the_problem_and_the_next_step() {
             "wait, and if this lasts, add a server with `star server add`",
         ),
         (
-            cluster("a b c", "a", &["a b c"]).released(),
+            cluster("a b c", "a", &["a b c"]),
             OneVoter,
             0,
             "a is the only voter among 3 servers",
-            "upgrade all servers",
+            "wait until the control plane has added voters",
         ),
         (without_c().no_lease("c").note("c", "do this"), NoLease, 0, "c holds no lease", "do this"),
         (without_c(), Joining, 1, "c is still joining its stars", "wait until it has caught up"),
@@ -359,7 +356,7 @@ fn an_outage_names_its_cause_and_the_next_step() {
     let table = [
         (three().down("a b c"), NoAnswer, "no server answers; start the servers, or check their addresses"),
         (three().down("b c").no_lease("a"), NoMajority, no_majority),
-        (three().released().down("b c").no_lease("a"), NoMajority, no_majority),
+        (three().voters_unknown().down("b c").no_lease("a"), NoMajority, no_majority),
         (restarted(three().down("b c")), NoMajority, no_majority),
         (
             cluster("a b c d e f", "a b c d e", &["a f"]).down("b c d e").no_lease("*"),

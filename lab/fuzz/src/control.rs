@@ -85,7 +85,7 @@ pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
         seed::<Reply>(r#"{"Answer":{"Document":{"revision":1,"value":[1]}}}"#),
         seed::<Told>(r#"{"Probe":{"store":1,"is_founded":true,"members":[1,2]}}"#),
         br#"{"Announce":{"to":"b","from":{"identity":{"cluster":"c","group":1,"ttl_max":{"secs":1,"nanos":0}},"store":1,
-            "predecessor":{"plane_id":1,"survivors":["a"],"earlier":[2]},"name":"a","addr":"host:1","ttl":{"secs":1,"nanos":0}}}}"#
+            "predecessor":{"plane_id":1,"survivors":["a"],"earlier":[2]},"name":"a","addr":"host:1","unix_ms":1,"ttl":{"secs":1,"nanos":0}}}}"#
             .to_vec(),
         br#"{"servers":[["a","host:1"]],"voters":["a"],"settings":[["stars",2]],"cluster":"c"}"#.to_vec(),
     ]);
@@ -115,6 +115,7 @@ pub(crate) fn file_seeds() -> Vec<Vec<u8>> {
             machine.apply(Time(1), command);
         }
     }
-    let snapshot = postcard_of(&(machine, Time(1), Some::<LogId>(entries[1].log_id), Membership::default()));
+    let snapshot =
+        postcard_of(&(machine, Time(1), Some::<LogId>(entries[1].log_id), Membership::default(), None::<()>));
     vec![with_checksums(&records), records, snapshot]
 }

@@ -34,7 +34,6 @@ fn assert_found(bugs: impl IntoIterator<Item = Bug>) {
     for bug in bugs {
         let check = match bug {
             Bug::StoreIdReused | Bug::MembershipSentBeforeSync | Bug::LearnersCountAsVoters => "entry is lost",
-            Bug::OlderReleaseIgnored => "older release",
             _ => "no progress",
         };
         let is_found = |seed| run(seed, Some(bug), false).is_err_and(|why| why.contains(check));

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
 use star_core::{
     Key, RequestId, Version,
-    compat::Impairment,
     message::{Condition, Request, RequestBody, ResponseBody},
     network::{NetworkError, TcpClient},
     object::SYSTEM_PREFIX,
     status::{Readiness, ServerStatus},
     store::Encoding,
+    view::Impairment,
     view::{ServerRecord, Standing},
 };
 

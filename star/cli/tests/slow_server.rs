@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::{Value, json};
 use star::{BlockingClient, Condition, Options, WriteOptions};
-use star_core::{Clock, ClusterState, compat::Symptom};
+use star_core::{Clock, ClusterState, view::Symptom};
 use star_test_support::{Cluster, Place, Signal, Wire, pause, signal, time_limit, wait_until};
 
 use crate::stopped::{is_of_now, set};

@@ -1,6 +1,6 @@
 //! The control plane's record of whether the cluster's servers may keep keys in an index on disk, and of requests to compact it.
 //!
-//! It is separate from the cluster's document, from which older releases would drop it. Losing it loses no objects.
+//! Losing it loses no objects.
 
 use crate::{ClusterState, ControlPlane, PlaneError, json_document};
 
@@ -14,7 +14,7 @@ pub async fn read_choice(plane: &impl ControlPlane) -> Result<Option<bool>, Plan
 
 /// Returns whether the index is on in a cluster.
 pub fn is_enabled(choice: Option<bool>, cluster: &ClusterState) -> bool {
-    choice.unwrap_or_else(|| cluster.has_key_index_by_default())
+    choice.unwrap_or(cluster.key_index_by_default)
 }
 
 /// Turns the index on or off.

@@ -8,7 +8,6 @@
 
 pub mod agent;
 pub mod clock;
-mod compat;
 pub mod embedded;
 mod json_document;
 pub mod key_index;
@@ -25,7 +24,6 @@ pub mod space;
 mod task;
 pub mod voters;
 
-pub use agent::ServerReport as Word;
 pub use agent::{Agent, AgentConfig, AgentError, ControlEvent, ServerReport, StoreFacts};
 pub use embedded::EmbeddedClient;
 pub use lease::{LeaseConfig, LeaseKeeper, LeaseRequests, LeaseState};
@@ -35,6 +33,5 @@ pub use plane::{Acquired, CasOutcome, ControlPlane, Lease, Plane, PlaneError, Re
 pub use reach::ReachKeeper;
 pub use redis::{RedisFiles, RedisOptions, RedisPlane};
 pub use star_core::{document, view};
-pub use task::ReportChannels as WordFrom;
 pub use task::{AgentTask, ReportChannels};
 pub use view::{Claim, ClusterState, Offer, Past, Resumed, ServerRecord, Standing, View};

@@ -12,7 +12,7 @@ use crate::plane::{Acquired, CasOutcome, Lease, Renewed, Revision, Versioned, ch
 /// The most documents, and the most leases, that a machine keeps; more are refused, so its memory is bounded.
 pub const ENTRIES_MAX: usize = 4096;
 
-/// What a machine can be told.
+/// What a machine can be told. Raft logs store it in postcard, so the order of variants and fields is part of their format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// See [`crate::ControlPlane::get`].
@@ -58,8 +58,7 @@ pub enum Command {
     },
     /// See [`crate::ControlPlane::leases`].
     Leases,
-    /// Extends leases that are held, and raises the longest lease. Only the Raft leader proposes it. Releases before 0.1.2 cannot
-    /// decode it, so they cannot take part in a plane whose log has one.
+    /// Extends leases that are held, and raises the longest lease. Only the Raft leader proposes it.
     Extend {
         /// The longest lease from now on, unless it is longer already.
         ttl_max: Duration,
@@ -89,7 +88,7 @@ pub enum Answer {
     Busy,
 }
 
-/// Documents under revisions, and leases that run out by the time that comes with the commands.
+/// Documents under revisions, and leases that run out by the time that comes with the commands. Raft snapshots store it in postcard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Never goes backwards, whatever comes in.

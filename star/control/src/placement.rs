@@ -1,6 +1,6 @@
 //! The control-plane document with the servers' sizes and announced maintenance.
 //!
-//! It is separate from the cluster's document, from which older releases would drop it. Losing it loses no objects: the servers publish
+//! Losing it loses no objects: the servers publish
 //! their sizes again, and an absent server is replaced after the usual time.
 
 use std::{

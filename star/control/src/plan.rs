@@ -43,13 +43,9 @@ pub use recovery::{
     reports::record_offers,
     restart::{register_restarted, register_restarted_with_logs, withdraw_claims},
 };
-pub use recovery::{
-    reports::record_offers as offered,
-    restart::{register_restarted as returned, withdraw_claims as withdrawn},
-};
 pub use register::{
     CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
-    reported,
+    reported, withdraw_published_logs,
 };
 pub use resume::chronicled;
 use star_core::ids::{Epoch, ServerId, StarId};
@@ -61,8 +57,6 @@ use self::{
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
     zones::Zones,
 };
-pub use crate::compat::restore_dropped_fields;
-pub use crate::compat::restore_dropped_fields as said_again;
 use crate::{
     plane::Lease,
     view::{ClusterState, ServerRecord, View},
@@ -173,7 +167,7 @@ pub fn plan_with(
     }
     if wanted.follow_alive {
         placement::record_former_members(state, &mut next);
-        let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state, alive), placement };
+        let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state), placement };
         fit::cancel_overfull(&mut next, &goal, alive);
         if !placement.adds_no_members {
             join::add_learners(&mut next, &goal, alive);
@@ -308,7 +302,7 @@ fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: 
     // The leader first: whoever leads the fewest stars, so that the members chosen never leave only busy ones to lead.
     let leader = able.iter().copied().min_by_key(|id| (led.get(id).copied().unwrap_or(0), held(*id), *id));
     let Some(leader) = leader else { return };
-    let zones = Zones::new(state, alive);
+    let zones = Zones::new(state);
     let (mut others, mut members) = (able, Vec::new());
     let mut chosen = Some(leader);
     while let Some(member) = chosen {

@@ -1,4 +1,4 @@
-//! Tests what an agent plans while the cluster waits for a server's settings, as during an upgrade.
+//! Tests what an agent plans while the cluster waits for a server's settings.
 
 use std::{sync::Arc, time::Duration};
 

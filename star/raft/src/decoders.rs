@@ -2,8 +2,9 @@
 
 use crate::{
     membership::announcement::{Request, to_json},
+    migrate::journal,
     replica::Content,
-    store::journal,
+    store::{decoded, encoded},
 };
 
 /// Decodes a discovery request, and encodes it again.
@@ -13,7 +14,7 @@ pub fn discovery(request: &[u8]) -> Option<Vec<u8>> {
 
 /// Decodes a snapshot of the control plane, and encodes it again.
 pub fn snapshot(bytes: &[u8]) -> Option<Vec<u8>> {
-    Content::decode(bytes).ok().map(|content| content.encode())
+    decoded::<Content>(bytes).ok().map(|content| encoded(&content))
 }
 
 /// Returns the indexes and the encoded entries in `control.journal`.
@@ -21,6 +22,7 @@ pub fn read_journal(file: &[u8], generation: u64) -> Result<Vec<(u64, Vec<u8>)>,
     journal::read(file, generation)
 }
 
+/// Returns a record of `control.journal` with this content.
 pub fn journal_record(generation: u64, number: u64, content: &[u8]) -> Vec<u8> {
     journal::record(generation, number, content)
 }

@@ -25,7 +25,6 @@
 //! # Ok::<(), star_raft::StartError>(())
 //! ```
 
-mod compat;
 mod contacts;
 pub mod decoders;
 pub mod door;
@@ -36,6 +35,7 @@ mod leadership;
 mod life;
 pub mod links;
 mod membership;
+mod migrate;
 pub mod network;
 mod options;
 mod pipeline;

@@ -50,7 +50,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from
 #[derive(Default)]
 pub(crate) struct Current {
     service: watch::Sender<Option<Arc<Service>>>,
-    /// The last [`Service::id_for_calls`] of a member that has stopped.
+    /// The last [`Service::plane_id`] of a member that has stopped.
     last_id: Mutex<Option<StoreId>>,
     /// See [`crate::RaftHost::hang_flag`].
     pub(crate) hangs: Arc<AtomicBool>,
@@ -64,7 +64,7 @@ impl Current {
     /// Returns the id of the only plane that may answer this server's calls.
     pub(crate) fn id_for_calls(&self) -> Option<StoreId> {
         let last = || *self.last_id.lock().unwrap_or_else(PoisonError::into_inner);
-        self.service().map_or_else(last, |service| service.id_for_calls())
+        self.service().map_or_else(last, |service| service.plane_id())
     }
 
     fn clear(&self) {

@@ -253,6 +253,18 @@ pub enum StartError {
         /// What is wrong with it.
         why: String,
     },
+    /// The store has a format that this program does not know. It is left as it is.
+    #[error(
+        "the control plane's file {path} has format {format}, but this program supports format {supported}. It was left unchanged; run \
+         the version of Star that wrote it",
+        supported = crate::store::FORMAT
+    )]
+    UnknownFormat {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        format: u8,
+    },
     /// The store is of another cluster or server.
     #[error(
         "the control plane's file {path} belongs to another cluster or server. Check [cluster] name and the server's name"

@@ -11,7 +11,7 @@ use star_core::{Time, security::KEYS_DOCUMENT};
 
 use crate::{
     Member, RaftOptions, StartError,
-    replica::{Content, Predecessor, Replica},
+    replica::{Predecessor, Replica},
     store::{self, Identity, Opened},
     types::{Group as _, LogId, Membership, Reign, Site, SnapshotMeta, StoreId, Types, store_id},
 };
@@ -86,7 +86,7 @@ fn write_successor(
     let membership = Membership::new(last, voters);
     let content = replica.successor(membership.clone(), predecessor, ttl_max, document);
     let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id: format!("recovery-{new}") };
-    store::replace_by_snapshot(options, new, &identity, &(meta, content.encode().into()))
+    store::replace_by_snapshot(options, new, &identity, &(meta, store::encoded(&content).into()))
 }
 
 /// Applies the whole log. Its end may be uncommitted, but is a history that the plane could have had.
@@ -99,7 +99,7 @@ fn replay(options: &RaftOptions) -> Result<(StoreId, Replica), StartError> {
     let entries = log.shared().lock().unwrap_or_else(PoisonError::into_inner).entries.clone();
     drop((log, disk));
     thread.join().map_err(|_| StartError::System("the thread that writes the file panicked".into()))?;
-    let content = snapshot.map(|(_, content)| Content::decode(&content)).transpose();
+    let content = snapshot.map(|(_, content)| store::decoded(&content)).transpose();
     let mut replica = match content.map_err(|why| StartError::Damaged { path, why })? {
         Some(content) => Replica::restored(store, Time::ZERO, content),
         None => Replica::new(store, identity.ttl_max, Time::ZERO),

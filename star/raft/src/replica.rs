@@ -40,7 +40,7 @@ pub(crate) struct Replica {
     grants: Grants,
 }
 
-/// The state that exists from the first [`Command::Extend`] on, and that older releases do not have.
+/// The state that exists from the first [`Command::Extend`] on. Until then the members do not change, and every renewal is logged.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Extension {
     plane_id: StoreId,
@@ -65,15 +65,7 @@ pub(crate) struct Content {
     time: Time,
     applied: Option<LogId>,
     membership: Membership,
-    /// Written by [`Self::encode`].
-    #[serde(skip)]
-    pub(crate) extension: Option<Extension>,
-}
-
-impl Content {
-    pub(crate) fn ttl_max(&self) -> Duration {
-        self.machine.ttl_max()
-    }
+    extension: Option<Extension>,
 }
 
 impl Replica {
@@ -105,7 +97,7 @@ impl Replica {
         self.extension.as_ref()?.predecessor.as_ref()
     }
 
-    /// Whether the log has excluded older releases.
+    /// Whether a [`Command::Extend`] was applied.
     pub(crate) fn is_extended(&self) -> bool {
         self.extension.is_some()
     }

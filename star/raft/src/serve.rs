@@ -56,8 +56,6 @@ pub(crate) struct Service {
     pub(crate) election: Election,
     pub(crate) ticker: Ticker,
     pub(crate) rounds: Rounds,
-    /// Whether the log had excluded older releases when the member started. The replica applies it only under a leader.
-    was_extended: bool,
     pub(crate) calls: Semaphore,
     pub(crate) watches: Semaphore,
 }
@@ -85,11 +83,8 @@ impl Answers for Service {
             Ok(Envelope::Client(request)) => {
                 // A gateway must confirm its keys even if it reaches only other servers than the leader.
                 let is_read = matches!(request, Call::Apply(Command::Get { .. }));
-                let is_unknown = |leader: &str| self.options.members.iter().all(|founder| founder.addr != leader);
-                match (self.client(request).await, self.id_for_calls()) {
-                    (Reply::NotLeader { leader: Some(leader) }, Some(id))
-                        if !names_plane && (is_read || is_unknown(&leader)) =>
-                    {
+                match (self.client(request).await, self.plane_id()) {
+                    (Reply::NotLeader { leader: Some(leader) }, Some(id)) if !names_plane && is_read => {
                         self.forward(id, leader, call).await
                     }
                     (reply, _) => encoded(&reply),
@@ -118,9 +113,6 @@ impl Service {
         hangs: Arc<AtomicBool>,
     ) -> Self {
         let (calls, watches) = (Semaphore::new(CALLS_MAX), Semaphore::new(WATCHES_MAX));
-        let was_extended = seat.lock_log().entries.values().any(
-            |entry| matches!(&entry.payload, EntryPayload::Normal(it) if matches!(it.command, Command::Extend { .. })),
-        );
         let election = Election::new(&options, &seat, hangs);
         Self {
             seat,
@@ -132,7 +124,6 @@ impl Service {
             election,
             ticker: Ticker::default(),
             rounds: Rounds::default(),
-            was_extended,
             calls,
             watches,
         }
@@ -145,12 +136,6 @@ impl Service {
             EntryPayload::Membership(first) => first.voter_ids().min(),
             _ => None,
         })
-    }
-
-    /// Returns the plane's id, if all its members can decode a call that names it.
-    pub(crate) fn id_for_calls(&self) -> Option<StoreId> {
-        let is_extended = self.was_extended || self.replica.lock().is_extended();
-        self.plane_id().filter(|_| is_extended)
     }
 
     /// Returns the latest membership in this member's log.
@@ -168,7 +153,7 @@ impl Service {
         Some(self.network.directory.addr(leader, &self.membership().membership().get_node(&leader)?.addr))
     }
 
-    /// Passes a call on to the leader. Clients of older releases only call the servers that have bootstrapped the plane.
+    /// Passes a call on to the leader.
     async fn forward(&self, plane_id: StoreId, leader: String, call: &[u8]) -> Vec<u8> {
         let Ok(_permit) = self.watches.try_acquire() else { return encoded(&Reply::Answer(Answer::Busy)) };
         let call = encoded(&Envelope::ForPlane(plane_id, call));
@@ -210,9 +195,7 @@ impl Service {
             && ttl > self.replica.lock().ttl_max()
             && (ttl <= self.options.ttl_max || self.network.directory.live().values().any(|server| ttl <= server.ttl))
         {
-            return Reply::Unsure(format!(
-                "it grants leases of {ttl:?} only once all servers run release 0.1.2 or later"
-            ));
+            return Reply::Unsure(format!("it is about to raise its longest lease to {ttl:?}"));
         }
         if let Command::Acquire { name, holder, ttl } = &command {
             election::on_acquire(self, name, *holder, *ttl);

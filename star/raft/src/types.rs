@@ -2,7 +2,7 @@
 
 use std::{fmt, io::Cursor};
 
-use openraft::{EntryPayload, LeaderId, RaftTypeConfig, TokioRuntime};
+use openraft::{LeaderId, RaftTypeConfig, TokioRuntime};
 use serde::{Deserialize, Serialize};
 use star_control::machine::{Answer, Command};
 pub use star_control::voters::Site;
@@ -28,11 +28,6 @@ pub trait Group:
     const DISK_THREAD: &'static str;
     /// Whether Raft goes on before an entry is on disk; who says that it is safe waits for that then ([`crate::seat`]).
     const GOES_AHEAD: bool;
-    /// Whether an entry is one of those that come all the time and change no document. They go to a journal beside the file.
-    fn is_frequent(entry: &Entry<Self>) -> bool {
-        let _ = entry;
-        false
-    }
 }
 
 impl Group for Types {
@@ -40,11 +35,6 @@ impl Group for Types {
     const FILE: &'static str = "control.redb";
     const DISK_THREAD: &'static str = "control-disk";
     const GOES_AHEAD: bool = true;
-
-    fn is_frequent(entry: &Entry) -> bool {
-        let EntryPayload::Normal(proposal) = &entry.payload else { return false };
-        matches!(proposal.command, Command::Renew { .. } | Command::Leases)
-    }
 }
 
 /// Names a member by its store, drawn at random when that was made: a member that lost its store is another one, and can

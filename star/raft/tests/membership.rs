@@ -40,14 +40,14 @@ async fn write_value(plane: &EmbeddedClient, key: &str, value: Bytes) {
 }
 
 /// Writes a cluster document with all members, of which these are draining.
-async fn register(cluster: &Cluster, level: u32, draining: &[usize]) {
+async fn register(cluster: &Cluster, draining: &[usize]) {
     let mut state = ClusterState::new("test-1", 1);
     for (id, member) in (0..).zip(&cluster.members) {
         let standing = if draining.contains(&usize::from(id)) { Standing::Draining } else { Standing::Active };
         let id = ServerId(id);
         let name = member.name.clone();
         let addr = member.addr.clone();
-        state.servers.push(ServerRecord { id, name, addr, level, standing, ..ServerRecord::default() });
+        state.servers.push(ServerRecord { id, name, addr, standing, ..ServerRecord::default() });
     }
     write_value(&cluster.client(), CLUSTER_KEY, state.encode()).await;
 }
@@ -74,28 +74,13 @@ async fn a_plane_grows_from_one_member_and_outlives_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drained_voters_are_replaced_also_the_leader() {
     let mut cluster = grown(6).await;
-    register(&cluster, 2, &[5]).await;
+    register(&cluster, &[5]).await;
     cluster.wait_for_voters(&[0, 1, 2, 3, 4]).await;
-    register(&cluster, 2, &[0, 1, 2]).await;
+    register(&cluster, &[0, 1, 2]).await;
     cluster.wait_for_voters(&[3, 4, 5]).await;
     write(&cluster.client(), "k").await;
     (0..4).for_each(|index| cluster.stop(index));
     assert_eq!(revision(&cluster.client_at(4, client_times()), "k").await, 2);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_members_stay_while_an_older_release_is_registered() {
-    let mut cluster = Cluster::new(3, Transport::Wires, RaftTimes::default());
-    cluster.founders = 1;
-    cluster.restart(0).await;
-    register(&cluster, 0, &[]).await;
-    cluster.restart(1).await;
-    cluster.restart(2).await;
-    sleep(Duration::from_secs(3)).await;
-    assert_eq!(cluster.host(0).voters().len(), 1);
-    assert_eq!(*cluster.host(1).state().borrow(), MemberState::Joining);
-    register(&cluster, 2, &[]).await;
-    cluster.wait_for_voters(&[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,10 +113,7 @@ async fn renewals_need_no_disk_and_outlast_the_leader() {
     let plane = cluster.client();
     let began = Clock.now();
     assert_eq!(answered(|| plane.acquire("s", HOLDER, cluster.ttl)).await, Acquired::Held);
-    let files = |cluster: &Cluster| {
-        let read = |name| std::fs::read(cluster.options(0).directory.join(name)).ok();
-        (read("control.redb"), read("control.journal"))
-    };
+    let files = |cluster: &Cluster| std::fs::read(cluster.options(0).directory.join("control.redb")).ok();
     let renewed = loop {
         let before = files(&cluster);
         let sent = Clock.now();
@@ -157,7 +139,7 @@ async fn a_recovered_plane_admits_survivors_and_rejects_the_others() {
     let mut cluster = grown(3).await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
     write(&cluster.client(), "k").await;
-    register(&cluster, 2, &[]).await;
+    register(&cluster, &[]).await;
     sleep(Duration::from_millis(200)).await;
     let options = cluster.options(cluster.leader().await);
     let survivor = cluster.members.iter().position(|member| member.name == options.me).expect("a member");
@@ -192,7 +174,7 @@ async fn a_recovered_plane_admits_survivors_and_rejects_the_others() {
 async fn a_survivor_that_lists_only_itself_joins_the_recovered_plane() {
     let mut cluster = grown(3).await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
-    register(&cluster, 2, &[]).await;
+    register(&cluster, &[]).await;
     (0..3).for_each(|index| cluster.stop(index));
     let document = |index| recovery::read(&cluster.options(index)).expect("a store").document;
     let (survivor, document) = (1..3).find_map(|index| Some((index, document(index)?))).expect("a majority has it");

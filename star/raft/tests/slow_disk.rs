@@ -31,7 +31,7 @@ async fn a_renewal_in_memory_does_not_wait_for_a_write_to_a_stuck_disk() {
     cluster.restart(0).await;
     let plane = cluster.client_with(patient_client());
     answered(|| plane.acquire("s", Incarnation(1), LATE)).await;
-    // The first renewals are logged, until the member has found that no older release takes part.
+    // The first renewals are logged, until the member has logged the longest lease.
     let began = Clock.now();
     for expected in 0.. {
         assert!(Clock.now().since(began) < time_limit(), "every renewal waits for the disk");

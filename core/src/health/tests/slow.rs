@@ -1,7 +1,7 @@
 //! Tests of servers that delay writes, and of demoted ones.
 
 use super::*;
-use crate::compat::{
+use crate::view::{
     Impairment,
     Symptom::{self, Flapping, Slow},
 };
@@ -16,7 +16,7 @@ impl Case {
     fn impair(self, names: &str, impairment: Impairment) -> Self {
         self.state(|state| {
             for record in state.servers.iter_mut().filter(|record| names.split(' ').any(|name| name == record.name)) {
-                record.unreachable.insert(impairment.entry(record.id));
+                record.report(impairment);
             }
         })
     }
@@ -45,7 +45,6 @@ fn a_reported_server_is_named_with_the_reason_why_it_is_not_demoted() {
     let by_both = "which is slow, as a and b report";
     let table = [
         (reported().impair("a", Impairment::DemotionOff), by_both, "[replication] demote_slow_servers is false"),
-        (reported().state(|state| state.servers[2].level = 4), by_both, "some servers run an older release"),
         (three().report("a", "c", Slow), "which is slow, as a reports", "only a reports it so far. If no other"),
         (
             cluster("a c", "a", &["a c"]).report("a", "c", Flapping).no_lease("c"),

@@ -9,9 +9,6 @@ const ZONES: [&str; 3] = ["x", "y", "z"];
 
 impl World {
     pub(super) fn inject_faults(&mut self) {
-        if self.now == FAULTS_END {
-            self.upgrade_servers();
-        }
         let (due, target) = self.next_fault;
         if self.now < due || self.now >= FAULTS_END {
             return;
@@ -24,7 +21,7 @@ impl World {
         let is_active = |at: &usize| self.cluster.servers[*at].standing == Standing::Active;
         let has_other_active = present.iter().any(|other| *other != at && is_active(other));
         let store = self.machines[at].member.store;
-        let kinds = if target.is_some() { 5 } else { 12 };
+        let kinds = if target.is_some() { 5 } else { 11 };
         let fault = match self.random.below(kinds) {
             0 => self.crash(at, until),
             1 => {
@@ -64,7 +61,6 @@ impl World {
                 self.add_server();
                 "gets a new peer"
             }
-            11 => return self.upgrade_servers(),
             _ => return,
         };
         self.note(|| format!("FAULT {store} {fault} (until {until})"));
@@ -76,22 +72,13 @@ impl World {
         let addr = format!("host-{id}:7000");
         let zone = *self.random.pick(&ZONES);
         let zone = zone.to_owned();
-        let level = ServerRecord::LEVEL;
-        self.cluster.servers.push(ServerRecord { name, addr, zone, level, ..ServerRecord::default() });
+        self.cluster.servers.push(ServerRecord { name, addr, zone, ..ServerRecord::default() });
         let election_timeout = self.random.between(ELECTION_TIMEOUT.0, ELECTION_TIMEOUT.1);
         self.machines.push(Machine { member: Member::new(id), election_timeout, ..Machine::default() });
     }
 
     pub(super) fn is_removed(&self, name: &str) -> bool {
         self.cluster.server_named(name).is_some_and(|record| record.standing == Standing::Removed)
-    }
-
-    pub(super) fn has_older_release(&self) -> bool {
-        self.cluster.servers.iter().any(|one| one.standing != Standing::Removed && one.level < ServerRecord::LEVEL)
-    }
-
-    fn upgrade_servers(&mut self) {
-        self.cluster.servers.iter_mut().for_each(|record| record.level = ServerRecord::LEVEL);
     }
 
     fn crash(&mut self, at: usize, until: u64) -> &'static str {

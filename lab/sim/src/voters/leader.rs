@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use star_control::{
-    ServerRecord,
-    voters::{Change, Facts, Running, next_change},
-};
+use star_control::voters::{Change, Facts, Running, next_change};
 
 use super::{
     Announced, Bug, ELECTION_TIMEOUT, FAULTS_END, HEARTBEAT, World,
@@ -80,7 +77,7 @@ impl World {
         facts.voter_sets.clone_from(&membership.voter_sets);
         facts.members.clone_from(&membership.members);
         facts.cluster = Some(self.cluster.clone());
-        facts.ttl_max = (!self.has_older_release()).then_some(LEASE);
+        facts.ttl_max = Some(LEASE);
         for (store, Announced { site, since, .. }) in
             self.machines[at].announcements.iter().filter(|(_, known)| self.now < known.last + LIVE_FOR)
         {
@@ -90,18 +87,10 @@ impl World {
             facts.running.insert(*store, server);
         }
         facts.running.insert(member.store, Running::new(self.site(at), LEASE, true));
-        match self.bug {
-            Some(Bug::DownMembersChosen) => {
-                let is_removed = |name: &str| self.is_removed(name);
-                let members = membership.members.iter().filter(|(_, site)| !is_removed(&site.name));
-                facts.running.extend(members.map(|(store, site)| (*store, Running::new(site.clone(), LEASE, true))));
-            }
-            Some(Bug::OlderReleaseIgnored) => {
-                facts.ttl_max = Some(LEASE);
-                let records = facts.cluster.iter_mut().flat_map(|cluster| &mut cluster.servers);
-                records.for_each(|record| record.level = ServerRecord::LEVEL);
-            }
-            _ => {}
+        if self.bug == Some(Bug::DownMembersChosen) {
+            let is_removed = |name: &str| self.is_removed(name);
+            let members = membership.members.iter().filter(|(_, site)| !is_removed(&site.name));
+            facts.running.extend(members.map(|(store, site)| (*store, Running::new(site.clone(), LEASE, true))));
         }
         Some(facts)
     }
@@ -114,9 +103,6 @@ impl World {
         let facts = (is_due && member.may_change_membership()).then(|| self.facts(at)).flatten();
         let store = member.store;
         let Some(change) = facts.as_ref().and_then(next_change) else { return Ok(()) };
-        if self.has_older_release() {
-            return Err(format!("a change with an older release in the cluster: {change:?}"));
-        }
         self.note(|| format!("{store} applies {change:?} to {:?}", next.voter_sets));
         match change {
             Change::SetMembers(sites) => next.members.extend(sites),

@@ -44,13 +44,11 @@ pub enum Bug {
     LearnersCountAsVoters,
     /// Members that are down count as running.
     DownMembersChosen,
-    /// The members change while an older release is in the cluster.
-    OlderReleaseIgnored,
 }
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 7] = [
         Self::StoreIdReused,
         Self::MembershipSentBeforeSync,
         Self::DemotionSentBeforeCommit,
@@ -58,7 +56,6 @@ impl Bug {
         Self::LeaderDropsOwnVote,
         Self::LearnersCountAsVoters,
         Self::DownMembersChosen,
-        Self::OlderReleaseIgnored,
     ];
 }
 
@@ -164,9 +161,6 @@ impl World {
         };
         let count = *world.random.pick(&[1, 3, 3, 5]);
         (0..count).for_each(|_| world.add_server());
-        if world.random.chance(100_000) {
-            world.cluster.servers[0].level = 0;
-        }
         let members: BTreeMap<_, _> = (0..count).map(|at| (world.machines[at].member.store, world.site(at))).collect();
         let membership = Rc::new(Membership { voter_sets: vec![members.keys().copied().collect()], members });
         world.acknowledged = vec![Entry { term: 0, id: 0, changes_membership: true, membership }];

@@ -65,7 +65,8 @@ impl<S: Subject> World<S> {
             return Ok(());
         };
         let after = self.plane.state();
-        let is_healthy = |server: &ServerRecord| server.standing.is_active() && server.unreachable.is_empty();
+        let is_healthy =
+            |server: &ServerRecord| server.standing.is_active() && !server.is_witness() && !server.is_impaired();
         for (old, new) in before.stars.iter().zip(&after.stars) {
             let fail = |property: &str| Err(format!("{property}: server {by} installed {}", view_line(new)));
             let has_no_fault = old.members.iter().filter_map(|id| after.server(*id)).all(is_healthy);

@@ -300,8 +300,7 @@ pub(crate) fn server_record(id: ServerId, incarnation: Incarnation, journals: bo
         journals,
         durable: journals,
         level: ServerRecord::LEVEL,
-        // Lives of an older version are among them.
-        knows_letters: !(incarnation.0 + u64::from(id.0)).is_multiple_of(6),
+        knows_letters: true,
         ..ServerRecord::default()
     }
 }

@@ -150,7 +150,8 @@ impl<S: Subject> World<S> {
     pub(super) fn check_replicas(&self, by: ServerId, before: &ClusterState) -> Result<(), String> {
         let Some(Replicas { lowest, .. }) = self.replicas else { return Ok(()) };
         let after = self.plane.state();
-        let is_healthy = |server: &ServerRecord| server.standing.is_active() && server.unreachable.is_empty();
+        let is_healthy =
+            |server: &ServerRecord| server.standing.is_active() && !server.is_witness() && !server.is_impaired();
         for (old, new) in before.stars.iter().zip(&after.stars) {
             let has_no_fault = old.members.iter().filter_map(|id| after.server(*id)).all(is_healthy);
             let loses_member = old.is_settled() && new.members == old.members && !new.leaving.is_empty();

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{compat::Feature, ids::ServerId, storage::Wait, time::Time};
+use star_core::{ids::ServerId, storage::Wait, time::Time};
 
 use super::Agent;
 use crate::{
@@ -126,8 +126,7 @@ impl Absences {
     fn add_capacities(&self, placement: &mut Placement, state: &ClusterState, alive: &BTreeSet<ServerId>) {
         let Some(sizes) = &self.policy.capacities else { return };
         let running = || alive.iter().filter_map(|id| state.server(*id));
-        // An older planner would undo each move.
-        if running().any(|server| !server.supports(Feature::Capacity) || sizes.get(&server.name) == Some(&0)) {
+        if running().any(|server| sizes.get(&server.name) == Some(&0)) {
             return;
         }
         placement.lacks_capacities = running().any(|server| !sizes.contains_key(&server.name));

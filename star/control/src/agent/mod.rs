@@ -37,10 +37,6 @@ use star_core::{
     view::Replayed,
 };
 
-pub use self::{
-    ServerReport as Word, handover::next_handover_step as handed_over, register::check_not_rolled_back as check_knows,
-    settings::SettingsBug, witness::WitnessBug,
-};
 use self::{
     absences::Absences, bug::Planted, handover::Handover, keep::Keeping, knowledge::Knowledge,
     peer_reports::PeerReports, register::Registration, tend::Tending, watchdog::Watchdog,
@@ -50,8 +46,9 @@ pub use self::{
     bug::Bug,
     error::{AgentError, RollbackError},
     handover::next_handover_step,
-    register::{check_not_rolled_back, check_rollback},
+    register::check_rollback,
 };
+pub use self::{settings::SettingsBug, witness::WitnessBug};
 use crate::{
     lease::{LeaseConfig, LeaseRequest, LeaseState},
     plan::{PlanConfig, ended_lives},

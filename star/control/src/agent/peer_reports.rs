@@ -9,9 +9,9 @@ use std::{
 };
 
 use star_core::{
-    compat::{Feature, Impairment, Symptom},
     ids::{Incarnation, ServerId},
     time::Time,
+    view::{Impairment, Symptom},
 };
 use tracing::{info, warn};
 
@@ -134,10 +134,7 @@ impl PeerReports {
         state: &ClusterState,
         alive: &BTreeSet<ServerId>,
     ) -> Vec<Impairment> {
-        let Some(allows_demotion) = self.allows_demotion.filter(|_| state.supports(Feature::Demotion)) else {
-            self.peers.clear();
-            return Vec::new();
-        };
+        let Some(allows_demotion) = self.allows_demotion else { return Vec::new() };
         self.log_own_demotion(state.is_demoted(me));
         let active = state.present().filter(|server| server.standing.is_active());
         if 2 * active.clone().filter(|server| alive.contains(&server.id)).count() < active.count() {
@@ -211,7 +208,7 @@ mod tests {
         fn new() -> Self {
             let mut state = ClusterState::new("test-1", 1);
             for name in ["a", "b", "c"] {
-                let record = ServerRecord { name: name.into(), level: ServerRecord::LEVEL, ..ServerRecord::default() };
+                let record = ServerRecord { name: name.into(), ..ServerRecord::default() };
                 state = registered(&state, &record, &BTreeSet::new()).0;
             }
             state.servers[2].set_demoted(true);
@@ -298,7 +295,5 @@ mod tests {
         assert_eq!(observer.wait(1), 0);
         observer.reports.slow = vec![SICK];
         assert_eq!(observer.second(&[0, 1, 2]), [Impairment::Peer(SICK, Symptom::Slow), Impairment::DemotionOff]);
-        observer.state.servers[1].level -= 1;
-        assert_eq!(observer.wait(1), 0, "an older server would not understand it");
     }
 }

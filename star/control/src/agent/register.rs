@@ -433,8 +433,3 @@ pub fn check_rollback(state: Option<&ClusterState>, recorded: &ClusterState) -> 
         None => Ok(()),
     }
 }
-
-/// Calls [`check_rollback`], and returns its error as text.
-pub fn check_not_rolled_back(state: Option<&ClusterState>, recorded: &ClusterState) -> Result<(), String> {
-    check_rollback(state, recorded).map_err(|error| error.to_string())
-}

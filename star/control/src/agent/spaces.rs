@@ -6,7 +6,6 @@ use std::{
 };
 
 use star_core::{
-    compat::Feature,
     ids::{Incarnation, ServerId},
     space::Space,
     time::Time,
@@ -43,7 +42,7 @@ impl Measurements {
             self.published.as_ref().map(|published| Spaces::new(state, alive, published)).unwrap_or_default();
         spaces.bug = self.bug;
         let running = alive.iter().filter_map(|id| state.server(*id)).filter(|_| self.published.is_some());
-        let missing = running.filter(|server| server.supports(Feature::MoveSpace) && !spaces.is_known(server.id));
+        let missing = running.filter(|server| !spaces.is_known(server.id));
         let since = |key| (key, self.missing_since.get(&key).copied().unwrap_or(now));
         self.missing_since = missing.map(|server| since((server.id, server.incarnation))).collect();
         let awaited = self.missing_since.iter().filter(|(_, since)| now.since(**since) < MEASUREMENT_TIMEOUT);

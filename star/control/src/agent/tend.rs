@@ -7,9 +7,9 @@ use std::{
 };
 
 use star_core::{
-    compat::Impairment,
     ids::{Epoch, Incarnation, ServerId, StarId},
     time::Time,
+    view::Impairment,
 };
 
 use super::{
@@ -20,7 +20,7 @@ use crate::{
     lease::LeaseConfig,
     plan::{
         advanced, can_do_without, clear_last_holders, given_up, next_demotion, record_offers, replace_damaged,
-        reported, restarted_joins, restore_dropped_fields, withdraw_claims,
+        reported, restarted_joins, withdraw_claims, withdraw_published_logs,
     },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
@@ -240,22 +240,20 @@ impl Agent {
             tracing::info!("all stars are served, so --lose-objects no longer applies");
             self.store.lose_objects = false;
         }
-        let disk = Impairment::Disk.entry(me);
+        // Trouble with the disk has the same delays as a broken link, and goes under this server's own id.
         let cut =
-            report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (disk, since)));
-        let mut unreachable = reach.say(now, &cut.collect(), &reportable).clone();
-        if !can_do_without(&state, me, &alive) {
-            unreachable.remove(&disk);
-        }
-        let peer_reports = self.peer_reports.update(now, self.config.lease.ttl, me, &state, &alive);
-        unreachable.extend(peer_reports.into_iter().map(|report| report.entry(me)));
+            report.cut.iter().map(|(id, since)| (*id, *since)).chain(report.disk_trouble.map(|since| (me, since)));
+        let broken = reach.say(now, &cut.collect(), &reportable);
+        let mut impairments: Vec<_> = broken.iter().copied().filter(|id| *id != me).map(Impairment::Link).collect();
+        impairments.extend((broken.contains(&me) && can_do_without(&state, me, &alive)).then_some(Impairment::Disk));
+        impairments.extend(self.peer_reports.update(now, self.config.lease.ttl, me, &state, &alive));
         // After a full stop the others come back, too. Nobody is taken out before.
         let is_patient = now < *grace_until && !are_all_there(&state, &alive);
-        let next = restore_dropped_fields(&state, &self.me)
+        let next = withdraw_published_logs(&state, me)
             .or_else(|| clear_last_holders(&state, &alive))
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
             .or_else(|| advanced(&state, me, steps, &alive))
-            .or_else(|| reported(&state, me, &unreachable))
+            .or_else(|| reported(&state, me, &impairments))
             .or_else(|| {
                 let knows_replicas = !placement.adds_no_members;
                 next_demotion(&state, wanted.replicas, &alive, self.peer_reports.bug).filter(|_| knows_replicas)

@@ -52,11 +52,7 @@ impl Agent {
             None => plan_with(state, wanted, alive, placement),
             Some(WitnessBug::WitnessGivenStar) => {
                 let mut unmarked = state.clone();
-                unmarked
-                    .servers
-                    .iter_mut()
-                    .filter(|server| server.is_witness())
-                    .for_each(|server| server.unreachable.clear());
+                unmarked.servers.iter_mut().for_each(|server| server.witness = false);
                 plan_with(&unmarked, wanted, alive, placement)
             }
             Some(WitnessBug::WitnessCountedAsCopy) => {

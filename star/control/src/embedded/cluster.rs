@@ -37,9 +37,9 @@ pub enum Envelope<'a> {
     Client(Call),
     /// What members say to one another, in their own encoding. It may hold a megabyte, and is not copied to be looked at.
     Member(&'a [u8]),
-    /// What servers exchange to find their control plane, in their own encoding. Since release 0.1.2.
+    /// What servers exchange to find their control plane, in their own encoding.
     Discovery(&'a [u8]),
-    /// An encoded [`Self::Client`] that only the plane with this id may answer. Since release 0.1.2.
+    /// An encoded [`Self::Client`] that only the plane with this id may answer.
     ForPlane(u64, &'a [u8]),
 }
 

@@ -1,5 +1,7 @@
 //! The planner over every small case, and the table in `DESIGN/planner.md` against the planner.
 
+use star_core::view::Impairment;
+
 use super::{tests::cluster, *};
 use crate::view::Standing;
 
@@ -311,7 +313,6 @@ fn the_table_in_the_document_is_what_the_planner_does() {
             panic!("a row has 6 cells: {line}")
         };
         let mut state = cluster(4, 1);
-        state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
         let mut alive = ids(0b1111, 4);
         for word in servers.split(", ").filter(|word| !word.is_empty()) {
             let (id, what) = word.split_once(' ').expect("a server and what is with it");
@@ -320,7 +321,6 @@ fn the_table_in_the_document_is_what_the_planner_does() {
                 "dead" => drop(alive.remove(&ServerId(id))),
                 "stops" => state.servers[usize::from(id)].standing = Standing::Stopping,
                 "drains" => state.servers[usize::from(id)].standing = Standing::Draining,
-                "old" => state.servers[usize::from(id)].level = 1,
                 _ if what.starts_with("in ") => state.servers[usize::from(id)].zone = what[3..].to_owned(),
                 _ if what.starts_with("with ") => state.servers[usize::from(id)].machine = format!("s{}", &what[5..]),
                 other => panic!("{other:?} is nothing that a server can be"),
@@ -329,7 +329,8 @@ fn the_table_in_the_document_is_what_the_planner_does() {
         for pair in cannot_reach.split(", ").filter(|pair| !pair.is_empty()) {
             let (from, to) = pair.split_once('→').expect("who cannot reach whom");
             let to = ServerId(to.parse().expect("a number"));
-            state.servers[from.parse::<usize>().expect("a number")].unreachable.insert(to);
+            let record = &mut state.servers[from.parse::<usize>().expect("a number")];
+            record.report(if record.id == to { Impairment::Disk } else { Impairment::Link(to) });
         }
         state.stars[0] = view_of(view);
         let planned = plan(&state, &wanted(1, replicas.parse().ok()), &alive);

@@ -4,10 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{
-    compat::{Feature, Impairment},
-    ids::ServerId,
-};
+use star_core::{ids::ServerId, view::Impairment};
 
 use super::{leave::full_membership, machines};
 use crate::view::{ClusterState, ServerRecord, View};
@@ -48,11 +45,11 @@ pub(crate) fn next_demotion(
     alive: &BTreeSet<ServerId>,
     bug: Option<DemotionBug>,
 ) -> Option<ClusterState> {
-    if state.present().all(|server| server.unreachable.is_empty()) {
+    if !state.present().any(ServerRecord::is_impaired) {
         return None;
     }
     let is_off = |server: &ServerRecord| alive.contains(&server.id) && server.reports(Impairment::DemotionOff);
-    let is_allowed = state.supports(Feature::Demotion) && !state.present().any(is_off);
+    let is_allowed = !state.present().any(is_off);
     let names: BTreeSet<&str> = state.present().map(ServerRecord::machine_name).collect();
     names.into_iter().find_map(|machine| {
         let threads: Vec<&ServerRecord> = state.present().filter(|server| server.machine_name() == machine).collect();
@@ -94,7 +91,7 @@ fn is_dispensable(state: &ClusterState, machine: &str, replicas: Option<usize>, 
 
 #[cfg(test)]
 mod tests {
-    use star_core::{compat::Symptom, ids::Incarnation};
+    use star_core::{ids::Incarnation, view::Symptom};
 
     use super::*;
     use crate::plan::{Placement, PlanConfig, plan_with, registered};
@@ -110,8 +107,7 @@ mod tests {
             let mut state = ClusterState::new("test-1", 1);
             for number in 0..servers {
                 let name = format!("s{number}");
-                let level = ServerRecord::LEVEL;
-                let record = ServerRecord { name, level, incarnation: Incarnation(1), ..ServerRecord::default() };
+                let record = ServerRecord { name, incarnation: Incarnation(1), ..ServerRecord::default() };
                 state = registered(&state, &record, &BTreeSet::new()).0;
             }
             let wanted = PlanConfig { stars: 1, initial_servers: 1, replicas, follow_alive: true };
@@ -122,8 +118,7 @@ mod tests {
 
         fn report(&mut self, reporters: &[usize], impairment: Impairment) {
             for reporter in reporters {
-                let record = &mut self.state.servers[*reporter];
-                record.unreachable.insert(impairment.entry(record.id));
+                self.state.servers[*reporter].report(impairment);
             }
         }
 
@@ -153,9 +148,9 @@ mod tests {
         assert_eq!(cluster.settle(), [0]);
         let view = &cluster.state.stars[0];
         assert!(view.is_member(ServerId(0)) && view.leaving == [ServerId(0)] && view.leader != ServerId(0));
-        cluster.state.servers[3].unreachable.clear();
+        cluster.state.servers[3].set_impairments([]);
         assert_eq!(cluster.settle(), [0], "two reports keep it out");
-        cluster.state.servers[2].unreachable.clear();
+        cluster.state.servers[2].set_impairments([]);
         assert_eq!(cluster.settle(), [0; 0]);
     }
 
@@ -182,12 +177,11 @@ mod tests {
     }
 
     #[test]
-    fn another_failure_the_setting_and_an_older_server_each_readmit_it() {
-        let changes: [fn(&mut Cluster); 4] = [
+    fn another_failure_and_the_setting_each_readmit_it() {
+        let changes: [fn(&mut Cluster); 3] = [
             |cluster| cluster.alive.retain(|id| id.0 != 3),
             |cluster| cluster.report(&[3], Impairment::Disk),
             |cluster| cluster.report(&[1], Impairment::DemotionOff),
-            |cluster| cluster.state.servers[3].level -= 1,
         ];
         for change in changes {
             let mut cluster = Cluster::new(4, None);

@@ -136,7 +136,7 @@ impl RecoveryPlan {
 fn removed_record(record: &ServerRecord) -> ServerRecord {
     let mut removed = ServerRecord {
         standing: Standing::Removed,
-        unreachable: BTreeSet::new(),
+        demoted: false,
         claims: Vec::new(),
         spent: Vec::new(),
         doubtful: Vec::new(),
@@ -146,9 +146,7 @@ fn removed_record(record: &ServerRecord) -> ServerRecord {
         missed: BTreeMap::new(),
         ..record.clone()
     };
-    if record.is_witness() {
-        removed.mark_as_witness();
-    }
+    removed.set_impairments([]);
     removed
 }
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use star_core::{
-    compat::Feature,
     ids::{ServerId, StarId},
     space::{Amount, CopyRole, Space},
 };
@@ -66,8 +65,6 @@ pub(crate) struct Spaces {
     sizes: BTreeMap<StarId, Amount>,
     /// The servers whose first measurement is still expected. They get no star yet.
     pub(crate) unmeasured: BTreeSet<ServerId>,
-    /// Whether an older planner runs. It would add a cancelled learner again at once.
-    has_older_planner: bool,
     pub(crate) bug: Option<MoveBug>,
 }
 
@@ -76,7 +73,6 @@ impl Spaces {
     pub(crate) fn new(state: &ClusterState, alive: &BTreeSet<ServerId>, by_name: &BTreeMap<String, Space>) -> Self {
         let mut spaces = Self::default();
         for server in alive.iter().filter_map(|id| state.server(*id)) {
-            spaces.has_older_planner |= !server.supports(Feature::MoveSpace);
             let Some(space) = by_name.get(&server.name).filter(|space| space.incarnation == server.incarnation) else {
                 continue;
             };
@@ -243,7 +239,7 @@ impl Spaces {
 /// one that it was to replace is still there.
 pub(super) fn cancel_overfull(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
     let spaces = &goal.placement.spaces;
-    if spaces.has_older_planner || spaces.known.is_empty() {
+    if spaces.known.is_empty() {
         return;
     }
     let is_short = |state: &ClusterState, star: usize, id: ServerId| {

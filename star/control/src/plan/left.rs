@@ -77,7 +77,7 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
     }
     // The goal implies an intact copy. The next start may read less of a damaged log.
     stores.retain(|Store { claim, .. }| goal != RecoveryGoal::BestCopy || claim.whole || claim.log.is_none());
-    // The released version of 2892d54 drops the list of last holders, and people may have given all of them up.
+    // The list of last holders may be empty, or people may have given all of them up.
     let are_given_up = view.last_holders.iter().all(is_removed);
     let is_last = |id: &ServerId| are_given_up || view.last_holders.contains(id) || before.contains(id);
     match best(view, stores.iter().filter(|store| is_last(&store.id)), &before, alive) {

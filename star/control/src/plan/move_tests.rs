@@ -1,9 +1,6 @@
 //! Tests that stars move in parallel, without needless copies, and only to servers on which they fit.
 
-use star_core::{
-    compat::Feature,
-    space::{Amount, CopyRole, Space, StarCopy},
-};
+use star_core::space::{Amount, CopyRole, Space, StarCopy};
 
 use super::{
     cases::{view_of, wanted},
@@ -22,9 +19,7 @@ fn ids(count: u16) -> BTreeSet<ServerId> {
 fn founded(founders: u16, servers: u16, stars: u16, replicas: usize) -> ClusterState {
     let founding = PlanConfig { initial_servers: 1, ..wanted(stars, Some(replicas)) };
     let first = plan(&cluster(founders, stars), &founding, &ids(founders)).expect("first views");
-    let mut state = ClusterState { servers: cluster(servers, stars).servers, ..first };
-    state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
-    state
+    ClusterState { servers: cluster(servers, stars).servers, ..first }
 }
 
 fn drained(state: &ClusterState, id: u16) -> ClusterState {
@@ -221,7 +216,7 @@ fn the_write_threads_of_a_server_share_its_disk() {
 }
 
 #[test]
-fn a_receiver_that_fills_up_leaves_unless_an_older_planner_would_add_it_again() {
+fn a_receiver_that_fills_up_leaves() {
     for (view, expected) in [("0* 1?", "0*"), ("0* 1+", "0* 1+-"), ("0* 1", "0* 1-")] {
         let mut state = drained(&founded(1, 2, 1, 1), 0);
         state.stars[0] =
@@ -230,10 +225,6 @@ fn a_receiver_that_fills_up_leaves_unless_an_older_planner_would_add_it_again() 
         let next = plan_with(&state, &wanted(1, Some(1)), &ids(2), &limited(&state, &spaces)).expect("a plan");
         assert_eq!(View { epoch: Epoch(7), past: Vec::new(), ..next.stars[0].clone() }, view_of(expected));
         assert_eq!(run(next, 1, &limited(&state, &spaces), 0).state.stars[0].members, [ServerId(0)]);
-
-        state.servers[0].level = Feature::MoveSpace.level() - 1;
-        let next = plan_with(&state, &wanted(1, Some(1)), &ids(2), &limited(&state, &spaces)).unwrap_or(state);
-        assert!(named(&next.stars[0]).any(|id| id == ServerId(1)) && !next.stars[0].leaving.contains(&ServerId(1)));
     }
 }
 
@@ -273,7 +264,7 @@ fn survivors_that_are_equally_short_of_space_do_not_fill_each_other() {
 #[test]
 fn a_drain_waits_for_a_server_whose_disk_is_full() {
     let mut state = drained(&founded(2, 3, 2, 2), 0);
-    state.servers[2].unreachable.insert(ServerId(2));
+    state.servers[2].disk_trouble = true;
     let placement = limited(&state, &measured(&state, &[1 << 30, 1 << 30, 0]));
     assert_eq!(stars_of(&run(state, 2, &placement, 0).state, 0), 2);
 }

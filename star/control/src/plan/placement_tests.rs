@@ -145,7 +145,6 @@ fn a_small_change_of_size_moves_nothing() {
 fn zones_count_more_than_sizes() {
     let mut state = founded(6, 32, 3);
     for (id, server) in state.servers.iter_mut().enumerate() {
-        server.level = ServerRecord::LEVEL;
         server.zone = format!("zone-{}", id % 3);
     }
     let (after, _) = settle(state, 3, &ids(0..6), &sized(&[1, 8, 8, 3, 8, 8]));

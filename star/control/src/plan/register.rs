@@ -8,6 +8,7 @@ use std::{
 use star_core::{
     ids::{Incarnation, ServerId},
     note::cluster_mark,
+    view::Impairment,
 };
 
 use super::{chronicled, named, recovery::restart::is_in_view, resume, take_out};
@@ -29,18 +30,15 @@ pub fn registered(state: &ClusterState, me: &ServerRecord, alive: &BTreeSet<Serv
     let mut next = state.clone();
     let Some(known) = next.servers.iter().position(|server| server.name == me.name) else {
         let id = ServerId(next.servers.len() as u16);
-        let (standing, unreachable, claims) = (standing_of(state, me), BTreeSet::new(), Vec::new());
+        let (standing, claims) = (standing_of(state, me), Vec::new());
         let doubtful = of_this_cluster(state, me).collect();
-        next.servers.push(ServerRecord { id, standing, unreachable, claims, doubtful, ..me.clone() });
+        next.servers.push(ServerRecord { id, standing, claims, doubtful, ..me.clone() });
         return (next, id);
     };
     let before = &next.servers[known];
     let id = before.id;
     let new_life = before.incarnation != me.incarnation;
-    let (standing, unreachable) = match before.standing {
-        standing if !new_life => (standing, before.unreachable.clone()),
-        _ => (standing_of(state, me), BTreeSet::new()),
-    };
+    let standing = if new_life { standing_of(state, me) } else { before.standing };
     let (claims, doubtful, spent) = if new_life {
         let (claims, doubtful) = of_this_cluster(state, me).partition(|claim| is_credible(before, claim));
         (claims, doubtful, Vec::new())
@@ -48,8 +46,10 @@ pub fn registered(state: &ClusterState, me: &ServerRecord, alive: &BTreeSet<Serv
         (before.claims.clone(), before.doubtful.clone(), before.spent.clone())
     };
     let (held, missed) = (before.held.clone(), before.missed.clone());
-    next.servers[known] =
-        ServerRecord { id, standing, unreachable, claims, spent, doubtful, held, missed, ..me.clone() };
+    let mut record = ServerRecord { id, standing, claims, spent, doubtful, held, missed, ..me.clone() };
+    record.demoted = !new_life && before.demoted;
+    record.set_impairments(before.impairments().filter(|_| !new_life));
+    next.servers[known] = record;
     bound_claims(&mut next);
     if new_life {
         resume::resume(&mut next, state, alive, Some(id));
@@ -188,16 +188,25 @@ pub(super) fn is_credible(before: &ServerRecord, claim: &Claim) -> bool {
     claim.is_exact() && (claim.life == before.incarnation || is_known())
 }
 
-/// The state in which a server says that it cannot reach these others; `None` if that is what it says already.
-pub fn reported(state: &ClusterState, me: ServerId, unreachable: &BTreeSet<ServerId>) -> Option<ClusterState> {
-    let before = state.server(me).filter(|record| record.unreachable != *unreachable)?;
+/// Returns the state in which a server reports these impairments; `None` if it does already.
+pub fn reported(state: &ClusterState, me: ServerId, impairments: &[Impairment]) -> Option<ClusterState> {
+    let before = state.server(me).filter(|record| !record.impairments().eq(impairments.iter().copied()))?;
     let mut record = before.clone();
-    record.set_impairments(unreachable.clone());
+    record.set_impairments(impairments.iter().copied());
     (record != *before).then(|| {
         let mut next = state.clone();
         next.servers[usize::from(me.0)] = record;
         next
     })
+}
+
+/// Withdraws the logs that another process has published under the name of the running server `me`, and that did not register.
+/// Returns `None` if there are none.
+pub fn withdraw_published_logs(state: &ClusterState, me: ServerId) -> Option<ClusterState> {
+    state.server(me)?.returning.as_ref()?;
+    let mut next = state.clone();
+    next.servers[usize::from(me.0)].returning = None;
+    Some(next)
 }
 
 /// Whether enough others are well for a server to be left out while its disk is in trouble: no fewer than half of all.

@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use star_core::ids::Incarnation;
+use star_core::{ids::Incarnation, view::Impairment};
 
 use super::{
     cases::{settle, view_of, views, wanted},
@@ -169,7 +169,7 @@ impl Walk {
             4 | 5 if id != other => {
                 let mut cut = self.state.server(id).expect("it is known").unreachable.clone();
                 let _ = what == 4 && cut.insert(other) || cut.remove(&other);
-                let next = reported(&self.state, id, &cut);
+                let next = reported(&self.state, id, &Vec::from_iter(cut.into_iter().map(Impairment::Link)));
                 self.install(next, Some(id));
             }
             6 => {
@@ -192,7 +192,7 @@ impl Walk {
             if alive.contains(&id) && (stops || self.ending.contains(&id)) {
                 self.begins_anew(id);
             }
-            let next = reported(&self.state, id, &BTreeSet::new());
+            let next = reported(&self.state, id, &[]);
             self.install(next, Some(id));
         }
         self.alive.clone_from(alive);
@@ -258,7 +258,7 @@ fn walk_with_zones(seed: u16) -> Walk {
     for first in (0..usize::from(servers)).step_by(on_each_machine) {
         let zone = format!("z{}", walk.below(zones));
         for (thread, server) in walk.state.servers.iter_mut().skip(first).take(on_each_machine).enumerate() {
-            (server.zone, server.level) = (zone.clone(), ServerRecord::LEVEL);
+            server.zone.clone_from(&zone);
             if thread > 0 {
                 server.machine = format!("s{first}");
             }
@@ -326,21 +326,19 @@ fn members_are_spread_again_after_a_zone_fails_and_returns_and_after_a_drain() {
 }
 
 #[test]
-fn one_zone_and_a_zone_for_each_server_give_the_plans_of_a_release_without_zones() {
+fn one_zone_and_a_zone_for_each_server_give_the_same_plans() {
     for seed in 0..300 {
-        let with = |level: u32, zone: fn(&ServerRecord) -> String| {
+        let with = |zone: fn(&ServerRecord) -> String| {
             let mut walk = walk_with_zones(seed);
             walk.state.stars.clear();
             for server in &mut walk.state.servers {
-                (server.zone, server.level, server.machine) = (zone(server), level, String::new());
+                (server.zone, server.machine) = (zone(server), String::new());
             }
             walk.state = plan(&walk.state, &walk.config, &walk.alive).expect("first views");
             (0..200).for_each(|_| walk.happens());
             settle(walk.state, &walk.config, &walk.alive).0.stars
         };
-        let released = with(1, |server| server.zone.clone());
-        assert_eq!(with(ServerRecord::LEVEL, |_| "one".into()), released, "seed {seed}");
-        assert_eq!(with(ServerRecord::LEVEL, |server| server.name.clone()), released, "seed {seed}");
+        assert_eq!(with(|_| "one".into()), with(|server| server.name.clone()), "seed {seed}");
     }
 }
 

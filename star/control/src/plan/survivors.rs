@@ -100,9 +100,8 @@ pub(super) fn await_server(state: &mut ClusterState, record: &ServerRecord) {
         let id = ServerId(at as u16);
         state.servers.push(ServerRecord { id, name, addr, machine, journals, ..ServerRecord::default() });
     }
-    // The servers that were to take over from a draining one may be lost. Only this release can join a recovered control plane.
+    // The servers that were to take over from a draining one may be lost.
     state.servers[at].standing = Standing::Active;
-    state.servers[at].level = ServerRecord::LEVEL;
 }
 
 /// Returns what is left of a star that has had no members since the recovery.

@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{
-    compat::Feature,
-    ids::{Epoch, Incarnation, ServerId},
-};
+use star_core::ids::{Epoch, Incarnation, ServerId};
 
 use super::named;
 use crate::view::{ClusterState, ServerRecord, Standing, View};
@@ -13,12 +10,6 @@ use crate::view::{ClusterState, ServerRecord, Standing, View};
 /// Why a server cannot become a witness.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CannotBeWitness {
-    /// These servers do not know witnesses.
-    #[error(
-        "a witness needs release 0.3.0 or later on all servers, and these may be older: {0}. Upgrade and start them, or remove \
-         them with `star server remove`"
-    )]
-    OlderServers(String),
     /// The server of this name may have objects that the cluster needs.
     #[error(
         "server {0} may hold objects, so it cannot become a witness, and its data was kept. Start it without `witness = true`, and run \
@@ -29,16 +20,11 @@ pub enum CannotBeWitness {
 
 /// Checks that the server `name` may register as a witness.
 ///
-/// A server that is one already always may: the cluster may need its vote, also after an older server has joined.
+/// A server that is one already always may: the cluster may need its vote.
 pub fn check_witness(state: &ClusterState, name: &str) -> Result<(), CannotBeWitness> {
     let known = state.present().find(|server| server.name == name);
     if known.is_some_and(ServerRecord::is_witness) {
         return Ok(());
-    }
-    let older = state.present().filter(|server| !server.supports(Feature::Witnesses) && server.machine_name() != name);
-    let older: BTreeSet<&str> = older.map(ServerRecord::machine_name).collect();
-    if !older.is_empty() {
-        return Err(CannotBeWitness::OlderServers(Vec::from_iter(older).join(", ")));
     }
     // A disaster recovery adds a record without an incarnation for a survivor that its document lacks.
     let Some(known) = known.filter(|server| server.incarnation != Incarnation::default()) else { return Ok(()) };
@@ -64,13 +50,13 @@ pub(crate) fn register_witness(before: &ClusterState, after: &mut ClusterState, 
         }
     }
     let record = &mut after.servers[usize::from(id.0)];
-    record.unreachable.clear();
+    record.set_impairments([]);
     record.mark_as_witness();
 }
 
 /// Returns the servers of `alive` that a plan counts, which are all but the witnesses.
 ///
-/// The planner of release 0.1.0 can put a witness into a view. It then counts as alive, so that it is asked to leave.
+/// A witness that is a member all the same counts as alive, so that it is asked to leave.
 pub(crate) fn without_witnesses(state: &ClusterState, alive: &BTreeSet<ServerId>) -> BTreeSet<ServerId> {
     let is_member = |id: ServerId| state.stars.iter().any(|view| view.is_member(id));
     alive.iter().copied().filter(|id| !state.is_witness(*id) || is_member(*id)).collect()

@@ -1,21 +1,14 @@
 //! The zones (failure domains) of the servers, as the planner counts them.
 
-use std::collections::BTreeSet;
-
-use star_core::{compat::Feature, ids::ServerId};
+use star_core::ids::ServerId;
 
 use crate::view::{ClusterState, ServerRecord};
 
-/// The number of each server's zone, by server id. Empty if zones are ignored.
+/// The number of each server's zone, by server id.
 pub(super) struct Zones(Vec<usize>);
 
 impl Zones {
-    /// Numbers the zones. All servers count as one zone while an older server is alive: its planner would undo each move, and its
-    /// writes drop the zones from the records.
-    pub(super) fn new(state: &ClusterState, alive: &BTreeSet<ServerId>) -> Self {
-        if alive.iter().filter_map(|id| state.server(*id)).any(|server| !server.supports(Feature::Zones)) {
-            return Self(Vec::new());
-        }
+    pub(super) fn new(state: &ClusterState) -> Self {
         let names: Vec<&str> = state.servers.iter().map(ServerRecord::zone_name).collect();
         Self(names.iter().map(|name| names.iter().take_while(|other| *other != name).count()).collect())
     }

@@ -1,6 +1,4 @@
 //! The control-plane document with the cluster's settings, and the rules by which they are adopted and changed.
-//!
-//! It is separate from the cluster's document, from which older releases would drop it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +25,7 @@ pub struct SettingsDocument {
     pub(super) generation: u64,
     /// The latest incarnation of each server that has reported its file. Only the first write thread of a process reports.
     reporters: BTreeMap<String, Incarnation>,
-    /// By the settings' keys, so that those of a later release are kept.
+    /// By the settings' keys.
     settings: BTreeMap<String, Entry>,
 }
 
@@ -118,7 +116,7 @@ impl SettingsDocument {
         }
     }
 
-    /// Returns the servers, running or not, whose latest incarnation has not reported its file. Releases before 0.3.0 never do.
+    /// Returns the servers, running or not, whose latest incarnation has not reported its file.
     pub fn unreported(&self, state: &ClusterState) -> BTreeSet<String> {
         let has_reported = |name: &&str| {
             let latest = state.server_named(name).map(|server| server.incarnation);

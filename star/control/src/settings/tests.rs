@@ -88,7 +88,7 @@ fn a_cluster_adopts_the_value_with_the_most_copies() {
 }
 
 #[test]
-fn an_upgraded_cluster_waits_for_its_last_released_server() {
+fn a_cluster_waits_for_the_last_server_that_has_not_reported_its_file() {
     let mut cluster = Cluster::new(&[]);
     for name in ["a", "b", "c"] {
         cluster.register(name, "");
@@ -99,7 +99,7 @@ fn an_upgraded_cluster_waits_for_its_last_released_server() {
     cluster.start("c", 3);
     assert_eq!((cluster.replicas(), cluster.awaited().len()), (3, 0));
 
-    // A rollback of one server keeps the value, but no file changes it.
+    // A server that restarts and does not report keeps the value, and no file changes it.
     cluster.register("c", "");
     cluster.start("ab", 3);
     cluster.start("ab", 2);

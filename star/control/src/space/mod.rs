@@ -1,6 +1,6 @@
 //! The control-plane document `space`, in which each server publishes the sizes of its stars (shards) and its free space.
 //!
-//! Older releases never touch it. Losing it loses nothing, because the servers publish their measurements again.
+//! Losing it loses nothing, because the servers publish their measurements again.
 
 mod receiver;
 

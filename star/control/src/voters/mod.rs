@@ -6,7 +6,6 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use star_core::compat::Feature;
 
 use crate::{ClusterState, ServerRecord, Standing};
 
@@ -60,14 +59,14 @@ pub struct Facts {
     pub knows_who_runs: bool,
     /// The cluster document, if there is one.
     pub cluster: Option<ClusterState>,
-    /// The longest lease that the plane grants. `None` until its log has an entry that older releases cannot read.
+    /// The longest lease that the plane grants. `None` until its log has a [`Change::Extend`].
     pub ttl_max: Option<Duration>,
 }
 
 /// One step of the Raft leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Raises the longest lease, and excludes older releases.
+    /// Raises the longest lease. The first one also lets the leader renew leases in memory.
     Extend(Duration),
     /// Adds learners, or changes addresses.
     SetMembers(BTreeMap<StoreId, Site>),
@@ -98,9 +97,6 @@ pub fn next_change(facts: &Facts) -> Option<Change> {
         // A successor that has no vote in the new set goes back to the old one, for the same reason as below.
         let own = facts.voter_sets.iter().rfind(|set| set.contains(&facts.leader));
         return Some(Change::SetVoters(own.unwrap_or(voters).clone()));
-    }
-    if facts.may_have_older_release(voters) {
-        return None;
     }
     let ttl = facts.running.values().map(|server| server.ttl).max()?;
     if facts.ttl_max < Some(ttl) {
@@ -134,20 +130,6 @@ impl Facts {
 
     fn standing(&self, store: StoreId) -> Option<Standing> {
         self.record(&self.members[&store].name).map(|record| record.standing)
-    }
-
-    /// An older release knows only the members in its configuration, and counts learners as voters.
-    fn may_have_older_release(&self, voters: &BTreeSet<StoreId>) -> bool {
-        let is_running = |name: &String| self.running.values().any(|server| server.site.name == *name);
-        let is_unknown = |store: &StoreId| !is_running(&self.members[store].name) && self.standing(*store).is_none();
-        // The command line of an older release drops the levels, and a server that is down cannot restore its own.
-        let is_known_as_current = |one: &ServerRecord| {
-            self.ttl_max.is_some() && self.members.values().any(|site| site.name == one.machine_name())
-        };
-        let mut records =
-            self.cluster.iter().flat_map(|cluster| &cluster.servers).filter(|one| !is_known_as_current(one));
-        (self.ttl_max.is_none() && voters.iter().any(is_unknown))
-            || records.any(|one| one.standing != Standing::Removed && !one.supports(Feature::VoterChanges))
     }
 
     /// Whether a server may become a learner. Registration has then checked that it belongs to the cluster, and owns its name.

@@ -21,12 +21,7 @@ fn cluster(zones: &str, voters: u64) -> Facts {
         let site = Site { name: format!("s{store}"), addr: format!("{zone}:{store}") };
         let name = site.name.clone();
         let addr = site.addr.clone();
-        records(&mut facts).push(ServerRecord {
-            name,
-            addr,
-            level: Feature::VoterChanges.level(),
-            ..ServerRecord::default()
-        });
+        records(&mut facts).push(ServerRecord { name, addr, ..ServerRecord::default() });
         if store < voters {
             facts.members.insert(store, site.clone());
         }
@@ -124,22 +119,10 @@ fn voters_move_to_zones_without_one() {
 }
 
 #[test]
-fn nothing_changes_while_an_older_release_may_run() {
+fn the_longest_lease_is_logged_first_also_while_a_voter_is_down() {
     let mut facts = Facts { ttl_max: None, ..cluster("xxxxx", 3) };
-    records(&mut facts)[4].level = 0;
-    assert_eq!(next_change(&facts), None);
-    records(&mut facts)[4].standing = Standing::Removed;
-    assert_eq!(next_change(&facts), Some(Change::Extend(TTL)));
     facts.running.remove(&2);
-    facts.cluster = None;
-    assert_eq!(next_change(&facts), None, "a voter has neither registered nor announced itself");
-}
-
-#[test]
-fn a_member_whose_level_was_dropped_does_not_block_changes() {
-    let mut facts = cluster("xxxxx", 3);
-    records(&mut facts)[2].level = 0;
-    assert_eq!(settle(&mut facts).len(), 5);
+    assert_eq!(next_change(&facts), Some(Change::Extend(TTL)));
 }
 
 #[test]

@@ -63,8 +63,7 @@ pub(super) async fn supervise(service: &Service) {
             members.insert(service.seat.store);
             is_quorum(membership.membership().get_joint_config(), &members)
         };
-        // Releases before 0.1.2 do not announce themselves.
-        let expects_calls = service.replica.lock().is_extended() && !is_planted("unreachable_leader_stays");
+        let expects_calls = !is_planted("unreachable_leader_stays");
         // Voters that have failed neither call nor respond.
         let is_unreachable =
             !is_majority(contacts.called_since(now - silence)) && is_majority(contacts.acked_since(now - silence / 4));

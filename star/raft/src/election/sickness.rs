@@ -34,7 +34,7 @@ impl Sickness {
         Self { hangs, reported: BTreeSet::new(), revision: Revision::ABSENT }
     }
 
-    /// Follows the cluster document. One that cannot be decoded is of a later release, and reports nobody.
+    /// Follows the cluster document. One that cannot be decoded reports nobody.
     pub(super) fn update(&mut self, document: &Versioned) {
         if std::mem::replace(&mut self.revision, document.revision) != document.revision {
             self.reported = ClusterState::decode(&document.value).as_ref().map(reported_machines).unwrap_or_default();
@@ -90,7 +90,7 @@ mod tests {
     use star_control::ServerRecord;
     use star_core::{
         ServerId,
-        compat::{Impairment, Symptom},
+        view::{Impairment, Symptom},
     };
 
     use super::*;
@@ -105,7 +105,7 @@ mod tests {
         for reporter in [0, 2, 3, 4] {
             assert!(reported_machines(&state).is_empty());
             let server = &mut state.servers[reporter];
-            server.set_impairments([Impairment::Peer(ServerId(1), Symptom::Slow).entry(server.id)].into());
+            server.set_impairments([Impairment::Peer(ServerId(1), Symptom::Slow)]);
         }
         state.servers[3].set_demoted(true);
         assert_eq!(Vec::from_iter(reported_machines(&state)), ["a", "b"]);

@@ -1,4 +1,4 @@
-//! The messages by which servers find their control plane: JSON inside [`Envelope::Discovery`], so that they can gain fields.
+//! The messages by which servers find their control plane: JSON inside [`Envelope::Discovery`].
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(crate) enum Request {
     Announce { from: Box<Announcement>, to: Option<String> },
     /// Answered with a [`Description`].
     Describe,
-    /// Asks a voter to campaign at once, because the leader has stepped down. Answered with whether it does. Since release 0.2.0.
+    /// Asks a voter to campaign at once, because the leader has stepped down. Answered with whether it does.
     Campaign,
 }
 
@@ -39,9 +39,8 @@ pub(crate) struct Announcement {
     pub(crate) ttl: Duration,
     /// The address of the Raft leader, which may be its own.
     pub(crate) leader: Option<String>,
-    /// Its wall-clock time. Since release 0.2.0.
-    #[serde(default)]
-    pub(crate) unix_ms: Option<u64>,
+    /// Its wall-clock time.
+    pub(crate) unix_ms: u64,
 }
 
 impl Announcement {
@@ -63,8 +62,8 @@ pub struct Description {
     pub cluster: String,
 }
 
-/// Asks the server at `addr` for a description of its cluster. Returns `None` if it cannot give one: it uses Redis, is older than
-/// release 0.1.2, or cannot read its control-plane file.
+/// Asks the server at `addr` for a description of its cluster. Returns `None` if it cannot give one: it uses Redis, or cannot
+/// read its control-plane file.
 pub async fn describe(carrier: &dyn Carrier, addr: &str) -> Result<Option<Description>, CarryError> {
     exchange(carrier, addr, &Request::Describe, DESCRIBE_WITHIN).await
 }

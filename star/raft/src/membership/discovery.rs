@@ -110,7 +110,7 @@ pub(crate) fn announcement(service: &Service) -> Announcement {
         addr: options.own_addr().to_owned(),
         ttl: options.ttl_max,
         leader: if service.leads().is_ok() { Some(options.own_addr().to_owned()) } else { service.leader_addr() },
-        unix_ms: Some(Clock.unix_ms()),
+        unix_ms: Clock.unix_ms(),
     }
 }
 
@@ -245,7 +245,7 @@ async fn announce_to(
         if from.identity.cluster != cluster || to.is_some_and(|to| to != from.name) {
             network.carrier.on_wrong_peer(addr);
         } else {
-            let ahead_ms = from.unix_ms.and_then(|other| Clock.unix_ms().checked_signed_diff(other));
+            let ahead_ms = Clock.unix_ms().checked_signed_diff(from.unix_ms);
             let now = PlaneClock::now();
             network.contacts.on_round_trip(now, &from.name, now.since(began), network.limit, ahead_ms);
         }
@@ -314,15 +314,14 @@ pub(crate) async fn bootstrap(service: &Service, report: &watch::Sender<MemberSt
                 };
                 let seat = &service.seat;
                 let network = &service.network;
-                match founding::step::<Types>(seat, network, &options.members, mine, || silent.is_empty() && may_bootstrap()).await {
+                match founding::step::<Types>(seat, network, &options.members, mine, || {
+                    silent.is_empty() && may_bootstrap()
+                })
+                .await
+                {
                     MemberState::Founding { missing } => MemberState::Founding { missing: [missing, silent].concat() },
-                    // A plane that can replace members has responded to an announcement by then.
-                    MemberState::Stranger { .. } if !may_bootstrap() => MemberState::Joining,
-                    MemberState::Stranger { .. } => MemberState::Stranger {
-                        why: "this server's control directory is new, and it cannot vote again until all servers run release \
-                              0.1.2 or later"
-                            .into(),
-                    },
+                    // The leader replaces the member that this server was.
+                    MemberState::Stranger { .. } => MemberState::Joining,
                     state => state,
                 }
             }

@@ -53,7 +53,7 @@ pub(crate) async fn run(service: &Service) -> std::convert::Infallible {
         directory.set_learners(service.membership().membership().learner_ids().collect());
         let mut facts = facts(service, since);
         facts.cluster = document.1.take();
-        // A document that cannot be decoded is of a later release.
+        // Without a readable document, the standing of the servers is unknown.
         let change = next_change(&facts).filter(|_| facts.cluster.is_some() || document.0 == Revision::ABSENT);
         document.1 = facts.cluster.take();
         // Other members get a membership entry only when it is on this disk, so a slow disk would delay the log.
@@ -132,7 +132,6 @@ async fn apply(service: &Service, facts: &Facts, change: Change) {
             let done = format!("the control plane has removed its replica at {}", names(&stores));
             (ChangeMembers::RemoveNodes(stores), done)
         }
-        other => return debug!(?other, "unknown membership change"),
     };
     match service.seat.raft.change_membership(change, true).await {
         Ok(_) => info!("{done}"),

@@ -16,14 +16,12 @@ use tokio::sync::{
     oneshot, watch,
 };
 use tracing::{error, warn};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     FACTS, Held, LOG,
     durable::{Durable, Written},
     encoded,
     file::Place,
-    journal::{Entries, Journal},
     text,
 };
 use crate::types::{Group, LogId, Types, Vote};
@@ -36,9 +34,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// One change of what is on disk.
 #[derive(Debug)]
 pub enum Change {
-    Append(Entries),
-    /// Entries that come all the time: they may go to the journal.
-    Frequent(Entries),
+    /// Entries by index, encoded.
+    Append(Vec<(u64, Vec<u8>)>),
     /// Removes the entry of this index, and all after it.
     Truncate(u64),
     /// Removes this entry and all before it: as soon as a snapshot that holds them is on disk.
@@ -87,7 +84,6 @@ impl<G: Group> Disk<G> {
     pub fn start(
         database: Database,
         place: Place,
-        journal: Option<Journal>,
         held: Held,
         covered: Option<LogId>,
     ) -> io::Result<(Self, JoinHandle<()>)> {
@@ -97,7 +93,7 @@ impl<G: Group> Disk<G> {
         let file = identity(&place)?;
         let purges = Purges { covered, wanted: None };
         let members = Arc::downgrade(&alive);
-        let writer = Writer { place, file, database: Some(database), journal, journalled: Vec::new(), purges, members };
+        let writer = Writer { place, file, database: Some(database), purges, members };
         let thread = std::thread::Builder::new().name(G::DISK_THREAD.into());
         let thread = if PlaneClock::is_simulated() {
             tokio::spawn(writer.run_simulated(received, report));
@@ -159,9 +155,6 @@ struct Writer {
     file: (u64, u64),
     /// Closed after a failed write: nobody knows what of it is on disk, so nothing is written on top of it.
     database: Option<Database>,
-    journal: Option<Journal>,
-    /// What is in the journal and not in the database.
-    journalled: Entries,
     purges: Purges,
     /// Nobody waits for anything any more when this is gone.
     members: Weak<()>,
@@ -174,7 +167,6 @@ impl Writer {
             self.place.disk.wait();
             self.write_batch(std::mem::take(&mut batch), report);
         }
-        self.end();
     }
 
     /// Like [`Self::run`], as a task. A batch that is still delayed is lost if the simulation drops the task.
@@ -188,7 +180,6 @@ impl Writer {
             tokio::time::sleep(self.place.disk.delay()).await;
             self.write_batch(std::mem::take(&mut batch), &report);
         }
-        self.end();
     }
 
     fn write_batch<G: Group>(&mut self, batch: Vec<Request<G>>, report: &watch::Sender<Written>) {
@@ -199,7 +190,7 @@ impl Writer {
             // Whoever hears of the failure may open the file again.
             self.database = None;
         }
-        let is_append = |change: &Change| matches!(change, Change::Append(_) | Change::Frequent(_));
+        let is_append = |change: &Change| matches!(change, Change::Append(_));
         let appends = batch.iter().filter(|(change, _)| is_append(change)).count() as u64;
         let mut votes =
             batch.iter().filter_map(|(change, _)| if let Change::Vote(vote) = change { Some(*vote) } else { None });
@@ -217,51 +208,13 @@ impl Writer {
 
     fn write(&mut self, changes: &[&Change]) -> Result<(), String> {
         self.find_file()?;
-        let frequent =
-            |change: &&Change| if let Change::Frequent(entries) = change { Some(entries.clone()) } else { None };
-        let frequent: Option<Vec<Entries>> = changes.iter().map(frequent).collect();
-        let Some(entries) = frequent.map(|entries| entries.concat()) else {
-            return self.commit(changes, self.journal.is_some());
-        };
-        self.journal.take_if(|journal| !journal.is_in_place());
-        if let Some(journal) = &mut self.journal
-            && journal.append(&entries).map_err(text)?
-        {
-            self.journalled.extend(entries);
-            return Ok(());
-        }
-        self.commit(changes, true)
-    }
-
-    /// Writes changes to the database, after what is in the journal.
-    fn commit(&mut self, changes: &[&Change], goes_on: bool) -> Result<(), String> {
         let Some(database) = &self.database else { return Err("it is closed".into()) };
-        if goes_on && self.journal.is_none() {
-            // Without one all is written to the database: more, and no less safe.
-            self.journal = Journal::make(&self.place.journal(), self.place.disk.clone()).ok();
-        }
-        let generation = self.journal.as_ref().filter(|_| goes_on).map(Journal::next_generation);
         let transaction = database.begin_write().map_err(text)?;
-        take_over(&transaction, &self.journalled)?;
         for change in changes {
             apply(&transaction, &mut self.purges, change)?;
         }
-        name_generation(&transaction, generation)?;
         // The default durability: on disk when this returns.
-        transaction.commit().map_err(text)?;
-        self.journalled.clear();
-        if let (Some(journal), Some(generation)) = (&mut self.journal, generation) {
-            journal.begin(generation);
-        }
-        Ok(())
-    }
-
-    /// Leaves the database alone with everything, as programs that know no journal read it.
-    fn end(&mut self) {
-        if self.journal.take().is_some() && self.commit(&[], false).is_ok() {
-            // What is left of it counts for nobody.
-            let _ = fs::remove_file(self.place.journal());
-        }
+        transaction.commit().map_err(text)
     }
 
     /// What is written to a file that somebody has removed is gone with this process. All of it is still here, so the file is made
@@ -295,10 +248,8 @@ impl Writer {
 
     fn make_anew(&mut self) -> Result<(), String> {
         let Some(old) = &self.database else { return Err("it is closed".into()) };
-        self.database = Some(self.place.make(|new| copy(old, &self.journalled, new))?);
+        self.database = Some(self.place.make(|new| copy(old, new))?);
         self.file = identity(&self.place).map_err(text)?;
-        self.journal = None;
-        self.journalled.clear();
         Ok(())
     }
 }
@@ -308,7 +259,7 @@ fn pause() {
     std::thread::sleep(PAUSE);
 }
 
-fn copy(old: &Database, journalled: &Entries, new: &Database) -> Result<(), String> {
+fn copy(old: &Database, new: &Database) -> Result<(), String> {
     let (read, write) = (old.begin_read().map_err(text)?, new.begin_write().map_err(text)?);
     {
         let (from, mut to) = (read.open_table(LOG).map_err(text)?, write.open_table(LOG).map_err(text)?);
@@ -322,43 +273,14 @@ fn copy(old: &Database, journalled: &Entries, new: &Database) -> Result<(), Stri
             to.insert(name.value(), fact.value()).map_err(text)?;
         }
     }
-    take_over(&write, journalled)?;
-    name_generation(&write, None)?;
     write.commit().map_err(text)
-}
-
-/// Has the database hold what the journal held.
-pub(crate) fn take_over(transaction: &WriteTransaction, journalled: &Entries) -> Result<(), String> {
-    let mut log = transaction.open_table(LOG).map_err(text)?;
-    for (index, entry) in journalled {
-        log.insert(index, entry.as_slice()).map_err(text)?;
-    }
-    Ok(())
-}
-
-/// From now on this generation of the journal counts, or there is none. Its records follow the log as it is now: where a program
-/// that knows no journal has gone on with the log, they are not its next ones.
-pub(crate) fn name_generation(transaction: &WriteTransaction, generation: Option<u64>) -> Result<(), String> {
-    let end = end_of(&transaction.open_table(LOG).map_err(text)?)?;
-    let mut facts = transaction.open_table(FACTS).map_err(text)?;
-    match generation {
-        Some(generation) => drop(facts.insert("journal", &*encoded(&(generation, end))).map_err(text)?),
-        None => drop(facts.remove("journal").map_err(text)?),
-    }
-    Ok(())
-}
-
-/// Tells a log that ends in one entry from one that ends in another.
-pub(crate) fn end_of(log: &impl ReadableTable<u64, &'static [u8]>) -> Result<u64, String> {
-    let last = log.last().map_err(text)?;
-    Ok(last.map_or(0, |(index, entry)| xxh3_64_with_seed(entry.value(), index.value())))
 }
 
 fn apply(transaction: &WriteTransaction, purges: &mut Purges, change: &Change) -> Result<(), String> {
     let mut log = transaction.open_table(LOG).map_err(text)?;
     let mut facts = transaction.open_table(FACTS).map_err(text)?;
     match change {
-        Change::Append(entries) | Change::Frequent(entries) => {
+        Change::Append(entries) => {
             for (index, entry) in entries {
                 log.insert(index, entry.as_slice()).map_err(text)?;
             }

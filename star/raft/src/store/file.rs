@@ -15,12 +15,14 @@ use redb::{Builder, Database, DatabaseError, StorageError};
 use star_core::durable_file::sync_directory;
 
 use super::{
+    FORMAT,
     backend::{Backend, SlowDisk},
-    encoded, fact,
+    decoded, encoded, encoded_fact, fact,
     identity::write_facts,
-    text,
+    store_fact, text,
 };
 use crate::{
+    migrate,
     options::StartError,
     types::{self, StoreId},
 };
@@ -34,6 +36,14 @@ pub(crate) fn random() -> io::Result<u64> {
     Ok(u64::from_le_bytes(bytes))
 }
 
+/// What a store says about itself.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    pub(super) format: u8,
+    pub(super) store: StoreId,
+    pub(super) plane: u64,
+}
+
 /// Where a member's file is.
 #[derive(Clone, Debug)]
 pub struct Place {
@@ -43,11 +53,6 @@ pub struct Place {
 }
 
 impl Place {
-    /// Where the journal is, if there is one.
-    pub fn journal(&self) -> PathBuf {
-        self.path.with_extension("journal")
-    }
-
     /// An error that may pass: nothing says that the file is damaged.
     pub fn unusable(&self, why: impl std::fmt::Display) -> StartError {
         StartError::Store { path: self.path.clone(), why: why.to_string() }
@@ -80,12 +85,22 @@ impl Place {
     /// these writes are kept in memory.
     fn check(&self, file: File) -> Result<(), StartError> {
         let database = self.database(Backend::trial(file), true)?;
-        let whose = (fact::<StoreId>(&database, "store"), fact::<u64>(&database, "plane"));
-        match whose {
-            (Ok(Some(_)), Ok(Some(_))) => Ok(()),
-            (Err(why), _) | (_, Err(why)) => Err(self.damaged(why)),
-            _ => Err(self.damaged("it has no store id or group id")),
-        }
+        self.header(&database).map(drop)
+    }
+
+    /// Reads the facts that every store has, and refuses a format that this program does not know.
+    pub(super) fn header(&self, database: &Database) -> Result<Header, StartError> {
+        let missing = || self.damaged("it has no store id or group id");
+        let bytes = encoded_fact(database, "store").map_err(|why| self.damaged(why))?.ok_or_else(missing)?;
+        let (format, store) = match (migrate::format_and_store(&bytes), bytes.first()) {
+            (Some(found), _) => found,
+            (None, Some(&format)) if format > FORMAT => {
+                return Err(StartError::UnknownFormat { path: self.path.clone(), format });
+            }
+            (None, _) => decoded(&bytes).map_err(|why| self.damaged(format!("its store: {why}")))?,
+        };
+        let plane = fact(database, "plane").map_err(|why| self.damaged(why))?.ok_or_else(missing)?;
+        Ok(Header { format, store, plane })
     }
 
     fn database(&self, backend: io::Result<Backend>, is_checked: bool) -> Result<Database, StartError> {
@@ -109,7 +124,7 @@ impl Place {
     /// Makes the file for the member of this index.
     pub fn found(&self, plane: u64, mine: usize) -> Result<Database, StartError> {
         let store = types::store_id(mine, random().map_err(|error| self.unusable(error))?);
-        self.make_with_facts(&[("store", encoded(&store)), ("plane", encoded(&plane))])
+        self.make_with_facts(&[store_fact(store), ("plane", encoded(&plane))])
     }
 
     /// Makes a file that has only these facts.
@@ -135,20 +150,17 @@ impl Place {
         Ok(database)
     }
 
-    /// Forgets what the system remembers of the files after a failed write: it may take for written what is not on disk.
+    /// Forgets what the system remembers of the file after a failed write: it may take for written what is not on disk.
     pub fn read_anew(&self) -> Result<(), StartError> {
-        for path in [&self.path, &self.journal()] {
-            let forget = || {
-                let file = OpenOptions::new().read(true).write(true).open(path)?;
-                file.sync_all()?;
-                rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
-                io::Result::Ok(())
-            };
-            match forget() {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(self.unusable(error)),
-                _ => {}
-            }
+        let forget = || {
+            let file = self.file()?;
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+            io::Result::Ok(())
+        };
+        match forget() {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.unusable(error)),
+            _ => Ok(()),
         }
-        Ok(())
     }
 }

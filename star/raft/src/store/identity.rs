@@ -7,9 +7,13 @@ use openraft::EntryPayload;
 use redb::Database;
 use serde::{Deserialize, Serialize};
 
-use super::{FACTS, Kept, LOG, Log, Opened, encoded, fact, file::Place, read, read_log};
+use super::{
+    FACTS, Kept, LOG, Log, Opened, encoded, fact,
+    file::{Header, Place},
+    read, read_log, store_fact,
+};
 use crate::{
-    compat::identity_of_older_release,
+    migrate,
     options::{RaftOptions, StartError},
     types::{Group as _, Site, StoreId, Types, Vote},
 };
@@ -37,9 +41,7 @@ pub(crate) fn open_member(options: &RaftOptions, joins: Option<Identity>) -> Res
         None => files.found(configured.group, options.place())?,
     };
     let damaged = |why: String| files.damaged(why);
-    let required = |name: &str| fact::<u64>(&database, name)?.ok_or_else(|| format!("it has no {name} id"));
-    let store = required("store").map_err(damaged)?;
-    let group = required("plane").map_err(damaged)?;
+    let Header { store, plane: group, .. } = files.header(&database)?;
     let stored = fact::<Identity>(&database, "identity").map_err(damaged)?;
     let snapshot = fact::<Kept>(&database, "snapshot").map_err(damaged)?;
     let log = read_log::<Types>(&database, store).map_err(damaged)?;
@@ -47,8 +49,7 @@ pub(crate) fn open_member(options: &RaftOptions, joins: Option<Identity>) -> Res
     let identity = match stored.clone() {
         _ if !log.is_founded() && snapshot.is_none() => Some(joins.unwrap_or(configured)),
         Some(stored) => Some(stored),
-        None if group == configured.group => Some(configured),
-        None => identity_of_older_release(&options.cluster, group, &sites, snapshot.as_ref()),
+        None => migrate::identity(configured, group, &sites, snapshot.as_ref()),
     };
     let is_of_other_server = sites.iter().any(|(id, site)| *id == store && site.name != options.me);
     let Some(identity) = identity.filter(|identity| identity.cluster == options.cluster && !is_of_other_server) else {
@@ -112,7 +113,7 @@ pub(crate) fn replace_by_snapshot(
     let last = snapshot.0.last_log_id.unwrap_or_default();
     let mut facts = identity_facts(identity);
     facts.extend([
-        ("store", encoded(&new)),
+        store_fact(new),
         ("vote", encoded(&Vote::new(last.leader_id.term, new))),
         ("purged", encoded(&last)),
         ("snapshot", encoded(snapshot)),

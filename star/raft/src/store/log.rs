@@ -123,9 +123,8 @@ impl<G: Group> RaftLogStorage<G> for LogStore<G> {
     {
         self.check().map_err(|error| StorageIOError::write_logs(&error))?;
         let mut log = self.log();
-        let (mut changes, mut are_frequent) = (Vec::new(), true);
+        let mut changes = Vec::new();
         for entry in entries {
-            are_frequent &= G::is_frequent(&entry);
             changes.push((entry.log_id.index, encoded(&entry)));
             log.entries.insert(entry.log_id.index, entry);
         }
@@ -133,7 +132,7 @@ impl<G: Group> RaftLogStorage<G> for LogStore<G> {
         if let Some(last) = log.last() {
             self.disk.durable().handed_on(last);
         }
-        let changes = if are_frequent { Change::Frequent(changes) } else { Change::Append(changes) };
+        let changes = Change::Append(changes);
         if G::GOES_AHEAD {
             self.disk.append(changes, None);
             // Heartbeats must not wait behind the disk. Whoever says that an entry is safe looks whether it is: the seat.

@@ -2,13 +2,12 @@
 //!
 //! ```text
 //! table "log"    index -> Entry                    what was appended and is not in the snapshot for long
-//! table "facts"  "store"    -> StoreId             drawn when the file was made
+//! table "facts"  "store"    -> (u8, StoreId)       the format, and the id that was drawn when the file was made
 //!                "plane"    -> u64                 which plane it belongs to
-//!                "identity" -> Identity            of a control plane; since release 0.1.2
+//!                "identity" -> Identity            of a control plane
 //!                "vote"     -> Vote
 //!                "purged"   -> LogId               the last entry that was removed from the log's beginning
 //!                "snapshot" -> (SnapshotMeta, bytes)
-//!                "journal"  -> (u64, u64)          the journal's generation that counts, and what the log ended in before it
 //! ```
 //!
 //! All values are postcard. Changes that wait together are one transaction, on disk (`fsync`) before anybody hears that they
@@ -19,35 +18,38 @@ mod disk;
 mod durable;
 mod file;
 mod identity;
-pub(crate) mod journal;
 mod log;
 mod state;
 
-use std::{io::ErrorKind, path::Path};
+use std::path::Path;
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableError};
 use serde::de::DeserializeOwned;
 use star_core::message::{from_postcard, to_postcard};
 
 pub use self::backend::SlowDisk;
+use self::file::Header;
 pub use self::{
     disk::Disk,
     durable::{Durable, Held},
     log::{Log, LogStore},
     state::{Latest, SharedReplica, StateStore, keep, sent},
 };
-use self::{file::Place, journal::Journal};
 pub(crate) use self::{
-    file::random,
+    file::{Place, random},
     identity::{Identity, keep_copy, open_member, replace_by_empty, replace_by_snapshot},
 };
 use crate::{
+    migrate,
     options::StartError,
     types::{Entry, Group, SnapshotMeta, StoreId, Types, Vote},
 };
 
-const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
+/// The format of the file. A change of any stored type needs a new one, which must also be the first byte of the fact "store".
+pub(crate) const FORMAT: u8 = 2;
+
+pub(crate) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+pub(crate) const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 
 /// A snapshot as it is kept and sent.
 pub type Kept = (SnapshotMeta, bytes::Bytes);
@@ -90,61 +92,36 @@ pub fn open_again<G: Group>(directory: &Path, plane: u64, held: Held, disk: Slow
 
 fn read<G: Group>(files: Place, database: Database, plane: u64) -> Result<Opened<G>, StartError> {
     let wrong = |why: String| files.damaged(why);
-    let known = |found: Option<u64>| found.ok_or_else(|| wrong("it has no store id or group id".into()));
-    let store: StoreId = known(fact(&database, "store").map_err(wrong)?)?;
-    if known(fact(&database, "plane").map_err(wrong)?)? != plane {
+    let Header { format, store, plane: found } = files.header(&database)?;
+    if found != plane {
         return Err(StartError::OtherPlane { path: files.path });
     }
-    let journal = read_journal(&files, &database)?;
+    migrate::store::<G>(&files, &database, format, store)?;
     let snapshot = fact::<Kept>(&database, "snapshot").map_err(wrong)?;
     let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
     let log = read_log(&database, store).map_err(wrong)?;
     let held = Held { store, vote: log.vote, last: log.last().max(covered) };
     let (disk, thread) =
-        Disk::start(database, files, journal, held, covered).map_err(|error| StartError::System(error.to_string()))?;
+        Disk::start(database, files, held, covered).map_err(|error| StartError::System(error.to_string()))?;
     Ok(Opened { store, log: LogStore::new(log, disk.clone()), disk, snapshot, thread })
 }
 
-/// Has the database take over what is in the journal that a killed process left.
-fn read_journal(files: &Place, database: &Database) -> Result<Option<Journal>, StartError> {
-    let named = fact::<(u64, u64)>(database, "journal").map_err(|why| files.damaged(why))?;
-    let Some((generation, _)) = named.filter(|(_, end)| log_ends_so(database, *end)) else { return Ok(None) };
-    let path = files.journal();
-    let (mut journal, entries) = Journal::open(&path, files.disk.clone(), generation).map_err(|error| {
-        let why = format!("its journal {}: {error}", path.display());
-        if error.raw_os_error().is_some() && error.kind() != ErrorKind::NotFound {
-            files.unusable(why)
-        } else {
-            files.damaged(why)
-        }
-    })?;
-    let next = journal.next_generation();
-    let take_over = || {
-        let transaction = database.begin_write().map_err(text)?;
-        disk::take_over(&transaction, &entries)?;
-        disk::name_generation(&transaction, Some(next))?;
-        transaction.commit().map_err(text)
-    };
-    take_over().map_err(|why| files.unusable(why))?;
-    journal.begin(next);
-    Ok(Some(journal))
+pub(crate) fn store_fact(store: StoreId) -> (&'static str, Vec<u8>) {
+    ("store", encoded(&(FORMAT, store)))
 }
 
-/// Whether the log is the one that the journal's entries follow.
-fn log_ends_so(database: &Database, end: u64) -> bool {
-    let found = || disk::end_of(&database.begin_read().map_err(text)?.open_table(LOG).map_err(text)?);
-    found() == Ok(end)
+pub(crate) fn fact<T: DeserializeOwned>(database: &Database, name: &str) -> Result<Option<T>, String> {
+    encoded_fact(database, name)?.map(|bytes| decoded(&bytes)).transpose().map_err(|why| format!("its {name}: {why}"))
 }
 
-fn fact<T: DeserializeOwned>(database: &Database, name: &str) -> Result<Option<T>, String> {
+fn encoded_fact(database: &Database, name: &str) -> Result<Option<Vec<u8>>, String> {
     let read = database.begin_read().map_err(text)?;
     let facts = match read.open_table(FACTS) {
         Ok(facts) => facts,
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         Err(error) => return Err(error.to_string()),
     };
-    let found = facts.get(name).map_err(text)?;
-    found.map(|value| decoded(value.value())).transpose().map_err(|why| format!("its {name}: {why}"))
+    Ok(facts.get(name).map_err(text)?.map(|value| value.value().to_vec()))
 }
 
 fn read_log<G: Group>(database: &Database, store: StoreId) -> Result<Log<G>, String> {

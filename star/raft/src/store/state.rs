@@ -14,7 +14,7 @@ use star_control::{CasOutcome, machine::Answer};
 use tokio::sync::watch;
 
 use super::{
-    Kept,
+    Kept, decoded,
     disk::{Change, Disk},
     encoded,
 };
@@ -65,7 +65,7 @@ impl StateStore {
     /// The state machine that starts as this snapshot.
     pub fn new(replica: SharedReplica, disk: Disk, snapshot: Option<Kept>) -> Result<Self, String> {
         if let Some((_, content)) = &snapshot {
-            replica.restore(Content::decode(content)?);
+            replica.restore(decoded(content)?);
         }
         Ok(Self { replica, disk, latest: Latest::new(snapshot) })
     }
@@ -81,7 +81,7 @@ pub struct Builder {
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let kept = (self.meta.clone(), Bytes::from(self.content.encode()));
+        let kept = (self.meta.clone(), Bytes::from(encoded(&self.content)));
         keep(&self.disk, &self.latest, kept.clone()).await?;
         Ok(sent(kept))
     }
@@ -132,7 +132,7 @@ impl RaftStateMachine<Types> for StateStore {
     ) -> Result<(), StorageError> {
         let unusable = |why: String| StorageIOError::read_snapshot(Some(meta.signature()), &std::io::Error::other(why));
         let bytes = Bytes::from(snapshot.into_inner());
-        let content = Content::decode(&bytes).map_err(unusable)?;
+        let content = decoded(&bytes).map_err(unusable)?;
         self.replica.restore(content);
         keep(&self.disk, &self.latest, (meta.clone(), bytes)).await?;
         self.replica.changes.send_replace(());

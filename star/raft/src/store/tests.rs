@@ -269,7 +269,6 @@ fn a_proposal_survives_its_encoding() {
     assert_eq!(decoded::<crate::types::Entry>(&encoded(&entry)).expect("an entry"), entry);
 }
 
-/// What a server sends all the time.
 fn renewal(index: u64) -> crate::types::Entry {
     let command = star_control::machine::Command::Renew {
         name: "a".into(),
@@ -288,15 +287,6 @@ fn killed(directory: &TempDir) -> TempDir {
         std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("copied");
     }
     copy
-}
-
-/// A store with these entries, of which the first one is no renewal.
-fn renewed(upto: u64) -> (TempDir, Opened) {
-    let directory = tempfile::tempdir().expect("a directory");
-    let opened = open::<Types>(directory.path(), PLANE, 0, SlowDisk::default()).expect("a store");
-    append(&opened, blank(0));
-    (1..upto).for_each(|index| append(&opened, renewal(index)));
-    (directory, opened)
 }
 
 fn append(opened: &Opened, entry: crate::types::Entry) {
@@ -318,77 +308,24 @@ fn found(directory: &TempDir) -> Result<usize, StartError> {
     Ok(entries)
 }
 
-fn files(directory: &TempDir) -> Vec<std::ffi::OsString> {
-    std::fs::read_dir(directory).expect("a directory").map(|file| file.expect("a file").file_name()).collect()
+#[test]
+fn renewals_are_there_after_a_kill() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let opened = open::<Types>(directory.path(), PLANE, 0, SlowDisk::default()).expect("a store");
+    (0..10).for_each(|index| append(&opened, renewal(index)));
+    assert_eq!(found(&killed(&directory)).expect("a store"), 10);
+    close(opened);
+    assert_eq!(found(&directory).expect("a store"), 10);
 }
 
 #[test]
-fn renewals_are_there_after_a_kill_and_cost_the_database_nothing() {
-    let (directory, opened) = renewed(3);
-    let before = std::fs::read(directory.path().join(Types::FILE)).expect("a file");
-    (3..100).for_each(|index| append(&opened, renewal(index)));
-    assert!(std::fs::read(directory.path().join(Types::FILE)).expect("a file") == before, "it was written to");
-    // The same directory is left by a kill, by a second one soon after it, and by a clean end.
-    let left = killed(&directory);
-    assert_eq!(found(&killed(&left)).expect("a store"), 100);
-    assert_eq!(found(&left).expect("a store"), 100);
-    append(&opened, blank(100));
-    append(&opened, renewal(101));
-    assert_eq!(found(&killed(&directory)).expect("a store"), 102);
-    close(opened);
-    assert_eq!(files(&directory), [Types::FILE], "as programs that know no journal have it");
-    assert_eq!(found(&directory).expect("a store"), 102);
-}
-
-#[test]
-fn a_store_that_lacks_its_journal_is_damaged() {
-    let (directory, opened) = renewed(10);
-    let left = killed(&directory);
-    close(opened);
-    let journal = left.path().join("control.journal");
-    let whole = std::fs::read(&journal).expect("a journal");
-    let mut damaged = whole.clone();
-    damaged[40] ^= 1;
-    std::fs::write(&journal, damaged).expect("written");
-    assert!(matches!(found(&left), Err(StartError::Damaged { .. })), "its second record is good");
-    std::fs::remove_file(&journal).expect("removed");
-    assert!(matches!(found(&left), Err(StartError::Damaged { .. })));
-    std::fs::write(&journal, whole).expect("written");
-    assert_eq!(found(&left).expect("the very same files"), 10);
-}
-
-#[test]
-fn a_journal_that_is_removed_meanwhile_is_made_anew() {
-    let (directory, opened) = renewed(10);
-    std::fs::remove_file(directory.path().join("control.journal")).expect("removed");
-    append(&opened, renewal(10));
-    assert_eq!(found(&killed(&directory)).expect("a store"), 11);
-    append(&opened, renewal(11));
-    assert_eq!(found(&killed(&directory)).expect("a store"), 12);
-    close(opened);
-}
-
-/// The program of 2892d54 knows no journal. It goes on with the log where the database ends.
-#[test]
-fn a_journal_counts_only_for_the_log_that_it_follows() {
-    let (directory, opened) = renewed(10);
-    let left = killed(&directory);
-    close(opened);
-    let database = redb::Database::create(left.path().join(Types::FILE)).expect("a database");
-    let write = database.begin_write().expect("a transaction");
-    {
-        let mut log = write.open_table(LOG).expect("a table");
-        let last = log.last().expect("read").expect("an entry").0.value();
-        for index in last + 1..last + 3 {
-            log.insert(index, &*encoded(&blank(index))).expect("written");
-        }
-    }
-    write.commit().expect("written");
-    drop(database);
-    let opened = open::<Types>(left.path(), PLANE, 0, SlowDisk::default()).expect("a store");
-    let log = opened.log.shared();
-    let newest = log.lock().expect("a log").entries.values().next_back().expect("an entry").clone();
-    assert_eq!(newest.payload, EntryPayload::Blank);
-    drop(log);
-    close(opened);
+fn an_unknown_format_is_refused_and_stays_as_it_is() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let files = Place { path: directory.path().join(Types::FILE), disk: SlowDisk::default() };
+    drop(files.make_with_facts(&[("store", encoded(&(FORMAT + 1, "another layout")))]).expect("a file"));
+    let before = std::fs::read(&files.path).expect("a file");
+    let error = found(&directory).expect_err("it is refused");
+    assert!(matches!(error, StartError::UnknownFormat { format, .. } if format == FORMAT + 1), "{error}");
+    assert!(!error.is_of_store(), "the server must not start without it");
+    assert!(std::fs::read(&files.path).expect("a file") == before, "it was written to");
 }

@@ -196,10 +196,9 @@ fn a_lease_that_is_too_short_for_the_network_is_reported_with_one_that_would_do(
 
 #[test]
 fn leases_are_kept_and_the_leader_stays_while_every_write_to_disk_is_slow() {
-    // These renewals are logged, and two writes take half of a lease.
+    // Two writes take half of a lease.
     for phase in 0..8 {
         let mut world = World::new(3, seconds(1));
-        world.level = 0;
         world.has_clients = false;
         let mut world = world.boot();
         let stays = leader(&world);

@@ -33,8 +33,7 @@ pub(crate) struct World {
     /// How many of them bootstrap the control plane. The others join it.
     pub(crate) founders: usize,
     pub(crate) ttl: Duration,
-    /// The feature level of the servers. At 0, every renewal is logged.
-    pub(crate) level: u32,
+
     /// Whether each process runs the clients of [`History`].
     pub(crate) has_clients: bool,
     /// The servers that the others' probes show as slow. `None` if the agents report no peer.
@@ -88,7 +87,6 @@ impl World {
             machines: (0..count).map(machine).collect(),
             founders: count,
             ttl,
-            level: ServerRecord::LEVEL,
             has_clients: true,
             slow_servers: None,
             incarnations: 0,
@@ -156,7 +154,6 @@ impl World {
             name: name(member),
             addr: addr(member),
             incarnation: Incarnation(1),
-            level: self.level,
             ..ServerRecord::default()
         };
         let config = AgentConfig {

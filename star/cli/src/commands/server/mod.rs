@@ -20,9 +20,10 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
-    compat::{Feature, Impairment, Marker},
+    compat::{Feature, Marker},
     config::Config,
     health::{Problem, ProblemKind},
+    view::Impairment,
 };
 
 use crate::{

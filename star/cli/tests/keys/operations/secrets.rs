@@ -85,7 +85,6 @@ fn no_secret_is_printed_logged_or_stored_and_files_are_private() {
     cluster.kill("a");
     let files = assert_hidden_in_files(&cluster, &secrets);
     let control = cluster.path().join(".star/control/test/a");
-    // `control.journal` is created on demand, so it is checked only if it is there.
     assert!(files.contains(&control.join("control.redb")), "{files:?}");
     files.iter().filter(|path| path.starts_with(&control)).for_each(|path| assert_mode(path, 0o600));
     assert_mode(&control, 0o700);

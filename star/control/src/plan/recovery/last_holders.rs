@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::{
-    compat::Feature,
     ids::{Epoch, ServerId},
     view::LogEnd,
 };
@@ -24,8 +23,8 @@ pub fn record_log_ends(
     journal: Option<&JournalFacts>,
 ) -> ClusterState {
     let (Some(old), Some(new)) = (before.server(id), after.server(id)) else { return after };
-    // A server of an older release did not record whether its journal was on a disk. Most likely it was where the present journal is.
-    let was_durable = before.relies_on_journals() && (old.durable || (!old.supports(Feature::Repair) && new.durable));
+    // Most likely the journal was where the present one is.
+    let was_durable = before.relies_on_journals() && (old.durable || (old.may_be_durable && new.durable));
     let is_full = before.servers.iter().map(|server| server.held.len()).sum::<usize>() >= LOG_ENDS_MAX / 2;
     let mut records = BTreeMap::new();
     for (view, old_view) in after.stars.iter().zip(&before.stars) {

@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        plan::{registered, restore_dropped_fields},
+        plan::{registered, withdraw_published_logs},
         view::{Standing, View},
     };
 
@@ -142,38 +142,11 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_relies_on_journals_again_once_all_servers_have_one() {
+    fn a_running_server_withdraws_the_logs_that_another_start_has_published() {
         let mut state = three_members();
-        let journaling = |name, incarnation| ServerRecord { journals: true, ..record(name, incarnation) };
-        let a = ServerRecord { id: ServerId(0), ..journaling("a", 1) };
-        assert_eq!(restore_dropped_fields(&state, &a), None, "no server has the journal flag");
-        for name in ["b", "c"] {
-            state = registered(&state, &journaling(name, 2), &BTreeSet::new()).0;
-        }
-        assert!(!state.relies_on_journals());
-        let next = restore_dropped_fields(&state, &a).expect("others keep journals");
-        assert!(next.relies_on_journals());
-        assert_eq!(next.stars[0].epoch, state.stars[0].epoch.next());
-        assert_eq!(restore_dropped_fields(&next, &a), None);
-    }
-
-    #[test]
-    fn a_dropped_machine_field_is_restored() {
-        let mut state = three_members();
-        let b = ServerRecord { id: ServerId(1), machine: "a".into(), ..record("b", 1) };
-        let next = restore_dropped_fields(&state, &b).expect("the field was dropped");
-        assert!(next.share_machine(ServerId(0), ServerId(1)) && !next.share_machine(ServerId(1), ServerId(2)));
-        assert_eq!(restore_dropped_fields(&next, &b), None);
-        state.servers[1].machine = "a".into();
-        assert_eq!(next, state, "nothing else changes");
-    }
-
-    #[test]
-    fn a_dropped_zone_is_restored() {
-        let b = ServerRecord { id: ServerId(1), zone: "east".into(), ..record("b", 1) };
-        let next = restore_dropped_fields(&three_members(), &b).expect("the field was dropped");
-        assert_eq!(next.servers[1].zone_name(), "east");
-        assert_eq!(restore_dropped_fields(&next, &b), None);
+        state.servers[1].returning = Some(star_core::view::Returning::default());
+        assert_eq!(withdraw_published_logs(&state, ServerId(0)), None);
+        assert_eq!(withdraw_published_logs(&state, ServerId(1)), Some(three_members()));
     }
 
     #[test]

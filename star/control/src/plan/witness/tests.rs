@@ -1,4 +1,4 @@
-use star_core::cluster::ServerInfo;
+use star_core::{cluster::ServerInfo, view::Impairment};
 
 use super::*;
 use crate::{
@@ -17,10 +17,9 @@ fn ids(ids: impl IntoIterator<Item = u16>) -> BTreeSet<ServerId> {
     ids.into_iter().map(ServerId).collect()
 }
 
-/// Returns three ordinary servers of this release, and one star with this view.
+/// Returns three ordinary servers, and one star with this view.
 fn ordinary(view: &str) -> ClusterState {
     let mut state = cluster(3, 1);
-    state.servers.iter_mut().for_each(|server| server.level = ServerRecord::LEVEL);
     if !view.is_empty() {
         state.stars[0] = view_of(view);
     }
@@ -58,12 +57,12 @@ fn a_server_with_a_slow_disk_stays_unless_the_other_copy_runs() {
     let mut state = site("0* 1");
     assert!(!can_do_without(&state, ServerId(0), &ids([0, 2])));
     assert!(can_do_without(&state, ServerId(0), &ids([0, 1])));
-    state.servers[0].unreachable.insert(ServerId(0));
+    state.servers[0].disk_trouble = true;
     assert_eq!(plan(&state, &wanted(1, None), &ids(0..3)).expect("a plan").stars[0].leaving, [ServerId(0)]);
 }
 
 #[test]
-fn a_witness_that_the_first_release_has_put_into_a_view_never_advances_and_leaves() {
+fn a_witness_in_a_view_never_advances_and_leaves() {
     let learning = site("0* 1 2?");
     let ready = [(learning.stars[0].star, learning.stars[0].epoch)];
     assert_eq!(advanced(&learning, WITNESS, &ready, &ids(0..3)), None);
@@ -74,10 +73,10 @@ fn a_witness_that_the_first_release_has_put_into_a_view_never_advances_and_leave
 #[test]
 fn the_mark_survives_reports_of_links_and_a_disaster_recovery() {
     let state = site("0* 1");
-    assert_eq!(reported(&state, WITNESS, &ids([])), None);
-    let cut = reported(&state, WITNESS, &ids([0])).expect("a report");
+    assert_eq!(reported(&state, WITNESS, &[]), None);
+    let cut = reported(&state, WITNESS, &[Impairment::Link(ServerId(0))]).expect("a report");
     assert!(cut.is_witness(WITNESS) && !cut.is_active(WITNESS) && !cut.reach(WITNESS, ServerId(0)));
-    assert_eq!(reported(&cut, WITNESS, &ids([])), Some(state.clone()));
+    assert_eq!(reported(&cut, WITNESS, &[]), Some(state.clone()));
 
     let survivors = ["s0", "s2"].map(|name| ServerInfo::new(name, "")).to_vec();
     let recovered = plan_recovery(&state, Revision(9), &RecoveryRequest { survivors, ..Default::default() }).state;
@@ -109,14 +108,4 @@ fn only_a_drained_server_becomes_a_witness() {
     register_witness(&before, &mut after, WITNESS);
     assert!(after.is_witness(WITNESS));
     assert_eq!([2, 3].map(|at| after.servers[at].standing), [Standing::Active, Standing::Removed]);
-}
-
-#[test]
-fn an_older_server_keeps_new_witnesses_out_but_not_an_existing_one() {
-    let mut state = site("0* 1");
-    state.servers[1].level = 4;
-    assert_eq!(check_witness(&state, "new"), Err(CannotBeWitness::OlderServers("s1".to_owned())));
-    assert_eq!(check_witness(&state, "s2"), Ok(()));
-    state.servers[1].standing = Standing::Removed;
-    assert_eq!(check_witness(&state, "new"), Ok(()));
 }

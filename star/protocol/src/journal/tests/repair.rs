@@ -460,7 +460,7 @@ fn a_joining_member_becomes_a_holder_only_when_all_holders_have_synced_its_epoch
 #[test]
 fn a_joining_member_does_not_wait_for_a_holder_with_a_failing_disk() {
     let mut c = joining_beside_a_slow_disk(None);
-    c.turn(vec![state(1, 2, [&[0, 1, 2], &[2], &[]], |state| state.servers[1].unreachable.extend([B]))]);
+    c.turn(vec![state(1, 2, [&[0, 1, 2], &[2], &[]], |state| state.servers[1].disk_trouble = true)]);
     assert_eq!(c.node.may_advance(), [(StarId(0), Epoch(2))]);
 }
 

@@ -7,6 +7,7 @@ use star_control::machine::Command;
 use super::*;
 use crate::{
     replica::{Content, Replica},
+    store::{decoded, encoded},
     types::{Entry, LogId, Proposal},
 };
 
@@ -112,7 +113,7 @@ impl World {
 
     fn elect(&mut self) {
         self.term += 1;
-        let content = Content::decode(&self.leader.content().encode()).expect("a snapshot");
+        let content = decoded(&encoded(&self.leader.content())).expect("a snapshot");
         self.leader = Replica::restored(self.term, self.now, content);
         self.in_flight.clear();
         self.apply(EntryPayload::Blank);
