@@ -27,6 +27,9 @@ ONE_IN ?= 1
 COLD_KEYS ?=
 SEED ?= 1
 JOBS ?= 4
+# The program that `make measure-upgrade` replaces by this checkout's, and the number of objects.
+OLD ?=
+OBJECTS ?= 1000000
 # How long `make fuzz` runs each target, in seconds, and which targets; all if empty.
 FUZZ_SECONDS ?= 30
 TARGETS ?=
@@ -36,7 +39,7 @@ PARTS ?=
 .DEFAULT_GOAL := help
 # Cargo builds in parallel by itself, and two targets at once would compete for the package manager and the profile.
 .NOTPARALLEL:
-.PHONY: help install build dist programs test-dist run quick test stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage fuzz sanitize clean tools built-tools
+.PHONY: help install build dist programs test-dist run quick test stress soak lint check python fmt redis objstore triton stop status bench profile sim chaos damage measure-upgrade fuzz sanitize clean tools built-tools
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -148,6 +151,13 @@ damage: ## Damage the files of real servers in every way of the damage matrix; C
 fuzz: ## Fuzz each decoder for FUZZ_SECONDS=30; TARGETS="json journal" runs only those
 	scripts/need.sh cc c++
 	scripts/fuzz.sh $(FUZZ_SECONDS) $(TARGETS)
+
+measure-upgrade: ## Upgrade three servers of the program OLD with OBJECTS=1000000 by a full stop, and print the pause of a client
+	@[ -n "$(OLD)" ] || { echo "error: name the program to upgrade from: make measure-upgrade OLD=/usr/bin/star" >&2; exit 2; }
+	scripts/need.sh cc
+	$(CARGO) build --release
+	scripts/python.sh install
+	$(BUILD)/python-test/environment/bin/python scripts/measure-upgrade.py "$(OLD)" $(TARGET)/star --objects $(OBJECTS)
 
 sanitize: ## Run the tests of the mapped store under the address sanitizer
 	scripts/sanitize.sh address

@@ -60,6 +60,16 @@ def test_invalid_values_are_rejected(values: str, message: str) -> None:
         render(values)
 
 
+def test_servers_restart_only_when_their_pods_are_deleted_and_may_wait_for_each_other() -> None:
+    spec = render("servers=3")["StatefulSet/star"]["spec"]
+    assert (spec["updateStrategy"]["type"], spec["podManagementPolicy"]) == ("OnDelete", "Parallel")
+    # The notes and the manual select the pods by these labels.
+    labels = {"app.kubernetes.io/instance": "star", "app.kubernetes.io/component": "server"}
+    assert labels.items() <= spec["template"]["metadata"]["labels"].items()
+    (container,) = spec["template"]["spec"]["containers"]
+    assert "startupProbe" not in container and container["livenessProbe"]["httpGet"]["path"] == "/livez"
+
+
 def cron_jobs(values: str) -> dict[str, Any]:
     return {name.split("/")[1]: one["spec"] for name, one in render(values).items() if one["kind"] == "CronJob"}
 
@@ -229,10 +239,11 @@ def test_pods_survive_new_addresses_a_lost_volume_and_scaling(podman: Engine) ->
         assert expected in pods.run_job(f"CronJob/star-{job}", "STAR_REPO_PASSPHRASE=test-passphrase")
     eventually(lambda: pods.star("status"), "in /backup/repository")
 
-    podman("kill", *zones)
-    for name, zone in zones.items():
-        pods.start(name, zone)
-    pods.wait_until_well(3)
+    for stop in ["stop", "kill"]:
+        podman(stop, *zones)
+        for name, zone in zones.items():
+            pods.start(name, zone)
+        pods.wait_until_well(3)
 
     podman("kill", "star-0")
     shutil.rmtree(podman.directory / "star-0")

@@ -69,4 +69,7 @@ def test_compose(podman: Engine, has_keys: bool) -> None:
     eventually(lambda: podman.s3(f"{S3}/star/greeting", "-XPUT", "--data", "hello", key_file=key))
     compose("down")
     up()
+    # The manual's full stop.
+    compose("stop")
+    up()
     assert eventually(lambda: podman.s3(f"{S3}/star/greeting", key_file=key)) == "hello"

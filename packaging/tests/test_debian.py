@@ -122,7 +122,7 @@ def test_install_serve_upgrade_and_purge(podman: Engine, init: str) -> None:
     assert "in /srv/backup" in shell("star status | grep 'last backup'")
 
     # An upgrade keeps the process and the configuration. A crash restarts the process.
-    shell("dpkg --install star.deb; grep ^group /etc/star/config.toml")
+    assert "until you restart them" in shell("dpkg --install star.deb; grep ^group /etc/star/config.toml")
     assert wait_for_server() == pid
     shell(f"kill -9 {pid}")
     assert wait_for_server() != pid

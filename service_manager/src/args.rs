@@ -130,7 +130,6 @@ pub(crate) enum Which {
     /// A Redis server for the control plane
     Redis,
     /// The Star servers on this machine
-    #[value(alias = "plasma")]
     Objstore,
     /// A Triton inference server
     Triton,

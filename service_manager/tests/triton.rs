@@ -134,7 +134,6 @@ fn where_triton_is_neither_installed_nor_configured_all_does_not_name_it() {
     let names: Vec<_> = services.as_array().expect("services").iter().map(|one| one["service"].clone()).collect();
     assert_eq!(names, ["redis", "objstore"]);
     assert!(!place.succeed(&["stop", "all"]).stdout.contains("triton"));
-    assert_eq!(place.succeed(&["status", "plasma", "--json"]).json()["services"][0]["service"], "objstore");
     assert!(place.succeed(&["status", "triton"]).stdout.contains("stopped"));
     let refused = place.call(&["start", "triton"]);
     assert_eq!(refused.code, Some(1), "{refused:#?}");

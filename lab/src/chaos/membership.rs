@@ -150,14 +150,7 @@ impl Cluster {
 
     /// Removes a stopped server from the cluster, and deletes its files.
     async fn remove(&mut self, index: usize) -> Result<ServerInfo, CliError> {
-        let deadline = Clock.now() + SETTLE_TIMEOUT;
-        // The command refuses until the server's lease has expired and its stars have continued without it.
-        while let Err(error) = self.processes.run(&["server", "remove", &self.servers[index].name]).await {
-            if Clock.now() >= deadline {
-                return Err(error);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.processes.run(&["server", "remove", &self.servers[index].name]).await?;
         self.processes.remove(index);
         let server = self.servers.remove(index);
         self.delete_files(&server.name)?;

@@ -98,7 +98,7 @@ fn the_command_outlasts_restarts(place: Place) {
     let warning = place.run(&["server", "drain", "c"]).expect(0).stderr;
     assert!(warning.contains("2 of 3 replicas"), "{warning}");
     running.stop("c", Signal::TERM);
-    wait_until("c is removed", || place.run(&["server", "remove", "c"]).code == Some(0));
+    place.run(&["server", "remove", "c"]).expect(0);
     wait_for_files(&place, 3, &json!({ "a": 1, "b": 1 }));
     assert_eq!(place.run(&["get", "key"]).expect(0).stdout.trim(), "value");
 }

@@ -89,11 +89,9 @@ impl Deployment {
         self.remove(&name);
     }
 
-    /// Removes a stopped server. The command refuses while the server's lease lasts.
+    /// Removes a stopped server.
     fn remove(&self, name: &str) {
-        wait_until(&format!("{name} is removed"), || {
-            self.operator.run(&["server", "remove", name, "--connect", &self.machines[0].addr]).code == Some(0)
-        });
+        self.operator.run(&["server", "remove", name, "--connect", &self.machines[0].addr]).expect(0);
     }
 
     /// Waits until exactly these machines hold every star, and all of them are working voters. Their number must be 1, 3 or 5.

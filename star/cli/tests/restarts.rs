@@ -1,8 +1,10 @@
-//! What a restart keeps and shows: the ports of write threads, and the log lines of the server's peers.
+//! What a restart keeps and shows: the ports of write threads, the views, and the log lines of the server's peers.
 
 use std::{fs, net::TcpListener};
 
-use star_test_support::{Cluster, Place, Signal, free_port_range, wait_until};
+use serde_json::{Value, json};
+use star_core::Clock;
+use star_test_support::{Cluster, LONG_LEASE, Place, Signal, free_port_range, wait_until};
 
 const THREE_WRITERS: &str = "[limits]\nvalue_bytes_max = \"1 MiB\"\n[server]\nwriters = 3";
 
@@ -70,4 +72,45 @@ fn peers_log_an_expired_lease_and_the_return() {
     running.start("c", &[]);
     wait_until("both peers log the return", || ["a", "b"].iter().all(|name| about_c(name, "INFO", "is back") > 0));
     assert_eq!((expired("a"), expired("b")), (1, 1));
+}
+
+/// Waits until three servers serve every star, and returns the stars.
+fn settled_stars(place: &Place) -> Vec<Value> {
+    place.run(&["status", "--check", "--wait", "1m"]).expect(0);
+    let stars = place.status()["stars"].as_array().expect("stars").clone();
+    assert!(!stars.is_empty() && stars.iter().all(|star| star["joining"] == json!([])), "{stars:?}");
+    stars
+}
+
+#[test]
+fn a_full_stop_changes_no_view_and_leaves_no_lease() {
+    // A sixth of this lease is the time for the remaining signals.
+    let lease = LONG_LEASE * 3;
+    let place = Place::new(3).with_lease(lease);
+    let mut running = Cluster::serve(&place);
+    let started = Clock.now();
+    // For the duration of one lease, a new control plane assumes that every server has one.
+    wait_until("the control plane's grace period is over", || Clock.now().since(started) > lease);
+    let before = settled_stars(&place);
+    let names = ["a", "b", "c"];
+    // The others get the signal only when the first has recorded its stop.
+    running.signal("a", Signal::TERM);
+    wait_until("a is stopping", || place.run(&["server", "list"]).stdout.contains("stopping"));
+    running.signal("b", Signal::TERM);
+    running.signal("c", Signal::TERM);
+    for name in names {
+        assert!(running.wait_for_exit(name).success(), "{name}");
+        place.remove_log(name);
+    }
+
+    let _running = Cluster::serve(&place);
+    for (before, after) in before.iter().zip(settled_stars(&place)) {
+        // Each registration starts an epoch.
+        assert_eq!(after["epoch"].as_u64(), before["epoch"].as_u64().map(|epoch| epoch + 3), "{before} {after}");
+        assert_eq!((&after["leader"], &after["members"]), (&before["leader"], &before["members"]));
+    }
+    for name in names {
+        assert!(!place.log(name).contains("previous lease"), "{name}");
+    }
+    place.run(&["set", "k", "v"]).expect(0);
 }

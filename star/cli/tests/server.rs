@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use star::BlockingClient;
 use star_core::Clock;
-use star_test_support::{Cluster, LONG_LEASE, Place, RedisServer, Run, Signal, free_addr, wait_until};
+use star_test_support::{Cluster, Place, RedisServer, Run, Signal, free_addr, wait_until};
 
 use crate::client::client_options;
 
@@ -29,7 +29,6 @@ fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     let place = Place::new(3);
     let mut up = place.up(&[]);
     place.up_output();
-    let started = Clock.now();
     place.run(&["set", "k", "v"]).expect(0);
 
     let addr = free_addr();
@@ -43,10 +42,8 @@ fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     let drained = place.run(&["server", "drain", "x", "--json"]).expect(0).json();
     assert_eq!((&drained["status"], &drained["standing"]), (&"OK".into(), &"draining".into()));
     assert_eq!(line(&list(&place), "x")["views"], 0);
-    // For the duration of one lease, a new control plane assumes that every server has one, and so removes none.
-    wait_until("the control plane's grace period is over", || Clock.now().since(started) > LONG_LEASE);
     let running = place.run(&["server", "remove", "x"]).expect(1);
-    assert!(running.stderr.contains("stop it first"), "{running:?}");
+    assert!(running.stderr.contains("stop it first") && !running.stderr.contains("waiting"), "{running:?}");
 
     assert_eq!(added.stop("x", Signal::TERM), Some(0));
     place.run(&["server", "remove", "x"]).expect(0);
@@ -63,6 +60,16 @@ fn a_server_is_added_drained_stopped_removed_and_addedagain() {
     wait_until("b serves again", || serves_all(&place, "b"));
     drop(added);
     up.stop(Signal::INT);
+}
+
+#[test]
+fn remove_waits_until_the_lease_of_a_killed_member_has_expired() {
+    let place = Place::new(4);
+    let mut servers = Cluster::serve(&place);
+    servers.kill("d");
+    let removed = place.run(&["server", "remove", "d"]).expect(0);
+    assert_eq!(removed.stderr.matches("for the lease of server d to expire").count(), 1, "{removed:?}");
+    assert_eq!(*line(&list(&place), "d"), Value::Null);
 }
 
 #[test]

@@ -90,7 +90,7 @@ fn a_removed_server_in_the_configuration_is_no_fault() {
     place.run(&["server", "drain", "d"]).expect(0);
     servers.kill("d");
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail; d is drained."), Some(0));
-    wait_until("d is removed", || place.run(&["server", "remove", "d"]).code == Some(0));
+    place.run(&["server", "remove", "d"]).expect(0);
     assert_eq!(check(&place, "All is well: 3 servers are up, and any 1 of them may fail."), Some(0));
     wait_until("d has no row", || {
         place.run(&["status"]).stdout.contains("in the configuration, but not in this cluster: d")

@@ -11,7 +11,7 @@ use std::{
 };
 
 use openraft::{Config, SnapshotPolicy};
-use star_control::{clock::PlaneClock, embedded::Reply};
+use star_control::{ClusterState, ServerRecord, Standing, clock::PlaneClock, document::CLUSTER_KEY, embedded::Reply};
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{error, info};
 
@@ -43,6 +43,8 @@ const ENTRIES_KEPT: u64 = 200;
 const LIBRARY_HEARTBEAT_MS: u64 = 2000;
 /// How long a member may take to end.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(2);
+/// How often a stopping member checks whether other stopping servers still need it.
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Before a store that failed is opened again. Doubles while it fails, up to the second one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
@@ -250,10 +252,14 @@ impl Life {
             }
         };
         let membership = async { tokio::join!(discovery::bootstrap(&service, &self.report), reconcile::run(&service)) };
+        let stopped = async {
+            let _ = self.stops.wait_for(|stop| *stop).await;
+            wait_for_releases(&service).await;
+        };
         let mut discovered = None;
         let why = tokio::select! {
             biased;
-            _ = self.stops.wait_for(|stop| *stop) => None,
+            () = stopped => None,
             why = durable.failure() => Some(why.to_string()),
             why = ended => Some(why.unwrap_or_else(|| "Raft stopped".into())),
             outcome = discovery::announce(&service) => {
@@ -265,7 +271,7 @@ impl Life {
         };
         service.election.on_stop();
         if why.is_none() && discovered.is_none() {
-            election::hand_over(&service).await;
+            leave_leadership(&service).await;
         }
         let _ = tokio::time::timeout(STOP_LIMIT, service.seat.raft.shutdown()).await;
         self.current.clear();
@@ -274,6 +280,42 @@ impl Life {
         let path = self.options.directory.join(Types::FILE);
         let why = durable.failed().map_or(why, |why| StartError::Store { path, why: why.to_string() }.to_string());
         Ok(End::Failed(why, durable.held()))
+    }
+}
+
+/// Waits until the other stopping servers have released their leases. They need a majority for that, and the next start would have to
+/// wait for each lease that is left.
+async fn wait_for_releases(service: &Service) {
+    let ttl = service.options.ttl_max;
+    let deadline = PlaneClock::now() + ttl.min(STOP_LIMIT);
+    loop {
+        let now = PlaneClock::now();
+        let has_leader = service.leads().is_ok() || service.election.has_heartbeat_since(now - ttl / 3);
+        let is_leased = stopping_servers(service).iter().any(|server| service.replica.lock().has_lease(server));
+        if now >= deadline || !has_leader || !is_leased {
+            return;
+        }
+        tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the servers of other machines that are stopping or have stopped, according to this member's log.
+fn stopping_servers(service: &Service) -> Vec<ServerRecord> {
+    let document = service.replica.lock().document(CLUSTER_KEY).cloned();
+    let servers =
+        document.and_then(|found| ClusterState::decode(&found.value).ok()).into_iter().flat_map(|it| it.servers);
+    servers.filter(|one| one.standing == Standing::Stopping && one.machine_name() != service.options.me).collect()
+}
+
+/// Transfers the leadership, unless all other voters stop too.
+async fn leave_leadership(service: &Service) {
+    let stopping = stopping_servers(service);
+    let stays = |name: &str| name != service.options.me && stopping.iter().all(|server| server.name != name);
+    if stopping.is_empty() || service.voters().iter().any(|voter| stays(&voter.name)) {
+        election::hand_over(service).await;
+    } else if service.leads().is_ok() {
+        // The next heartbeat tells the others that the last release is committed.
+        tokio::time::sleep(service.options.times.heartbeat_interval()).await;
     }
 }
 

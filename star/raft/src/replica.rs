@@ -110,6 +110,11 @@ impl Replica {
         self.machine.document(key)
     }
 
+    /// Returns whether the log shows this server's lease as neither released nor expired.
+    pub(crate) fn has_lease(&self, server: &star_control::ServerRecord) -> bool {
+        self.machine.lease_end(&server.name, server.incarnation).is_some()
+    }
+
     /// Returns the entries that propose `command`: first the renewals that are only in memory, if there are any.
     pub(crate) fn proposals(&self, own_now: Time, command: Command) -> (Option<Proposal>, Proposal) {
         let (stamp, leases) = (self.stamp(own_now), self.unlogged.list());

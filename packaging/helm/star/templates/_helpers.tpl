@@ -123,7 +123,7 @@ volumeMounts:
 
 {{- define "star.container" -}}
 {{ include "star.image" . }}
-# /livez also answers while a server replays its journal, so there is no startup probe.
+# /livez also answers while a server replays its journal or waits for its peers, so there is no startup probe.
 livenessProbe:
   httpGet: {path: /livez, port: admin}
   periodSeconds: 10

@@ -1,4 +1,4 @@
-{{- /* A release of an older chart has no such values after `helm upgrade --reuse-values`. */}}
+{{- /* `helm upgrade --reuse-values` ignores the defaults, so these values may be missing. */}}
 {{- if (.Values.apply).file }}
 {{- $name := printf "%s-apply" (include "star.name" .) }}
 apiVersion: v1

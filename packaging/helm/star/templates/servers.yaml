@@ -7,9 +7,10 @@ metadata:
 spec:
   serviceName: {{ include "star.name" . }}-servers
   replicas: {{ .Values.servers }}
-  # The first start needs all servers. Updates still replace one pod at a time.
+  # The first start needs all servers, and so does the start after a full stop.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # A server is not ready while its peers have another protocol number, so a rolling update would stop at its first pod.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels: {{- include "star.serverLabels" . | nindent 6 }}

@@ -83,7 +83,7 @@ def test_a_removed_server_is_not_replaced(star: Deployment) -> None:
     prometheus.await_healthy()
     prometheus.await_silent("StarOneFailureFromOutage")
     star.kill("c")
-    eventually(lambda: star.attempt("server", "remove", "c").returncode, 0)
+    star.run("server", "remove", "c")
     eventually(lambda: bool(prometheus.query("max(star_cluster_servers) == 2")))
     prometheus.await_silent("StarServerDown c")
     prometheus.await_firing("StarOneFailureFromOutage")

@@ -2,7 +2,7 @@
 //!
 //! The handover has a timeout. The other servers take over whatever remains once the lease is released.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
@@ -11,6 +11,7 @@ use star_core::{
 
 use super::{Agent, AgentError, Answer, Call, ControlEvent, NEVER, Purpose, ServerReport, leases, outcome};
 use crate::{
+    lease::LeaseConfig,
     plan::{advanced, stopped},
     plane::{CasOutcome, Lease},
     view::{ClusterState, ServerRecord, Standing, View},
@@ -24,6 +25,12 @@ const UNANSWERED_LEASES: u32 = 2;
 
 /// The number of lease periods that a server without a successor waits for its store to record its progress.
 const SETTLE_LEASES: u32 = 3;
+
+/// Returns how long a stopping server with a journal on disk stays in its views. If the others stop within that time, no view changes.
+pub(super) fn handover_delay(lease: LeaseConfig) -> Duration {
+    // Signals to several machines arrive some tenths of a second apart, whatever the lease is.
+    (lease.ttl / 2).min(Duration::from_millis(300)).max(lease.look_every())
+}
 
 /// The phase of a graceful shutdown.
 #[derive(Clone, Copy, Debug)]
@@ -105,32 +112,28 @@ impl Agent {
                 );
             }
             if is_late || self.is_settled(report) {
-                self.handover = Handover::CheckingReplicas;
-                self.ask(Purpose::HandOver(Pending::FinalLeases), Call::Leases, Some(lease.useful()));
+                self.check_replicas();
             } else if now >= next {
                 self.handover = Handover::Settling { until, next: now + lease.look_every() / 10 };
             }
         }
     }
 
-    /// Returns the stars in which the server may take its next step. With a journal on disk there are none right after the stop request:
-    /// servers that received that request at the same time must record it first.
-    pub(super) fn ready_stars<'w>(&self, now: Time, report: &'w ServerReport) -> &'w [(StarId, Epoch)] {
+    /// Returns whether the server has just begun to stop, and waits for others that have received the same request to record it.
+    pub(super) fn delays_handover(&self, now: Time) -> bool {
         let lease = self.config.lease;
-        match self.handover {
-            _ if !self.me.durable => &report.ready,
-            Handover::Transferring { until, .. } if now + lease.ttl * HANDOVER_LEASES < until + lease.look_every() => {
-                &[]
-            }
-            _ => &report.ready,
-        }
+        let Handover::Transferring { until, .. } = self.handover else { return false };
+        self.me.durable && now + lease.ttl * HANDOVER_LEASES < until + handover_delay(lease)
     }
 
     /// Returns whether the server has finished and recorded all work in the latest views of the stars that it still holds.
     fn is_settled(&self, report: &ServerReport) -> bool {
         let (Some(settled), Some((_, state))) = (&report.settled, self.knowledge.known()) else { return true };
+        // Writes in flight cannot finish once another member has exited, and a restart from journals needs no progress record.
+        let stops_with_others =
+            |view: &View| self.me.durable && state.relies_on_journals() && has_stopping_peer(state, view, self.me.id);
         let mut held = state.stars.iter().filter(|view| view.holders().any(|id| id == self.me.id));
-        held.all(|view| settled.contains(&(view.star, view.epoch)))
+        held.all(|view| settled.contains(&(view.star, view.epoch)) || stops_with_others(view))
     }
 
     pub(super) fn on_handover_answer(
@@ -149,9 +152,7 @@ impl Agent {
             },
             Pending::FinalLeases => {
                 let others_hold_all = leases(answer).is_ok_and(|leases| self.do_others_hold_all(&leases));
-                self.knowledge.tell(ControlEvent::Left { others_hold_all });
-                self.handover = Handover::Done;
-                return;
+                return self.finish_handover(others_hold_all);
             }
         };
         let lease = self.config.lease;
@@ -179,11 +180,29 @@ impl Agent {
         let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
         let alive = self.alive(state, leases);
         let state = Arc::clone(state);
-        let (next, is_last) = next_handover_step(&state, self.me.id, self.ready_stars(now, report), &alive);
+        let (next, is_last) = if self.delays_handover(now) {
+            (marked_stopping(&state, self.me.id), false)
+        } else {
+            next_handover_step(&state, self.me.id, &report.ready, &alive)
+        };
         let Some(next) = next else { return Some(is_last) };
         let next = self.planted.state_to_install(&state, next);
         self.install(Purpose::HandOver(Pending::Set { after: Arc::clone(&next), is_last }), revision, &state, &next);
         None
+    }
+
+    /// Asks whether other servers hold all objects, unless this one is still a member. The last server of a full stop would get no response.
+    fn check_replicas(&mut self) {
+        if self.knowledge.known().is_some_and(|(_, state)| state.stars.iter().any(|view| view.is_member(self.me.id))) {
+            return self.finish_handover(false);
+        }
+        self.handover = Handover::CheckingReplicas;
+        self.ask(Purpose::HandOver(Pending::FinalLeases), Call::Leases, Some(self.config.lease.useful()));
+    }
+
+    fn finish_handover(&mut self, others_hold_all: bool) {
+        self.knowledge.tell(ControlEvent::Left { others_hold_all });
+        self.handover = Handover::Done;
     }
 
     /// Returns whether other servers, which are alive and not stopping, hold all objects of the cluster.
@@ -205,10 +224,25 @@ fn has_successor(state: &ClusterState, me: ServerId) -> bool {
     state.stars.iter().any(|view| view.is_member(me) && view.serving().any(stays))
 }
 
-/// Returns whether leaving members still expect this server to continue. Unless it records its stop, they leave it as the only holder.
+/// Returns whether a member other than `me` is recorded as stopping.
+fn has_stopping_peer(state: &ClusterState, view: &View, me: ServerId) -> bool {
+    view.members.iter().any(|id| *id != me && state.server(*id).is_some_and(|one| one.standing == Standing::Stopping))
+}
+
+/// Returns whether leaving or stopping members still expect this server to continue. Unless it records its stop, they leave it as the only holder.
 fn must_announce_stop(state: &ClusterState, me: ServerId) -> bool {
     let is_active = state.server(me).is_some_and(|record| record.durable && record.standing == Standing::Active);
-    is_active && state.stars.iter().any(|view| view.is_member(me) && !view.leaving.is_empty())
+    let is_expected = |view: &View| !view.leaving.is_empty() || has_stopping_peer(state, view, me);
+    is_active && state.stars.iter().any(|view| view.is_member(me) && is_expected(view))
+}
+
+/// Returns the state in which server `me` and the others of its machine are stopping. `None` if it is not active.
+fn marked_stopping(state: &ClusterState, me: ServerId) -> Option<ClusterState> {
+    state.server(me).filter(|record| record.standing == Standing::Active)?;
+    let mut next = state.clone();
+    let stops_too = |one: &&mut ServerRecord| one.standing.is_active() && state.share_machine(one.id, me);
+    next.servers.iter_mut().filter(stops_too).for_each(|one| one.standing = Standing::Stopping);
+    Some(next)
 }
 
 /// Returns the state after a stopping server's next step out of its views, if there is a step, and whether the handover is finished. It
@@ -222,15 +256,7 @@ pub fn next_handover_step(
     ready: &[(StarId, Epoch)],
     alive: &BTreeSet<ServerId>,
 ) -> (Option<ClusterState>, bool) {
-    let stopping = match state.server(me) {
-        Some(record) if record.standing == Standing::Active => {
-            let mut next = state.clone();
-            let stops_too = |one: &&mut ServerRecord| one.standing.is_active() && state.share_machine(one.id, me);
-            next.servers.iter_mut().filter(stops_too).for_each(|one| one.standing = Standing::Stopping);
-            Some(next)
-        }
-        _ => None,
-    };
+    let stopping = marked_stopping(state, me);
     let announced = stopped(stopping.as_ref().unwrap_or(state), me, alive);
     let next = if announced == *state { advanced(state, me, ready, alive) } else { Some(announced) };
     let stays = |id: ServerId| {

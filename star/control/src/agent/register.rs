@@ -49,6 +49,8 @@ pub(super) struct Registration {
     waits_since: Option<Time>,
     /// The time at which the server published its logs.
     published_at: Option<Time>,
+    /// The servers that were running when this incarnation last tried to publish its logs.
+    running_at_publication: Option<BTreeSet<ServerId>>,
 }
 
 /// The registration's call to the control plane that is in flight.
@@ -171,7 +173,10 @@ impl Agent {
         let seen = &self.registration.seen;
         let was_member = self.me.journals && before.state.server_named(&self.me.name).is_some();
         let has_own_lease = leases.iter().any(|lease| lease.name == self.me.name);
-        let is_unsure = was_member && !has_own_lease && has_unconfirmed_holder(&before.state, &self.me, leases, seen);
+        let is_unsure = was_member
+            && !has_own_lease
+            && self.running_before_comparison(&before.state).is_none()
+            && has_unconfirmed_holder(&before.state, &self.me, leases, seen);
         if is_unsure || may_end_soon(&before.state, &self.me, journal_is_current, leases, seen) {
             self.register_later(now); // Another server may have just stopped. Its lease will soon show that.
             return Ok(());
@@ -181,7 +186,10 @@ impl Agent {
         // A lease alone proves little: its server may have just stopped, and may restart without data.
         let seen = &self.registration.seen;
         let has_renewed = |id: &ServerId| before.state.server(*id).is_some_and(|one| seen.has_renewed(&one.name));
-        let running: BTreeSet<ServerId> = alive.iter().copied().filter(has_renewed).collect();
+        let mut running: BTreeSet<ServerId> = alive.iter().copied().filter(has_renewed).collect();
+        if let Some(earlier) = self.running_before_comparison(&before.state) {
+            running.retain(|id| earlier.contains(id));
+        }
         let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
         self.check_not_diverged(&before.state, &logs)?;
         let logs = self.planted.corrupt_logs(logs);
@@ -225,6 +233,17 @@ impl Agent {
         Ok(())
     }
 
+    /// Returns the servers that ran before the comparison of the logs, if another server has made it and has kept this one as a member.
+    ///
+    /// The stars that were compared commit nothing until this server registers. So it neither waits for the servers that have registered
+    /// since, nor joins them: it keeps the roles that the comparison has given it.
+    fn running_before_comparison(&self, state: &ClusterState) -> Option<&BTreeSet<ServerId>> {
+        let record = state.server_named(&self.me.name)?;
+        let is_compared = record.returning.as_ref().is_some_and(|published| published.is_compared);
+        let is_member = state.stars.iter().any(|view| view.is_member(record.id));
+        self.registration.running_at_publication.as_ref().filter(|_| is_compared && is_member)
+    }
+
     /// Keeps stars from resuming from a mapped store whose journal is missing. Their writes would go to a directory that a late mount
     /// hides, and the real journal would be out of date. The operator can still choose the store with `--lose-objects`.
     fn distrust_store_without_journal(&mut self, state: &ClusterState) {
@@ -248,6 +267,7 @@ impl Agent {
             return false;
         }
         if *published != before.state {
+            self.registration.running_at_publication = Some(running.clone());
             let expected = before.revision;
             let after = Arc::clone(published);
             let unleased = vec![self.me.name.clone()];

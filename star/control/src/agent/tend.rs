@@ -14,7 +14,7 @@ use star_core::{
 
 use super::{
     Agent, AgentError, Answer, Bug, Call, ControlEvent, NEVER, Purpose, ServerReport, blocked_stars::BlockedStars,
-    expired_peers::ExpiredPeers, knowledge::Part, leases, outcome, renewals::Renewals,
+    expired_peers::ExpiredPeers, handover::handover_delay, knowledge::Part, leases, outcome, renewals::Renewals,
 };
 use crate::{
     lease::LeaseConfig,
@@ -46,6 +46,8 @@ pub(super) struct Tending {
     damaged_copies: Vec<(StarId, Epoch)>,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
+    /// Since when a running server with a journal on disk has been seen stopping.
+    stop_seen_at: Option<Time>,
     /// From when on a lease is of a server that lives: before, it may be of one that had just ended when this one came.
     pub(super) knows_others_at: Time,
     /// The lives of the servers, and since when this one knows of each that began meanwhile.
@@ -74,6 +76,7 @@ impl Tending {
             stalled_joins: Vec::new(),
             damaged_copies: Vec::new(),
             grace_until: Time::ZERO,
+            stop_seen_at: None,
             knows_others_at: NEVER,
             lives: BTreeMap::new(),
             at: NEVER,
@@ -96,6 +99,19 @@ impl Tending {
             }
         }
         newcomers
+    }
+
+    /// Returns whether a server has just begun to stop, and still delays its handover. The planner would ask it to leave.
+    fn awaits_full_stop(
+        &mut self,
+        now: Time,
+        state: &ClusterState,
+        alive: &BTreeSet<ServerId>,
+        delay: Duration,
+    ) -> bool {
+        let stops = |one: &ServerRecord| one.durable && one.standing == Standing::Stopping && alive.contains(&one.id);
+        self.stop_seen_at = state.servers.iter().any(stops).then(|| self.stop_seen_at.unwrap_or(now));
+        self.stop_seen_at.is_some_and(|since| now.since(since) < delay)
     }
 
     /// Returns the servers of `alive` that may be reported as unreachable: those that have outlived their link, and those that are reported
@@ -227,7 +243,8 @@ impl Agent {
             // The planner counts these as alive. Without a measurement, every star would fit on them.
             placement.spaces.unmeasured.extend(newcomers.difference(&alive));
         }
-        let steps = self.ready_stars(now, report);
+        let steps: &[_] = if self.delays_handover(now) { &[] } else { &report.ready };
+        let awaits_full_stop = self.tending.awaits_full_stop(now, &state, &alive, handover_delay(self.config.lease));
         self.tending.renewals.update(asked, leases);
         // A renewal may still be on its way when its server dies.
         let reportable = self.tending.reportable(&state, &alive, report, self.config.lease.look_every());
@@ -248,7 +265,7 @@ impl Agent {
         impairments.extend((broken.contains(&me) && can_do_without(&state, me, &alive)).then_some(Impairment::Disk));
         impairments.extend(self.peer_reports.update(now, self.config.lease.ttl, me, &state, &alive));
         // After a full stop the others come back, too. Nobody is taken out before.
-        let is_patient = now < *grace_until && !are_all_there(&state, &alive);
+        let is_patient = awaits_full_stop || (now < *grace_until && !are_all_there(&state, &alive));
         let next = withdraw_published_logs(&state, me)
             .or_else(|| clear_last_holders(&state, &alive))
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))

@@ -93,7 +93,7 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
     let mut warn_at = PlaneClock::now() + WARN_AFTER;
     loop {
         let membership = service.membership();
-        let has_leader = service.election.lock().timer.contact().is_some_and(|contact| contact > since);
+        let has_leader = service.election.has_heartbeat_since(since);
         if next_request(service) != *request || membership.voter_ids().all(|voter| voter != seat.store) {
             return None;
         }

@@ -84,6 +84,11 @@ impl Election {
         !self.lock().is_stopping
     }
 
+    /// Returns whether a leader's heartbeat has arrived since `since`.
+    pub(crate) fn has_heartbeat_since(&self, since: Time) -> bool {
+        self.lock().timer.contact().is_some_and(|contact| contact > since)
+    }
+
     pub(crate) fn on_stop(&self) {
         self.lock().is_stopping = true;
     }

@@ -365,7 +365,7 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
 }
 
 fn no_description() -> CliError {
-    CliError::usage("the cluster does not provide its settings: it uses Redis, or a release before 0.1.2").hint(
+    CliError::usage("the cluster does not provide its settings, because it uses Redis").hint(
         "copy its configuration file to this machine, append this server to [cluster] servers, and start it with `star serve` or systemd",
     )
 }

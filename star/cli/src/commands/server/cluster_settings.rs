@@ -95,7 +95,7 @@ fn refused(unreported: BTreeSet<String>) -> CliError {
     CliError::new(format!(
         "cannot change the cluster's settings, because these servers have not reported theirs, and may use their own: {names}"
     ))
-    .hint("start them with release 0.3.0 or later, or remove them with `star server remove`")
+    .hint("start them, or remove them with `star server remove`")
 }
 
 /// Returns the cluster's number of replicas, or the configured one if no server has reported any. `None` means all servers.

@@ -105,7 +105,7 @@ impl JoinedSettings {
             }
         }
         replace(path, &document.to_string()).map_err(|error| failed(&error))?;
-        // A later release may share a setting that this one lacks.
+        // The cluster's settings may be invalid together with those of this file.
         if let Err(error) = Config::load(Some(path), std::iter::empty(), &[]) {
             before.map_or_else(|| fs::remove_file(path), |before| replace(path, &before))?;
             return Err(error.into());

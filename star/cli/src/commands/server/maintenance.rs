@@ -11,7 +11,6 @@ use star_control::{
 };
 use star_core::{
     Clock,
-    compat::Feature,
     config::{Config, units::parse_duration},
     status::field,
     storage::PlacementStatus,
@@ -88,11 +87,6 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     }
     // No star waits for a witness.
     let no_copy = *no_copy && !state.server_named(name).is_some_and(ServerRecord::is_witness);
-    if no_copy && !state.supports(Feature::NoCopy) {
-        let older = state.names(servers().filter(|server| !server.supports(Feature::NoCopy)).map(|server| server.id));
-        let why = format!("--no-copy needs release 0.3.0 or later on all servers, and these may be older: {older}");
-        return Err(CliError::new(why).hint("upgrade and start them, or leave --no-copy out"));
-    }
     let until_ms = (!end).then(|| (unix_time() + *duration).as_millis() as u64);
     let change = |document: &mut PlacementDocument| {
         document.maintenance.remove(name);
@@ -113,8 +107,6 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &Maintenance
     output::result(global, &line, format!("server {name} is {what}"))?;
     if no_copy {
         output::note(format!("warning: while {name} is absent, {NO_COPY_RISK}"));
-    } else if !end && !state.supports(Feature::Maintenance) {
-        output::note("warning: servers of releases before 0.2.0 ignore this, and replace an absent server at once");
     } else if !end && state.stars.iter().any(|view| is_copied_at_once(&state, view, name)) {
         output::note(
             "warning: a star with only one copy left is copied at once, also during maintenance; see --no-copy",

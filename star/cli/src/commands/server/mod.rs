@@ -20,7 +20,7 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
-    compat::{Feature, Marker},
+    compat::Marker,
     config::Config,
     health::{Problem, ProblemKind},
     view::Impairment,
@@ -132,27 +132,19 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
     outcome.map_err(|error| if error.is_plane_unreachable() { error.hint(hint) } else { error })
 }
 
-/// Whether a server is a voter of the embedded control plane.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Vote {
-    None,
-    /// A running server says that it is one of several voters, or none responds.
-    Possible,
-    Only,
-}
-
-async fn vote_of(config: &Config, plane: &Plane, state: &ClusterState, name: &str) -> Result<Vote, CliError> {
+/// Returns whether a running server says that `name` is a voter of the embedded control plane, or none responds.
+async fn may_be_voter(config: &Config, plane: &Plane, state: &ClusterState, name: &str) -> Result<bool, CliError> {
     let carrier = TcpCarrier::with_credentials(SHOW_EVERY, config.admin_credentials());
     let alive = alive(state, &plane.leases().await?);
-    let mut is_unknown = state.supports(Feature::VoterChanges);
+    let mut is_unknown = true;
     for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
         let Ok(Some(description)) = star_raft::describe(&carrier, &server.addr).await else { continue };
         if description.voters.iter().any(|voter| voter == name) {
-            return Ok(if description.voters.len() == 1 { Vote::Only } else { Vote::Possible });
+            return Ok(true);
         }
         is_unknown &= description.voters.is_empty();
     }
-    Ok(if is_unknown { Vote::Possible } else { Vote::None })
+    Ok(is_unknown)
 }
 
 async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
@@ -260,7 +252,7 @@ async fn drain(
     let mut last_progress: Vec<String> = Vec::new();
     let mut reported = BTreeSet::new();
     loop {
-        let (state, left, vote) = match drain_progress(config, &plane, id, name).await {
+        let (state, left, may_vote) = match drain_progress(config, &plane, id, name).await {
             Ok(progress) => progress,
             // Moving the vote of the control plane's leader causes an election.
             Err(error) if error.is_plane_unreachable() && Clock.now() < ends => {
@@ -269,18 +261,7 @@ async fn drain(
             }
             Err(error) => return Err(error),
         };
-        if left == 0 && vote != Vote::None && !state.supports(Feature::VoterChanges) {
-            if vote == Vote::Only {
-                let why = format!(
-                    "server {name} holds no star, but it is the only voter: stopping it would stop the cluster"
-                );
-                return Err(CliError::new(why)
-                    .hint("upgrade all servers to release 0.1.2 or later, or remove those that are gone"));
-            }
-            output::note(format!("server {name} remains a voter until all servers run release 0.1.2 or later"));
-            return done(global, name, standing, true);
-        }
-        if left == 0 && vote == Vote::None {
+        if left == 0 && !may_vote {
             if !state.server(id).is_some_and(ServerRecord::is_witness) {
                 warn_of_few_copies(replicas, &state);
             }
@@ -331,21 +312,18 @@ async fn drain(
     }
 }
 
-/// Returns the cluster, the number of stars that the server is in, and its vote once it is in none.
+/// Returns the cluster, the number of stars that the server is in, and whether it may be a voter once it is in none.
 async fn drain_progress(
     config: &Config,
     plane: &Plane,
     id: ServerId,
     name: &str,
-) -> Result<(ClusterState, usize, Vote), CliError> {
+) -> Result<(ClusterState, usize, bool), CliError> {
     let (_, state) = state(plane).await?;
     let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
-    let vote = if left == 0 && matches!(plane, Plane::Embedded(_)) {
-        vote_of(config, plane, &state, name).await?
-    } else {
-        Vote::None
-    };
-    Ok((state, left, vote))
+    let may_vote =
+        left == 0 && matches!(plane, Plane::Embedded(_)) && may_be_voter(config, plane, &state, name).await?;
+    Ok((state, left, may_vote))
 }
 
 /// Warns if a drain has ended although no server took over, because too few can.
@@ -395,8 +373,7 @@ async fn change(
             Ok(CasOutcome::Done(_)) => return Ok(id),
             Ok(CasOutcome::Conflict) => {}
             Ok(CasOutcome::Leased(name)) => {
-                return Err(CliError::new(format!("server {name} is running, or its lease has not expired yet"))
-                    .hint("stop it first"));
+                return Err(CliError::new(format!("server {name} still holds its lease")).hint("stop it first"));
             }
             // It may have been done: the next look tells.
             Err(PlaneError::Unreachable { .. }) => tokio::time::sleep(LOOK_EVERY).await,

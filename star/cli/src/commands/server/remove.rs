@@ -1,20 +1,29 @@
 //! Forgetting a server, and giving up what only it has.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
 use star_control::{
-    ClusterState, ControlPlane, PlanConfig, Standing,
-    plan::{alive, awaited, chronicled, plan, removed},
+    ClusterState, ControlPlane, PlanConfig, Plane, ServerRecord, Standing,
+    plan::{SeenRenewed, alive, awaited, chronicled, plan, removed},
 };
-use star_core::{ServerId, config::Config};
+use star_core::{Clock, ServerId, config::Config};
 
-use super::{change, cluster_settings, state};
+use super::{LOOK_EVERY, SHOW_EVERY, change, cluster_settings, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
-    output,
+    output, status,
 };
+
+/// How long a server that has just been told to stop may still look as if it were running.
+const EXIT_WITHIN: Duration = Duration::from_millis(500);
+
+/// How many leases the command waits for a stopped server. An election in the control plane starts its lease again.
+const WAIT_LEASES: u32 = 3;
+
+/// How much longer it waits, for that election and for the other servers to change the views.
+const WAIT_EXTRA: Duration = Duration::from_secs(5);
 
 /// What became of the stars of a server that was given up.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,20 +39,7 @@ struct Fates {
 }
 
 pub(super) async fn run(global: &GlobalArgs, config: &Config, name: &str, loses: bool) -> CliResult {
-    let plane = star::control_plane(config)?;
-    let replicas = cluster_settings::replicas(&plane, &state(&plane).await?.1, config).await?;
-    let leases = plane.leases().await?;
-    let mut fates = Fates::default();
-    let next = |state: &ClusterState, id| {
-        let alive = alive(state, &leases);
-        let Some(after) = removed(state, id, loses).map_err(|why| refused(state, id, &alive, &why))? else {
-            return Ok(None);
-        };
-        let after = begun_again(state, after, replicas, &alive);
-        fates = Fates::of(state, &after, &alive);
-        Ok(Some(after))
-    };
-    change(&plane, name, next).await?;
+    let fates = remove(&star::control_plane(config)?, config, name, loses).await?;
     if global.json {
         let standing = Standing::Removed;
         let Fates { lost, older, resumed, .. } = &fates;
@@ -57,11 +53,65 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, name: &str, loses:
     Ok(Exit::Done)
 }
 
+/// Removes a server. If it has stopped, waits until its lease has expired and its stars have continued without it.
+async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Result<Fates, CliError> {
+    let replicas = cluster_settings::replicas(plane, &state(plane).await?.1, config).await?;
+    let began = Clock.now();
+    let mut ttl = Duration::from_millis(config.control.lease_ttl_ms);
+    let (mut seen, mut has_waited) = (SeenRenewed::default(), false);
+    loop {
+        let leases = plane.leases().await?;
+        seen.look(&leases);
+        ttl = leases.iter().map(|lease| lease.remaining).fold(ttl, Duration::max);
+        let mut fates = Fates::default();
+        // The server's record, unless a refusal is final.
+        let mut pending = None;
+        let next = |state: &ClusterState, id| {
+            let alive = alive(state, &leases);
+            let outcome = removed(state, id, loses);
+            let is_final = outcome.is_err() && !stars_awaiting(state, id, &alive).is_empty();
+            pending = state.server(id).filter(|_| !is_final).cloned();
+            let Some(after) = outcome.map_err(|why| refused(state, id, &alive, &why))? else { return Ok(None) };
+            let after = begun_again(state, after, replicas, &alive);
+            fates = Fates::of(state, &after, &alive);
+            Ok(Some(after))
+        };
+        let Err(error) = change(plane, name, next).await else { return Ok(fates) };
+        let Some(server) = pending else { return Err(error) };
+        let waited = Clock.now().since(began);
+        if waited >= EXIT_WITHIN {
+            let limit = ttl * WAIT_LEASES + WAIT_EXTRA;
+            if waited >= limit || is_running(config, &server, &seen).await {
+                return Err(error);
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                output::note(format!("waiting up to {} s for the lease of server {name} to expire", limit.as_secs()));
+            }
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Returns whether a server runs, and is not stopping. It renews a long lease rarely, so its status is requested too.
+async fn is_running(config: &Config, server: &ServerRecord, seen: &SeenRenewed) -> bool {
+    let responds = async {
+        let servers = [(server.name.clone(), server.addr.clone())];
+        let found = status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await;
+        found.servers.iter().any(|one| one.own.as_ref().is_some_and(|own| own.name == server.name))
+    };
+    server.standing != Standing::Stopping && (seen.has_renewed(&server.name) || responds.await)
+}
+
+/// Returns the stars that cannot continue without the data of server `id`, which is down.
+fn stars_awaiting(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>) -> Vec<u16> {
+    let waits = |star: &usize| !awaited(state, *star, alive).is_disjoint(&state.meant_by(id));
+    (0..state.stars.len()).filter(waits).map(|star| state.stars[star].star.0).collect()
+}
+
 /// Why a server is not forgotten, and what to do.
 fn refused(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>, why: &dyn std::fmt::Display) -> CliError {
     let name = state.server(id).map_or_else(|| id.to_string(), |server| server.name.clone());
-    let waits = |star: &usize| !awaited(state, *star, alive).is_disjoint(&state.meant_by(id));
-    let stars: Vec<u16> = (0..state.stars.len()).filter(waits).map(|star| state.stars[star].star.0).collect();
+    let stars = stars_awaiting(state, id, alive);
     if stars.is_empty() {
         return CliError::new(format!("server {name} cannot be removed: {why}"));
     }
