@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::compat::Marker;
+use crate::network::Cause;
 
 /// The kinds of refusal. Each says by itself whether the same request may succeed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -46,9 +46,6 @@ pub enum ErrorCode {
     /// The client's key lacks the right for this request.
     Forbidden,
 }
-
-/// Part of the message with which a server refuses to join the chunks of one more object.
-pub const ASSEMBLY_REFUSED: &str = Marker::AssemblyRefused.text();
 
 impl ErrorCode {
     /// Whether the same request, with the same request id, may succeed later or at another server.
@@ -101,6 +98,22 @@ impl fmt::Display for ErrorCode {
     }
 }
 
+/// The cases of an [`ErrorCode`] that Star's own clients treat apart. JSON responses leave it out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailureKind {
+    /// The code says all.
+    #[default]
+    General,
+    /// The cluster requires keys, and the connection has presented none. Without TLS, the code is `DISABLED`.
+    KeyRequired,
+    /// The server no longer accepts the certificate with which the connection was opened.
+    CertificateRefused,
+    /// The server has no memory now to join an object's chunks. It can still send them one by one.
+    AssemblyRefused,
+    /// The key index is damaged at the key, and not only its value.
+    IndexDamaged,
+}
+
 /// A refusal: its kind, and a sentence for people (what happened, why, what to do next).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{code}: {message}")]
@@ -109,26 +122,35 @@ pub struct Failure {
     pub code: ErrorCode,
     /// The sentence for people.
     pub message: String,
+    /// The particular case of the code.
+    pub kind: FailureKind,
 }
 
 impl Failure {
     /// A refusal of this kind.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), kind: FailureKind::General }
     }
 
-    /// Returns whether the cluster requires keys, and the connection has presented none.
-    pub fn is_key_required(&self) -> bool {
-        self.is_access_denied() && Marker::KeyRequired.is_in(&self.message)
+    /// Returns this refusal as a particular case of its code.
+    #[must_use]
+    pub fn with_kind(self, kind: FailureKind) -> Self {
+        Self { kind, ..self }
     }
 
-    /// Returns whether the server has no memory now to join an object's chunks. It can still send them one by one.
-    pub fn is_assembly_refused(&self) -> bool {
-        self.code == ErrorCode::Overloaded && Marker::AssemblyRefused.is_in(&self.message)
+    /// Returns whether the client has no valid key, or lacks a right.
+    pub fn is_access_denied(&self) -> bool {
+        self.kind == FailureKind::KeyRequired || matches!(self.code, ErrorCode::Unauthenticated | ErrorCode::Forbidden)
     }
 
-    /// Returns whether the server no longer accepts the certificate with which the connection was opened.
-    pub fn is_certificate_refused(&self) -> bool {
-        self.code == ErrorCode::Unauthenticated && Marker::CertificateRefused.is_in(&self.message)
+    /// Returns why a server cannot be used that refuses a connection or a status request in this way.
+    pub fn cause(&self) -> Cause {
+        match self.kind {
+            FailureKind::CertificateRefused => Cause::CertificateExpired,
+            _ if self.is_access_denied() => Cause::Keys,
+            // A running server never gives this code for those.
+            _ if self.code == ErrorCode::NotServing => Cause::AwaitsUpgrade,
+            _ => Cause::Other,
+        }
     }
 }

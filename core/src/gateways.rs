@@ -8,9 +8,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use self::registry::Registry;
+use crate::message::{from_postcard, to_postcard};
 
-/// The first byte of a gateway's message, which tells it from the other frames of kind `Local`.
-const GATEWAY_TAG: u8 = 0x7f;
 /// The field of a server's status that has its [`Entry`] of each gateway.
 pub const STATUS_FIELD: &str = "gateways";
 /// How often a gateway sends a heartbeat to each server.
@@ -54,20 +53,18 @@ pub enum Message {
 }
 
 impl Message {
-    /// Returns the header of a frame of kind `Local`. Its content is JSON.
+    /// Returns the header of a frame of kind `Gateway`.
     pub fn encode(&self) -> Vec<u8> {
-        let mut header = vec![GATEWAY_TAG];
-        serde_json::to_writer(&mut header, self).expect("a message has only texts and numbers");
+        let mut header = Vec::new();
+        to_postcard(self, &mut header);
         header
     }
 
-    /// Returns `None` if the header is of another kind.
-    pub(crate) fn decode(header: &[u8]) -> Option<Result<Self, String>> {
-        let json = header.strip_prefix(&[GATEWAY_TAG])?;
-        if json.len() > MESSAGE_BYTES_MAX {
-            return Some(Err(format!("a gateway's message may have at most {MESSAGE_BYTES_MAX} bytes")));
+    pub(crate) fn decode(header: &[u8]) -> Result<Self, String> {
+        if header.len() > MESSAGE_BYTES_MAX {
+            return Err(format!("a gateway's message may have at most {MESSAGE_BYTES_MAX} bytes"));
         }
-        Some(serde_json::from_slice(json).map_err(|error| format!("cannot decode a gateway's message: {error}")))
+        from_postcard(header)
     }
 }
 
@@ -84,20 +81,16 @@ pub struct Entry {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
-    use crate::message::{Local, Wire};
 
     #[test]
-    fn a_message_is_bounded_and_is_no_local_request() {
-        let message = Message::Forget("a:1".to_owned());
-        assert_eq!(message.encode(), b"\x7f{\"forget\":\"a:1\"}");
-        assert!(Local::decode(&message.encode(), Bytes::new()).is_err());
-        assert_eq!(Message::decode(&message.encode()), Some(Ok(message)));
-        assert_eq!(Message::decode(&[3]), None);
-        for invalid in [vec![GATEWAY_TAG], Message::Forget("a".repeat(MESSAGE_BYTES_MAX)).encode()] {
-            assert!(Message::decode(&invalid).unwrap().is_err());
+    fn a_message_is_bounded() {
+        let heartbeat = Heartbeat { name: "a:1".to_owned(), fault: Some("no key".to_owned()), ..Heartbeat::default() };
+        for message in [Message::Forget("a:1".to_owned()), Message::Heartbeat(Box::new(heartbeat))] {
+            assert_eq!(Message::decode(&message.encode()), Ok(message));
+        }
+        for invalid in [vec![], vec![3], Message::Forget("a".repeat(MESSAGE_BYTES_MAX)).encode()] {
+            assert!(Message::decode(&invalid).is_err());
         }
     }
 }

@@ -9,7 +9,6 @@ pub mod admission;
 pub mod alarm;
 pub mod cluster;
 pub mod collections;
-pub mod compat;
 #[cfg(feature = "server")]
 pub mod config;
 pub mod damage;
@@ -53,7 +52,7 @@ pub mod store;
 pub mod time;
 pub mod view;
 
-pub use error::{ErrorCode, Failure};
+pub use error::{ErrorCode, Failure, FailureKind};
 pub use ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, StarId, Version};
 pub use key::{Key, KeyRef};
 pub use time::{Clock, Time};

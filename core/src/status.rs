@@ -12,10 +12,12 @@ use crate::{
     view::{ClusterState, ServerRecord, View},
 };
 
-/// A server's status. Servers of other versions and of other systems say less: what is missing has its default.
+/// A server's status. The servers of other systems say less: what is missing has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerStatus {
+    /// The version of its program.
+    pub version: String,
     /// Its name; empty if it says none.
     pub name: String,
     /// Its number in the cluster.
@@ -36,7 +38,7 @@ pub struct ServerStatus {
     pub readers: Option<ReadersUsage>,
     /// Bytes of values that it holds as origin until they are committed.
     pub buffer_bytes: u64,
-    /// The longest value that it accepts in one request; 0 if it is older than 0.1.2.
+    /// The longest value that it accepts in one request.
     pub value_bytes_max: u64,
     /// What it did since it started.
     pub counters: Counters,
@@ -148,10 +150,63 @@ pub struct PlaneStatus {
     pub role: String,
     /// The name of the server that leads an embedded one.
     pub leader: Option<String>,
-    /// What is wrong, and what to do.
-    pub note: Option<String>,
-    /// The names of the servers that vote in an embedded one. Servers before 0.1.2 report none.
+    /// What is wrong.
+    pub warnings: Vec<Warning>,
+    /// The names of the servers that vote in an embedded one.
     pub voters: Vec<String>,
+}
+
+impl PlaneStatus {
+    /// Returns all warnings as one text.
+    pub fn note(&self) -> Option<String> {
+        Warning::join(&self.warnings)
+    }
+
+    /// Returns whether there is a warning of this kind.
+    pub fn warns_of(&self, kind: WarningKind) -> bool {
+        self.warnings.iter().any(|warning| warning.kind == kind)
+    }
+}
+
+/// Something that a server reports as wrong.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warning {
+    /// Its class.
+    pub kind: WarningKind,
+    /// What is wrong, and what to do.
+    pub text: String,
+}
+
+/// The classes of warnings that programs treat apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WarningKind {
+    /// The control plane does not respond.
+    NoResponse,
+    /// The control plane is older than the server's data.
+    LostState,
+    /// A join makes no progress.
+    JoinStalled,
+    /// The lease is too short for the network.
+    ShortLease,
+    /// The server's clock differs from those of others.
+    ClockSkew,
+    /// Any other.
+    Other,
+}
+
+impl WarningKind {
+    /// Returns a warning of this kind.
+    pub fn with(self, text: impl Into<String>) -> Warning {
+        Warning { kind: self, text: text.into() }
+    }
+}
+
+impl Warning {
+    /// Returns the texts of these warnings as one, or `None` without warnings.
+    pub fn join<'a>(warnings: impl IntoIterator<Item = &'a Self>) -> Option<String> {
+        warnings.into_iter().map(|warning| warning.text.clone()).reduce(|all, next| format!("{all}; {next}"))
+    }
 }
 
 /// How far a server is. Only [`Self::Ready`] is ready.
@@ -194,30 +249,10 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// Returns the server's `version` from the JSON of a STATUS response. Older servers, and other systems, send none.
-///
-/// ```
-/// use star_core::status::{ServerStatus, server_version};
-///
-/// assert_eq!(server_version(&ServerStatus::default().to_json()).as_deref(), Some(star_core::VERSION));
-/// assert_eq!(server_version(r#"{"name":"a"}"#), None);
-/// ```
-pub fn server_version(status_json: &str) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Versioned {
-        version: Option<String>,
-    }
-    serde_json::from_str::<Versioned>(status_json).ok()?.version
-}
-
 impl ServerStatus {
-    /// Encodes this server's own status for a STATUS response: all fields, and this build's [`crate::VERSION`] as `version`.
-    ///
-    /// The version is not a field, because programs may construct or destructure this type with all its fields. Read it with
-    /// [`server_version`].
+    /// Encodes it for a STATUS response.
     pub fn to_json(&self) -> String {
-        let fields = serde_json::to_string(self).ok();
-        fields.and_then(|fields| with_field(&fields, "version", &crate::VERSION)).expect("a status has a JSON form")
+        serde_json::to_string(self).expect("a status has a JSON form")
     }
 
     /// This server in the cluster's list.
@@ -265,7 +300,7 @@ impl ServerStatus {
         let is_spare = || {
             let Some(own) = field::<PlacementStatus>(status_json, PlacementStatus::FIELD) else { return false };
             let mut views = self.cluster.iter().flat_map(|cluster| &cluster.stars);
-            // In a rolling upgrade, the server's own planner adds no members, and so has no star for it although some lack it.
+            // The server's report may be older than the views.
             own.is_spare && !views.any(|view| self.belongs_to(view, Some(own.replicas)))
         };
         match self.readiness() {
@@ -301,10 +336,13 @@ impl ServerStatus {
     }
 }
 
+/// Begins each log line about the progress of loading a journal. A server answers no STATUS then, so programs look for this instead.
+pub const LOADING_JOURNAL: &str = "loading the journal:";
+
 /// The field of a server's status that is `true` while it refuses most writes as `OVERLOADED`, and absent otherwise.
 pub const OVERLOADED_FIELD: &str = "overloaded";
 
-/// Returns a status with a further field. [`ServerStatus`] is released, and cannot gain one. `None` unless it is an object with fields.
+/// Returns a status with a further field, for the layers above the protocol that has encoded it. `None` unless it is an object with fields.
 pub fn with_field(status_json: &str, name: &str, value: &impl Serialize) -> Option<String> {
     let fields = status_json.strip_suffix('}').filter(|fields| fields.contains(':'))?;
     Some(format!(r#"{fields},"{name}":{}}}"#, serde_json::to_string(value).ok()?))
@@ -412,14 +450,12 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_added_to_the_json_and_changes_nothing_else() {
+    fn a_status_is_read_as_it_was_written() {
         let mut status = status(500, &[true], vec![view(0, &[1, 2], 1)]);
         // A map with numeric keys, which serde's flattening can write but not read.
         status.cluster.as_mut().expect("a cluster").servers[1].held.insert(StarId(0), crate::view::Held::default());
-        let (old, new) = (serde_json::to_string(&status).unwrap(), status.to_json());
-        assert_eq!(new, format!(r#"{},"version":"{}"}}"#, old.strip_suffix('}').unwrap(), crate::VERSION));
-        assert_eq!(serde_json::from_str::<ServerStatus>(&new).unwrap(), status);
-        assert_eq!((server_version(&old), server_version(&new)), (None, Some(crate::VERSION.to_owned())));
+        let decoded = serde_json::from_str::<ServerStatus>(&status.to_json()).unwrap();
+        assert_eq!(decoded, status);
     }
 
     #[test]

@@ -334,7 +334,7 @@ fn absurd_lengths_end_the_stream() {
     assert!(matches!(frames(&[&huge]), Err(FrameError::Garbage(0x80))), "the first byte of a length is 0");
     let large = (1_u64 << 55).to_be_bytes();
     assert!(matches!(frames(&[&large]), Err(FrameError::Absurd { .. })));
-    let mut compact = vec![frame::MAGIC, 1, 0, 0];
+    let mut compact = FrameKind::Request.start().to_vec();
     compact.extend([0xFF; 16]);
     assert!(matches!(frames(&[&compact]), Err(FrameError::Absurd { .. })));
 }

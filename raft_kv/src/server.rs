@@ -318,8 +318,8 @@ impl door::Answers for Members {
     async fn handle(&self, call: &[u8]) -> Vec<u8> {
         let told = match from_postcard(call) {
             Ok(Envelope::Member(call)) => self.0.answer(call).await,
-            Ok(_) => Told::Refused("this server is a key-value store, not a control plane".into()),
-            Err(why) => Told::Refused(format!("malformed Raft RPC: {why}")),
+            Ok(_) => Told::refused("this server is a key-value store, not a control plane"),
+            Err(why) => Told::refused(format!("malformed Raft RPC: {why}")),
         };
         let mut answer = Vec::new();
         to_postcard(&told, &mut answer);

@@ -132,7 +132,7 @@ async fn status(name: &str, addr: &str, options: &ClientOptions) -> Result<(Serv
 
 /// How many stars a server serves and leads, if it is ready.
 fn ready(status: &ServerStatus, readiness: Readiness) -> Result<(usize, usize), String> {
-    match (readiness, status.plane.as_ref().and_then(|plane| plane.note.as_ref())) {
+    match (readiness, status.plane.as_ref().and_then(|plane| plane.note())) {
         (Readiness::Ready { serving, leading }, _) => Ok((serving, leading)),
         (_, Some(note)) => Err(format!("{readiness} ({note})")),
         (_, None) => Err(readiness.to_string()),

@@ -197,7 +197,7 @@ fn half_a_frame_then_silence() {
     ]);
     // Some stop early, some late; some of them speak the compact codec.
     let whole = framed(br#"{"type":"SET","key":"half","value":"never whole"}"#);
-    let compact = [0xA7, 1, 0, 0, 20, 0, 0, 0, 0, 0, 16, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3];
+    let compact = [0xA7, 1, 1, 0, 20, 0, 0, 0, 0, 0, 16, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3];
     let mut halves: Vec<Wire> = Vec::new();
     for bytes in [&whole[..3], &whole[..8], &whole[..whole.len() - 1], &compact[..1], &compact[..12], &compact[..]] {
         let mut wire = cluster.connect();

@@ -122,7 +122,7 @@ impl CheckedServices {
             self.read();
             self.write(0, "k0");
             let tells = |own: &Value| {
-                let note = own["plane"]["note"].as_str().unwrap_or_default();
+                let note = own["plane"]["warnings"].to_string();
                 own["lease_ms"] == 0 && SAID.iter().all(|part| note.contains(part))
             };
             self.statuses().iter().all(tells)

@@ -203,6 +203,7 @@ fn options(
         writers: 1,
         writer_port_step: 0,
         ports_file: None,
+        protocol_file: None,
         readers: 0,
         reader_io: ReaderIo::Auto,
         store_path: directory.join(&server.name),

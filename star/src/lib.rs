@@ -25,15 +25,14 @@ pub use cluster::server_name;
 pub use cluster::{LocalError, StarCluster};
 #[doc(hidden)]
 pub use damaged_snapshots::add_damaged_snapshots;
-pub use server::{ServerOptions, StarServer, StartError, control_plane};
+pub use server::{ServerOptions, StarServer, StartError, control_plane, wait_for_peers};
 pub use star_client::{
     Attributes, BlockingClient, BlockingReader, BlockingWriter, ByteRange, Cache, CacheError, CacheUsage, Capacity,
     CasOutcome, ClientError, ClientOptions, Condition, Credentials, Encoding, ErrorCode, Event, Expiry, Failure,
     ListEntry, Listing, NetworkError, Notice, Object, ObjectInfo, ObjectReader, ObjectRef, ObjectWriter, Options, Page,
     Room, Spool, SpoolingWriter, Staged, StarClient, Subscription, Transport, Value, Version, WriteOptions,
 };
-pub use star_host::ControlOptions;
-#[doc(hidden)]
+pub use star_host::{ControlOptions, ServerFailure};
 pub use star_protocol as protocol;
 
 /// Runs the Rust examples of the README and the manual as doc tests.

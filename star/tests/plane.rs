@@ -74,7 +74,10 @@ fn a_server_says_what_it_waits_for_and_refuses_until_the_plane_is_founded() {
         let mut servers = vec![start(&config, "a"), start(&config, "b")];
         let found = until("it names the one that is missing", async || {
             let status = status(&addr).await?;
-            status["plane"]["note"].as_str().is_some_and(|note| note.contains("start c")).then_some(status)
+            status["plane"]["warnings"][0]["text"]
+                .as_str()
+                .is_some_and(|note| note.contains("start c"))
+                .then_some(status)
         });
         assert_eq!(found.await["plane"]["role"], "founding");
         let (only, hasty) =
@@ -94,7 +97,7 @@ fn a_server_says_what_it_waits_for_and_refuses_until_the_plane_is_founded() {
             let plane = status(&addr).await?["plane"].clone();
             (plane["role"] == "member" && plane["leader"].is_string()).then_some(plane)
         });
-        assert_eq!(member.await["note"], Value::Null);
+        assert_eq!(member.await["warnings"], serde_json::json!([]));
     });
 }
 

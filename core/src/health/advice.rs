@@ -1,18 +1,15 @@
 //! Finds what an operator should change although no request suffers. Most remedies are a rolling restart, which waits for a healthy cluster.
 
 use super::{Problem, ProblemKind, cluster::Cluster};
-use crate::{compat::Marker, status::ServerStatus};
-
-/// A server joins its warnings with this, and sends them as one note.
-const SEPARATOR: &str = "; ";
+use crate::status::{ServerStatus, Warning, WarningKind};
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
     let mut advice = lost_stores(cluster, |own| own.journal.is_some());
     // Write threads share their warnings.
     for name in cluster.answers.keys().filter(|name| cluster.machine(name) == **name) {
-        advice.extend(warnings(cluster, name).filter_map(|warning| {
+        advice.extend(cluster.warnings(name).iter().filter_map(|warning| {
             let kind = advice_kind(warning)?;
-            let (cause, action) = warning.split_once(": ")?;
+            let (cause, action) = warning.text.split_once(": ")?;
             Some(Problem::new(kind, &[name], format!("{name} reports that {cause}"), action))
         }));
     }
@@ -31,15 +28,13 @@ pub(super) fn lost_stores(cluster: &Cluster<'_>, is_chosen: fn(&ServerStatus) ->
 
 /// Returns a server's warnings that are more than advice.
 pub(super) fn rest_of_note(cluster: &Cluster<'_>, name: &str) -> Option<String> {
-    let rest: Vec<&str> = warnings(cluster, name).filter(|warning| advice_kind(warning).is_none()).collect();
-    (!rest.is_empty()).then(|| rest.join(SEPARATOR))
+    Warning::join(cluster.warnings(name).iter().filter(|warning| advice_kind(warning).is_none()))
 }
 
-fn warnings<'a>(cluster: &Cluster<'a>, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-    cluster.note(name).into_iter().flat_map(|note| note.split(SEPARATOR))
-}
-
-fn advice_kind(warning: &str) -> Option<ProblemKind> {
-    let kinds = [(Marker::ShortLease, ProblemKind::ShortLease), (Marker::ClockSkew, ProblemKind::Clock)];
-    kinds.into_iter().find(|(marker, _)| marker.is_in(warning)).map(|(_, kind)| kind)
+fn advice_kind(warning: &Warning) -> Option<ProblemKind> {
+    match warning.kind {
+        WarningKind::ShortLease => Some(ProblemKind::ShortLease),
+        WarningKind::ClockSkew => Some(ProblemKind::Clock),
+        _ => None,
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Probe;
 use crate::{
-    status::{PlaneStatus, ServerStatus},
+    status::{PlaneStatus, ServerStatus, Warning, WarningKind},
     view::{ClusterState, Impairment, ServerRecord, Standing, View},
 };
 
@@ -75,8 +75,16 @@ impl<'a> Cluster<'a> {
         self.plane(name).map(|plane| plane.role.as_str())
     }
 
-    pub(super) fn note(&self, name: &str) -> Option<&'a str> {
-        self.plane(name)?.note.as_deref()
+    pub(super) fn note(&self, name: &str) -> Option<String> {
+        self.plane(name)?.note()
+    }
+
+    pub(super) fn warnings(&self, name: &str) -> &'a [Warning] {
+        self.plane(name).map_or(&[], |plane| &plane.warnings)
+    }
+
+    pub(super) fn warns_of(&self, name: &str, kind: WarningKind) -> bool {
+        self.plane(name).is_some_and(|plane| plane.warns_of(kind))
     }
 
     /// Returns whether a server reports that it is a working voter.

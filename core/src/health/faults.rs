@@ -8,11 +8,11 @@ use super::{
     quorum::Quorum,
     slow,
     text::{MAY_HANG, WAIT_FOR_JOURNAL, are_starting, list, plural},
+    upgrade,
 };
 use crate::{
-    compat::{Marker, is_about_credentials},
-    network::is_name,
-    status::{Readiness, ServerStatus},
+    network::{Cause, is_name},
+    status::{Readiness, ServerStatus, WarningKind},
     view::{Impairment, ServerRecord, Standing},
 };
 
@@ -20,6 +20,7 @@ use crate::{
 pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problems: &mut Vec<Problem>) {
     let has_outage = !problems.is_empty();
     let is_voter = |name: &str| quorum.is_some_and(|quorum| quorum.is_reported && quorum.voters.contains(name));
+    problems.extend(upgrade::find(cluster.probes));
     problems.extend(cluster.probes.iter().filter_map(failed_probe));
     let loading = cluster.loading();
     // If no server answers, the outage names them.
@@ -73,13 +74,17 @@ fn failed_probe(probe: &Probe<'_>) -> Option<Problem> {
         return Some(Problem::new(ProblemKind::Address, &[name], format!("{name} is not reached, as {how}"), action));
     }
     let refusal = probe.refusal?;
-    let (kind, what, action) = if !is_about_credentials(refusal) {
-        (ProblemKind::Silent, "gives no status", "check its address and its log")
-    } else if Marker::CertificateExpired.is_in(refusal) {
-        let action = "replace the expired certificate in its key folder or in this machine's, or correct the clocks";
-        (ProblemKind::Keys, "runs, but cannot be used", action)
-    } else {
-        (ProblemKind::Keys, "runs, but its keys do not match", "give it and this machine the current key folder")
+    let (kind, what, action) = match probe.cause {
+        Cause::OlderRelease | Cause::NewerRelease | Cause::AwaitsUpgrade => return None,
+        Cause::CertificateExpired => {
+            let action =
+                "replace the expired certificate in its key folder or in this machine's, or correct the clocks";
+            (ProblemKind::Keys, "runs, but cannot be used", action)
+        }
+        Cause::Keys => {
+            (ProblemKind::Keys, "runs, but its keys do not match", "give it and this machine the current key folder")
+        }
+        _ => (ProblemKind::Silent, "gives no status", "check its address and its log"),
     };
     Some(Problem::new(kind, &[name], format!("{name} {what} ({refusal})"), action))
 }
@@ -154,10 +159,10 @@ fn member(cluster: &Cluster<'_>, name: &str, should_vote: bool) -> Option<Proble
     if cluster.record(name).is_some_and(|record| !record.machine.is_empty()) {
         return None;
     }
-    let note = cluster.note(name).unwrap_or("check its log");
+    let note = cluster.note(name).unwrap_or_else(|| "check its log".to_owned());
     let (cause, action) = match cluster.role(name)? {
         "failed" => (format!("the control-plane member of {name} has failed"), "check its disk and its log"),
-        "stranger" => (format!("the control plane rejects the member of {name}"), note),
+        "stranger" => (format!("the control plane rejects the member of {name}"), note.as_str()),
         "member" => return None,
         _ if should_vote => (format!("the voter {name} does not vote yet"), "wait, and if this lasts, check its log"),
         _ => return None,
@@ -214,12 +219,16 @@ fn lease(cluster: &Cluster<'_>, name: &str) -> Option<Problem> {
         .filter(|other| cluster.has_lease(other))
         .find_map(|other| cluster.plane(other)?.leader.as_ref());
     let action = match (note, leader) {
-        (Some(note), Some(leader)) if Marker::NoResponse.is_in(note) && leader != cluster.machine(name) => {
+        (Some(note), Some(leader))
+            if cluster.warns_of(name, WarningKind::NoResponse) && leader != cluster.machine(name) =>
+        {
             format!(
                 "check DNS and the firewall between it and the control plane's leader {leader}, and whether it is overloaded ({note})"
             )
         }
-        _ => note.unwrap_or("wait, and if this lasts, check its network to the control plane").to_owned(),
+        (note, _) => {
+            note.unwrap_or_else(|| "wait, and if this lasts, check its network to the control plane".to_owned())
+        }
     };
     Some(Problem::new(ProblemKind::NoLease, &[name], format!("{name} holds no lease"), action))
 }
@@ -254,8 +263,10 @@ fn progress(cluster: &Cluster<'_>, name: &str, own: &ServerStatus) -> Option<Pro
         || cluster.probes.iter().any(|probe| probe.name == name && probe.is_ready)
         || cluster.record(name).is_some_and(|record| is_spare(cluster, record));
     if !is_ready {
-        let action = cluster.note(name).unwrap_or("wait until it has caught up");
-        return Some(Problem::new(ProblemKind::Joining, &[name], format!("{name} is still joining its stars"), action));
+        let action = cluster.note(name).unwrap_or_else(|| "wait until it has caught up".to_owned());
+        let problem = Problem::new(ProblemKind::Joining, &[name], format!("{name} is still joining its stars"), action);
+        let detail = cluster.warns_of(name, WarningKind::JoinStalled).then_some(Detail::JoinStalled);
+        return Some(Problem { detail, ..problem });
     }
     Some(Problem::new(
         ProblemKind::Warning,

@@ -13,6 +13,7 @@ mod slow;
 mod tests;
 mod text;
 mod tolerance;
+mod upgrade;
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ pub use self::{
     problem::{Problem, ProblemKind},
 };
 pub use self::{problem::Detail, text::list};
-use crate::status::ServerStatus;
+use crate::{network::Cause, status::ServerStatus};
 
 /// The result of one status request.
 #[derive(Clone, Copy, Debug)]
@@ -35,8 +36,10 @@ pub struct Probe<'a> {
     pub status: Option<&'a ServerStatus>,
     /// Whether its store file has been removed. Only a process on its machine can detect that.
     pub has_lost_store: bool,
-    /// Why it runs and gave no status: it refused the key, or its certificate is not trusted.
+    /// Why it runs and gave no status, for example because it refused the key.
     pub refusal: Option<&'a str>,
+    /// The kind of that refusal.
+    pub cause: Cause,
     /// How its address leads to another server, if it does.
     pub wrong_address: Option<&'a str>,
     /// Whether it is known to be ready, as by [`ServerStatus::readiness_with`].
@@ -55,6 +58,7 @@ impl<'a> Probe<'a> {
             status,
             has_lost_store: false,
             refusal: None,
+            cause: Cause::Other,
             wrong_address: None,
             is_ready: false,
             is_loading: false,
@@ -160,6 +164,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     faults::detect(&cluster, quorum.as_ref(), &mut problems);
     problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
     explain_outage_by_address(&mut problems);
+    upgrade::explain_outage(&mut problems);
     let level = problems.first().map_or(Level::Ok, |problem| problem.kind.level());
     let tolerance = Tolerance::of(&cluster, quorum.as_ref());
     let serves = level != Level::Unavailable;

@@ -49,13 +49,13 @@ fn causes(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Vec<Problem> {
     }
     // Without leases no star has a live replica, which says nothing about the stars themselves.
     if !cluster.has_any_lease() && !cluster.views().iter().any(View::is_lost) {
-        let action = first_note(cluster).unwrap_or("check the control plane, and the network to it");
+        let action = first_note(cluster).unwrap_or_else(|| "check the control plane, and the network to it".to_owned());
         return vec![Problem::new(ProblemKind::NoControlPlane, &[], "no server holds a lease", action)];
     }
     unserved(cluster)
 }
 
-fn first_note<'a>(cluster: &Cluster<'a>) -> Option<&'a str> {
+fn first_note(cluster: &Cluster<'_>) -> Option<String> {
     cluster.answers.keys().find_map(|name| cluster.note(name))
 }
 
@@ -64,7 +64,7 @@ fn founding(cluster: &Cluster<'_>) -> Option<Problem> {
     if cluster.has_any_lease() || cluster.answers.keys().any(|name| cluster.votes(name)) {
         return None;
     }
-    let action = cluster.note(founder).unwrap_or("start all servers");
+    let action = cluster.note(founder).unwrap_or_else(|| "start all servers".to_owned());
     Some(Problem::new(ProblemKind::Starting, &[], "the cluster is starting", action))
 }
 
@@ -137,7 +137,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
         let (cause, action) = match (blocked, down.as_slice()) {
             (Some(why), _) => (format!("{subject} not served"), why),
             (None, []) => {
-                let action = first_note(cluster).unwrap_or("wait, and if this lasts, check the members' logs");
+                let action = first_note(cluster).unwrap_or_else(|| "wait, and if this lasts, check the members' logs".to_owned());
                 (format!("{subject} not served"), action.to_owned())
             }
             (None, names) if names.iter().all(|name| loading.contains(name)) => {

@@ -77,6 +77,8 @@ pub enum ProblemKind {
     Clock,
     /// A server refuses most of its clients' writes as `OVERLOADED`. `star-admin` detects this.
     Overloaded,
+    /// Servers have another protocol than this program, or wait for servers that have.
+    Upgrade,
 }
 
 /// What ends a problem.
@@ -112,7 +114,8 @@ impl ProblemKind {
             | Self::Slow
             | Self::Demoted
             | Self::Gateway
-            | Self::Overloaded => (Level::Degraded, Remedy::Operator),
+            | Self::Overloaded
+            | Self::Upgrade => (Level::Degraded, Remedy::Operator),
             Self::Certificate | Self::Maintenance | Self::FewServers | Self::ShortLease | Self::Clock => {
                 (Level::Ok, Remedy::Operator)
             }
@@ -147,6 +150,8 @@ pub enum Detail {
     LowDiskSpace,
     /// The disk of a member is nearly full, so its stars refuse writes.
     FullMember,
+    /// A join makes no progress.
+    JoinStalled,
     /// The advice is [`crate::ClusterState::why_blocked`] of this star.
     Blocked(StarId),
 }
@@ -177,7 +182,7 @@ impl Problem {
 
     fn impact(&self) -> Impact {
         match (self.kind, self.detail) {
-            (ProblemKind::StoreFull, _) | (_, Some(Detail::FullMember)) => Impact::WritesFail,
+            (ProblemKind::StoreFull | ProblemKind::Upgrade, _) | (_, Some(Detail::FullMember)) => Impact::WritesFail,
             (ProblemKind::Gateway, _) => Impact::GatewayFails,
             // Clients retry after `OVERLOADED`. A slow server may be its cause, and comes first.
             (ProblemKind::Slow | ProblemKind::Overloaded, _) => Impact::WritesWait,

@@ -6,7 +6,7 @@ mod urgency;
 use super::*;
 use crate::{
     ids::{Epoch, Incarnation, ServerId, StarId},
-    status::{PlaneStatus, StarStatus},
+    status::{PlaneStatus, StarStatus, WarningKind},
     store::JournalUsage,
     view::{ClusterState, ServerRecord, Standing, View},
 };
@@ -102,7 +102,11 @@ impl Case {
     }
 
     fn note(self, names: &str, note: &str) -> Self {
-        self.status(names, |own| own.plane.as_mut().unwrap().note = Some(note.into()))
+        self.warning(names, WarningKind::Other, note)
+    }
+
+    fn warning(self, names: &str, kind: WarningKind, text: &str) -> Self {
+        self.status(names, |own| own.plane.as_mut().unwrap().warnings.push(kind.with(text)))
     }
 
     fn voters_unknown(self) -> Self {

@@ -3,16 +3,18 @@
 //! ```text
 //!  byte 0      1      2        4              8              12             20
 //!  +-------+------+--------+--------------+--------------+--------------+-----------+---------+
-//!  | MAGIC | kind | 0 0    | header bytes | tail bytes   | id           | header    | tail    |
+//!  | MAGIC | kind | number | header bytes | tail bytes   | id           | header    | tail    |
 //!  | 0xA7  | u8   | u16 LE | u32 LE       | u32 LE       | u64 LE       | postcard  | raw     |
 //!  +-------+------+--------+--------------+--------------+--------------+-----------+---------+
 //! ```
 //!
-//! `id` is the sender's: an answer carries the id of its request, so many may be under way on one connection.
+//! `number` is the sender's protocol number for this kind. `id` is the sender's: an answer carries the id of its request, so many may be under way on one connection.
+
+use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::{Wire, from_postcard};
+use super::{CLIENT_PROTOCOL, Mismatch, PEER_PROTOCOL, Wire, from_postcard};
 use crate::admission::KEY_BYTES_LIMIT;
 
 /// The first byte of every compact frame. A JSON message begins with the high byte of its length, which is always 0.
@@ -21,7 +23,10 @@ pub const MAGIC: u8 = 0xA7;
 /// The fixed part of a compact frame.
 pub const FIXED_BYTES: usize = 20;
 
-/// The id of a control frame that needs no response. Older releases respond all the same, which the sender ignores.
+/// Where a compact frame has its protocol number.
+pub(super) const PROTOCOL_BYTES: Range<usize> = 2..4;
+
+/// The id of a control frame that needs no response.
 pub const ONE_WAY_ID: u64 = u64::MAX;
 
 /// The length in front of a JSON message.
@@ -50,9 +55,26 @@ pub enum FrameKind {
     Fault = 7,
     /// A client asks a server about its own store; the answer is a [`FrameKind::Response`].
     Local = 8,
+    /// An S3 gateway reports on itself; the answer is a [`FrameKind::Response`].
+    Gateway = 9,
 }
 
 impl FrameKind {
+    pub(super) const fn is_between_servers(self) -> bool {
+        matches!(self, Self::Hello | Self::Peer | Self::Control | Self::ControlAnswer)
+    }
+
+    /// Returns the protocol number that frames of this kind carry.
+    pub const fn protocol(self) -> u16 {
+        if self.is_between_servers() { PEER_PROTOCOL } else { CLIENT_PROTOCOL }
+    }
+
+    /// Returns the first bytes of a frame of this kind.
+    pub const fn start(self) -> [u8; 4] {
+        let [low, high] = self.protocol().to_le_bytes();
+        [MAGIC, self as u8, low, high]
+    }
+
     fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             1 => Self::Request,
@@ -63,6 +85,7 @@ impl FrameKind {
             6 => Self::ControlAnswer,
             7 => Self::Fault,
             8 => Self::Local,
+            9 => Self::Gateway,
             _ => return None,
         })
     }
@@ -124,7 +147,7 @@ pub fn next_read(buffer: &[u8]) -> NextRead<'_> {
     let Some(fixed) = buffer.first_chunk::<FIXED_BYTES>() else { return NextRead::Partial };
     let (header_bytes, tail_bytes) = (le_u32(&fixed[4..]) as usize, le_u32(&fixed[8..]));
     let id = u64::from_le_bytes(fixed[12..].try_into().expect("eight bytes"));
-    let is_request = fixed[..4] == [MAGIC, FrameKind::Request as u8, 0, 0];
+    let is_request = fixed[..4] == FrameKind::Request.start();
     // The last id stands for answers in JSON.
     if !is_request || tail_bytes != 0 || header_bytes > READ_HEADER_BYTES_MAX || id == u64::MAX {
         return NextRead::Other;
@@ -161,9 +184,9 @@ pub enum FrameError {
     /// The kind is unknown.
     #[error("unknown compact frame kind {0}")]
     UnknownKind(u8),
-    /// The reserved bytes are not 0: a newer version of the format.
-    #[error("the reserved bytes of a compact frame are {0:#06x}, not 0; the sender may run a newer version")]
-    Reserved(u16),
+    /// The sender has another protocol number.
+    #[error(transparent)]
+    Protocol(Mismatch),
     /// The frame is so long that it is not worth passing over.
     #[error("the frame has {frame_bytes} bytes; the limit is {max_bytes}")]
     Absurd {
@@ -251,12 +274,18 @@ impl Decoder {
             return Ok(None);
         }
         let kind = FrameKind::from_byte(buffer[1]).ok_or(FrameError::UnknownKind(buffer[1]))?;
-        let reserved = u16::from_le_bytes([buffer[2], buffer[3]]);
-        if reserved != 0 {
-            return Err(FrameError::Reserved(reserved));
-        }
         let (header_bytes, tail_bytes) = (le_u32(&buffer[4..]) as usize, le_u32(&buffer[8..]) as usize);
         let id = u64::from_le_bytes(buffer[12..20].try_into().expect("eight bytes"));
+        let protocol = u16::from_le_bytes([buffer[2], buffer[3]]);
+        if protocol != kind.protocol() {
+            // Only the refusal of a newer server has the number 0 and a tail.
+            let is_refusal = kind == FrameKind::Response && protocol == 0 && tail_bytes > 0;
+            return Err(FrameError::Protocol(Mismatch {
+                kind,
+                id,
+                is_newer: is_refusal || protocol > kind.protocol(),
+            }));
+        }
         let body_bytes = header_bytes + tail_bytes;
         if header_bytes > HEADER_BYTES_MAX || body_bytes as u64 > self.frame_bytes_max {
             return self.pass_over(buffer, FIXED_BYTES, body_bytes as u64, Some(id));
@@ -308,8 +337,7 @@ pub fn encode_head<M: Wire>(kind: FrameKind, id: u64, message: &M, tail_bytes: u
 pub fn encode_with(kind: FrameKind, id: u64, tail_bytes: usize, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     let mut fixed = [0_u8; FIXED_BYTES];
-    fixed[0] = MAGIC;
-    fixed[1] = kind as u8;
+    fixed[..4].copy_from_slice(&kind.start());
     fixed[8..12].copy_from_slice(&u32::try_from(tail_bytes).expect("a tail under 4 GiB").to_le_bytes());
     fixed[12..20].copy_from_slice(&id.to_le_bytes());
     out.extend_from_slice(&fixed);

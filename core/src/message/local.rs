@@ -15,9 +15,6 @@ use crate::{
     store::Encoding,
 };
 
-/// In the upper half of a question's limit ([`Local::Watch`]): the asker listens to several servers, and wants to know of which stars this one
-/// tells. Programs that do not say so hear `missed` instead wherever this server does not tell of all stars.
-pub const TELL_SERVICE: u32 = 0x5354 << 16;
 /// The version of the notice without a key with which a list of all stars that are served here begins.
 pub const SERVICE_LIST: Version = Version(u64::MAX);
 
@@ -62,8 +59,11 @@ pub enum Local {
         limit: u32,
         /// After how many milliseconds without notices it is answered all the same.
         wait_ms: u32,
+        /// Whether the asker listens to several servers, and wants notices of which stars this one serves. Otherwise it gets `missed`
+        /// unless this server serves all stars.
+        wants_service: bool,
     },
-    /// Like `Create`, for a chunk of whole memory pages. Since release 0.1.2.
+    /// Like `Create`, for a chunk of whole memory pages.
     CreateChunk {
         /// The chunk.
         chunk: ChunkId,
@@ -72,14 +72,14 @@ pub enum Local {
         /// The room lock that the client holds.
         lock: u16,
     },
-    /// Stores the content of a room as a chunk, unless that chunk exists. Since release 0.1.2.
+    /// Stores the content of a room as a chunk, unless that chunk exists.
     SealChunk {
         /// The room.
         room: u64,
         /// The chunk.
         chunk: ChunkId,
     },
-    /// Asks for the server's request metrics, which come as the JSON of a status response. Since release 0.1.2.
+    /// Asks for the server's request metrics, which come as the JSON of a status response.
     Metrics {
         /// The start of the wanted history, in seconds since 1970.
         history_since_s: u64,

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{
-    DialError, NetworkError,
+    Cause, DialError, NetworkError,
     connection::{Answer, Connection},
     dial,
 };
@@ -89,7 +89,7 @@ impl NoConnection {
     fn into_network(self, pool: &Pool) -> NetworkError {
         match self {
             Self::Unreachable(error) => error,
-            Self::Refused(error) => pool.unreachable(error.to_string(), Duration::ZERO),
+            Self::Refused(error) => pool.unreachable(error.cause(), error.to_string(), Duration::ZERO),
         }
     }
 }
@@ -177,7 +177,9 @@ impl TcpClient {
             match self.pool.connection(is_read).await {
                 Ok(connection) => used.insert(connection).exchange(kind, tail, write).await,
                 Err(NoConnection::Unreachable(error)) => Err(error),
-                Err(NoConnection::Refused(error)) => error.into_response().map_err(|reason| self.unexpected(reason)),
+                Err(NoConnection::Refused(error)) => {
+                    error.into_response().map_err(|error| self.unexpected(error.to_string()))
+                }
             }
         };
         if let Ok(answer) = timeout(limit, exchange).await {
@@ -217,7 +219,8 @@ impl Pool {
             let _dialling = dialling;
             pool.dial(index).await
         });
-        task.await.unwrap_or_else(|error| Err(NoConnection::Unreachable(self.dial_failed(error.to_string()))))
+        task.await
+            .unwrap_or_else(|error| Err(NoConnection::Unreachable(self.dial_failed(Cause::Other, error.to_string()))))
     }
 
     async fn dial(&self, index: usize) -> Result<Arc<Connection>, NoConnection> {
@@ -230,7 +233,9 @@ impl Pool {
                 *self.slots[index].connection.lock() = Some((Arc::clone(&connection), trust_epoch));
                 Ok(connection)
             }
-            Err(DialError::Unreachable(reason)) => Err(NoConnection::Unreachable(self.dial_failed(reason))),
+            Err(DialError::Unreachable(cause, reason)) => {
+                Err(NoConnection::Unreachable(self.dial_failed(cause, reason)))
+            }
             Err(refused) => Err(NoConnection::Refused(refused)),
         }
     }
@@ -238,16 +243,16 @@ impl Pool {
     fn may_dial(&self) -> Result<(), NetworkError> {
         let backoff = self.backoff.lock();
         let wait = backoff.next_attempt.since(Clock.now());
-        if wait.is_zero() { Ok(()) } else { Err(self.unreachable(backoff.reason.clone(), wait)) }
+        if wait.is_zero() { Ok(()) } else { Err(self.unreachable(backoff.cause, backoff.reason.clone(), wait)) }
     }
 
-    fn dial_failed(&self, reason: String) -> NetworkError {
-        let wait = self.backoff.lock().failed(Clock.now(), reason.clone());
-        self.unreachable(reason, wait)
+    fn dial_failed(&self, cause: Cause, reason: String) -> NetworkError {
+        let wait = self.backoff.lock().failed(Clock.now(), cause, reason.clone());
+        self.unreachable(cause, reason, wait)
     }
 
-    fn unreachable(&self, reason: String, wait: Duration) -> NetworkError {
-        NetworkError::Unreachable { addr: self.addr.clone(), reason, retry_in_ms: wait.as_millis() as u64 }
+    fn unreachable(&self, cause: Cause, reason: String, wait: Duration) -> NetworkError {
+        NetworkError::Unreachable { addr: self.addr.clone(), reason, cause, retry_in_ms: wait.as_millis() as u64 }
     }
 }
 
@@ -271,6 +276,7 @@ fn slot_of(turn: usize, is_read: bool, slots: usize) -> usize {
 struct Backoff {
     next_attempt: Time,
     wait: Duration,
+    cause: Cause,
     reason: String,
 }
 
@@ -280,10 +286,11 @@ impl Backoff {
 
     /// Takes notice of a failed attempt, and returns how long to wait for the next. Attempts that fail together, one
     /// for each slot of the pool, count as one.
-    fn failed(&mut self, now: Time, reason: String) -> Duration {
+    fn failed(&mut self, now: Time, cause: Cause, reason: String) -> Duration {
         if now >= self.next_attempt {
             self.wait = (self.wait * 2).clamp(Self::WAIT_MIN, Self::WAIT_MAX);
             self.next_attempt = now + self.wait;
+            self.cause = cause;
             self.reason = reason;
         }
         self.next_attempt.since(now)
@@ -300,9 +307,9 @@ mod tests {
         let mut now = Time(1);
         let mut waits_ms = Vec::new();
         for _ in 0..9 {
-            let wait = backoff.failed(now, "refused".to_owned());
+            let wait = backoff.failed(now, Cause::ConnectionRefused, "refused".to_owned());
             assert_eq!(
-                backoff.failed(now, "refused".to_owned()),
+                backoff.failed(now, Cause::ConnectionRefused, "refused".to_owned()),
                 wait,
                 "the attempt of another slot counts as the same"
             );

@@ -122,7 +122,7 @@ impl Connection {
         };
         if silence >= silence_max {
             let reason = format!("no data received for {} ms", silence.as_millis());
-            self.break_with(&NetworkError::Broken { addr: self.shared.addr.clone(), reason });
+            self.break_with(&NetworkError::broken(&self.shared.addr, reason));
         }
     }
 }
@@ -138,7 +138,7 @@ struct BreakAtEnd(Arc<Shared>);
 
 impl Drop for BreakAtEnd {
     fn drop(&mut self) {
-        self.0.break_for("the client's runtime shut down".to_owned());
+        self.0.break_with(&NetworkError::broken(&self.0.addr, "the client's runtime shut down"));
     }
 }
 
@@ -226,11 +226,11 @@ impl Shared {
 
     async fn run(&self, mut stream: Stream) {
         let (reader, writer) = stream.split();
-        let reason = tokio::select! {
-            reason = self.read(reader) => reason,
-            reason = self.write(writer) => reason,
+        let error = tokio::select! {
+            error = self.read(reader) => error,
+            reason = self.write(writer) => NetworkError::broken(&self.addr, reason),
         };
-        self.break_for(reason);
+        self.break_with(&error);
     }
 
     /// Writes what is queued, one batch after another: what comes in during a write leaves with the next one.
@@ -251,7 +251,7 @@ impl Shared {
         }
     }
 
-    async fn read(&self, mut reader: StreamReader<'_>) -> String {
+    async fn read(&self, mut reader: StreamReader<'_>) -> NetworkError {
         let mut decoder = Decoder::new(self.frame_bytes_max);
         let mut buffer = BytesMut::new();
         let mut answers = Vec::new();
@@ -262,18 +262,25 @@ impl Shared {
                 buffer.reserve(wanted_bytes.max(READ_BYTES));
             }
             match reader.read_buf(&mut buffer).await {
-                Ok(0) => return "the server closed it".to_owned(),
+                Ok(0) => return NetworkError::broken(&self.addr, "the server closed it"),
                 Ok(_) => {}
                 // A server reports only now that it does not trust this side's certificate.
-                Err(error) => return DialError::from(error).to_string(),
+                Err(error) => {
+                    let error = DialError::from(error);
+                    return NetworkError::Broken {
+                        addr: self.addr.clone(),
+                        reason: error.to_string(),
+                        cause: error.cause(),
+                    };
+                }
             }
             let end = self.dispatch(&mut decoder, &mut buffer, &mut answers);
             // Callers are woken outside the lock, which they take next.
             for (caller, answer) in answers.drain(..) {
                 let _ = caller.send(answer);
             }
-            if let Err(reason) = end {
-                return reason;
+            if let Err(error) = end {
+                return error;
             }
         }
     }
@@ -285,30 +292,27 @@ impl Shared {
         decoder: &mut Decoder,
         buffer: &mut BytesMut,
         answers: &mut Vec<(Caller, Result<Answer, NetworkError>)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), NetworkError> {
         let mut state = self.state.lock();
         state.heard = Clock.now();
         state.silent_since = None;
         loop {
-            let (id, answer) = match decoder.decode(buffer).map_err(|error| error.to_string())? {
-                None => return Ok(()),
-                Some(Frame::Compact { kind, id, header, tail }) => (id, Ok((kind, header, tail))),
-                Some(Frame::TooLarge { id: Some(id), frame_bytes }) => {
-                    let max_bytes = self.frame_bytes_max;
-                    (id, Err(NetworkError::AnswerTooLarge { addr: self.addr.clone(), frame_bytes, max_bytes }))
-                }
-                Some(Frame::Json(_) | Frame::TooLarge { id: None, .. }) => {
-                    return Err("the server answered a compact frame in JSON".to_owned());
-                }
-            };
+            let (id, answer) =
+                match decoder.decode(buffer).map_err(|error| NetworkError::of_frame(&self.addr, error))? {
+                    None => return Ok(()),
+                    Some(Frame::Compact { kind, id, header, tail }) => (id, Ok((kind, header, tail))),
+                    Some(Frame::TooLarge { id: Some(id), frame_bytes }) => {
+                        let max_bytes = self.frame_bytes_max;
+                        (id, Err(NetworkError::AnswerTooLarge { addr: self.addr.clone(), frame_bytes, max_bytes }))
+                    }
+                    Some(Frame::Json(_) | Frame::TooLarge { id: None, .. }) => {
+                        return Err(NetworkError::broken(&self.addr, "the server answered a compact frame in JSON"));
+                    }
+                };
             if let Some(caller) = state.under_way.remove(&id) {
                 answers.push((caller, answer));
             }
         }
-    }
-
-    fn break_for(&self, reason: String) {
-        self.break_with(&NetworkError::Broken { addr: self.addr.clone(), reason });
     }
 
     /// The first reason stays.
@@ -330,10 +334,7 @@ impl Shared {
 
     fn broken_error(&self) -> NetworkError {
         let broken = self.state.lock().broken.clone();
-        broken.unwrap_or_else(|| NetworkError::Broken {
-            addr: self.addr.clone(),
-            reason: "the connection's task exited".to_owned(),
-        })
+        broken.unwrap_or_else(|| NetworkError::broken(&self.addr, "the connection's task exited"))
     }
 }
 

@@ -6,9 +6,8 @@ use bytes::{Bytes, BytesMut};
 use rustls::ClientConnection;
 use tokio::{net::TcpStream, time::timeout};
 
-use super::{Stream, resolve::resolve};
+use super::{Cause, Stream, resolve::resolve};
 use crate::{
-    compat::Marker::{CertificateExpired, DnsTimedOut, KeyRequired, TimedOut, TlsFailed},
     error::{ErrorCode, Failure},
     message::{
         ResponseBody,
@@ -25,23 +24,26 @@ const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
     /// The server is not reachable, or is not trusted.
-    #[error("{0}")]
-    Unreachable(String),
+    #[error("{1}")]
+    Unreachable(Cause, String),
     /// The credentials cannot be read, or the server refused them.
     #[error("{}", .0.message)]
     Refused(Failure),
 }
 
 impl DialError {
-    /// Returns whether the text of an error says that TLS failed, or that keys are required. The server runs then.
-    pub fn is_about_keys(text: &str) -> bool {
-        TlsFailed.is_in(text) || KeyRequired.is_quoted_in(text)
+    /// Returns the kind of reason.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Unreachable(cause, _) => *cause,
+            Self::Refused(failure) => failure.cause(),
+        }
     }
 
-    /// Returns the frame that reports a refusal to the caller of a request, or the reason why the server is unreachable.
-    pub fn into_response(self) -> Result<(FrameKind, Bytes, Bytes), String> {
+    /// Returns the frame that reports a refusal to the caller of a request, or this error if the server is unreachable.
+    pub fn into_response(self) -> Result<(FrameKind, Bytes, Bytes), Self> {
         match self {
-            Self::Unreachable(reason) => Err(reason),
+            Self::Unreachable(..) => Err(self),
             Self::Refused(failure) => {
                 let mut header = Vec::new();
                 to_postcard(&ResponseBody::Error(failure), &mut header);
@@ -54,18 +56,21 @@ impl DialError {
 impl From<io::Error> for DialError {
     fn from(error: io::Error) -> Self {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
-        Self::Unreachable(match cause.map(tls::refusal_of) {
-            Some(Refusal::ExpiredCertificate) => {
-                format!("{TlsFailed}a {CertificateExpired}, or a clock is wrong ({error})")
-            }
-            Some(Refusal::UnknownCertificate) => {
-                format!(
-                    "{TlsFailed}the server is of another cluster, or the CA has changed and the server or this machine has an old key file or folder ({error})"
-                )
-            }
-            Some(_) => format!("{TlsFailed}{error}"),
-            None => error.to_string(),
-        })
+        Self::Unreachable(
+            Cause::of(&error),
+            match cause.map(tls::refusal_of) {
+                Some(Refusal::ExpiredCertificate) => {
+                    format!("TLS failed: a certificate has expired, or a clock is wrong ({error})")
+                }
+                Some(Refusal::UnknownCertificate) => {
+                    format!(
+                        "TLS failed: the server is of another cluster, or the CA has changed and the server or this machine has an old key file or folder ({error})"
+                    )
+                }
+                Some(_) => format!("TLS failed: {error}"),
+                None => error.to_string(),
+            },
+        )
     }
 }
 
@@ -93,25 +98,27 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
         Ok::<_, DialError>(Some(session))
     };
     let limit = connect_timeout.max(HANDSHAKE_TIMEOUT_MIN);
-    let late = |_| DialError::Unreachable(format!("the TLS handshake {TimedOut} after {} ms", limit.as_millis()));
+    let late = |_| {
+        DialError::Unreachable(Cause::TimedOut, format!("the TLS handshake timed out after {} ms", limit.as_millis()))
+    };
     match timeout(limit, secure).await.map_err(late)?? {
         Some(session) => Ok(Stream::new(socket, Some(session))),
         None if setup.may_fall_back => Ok(Stream::new(connect(addr, connect_timeout).await?, None)),
-        None => Err(DialError::Unreachable(format!("{TlsFailed}the server has no key folder, or is older than 0.1.2"))),
+        None => Err(DialError::Unreachable(Cause::Keys, "TLS failed: the server has no key folder".into())),
     }
 }
 
 async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {
-    let mut late = ("its ", DnsTimedOut);
+    let mut late = (Cause::DnsTimedOut, "its DNS lookup timed out");
     let connect = async {
         let found = resolve(addr).await?;
-        late = ("", TimedOut);
+        late = (Cause::TimedOut, "timed out");
         TcpStream::connect(found.as_slice()).await
     };
     let socket = timeout(limit, connect).await;
-    let (prefix, marker) = late;
+    let (cause, what) = late;
     let socket =
-        socket.map_err(|_| DialError::Unreachable(format!("{prefix}{marker} after {} ms", limit.as_millis())))??;
+        socket.map_err(|_| DialError::Unreachable(cause, format!("{what} after {} ms", limit.as_millis())))??;
     socket.set_nodelay(true)?;
     Ok(socket)
 }
@@ -132,12 +139,15 @@ async fn await_confirmation(session: &mut Session, socket: &mut TcpStream) -> Re
     let mut buffer = BytesMut::new();
     loop {
         if poll_fn(|context| session.poll_read(context, socket, &mut buffer, usize::MAX)).await? == 0 {
-            return Err(DialError::Unreachable("it closed the connection after the TLS handshake".into()));
+            return Err(DialError::Unreachable(
+                Cause::Other,
+                "it closed the connection after the TLS handshake".into(),
+            ));
         }
         match decoder.decode(&mut buffer) {
             Ok(None) => {}
             Ok(Some(Frame::Json(text))) => return login::outcome(&text).map_err(DialError::Refused),
-            _ => return Err(DialError::Unreachable("its response to the key is invalid".into())),
+            _ => return Err(DialError::Unreachable(Cause::Other, "its response to the key is invalid".into())),
         }
     }
 }

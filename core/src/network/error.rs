@@ -1,15 +1,83 @@
 //! What can go wrong between a client and the server it talks to, as far as the network is concerned.
 
+use std::io;
+
+use crate::{
+    message::frame::FrameError,
+    security::{Refusal, tls},
+};
+
+/// The kind of reason for which a server cannot be used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Cause {
+    /// None of the others.
+    #[default]
+    Other,
+    /// Nothing listens at the address.
+    ConnectionRefused,
+    /// The connection or its handshake took too long.
+    TimedOut,
+    /// No DNS server has responded.
+    DnsTimedOut,
+    /// The server runs, but TLS has failed, or the key is refused.
+    Keys,
+    /// The server runs, but a certificate has expired.
+    CertificateExpired,
+    /// The server has a lower protocol number.
+    OlderRelease,
+    /// The server has a higher protocol number.
+    NewerRelease,
+    /// The server waits until no other has a different protocol number.
+    AwaitsUpgrade,
+}
+
+impl Cause {
+    /// Returns the cause of an error of a socket or of TLS.
+    pub(super) fn of(error: &io::Error) -> Self {
+        match error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>()).map(tls::refusal_of) {
+            Some(Refusal::ExpiredCertificate) => Self::CertificateExpired,
+            Some(_) => Self::Keys,
+            None if error.kind() == io::ErrorKind::ConnectionRefused => Self::ConnectionRefused,
+            None if error.kind() == io::ErrorKind::TimedOut => Self::TimedOut,
+            None => Self::Other,
+        }
+    }
+
+    /// Returns whether the server runs, and keys or certificates are the obstacle.
+    pub fn is_about_keys(self) -> bool {
+        matches!(self, Self::Keys | Self::CertificateExpired)
+    }
+
+    /// Returns whether the server runs, and only an operator can make it usable.
+    pub fn is_refusal(self) -> bool {
+        self.is_about_keys() || matches!(self, Self::OlderRelease | Self::NewerRelease)
+    }
+
+    /// Returns what a client's user should do, if this cause tells more than that the server is unreachable.
+    pub fn advice(self) -> Option<&'static str> {
+        match self {
+            Self::Keys | Self::CertificateExpired => {
+                Some("Check that the key file or key folder is the cluster's current one")
+            }
+            Self::OlderRelease => Some("Upgrade the servers, or use a client of their release"),
+            Self::NewerRelease => Some("Upgrade this client"),
+            _ => None,
+        }
+    }
+}
+
 /// Why a request got no answer. Refusals by the server itself are answers: see [`crate::error::Failure`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
-    /// No connection could be made; the request was not sent.
-    #[error("cannot connect to {addr}: {reason}. Check the address, and that the server is running")]
+    /// No usable connection could be made; the request had no effect.
+    #[error("cannot connect to {addr}: {reason}. {}", cause.advice().unwrap_or("Check the address, and that the server is running"))]
     Unreachable {
         /// The server's address.
         addr: String,
         /// What the system said.
         reason: String,
+        /// The kind of that reason.
+        cause: Cause,
         /// Requests made before this many milliseconds have passed fail with this same error, without an attempt.
         retry_in_ms: u64,
     },
@@ -23,6 +91,8 @@ pub enum NetworkError {
         addr: String,
         /// What happened to the connection.
         reason: String,
+        /// The kind of that reason.
+        cause: Cause,
     },
     /// No response arrived in time. A read has no effect; a write may have been applied.
     #[error(
@@ -55,8 +125,8 @@ pub enum NetworkError {
         /// The most that this client takes.
         max_bytes: u64,
     },
-    /// What came back is no answer to the request: the other side speaks another version, or is no server of ours.
-    #[error("unexpected response from {addr}: {reason}. Check that it is a Star server of a compatible version")]
+    /// What came back is no answer to the request: the other side may be no server of ours.
+    #[error("unexpected response from {addr}: {reason}. Check that it is a Star server")]
     Unexpected {
         /// The server's address.
         addr: String,
@@ -88,11 +158,31 @@ pub enum NetworkError {
 }
 
 impl NetworkError {
+    /// Returns [`Self::Broken`] without a particular cause.
+    pub fn broken(addr: &str, reason: impl Into<String>) -> Self {
+        Self::Broken { addr: addr.to_owned(), reason: reason.into(), cause: Cause::Other }
+    }
+
+    /// Returns the error for a response that cannot be split into frames. A server with another protocol has applied no request.
+    pub fn of_frame(addr: &str, error: FrameError) -> Self {
+        let FrameError::Protocol(mismatch) = error else { return Self::broken(addr, error.to_string()) };
+        let cause = if mismatch.is_newer { Cause::NewerRelease } else { Cause::OlderRelease };
+        Self::Unreachable { addr: addr.to_owned(), reason: mismatch.to_string(), cause, retry_in_ms: 0 }
+    }
+
+    /// Returns the kind of reason for which the server cannot be used.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Unreachable { cause, .. } | Self::Broken { cause, .. } => *cause,
+            _ => Cause::Other,
+        }
+    }
+
     /// Returns what failed, without the advice for a client, for use inside another message.
     pub fn without_advice(&self) -> String {
         match self {
             Self::Unreachable { addr, reason, .. } => format!("cannot connect to {addr}: {reason}"),
-            Self::Broken { addr, reason } => format!("the connection to {addr} broke: {reason}"),
+            Self::Broken { addr, reason, .. } => format!("the connection to {addr} broke: {reason}"),
             Self::TimedOut { addr, waited_ms } => format!("{addr} did not answer within {waited_ms} ms (timeout)"),
             other => other.to_string(),
         }

@@ -15,6 +15,6 @@ mod stub;
 pub use address::{address, is_name};
 pub use client::{ClientOptions, TcpClient};
 pub use dial::{DialError, dial};
-pub use error::NetworkError;
+pub use error::{Cause, NetworkError};
 pub use stream::{DetachedStream, Stream, StreamReader, StreamWriter};
 pub use stub::ConnectionStub;

@@ -11,8 +11,7 @@ use super::{
     tls,
 };
 use crate::{
-    compat::Marker::{CertificateRefused, KeyRequired},
-    error::{ErrorCode, Failure},
+    error::{ErrorCode, Failure, FailureKind},
     message::{Local, Request, RequestBody, ResponseBody},
     planted::is_planted,
     time::{Clock, Time},
@@ -327,17 +326,23 @@ impl Access {
     /// Counts a refusal that ends the connection, and returns the response.
     pub(crate) fn deny(&self, refusal: Refusal) -> Denial {
         self.count(refusal);
-        let text = match refusal {
-            Refusal::NoKey => {
-                format!("{KeyRequired}. Get a key file with `star keys add`, and set STAR_KEY_FILE to it")
-            }
-            Refusal::ServerFrame => format!(
-                "{KeyRequired}, and only its servers may send this. Copy the cluster's key folder to this machine"
+        let (kind, text) = match refusal {
+            Refusal::NoKey => (
+                FailureKind::KeyRequired,
+                "this cluster requires keys. Get a key file with `star keys add`, and set STAR_KEY_FILE to it",
             ),
-            Refusal::RevokedKey => self.describe_revocation().to_owned(),
-            _ => CertificateRefused.to_string(),
+            Refusal::ServerFrame => (
+                FailureKind::KeyRequired,
+                "this cluster requires keys, and only its servers may send this. Copy the cluster's key folder to this machine",
+            ),
+            Refusal::RevokedKey => (FailureKind::General, self.describe_revocation()),
+            _ => (
+                FailureKind::CertificateRefused,
+                "the certificate has expired, or is not that of a server of this cluster",
+            ),
         };
-        Denial { failure: Failure::unauthenticated(self.is_tls, text), ends_connection: true }
+        let code = if self.is_tls { ErrorCode::Unauthenticated } else { ErrorCode::Disabled };
+        Denial { failure: Failure::new(code, text).with_kind(kind), ends_connection: true }
     }
 
     fn describe_revocation(&self) -> &'static str {

@@ -96,7 +96,7 @@ async fn keep_linked<P: Protocol + 'static>(shared: Rc<Shared<P>>, server: Serve
     loop {
         let began = shared.clock.now();
         let dialed = if shared.state.borrow().io.is_failed(server) {
-            Err(DialError::Unreachable("the link is cut by fault injection".into()))
+            Err(DialError::Unreachable(crate::network::Cause::Other, "the link is cut by fault injection".into()))
         } else {
             dial_peer(&addr, &credentials).await
         };

@@ -15,7 +15,8 @@ const BACKLOG: i32 = 4096;
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address is taken.
-    #[error("{addr} {}; stop it, or choose another address", crate::compat::Marker::AddressInUse)]
+    // `starstore/__main__.py` looks for this text in the log.
+    #[error("{addr} is in use by another process; stop it, or choose another address")]
     InUse {
         /// The address.
         addr: String,

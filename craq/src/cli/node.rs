@@ -111,7 +111,7 @@ pub(crate) fn run(args: &NodeArgs) -> anyhow::Result<()> {
         tokio::select! {
             stopped = super::stop_signal() => stopped.map_err(anyhow::Error::from),
             failed = failure.wait_for(Option::is_some) => {
-                let why = failed.ok().and_then(|why| why.clone()).unwrap_or_else(|| "its thread exited unexpectedly".to_owned());
+                let why = failed.ok().and_then(|why| why.as_ref().map(ToString::to_string)).unwrap_or_else(|| "its thread exited unexpectedly".to_owned());
                 Err(anyhow::anyhow!("the node failed: {why}"))
             }
         }

@@ -4,7 +4,7 @@ use star_core::{
     ClusterState, Epoch, Incarnation, ServerId, ServerRecord, StarId, View,
     health::{self, Probe},
     note::Note,
-    status::{self, PlaneStatus, ServerStatus, StarStatus},
+    status::{PlaneStatus, ServerStatus, StarStatus},
     store::{JournalUsage, ReadersUsage},
     view::Claim,
 };
@@ -50,7 +50,6 @@ pub(crate) fn document_seeds() -> Vec<Vec<u8>> {
 
 /// Decodes the statuses of several servers, and assesses the cluster's health from them.
 pub(crate) fn status(input: &[u8]) -> bool {
-    drop(str::from_utf8(input).map(status::server_version));
     let statuses: Vec<_> = parts::split(input).take(8).map(check::json::<ServerStatus>).collect();
     for status in statuses.iter().flatten() {
         drop((status.readiness().to_string(), status.store_path(), status.counters.reads()));

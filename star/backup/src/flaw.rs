@@ -30,7 +30,8 @@ pub enum Flaw {
 
 impl Flaw {
     /// The reason of [`Self::Omitted`] for an object of which no server had an intact copy. The id of an S3 version may follow it.
-    pub const DAMAGED: &str = star_core::compat::Marker::ObjectDamaged.text();
+    /// Backups store this text, so it cannot change.
+    pub const DAMAGED: &str = "it was damaged at every server";
 
     /// Returns the key of the missing object, if it is known.
     pub fn key(&self) -> Option<&str> {

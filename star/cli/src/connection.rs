@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use star::{Cache, ClientError, Options, StarClient, Transport};
-use star_core::{config::Config, network::ClientOptions};
+use star_core::{config::Config, network::Cause, network::ClientOptions};
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -79,7 +79,7 @@ async fn connect(
         Ok(connected) => Ok(connected?),
         Err(_) => {
             let last = format!("no answer within {}", humantime::format_duration(args.timeout));
-            Err(ClientError::NoCluster { tried: addrs.join(", "), last }.into())
+            Err(ClientError::NoCluster { tried: addrs.join(", "), last, cause: Cause::TimedOut }.into())
         }
     }
 }

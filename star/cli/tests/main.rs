@@ -36,6 +36,7 @@ mod pause_points;
 mod pipes;
 mod placement;
 mod plane;
+mod protocol_numbers;
 mod reader_histories;
 mod recover;
 mod replace_all;

@@ -59,7 +59,7 @@ fn responses_stay_intact_when_io_uring_returns_eagain_under_strace() {
     wait_until("the server takes a write", || place.run(&["set", "k", &value]).code == Some(0));
     let mut server = TcpStream::connect(&place.addrs[0]).expect("a connection");
     server.set_read_timeout(Some(std::time::Duration::from_mins(1))).expect("a timeout");
-    let get = |id: u64| [&[0xA7, 1, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0][..], &id.to_le_bytes(), b"\x00\x01k"].concat();
+    let get = |id: u64| [&[0xA7, 1, 1, 0, 3, 0, 0, 0, 0, 0, 0, 0][..], &id.to_le_bytes(), b"\x00\x01k"].concat();
     for turn in 0..60 {
         // Single reads move the connection to a reader thread. Ten answers need a buffer that is freed after the send.
         let count = if turn < 20 { 1 } else { 10 };

@@ -3,7 +3,7 @@
 use std::{pin::Pin, time::Duration};
 
 use star_core::{
-    Clock, ErrorCode, Key, Time,
+    Clock, ErrorCode, FailureKind, Key, Time,
     message::{Request, RequestBody, Response, ResponseBody},
     network::NetworkError,
 };
@@ -110,7 +110,7 @@ impl StarClient {
             };
             if let ClientError::Refused(refusal) = &error
                 && course.may_read_chunks
-                && refusal.is_assembly_refused()
+                && refusal.kind == FailureKind::AssemblyRefused
             {
                 let text = format!("{}, or read it as a stream", refusal.message);
                 return (Err(ClientError::refused(ErrorCode::TooLarge, text)), false);
@@ -227,10 +227,9 @@ impl StarClient {
             },
             _ => return Ok(response),
         };
-        if refusal.is_key_required() && self.inner.options.network.credentials.is_present() {
+        if refusal.kind == FailureKind::KeyRequired && self.inner.options.network.credentials.is_present() {
             // The connection is older than the key folder. The next one uses it.
-            let addr = server.client.addr().to_owned();
-            return Err(NetworkError::Broken { addr, reason: refusal.message }.into());
+            return Err(NetworkError::broken(server.client.addr(), refusal.message).into());
         }
         if refusal.code == ErrorCode::NotServing {
             self.inner.servers.ask_who_serves(server, deadline).await;

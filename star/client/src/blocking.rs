@@ -52,8 +52,11 @@ impl Drop for BlockingClient {
 impl BlockingClient {
     /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to. See [`StarClient::connect`].
     pub fn connect(addrs: &[String], options: Options) -> Result<Self, ClientError> {
-        let runtime = Runtime::new()
-            .map_err(|error| ClientError::NoCluster { tried: addrs.join(", "), last: error.to_string() })?;
+        let runtime = Runtime::new().map_err(|error| ClientError::NoCluster {
+            tried: addrs.join(", "),
+            last: error.to_string(),
+            cause: star_core::network::Cause::Other,
+        })?;
         let client = runtime.block_on(StarClient::connect(addrs, options))?;
         let (home, addrs, successor) = (OwnerProcess::current(), addrs.to_vec(), OnceLock::new());
         Ok(Self { runtime: Arc::new(runtime), client, home, addrs, successor })

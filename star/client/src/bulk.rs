@@ -82,9 +82,10 @@ pub(super) async fn exchange(
         None => match Box::pin(dial(addr, &options.credentials, options.connect_timeout)).await {
             Ok(stream) => stream,
             Err(error) => {
-                return error.into_response().map_err(|reason| NetworkError::Unreachable {
+                return error.into_response().map_err(|error| NetworkError::Unreachable {
                     addr: addr.to_owned(),
-                    reason,
+                    reason: error.to_string(),
+                    cause: error.cause(),
                     retry_in_ms: 0,
                 });
             }
@@ -105,7 +106,7 @@ async fn send(
     options: &ClientOptions,
     request: &mut impl Buf,
 ) -> Result<Answer, NetworkError> {
-    let broken = |reason: String| NetworkError::Broken { addr: addr.to_owned(), reason };
+    let broken = |reason: String| NetworkError::broken(addr, reason);
     let held = Duration::from_secs((request.remaining() as u64).min(HELD_BYTES_MAX) / HELD_BYTES_PER_SECOND);
     let patience = options.request_timeout;
     let mut decoder = Decoder::new(options.frame_bytes_max);
@@ -133,7 +134,7 @@ async fn send(
                     Ok(_) => ends = ends.max(tokio::time::Instant::now() + patience),
                     Err(error) => return Err(broken(error.to_string())),
                 }
-                match decoder.decode(&mut buffer).map_err(|error| broken(error.to_string()))? {
+                match decoder.decode(&mut buffer).map_err(|error| NetworkError::of_frame(addr, error))? {
                     None => {}
                     Some(Frame::Compact { id: 1, kind, header, tail }) => return Ok((kind, header, tail)),
                     Some(Frame::TooLarge { id: Some(1), frame_bytes }) => {

@@ -3,9 +3,8 @@
 use std::fmt::Debug;
 
 use star_core::{
-    ErrorCode, Failure,
-    compat::Marker,
-    network::{DialError, NetworkError},
+    ErrorCode, Failure, FailureKind,
+    network::{Cause, NetworkError},
 };
 
 /// The error of a client operation.
@@ -21,12 +20,14 @@ pub enum ClientError {
     #[error("{0}")]
     Network(#[from] NetworkError),
     /// Connecting failed: no server responded at any of the given addresses.
-    #[error("no server answers at {tried}: {last}. {}", connect_hint(.tried, .last))]
+    #[error("no server answers at {tried}: {last}. {}", connect_hint(.tried, *.cause))]
     NoCluster {
         /// The addresses that were tried, separated by commas.
         tried: String,
         /// The error of the last attempt.
         last: String,
+        /// The kind of that error.
+        cause: Cause,
     },
     /// [`Transport::Shm`](crate::Transport::Shm) was requested, but no mapped store of the cluster can be opened on this machine.
     #[error("cannot open a mapped store (shared memory) on this machine: {0}; use the transport auto or tcp")]
@@ -36,11 +37,8 @@ pub enum ClientError {
     Unexpected(String),
 }
 
-fn connect_hint(tried: &str, last: &str) -> String {
-    if DialError::is_about_keys(last) {
-        return "Check that the key file or key folder is the cluster's current one".to_owned();
-    }
-    star_core::cluster::connect_hint(tried).to_string()
+fn connect_hint(tried: &str, cause: Cause) -> String {
+    cause.advice().map_or_else(|| star_core::cluster::connect_hint(tried).to_string(), str::to_owned)
 }
 
 const UNKNOWN_OUTCOME: &str = "the write may or may not have been applied: ";
@@ -48,7 +46,7 @@ const EARLIER_ATTEMPT: &str = ". An earlier attempt has no result, so the write 
 
 /// Returns a server's message without the claim that the write was not applied.
 fn reason(message: &str) -> &str {
-    message.strip_prefix(Marker::NotApplied.text()).unwrap_or(message)
+    message.strip_prefix("the write was not applied: ").unwrap_or(message)
 }
 
 impl ClientError {
@@ -89,6 +87,7 @@ impl ClientError {
             | Self::Refused(Failure {
                 code: ErrorCode::NoLease | ErrorCode::NotServing | ErrorCode::Stopping,
                 message: text,
+                ..
             }) if !text.ends_with(EARLIER_ATTEMPT) => text.push_str(EARLIER_ATTEMPT),
             _ => {}
         }
@@ -100,11 +99,11 @@ impl ClientError {
     #[must_use]
     pub fn for_batch(self) -> Self {
         match &self {
-            Self::Refused(Failure { code, message }) if Marker::NotApplied.is_in(message) => {
+            Self::Refused(Failure { code, message, .. }) if self.claims_not_applied() => {
                 let text = format!("some keys may have been written, but one was refused: {}", reason(message));
                 Self::refused(*code, text)
             }
-            Self::Refused(Failure { code, message }) if let Some(rest) = message.strip_prefix(UNKNOWN_OUTCOME) => {
+            Self::Refused(Failure { code, message, .. }) if let Some(rest) = message.strip_prefix(UNKNOWN_OUTCOME) => {
                 Self::refused(*code, format!("some keys may have been written: {rest}"))
             }
             _ => self,
@@ -118,7 +117,7 @@ impl ClientError {
 
     /// Returns whether the only copy of a key index is damaged at the key. Unlike with a damaged value, writing the key fails too.
     pub fn is_index_damage(&self) -> bool {
-        matches!(self, Self::Refused(failure) if failure.code == ErrorCode::Damaged && Marker::IndexDamaged.is_in(&failure.message))
+        matches!(self, Self::Refused(failure) if failure.kind == FailureKind::IndexDamaged)
     }
 
     /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use star_core::{
+    FailureKind,
     message::{Response, ResponseBody, Wire, frame::FrameKind},
     network::NetworkError,
 };
@@ -45,8 +46,8 @@ pub(super) fn understand(
     let response = Response::decode(&header, tail).map_err(unexpected)?;
     match response.body {
         // The connection has outlasted its certificate. The next one presents the current one.
-        ResponseBody::Error(failure) if failure.is_certificate_refused() => {
-            Err(NetworkError::Broken { addr: server.client.addr().to_owned(), reason: failure.message })
+        ResponseBody::Error(failure) if failure.kind == FailureKind::CertificateRefused => {
+            Err(NetworkError::broken(server.client.addr(), failure.message))
         }
         _ => Ok(response),
     }

@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 use star_core::{
     Clock, ClusterState, KeyRef, Time,
     message::{Local, ObjectRequest, Request, RequestBody, Response, ResponseBody, Wire, frame::FrameKind},
-    network::{NetworkError, TcpClient},
+    network::{Cause, NetworkError, TcpClient},
     status::ServerStatus,
 };
 use star_objstore::{Evicted, Reason};
@@ -90,7 +90,7 @@ impl Servers {
     /// Asks the given servers who belongs to the cluster. One that does not answer holds up nobody.
     pub(super) async fn discover(addrs: &[String], options: &Options) -> Result<Self, ClientError> {
         let mut given: Vec<_> = addrs.iter().map(|addr| Given { addr: addr.clone(), name: None }).collect();
-        let mut last = "no address was given".to_owned();
+        let (mut last, mut cause) = ("no address was given".to_owned(), Cause::Other);
         let mut left = 0..addrs.len();
         let mut asked = JoinSet::new();
         let (status, took) = loop {
@@ -99,7 +99,7 @@ impl Servers {
                 let began = Clock.now();
                 asked.spawn(async move { (place, ask_status(client).await, Clock.now().since(began)) });
             } else if asked.is_empty() {
-                return Err(ClientError::NoCluster { tried: addrs.join(", "), last });
+                return Err(ClientError::NoCluster { tried: addrs.join(", "), last, cause });
             }
             let wait = if left.is_empty() { Duration::MAX } else { NEXT_AFTER };
             match timeout(wait, asked.join_next()).await {
@@ -109,10 +109,15 @@ impl Servers {
                 }
                 Ok(Some(Ok((_, Err(error @ ClientError::Unexpected(_)), _)))) => return Err(error),
                 Ok(Some(Ok((_, Err(error @ ClientError::Refused(_)), _)))) if !error.retry() => return Err(error),
-                Ok(Some(Ok((_, Err(ClientError::Network(NetworkError::Unreachable { reason, .. })), _)))) => {
-                    last = reason;
+                // The reason of a server that runs says more than the silence of another.
+                Ok(Some(Ok((_, Err(_), _)))) if cause.is_refusal() => {}
+                Ok(Some(Ok((_, Err(ClientError::Network(error)), _)))) => {
+                    cause = error.cause();
+                    last = match error {
+                        NetworkError::Unreachable { reason, .. } => reason,
+                        error => error.without_advice(),
+                    };
                 }
-                Ok(Some(Ok((_, Err(ClientError::Network(error)), _)))) => last = error.without_advice(),
                 Ok(Some(Ok((_, Err(error), _)))) => last = error.to_string(),
                 Ok(Some(Err(_)) | None) | Err(_) => {}
             }
@@ -248,7 +253,7 @@ impl Servers {
         if status.is_misdirected(addr) {
             // The next connection resolves the name again.
             let reason = format!("it leads to server {}; its DNS entry may be stale", status.name);
-            server.client.disconnect(&NetworkError::Broken { addr: addr.to_owned(), reason });
+            server.client.disconnect(&NetworkError::broken(addr, reason));
         }
         self.update_directory(addr, &status);
     }

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use compact_str::CompactString;
 use star_core::{
     Clock, ErrorCode, Failure, Time,
-    message::{Local, Notice, Position, ResponseBody, TELL_SERVICE},
+    message::{Local, Notice, Position, ResponseBody},
 };
 use tokio::{task::JoinSet, time::timeout};
 
@@ -191,7 +191,8 @@ impl StarClient {
         prefix: CompactString,
         after: Option<Position>,
     ) -> Result<Answer, ClientError> {
-        let question = Local::Watch { prefix, after, limit: TELL_SERVICE | NOTICES, wait_ms: WAIT.as_millis() as u32 };
+        let question =
+            Local::Watch { prefix, after, limit: NOTICES, wait_ms: WAIT.as_millis() as u32, wants_service: true };
         match self.inner.servers.ask_local_within(server, &question, WAIT + ANSWER_WITHIN).await? {
             ResponseBody::Notices { notices, missed, next } => Ok(Answer { notices, missed, next }),
             ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),

@@ -100,8 +100,7 @@ pub enum PlaneError {
     },
     /// A document has an older revision than one that was seen before: the plane has lost memory.
     #[error(
-        "{lost}: document {key:?} went back from revision {known} to {found}; {way_out}",
-        lost = star_core::compat::Marker::LostState,
+        "the control plane lost its state: document {key:?} went back from revision {known} to {found}; {way_out}",
         way_out = WAY_OUT
     )]
     WentBack {

@@ -94,7 +94,7 @@ impl Running {
     async fn unreachable(&mut self) -> String {
         loop {
             if let ControlEvent::Unreachable(why) = self.event().await {
-                return why;
+                return why.text;
             }
         }
     }

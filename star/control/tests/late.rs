@@ -8,7 +8,7 @@ use star_control::{
     PlanConfig, PlaneError, Renewed, ReportChannels, Revision, ServerRecord, Versioned,
     embedded::{Carried, Carrier, CarryError, ClusterTimes},
 };
-use star_core::{Clock, Incarnation, ServerId};
+use star_core::{Clock, Incarnation, ServerId, network::Cause};
 use star_test_support::time_limit;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -95,7 +95,7 @@ async fn a_server_keeps_its_lease_while_the_plane_answers_late() {
     while let Some(event) = timeout(time_limit(), events.recv()).await.expect("an event") {
         match event {
             ControlEvent::LeaseLost => panic!("the lease was lost"),
-            ControlEvent::Unreachable(why) => panic!("the plane does answer: {why}"),
+            ControlEvent::Unreachable(why) => panic!("the plane does answer: {why:?}"),
             ControlEvent::Lease { until: next } => {
                 let now = Clock.now();
                 assert!(now < until, "it ran out at {until}, {:?} ago", now.since(until));
@@ -134,7 +134,7 @@ impl Carrier for SlowLeader {
                 sleep(Duration::from_millis(300)).await;
                 self.host.handle(&call).await.into()
             };
-            timeout(limit, answer).await.map_err(|_| CarryError::NoAnswer("too slow".into()))
+            timeout(limit, answer).await.map_err(|_| CarryError::NoAnswer(Cause::Other, "too slow".into()))
         })
     }
 }

@@ -5,7 +5,6 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 use star_control::{ClusterState, ControlEvent, ServerRecord, Standing};
 use star_core::{
     Time,
-    compat::Marker,
     protocol::Input,
     server::{Handle, Hello, Peer},
 };
@@ -44,7 +43,7 @@ impl<P: Hosted> Follow<P> {
                     self.tell(P::lease(Time::ZERO));
                 }
                 ControlEvent::Waiting(why) => info!(%why, "waiting"),
-                ControlEvent::Unreachable(why) => warn!(%why, "the control plane is unavailable"),
+                ControlEvent::Unreachable(warning) => warn!(why = %warning.text, "the control plane is unavailable"),
                 ControlEvent::Awaited(Some(why)) => warn!(%why, "waiting"),
                 ControlEvent::Awaited(None) => info!("no star is waiting for stopped servers any more"),
                 ControlEvent::Answers => info!("the control plane is available again"),
@@ -71,7 +70,8 @@ impl<P: Hosted> Follow<P> {
         let Some(record) = cluster.server_named(&self.name) else { return };
         self.ending.has_joined.set(true);
         let (addr, id, incarnation) = (&self.addr, record.id, record.incarnation);
-        info!(%addr, %id, %incarnation, cluster = %cluster.cluster, "{}", Marker::Serving);
+        // `starstore/__main__.py` looks for this line, and for the field `addr` after it.
+        info!(%addr, %id, %incarnation, cluster = %cluster.cluster, "serving");
         self.handle.join(Hello { cluster: cluster.cluster.clone(), to: id, server: id, incarnation });
         self.tell(P::joined(id, incarnation));
     }

@@ -29,7 +29,9 @@ pub use plane::{ControlOptions, ControlPlane, PlaneAccess};
 use run::Run;
 #[cfg(doc)]
 use star_control::ServerRecord;
-use star_control::{Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, StoreFacts, agent::JournalFacts};
+use star_control::{
+    AgentError, Claim, ControlEvent, LeaseConfig, PlanConfig, PlaneError, StoreFacts, agent::JournalFacts,
+};
 pub use star_core::protocol::Hosted;
 use star_core::{
     Incarnation, ServerId,
@@ -45,6 +47,17 @@ use tokio::{
     task::{LocalSet, spawn_local},
 };
 use tracing::{Instrument, error, info_span};
+
+/// Why a running server has stopped.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ServerFailure {
+    /// The control plane does not accept it.
+    #[error(transparent)]
+    Agent(AgentError),
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
 
 /// Who a server is, and what it is part of.
 #[derive(Debug)]
@@ -99,7 +112,7 @@ pub struct Company {
     /// Has the server stop.
     pub stop: watch::Sender<bool>,
     /// Hears why the server had to end by itself.
-    pub failure: watch::Sender<Option<String>>,
+    pub failure: watch::Sender<Option<ServerFailure>>,
     /// The certificates and keys that they all enforce.
     pub security: Arc<Security>,
 }
@@ -158,7 +171,7 @@ pub struct Host<P: Hosted<Store = MappedStore>> {
     addr: String,
     handle: Handle<P>,
     stop: watch::Sender<bool>,
-    failure: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<ServerFailure>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -210,7 +223,7 @@ impl<P: Hosted<Store = MappedStore>> Host<P> {
     }
 
     /// Says why the server had to end by itself, if it did.
-    pub fn failure(&self) -> watch::Receiver<Option<String>> {
+    pub fn failure(&self) -> watch::Receiver<Option<ServerFailure>> {
         self.failure.clone()
     }
 
@@ -249,7 +262,7 @@ impl<P: Hosted<Store = MappedStore>> Drop for Host<P> {
 }
 
 /// Reports the end of a thread that was not asked to end, and gave no reason: other servers of the process may live on.
-struct SuddenEnd(watch::Receiver<bool>, watch::Sender<Option<String>>);
+struct SuddenEnd(watch::Receiver<bool>, watch::Sender<Option<ServerFailure>>);
 
 impl Drop for SuddenEnd {
     fn drop(&mut self) {
@@ -257,7 +270,7 @@ impl Drop for SuddenEnd {
         if !*stops.borrow() {
             report.send_if_modified(|why| {
                 let is_news = why.is_none();
-                why.get_or_insert_with(|| "its thread exited unexpectedly".to_owned());
+                why.get_or_insert_with(|| ServerFailure::Other("its thread exited unexpectedly".to_owned()));
                 is_news
             });
         }

@@ -29,7 +29,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tracing::{Instrument, error, info, info_span, warn};
 
 use crate::{
-    Companions, HostOptions, OnOtherStars,
+    Companions, HostOptions, OnOtherStars, ServerFailure,
     cleanup::{FileId, remove_journal, remove_store},
     follow::{Ending, Follow},
     placement::follow_document,
@@ -43,7 +43,7 @@ pub(crate) struct Run {
     pub(crate) options: HostOptions,
     /// Whether the server is about to end.
     pub(crate) stops: watch::Receiver<bool>,
-    pub(crate) report_failure: watch::Sender<Option<String>>,
+    pub(crate) report_failure: watch::Sender<Option<ServerFailure>>,
     pub(crate) on_other_stars: Option<OnOtherStars>,
     /// Whether that was called.
     pub(crate) has_other_stars: Arc<AtomicBool>,
@@ -126,7 +126,7 @@ impl Run {
             }
             if let Some(why) = protocol.failure().filter(|_| report_failure.borrow().is_none()) {
                 error!(why, "the server must stop");
-                report_failure.send_replace(Some(why));
+                report_failure.send_replace(Some(ServerFailure::Other(why)));
                 stops_server.stop();
             }
             tell_of_slow_links(&mut slow, protocol.slow_links());
@@ -171,7 +171,7 @@ impl Run {
                 let why =
                     format!("{fatal}. The server has stopped and kept its data. Restart it, and report this as a bug");
                 error!(why, "the server must stop");
-                self.report_failure.send_replace(Some(why));
+                self.report_failure.send_replace(Some(ServerFailure::Other(why)));
                 join_agent(agent);
                 return plane.stop();
             }
@@ -334,7 +334,7 @@ impl Run {
                     let directory = directory.display();
                     error!(%error, %directory, "cannot mark the journal as abandoned; move it away before the next start");
                 }
-                report_failure.send_replace(Some(error.to_string()));
+                report_failure.send_replace(Some(ServerFailure::Agent(error)));
             }
             drop(stops_server);
         };
@@ -377,14 +377,14 @@ async fn run_agent(agent: AgentTask<Plane>, stops: oneshot::Receiver<()>) -> Res
 /// Ends a server that can acknowledge nothing any more, because its journal takes nothing.
 async fn end_with_journal<P: Protocol>(
     failing: Option<watch::Receiver<Option<String>>>,
-    report: watch::Sender<Option<String>>,
+    report: watch::Sender<Option<ServerFailure>>,
     handle: Handle<P>,
 ) {
     let Some(mut failing) = failing else { return };
     // Its sender lives as long as the journal.
     let Ok(why) = failing.wait_for(Option::is_some).await.map(|why| why.clone()) else { return };
     error!(why, "the server must stop");
-    report.send_replace(why);
+    report.send_replace(why.map(ServerFailure::Other));
     handle.stop();
 }
 

@@ -10,7 +10,7 @@ use std::{
 
 use star_core::{
     Time,
-    compat::Marker,
+    status::LOADING_JOURNAL,
     status::{Readiness, ServerStatus},
 };
 
@@ -97,7 +97,7 @@ fn last_progress_line(log: &Path) -> io::Result<Option<String>> {
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     let mut tail = Vec::new();
     file.take(TAIL_BYTES).read_to_end(&mut tail)?;
-    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| Marker::LoadProgress.is_in(line)).map(str::to_owned))
+    Ok(String::from_utf8_lossy(&tail).lines().rfind(|line| line.contains(LOADING_JOURNAL)).map(str::to_owned))
 }
 
 /// Returns the sum of the minor and major page faults.
@@ -115,7 +115,6 @@ mod tests {
     };
 
     use star_core::status::StarStatus;
-    use star_journal::Progress;
 
     use super::*;
 
@@ -162,7 +161,7 @@ mod tests {
         let mut timeout = StartTimeout::new(at(0), TIMEOUT);
         for step in 1..=300 {
             assert!(!timeout.has_expired(at(29 * step)));
-            writeln!(log, "INFO {} replaying the log, {step} of 300 bytes", Progress::PREFIX).unwrap();
+            writeln!(log, "INFO {LOADING_JOURNAL} replaying the log, {step} of 300 bytes").unwrap();
             timeout.record_log(at(29 * step), log.path());
         }
         writeln!(log, "WARN something else").unwrap();

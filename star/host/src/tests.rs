@@ -170,7 +170,7 @@ async fn assert_stops(fault: Fault, cause: &str) {
 
     let mut failure = host.failure();
     let why = timeout(TIMEOUT, failure.wait_for(Option::is_some)).await.expect("a failure").expect("a reason").clone();
-    assert!(why.as_ref().is_some_and(|why| why.contains(cause)), "{why:?}");
+    assert!(why.as_ref().is_some_and(|why| why.to_string().contains(cause)), "{why:?}");
     assert!(reader.check_serving(KeyRef::new("k")).is_err(), "the mapped store still serves reads");
     let thread = host.thread.as_ref().expect("the server's thread");
     let ends = async {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::{Clock, Time, planted::test_variable};
+use star_core::{Clock, Time, planted::test_variable, status::LOADING_JOURNAL};
 use tracing::info;
 
 use crate::Journal;
@@ -22,9 +22,6 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The beginning of each line. Programs that wait for a server look for it in the log.
-    pub const PREFIX: &'static str = star_core::compat::Marker::LoadProgress.text();
-
     /// Begins a stage that has `total` units of work.
     pub fn new(stage: &'static str, total: u64, unit: &'static str) -> Self {
         let interval = if test_variable("TEST_STAR_LOG_EACH_STEP").is_some() { Duration::ZERO } else { INTERVAL };
@@ -37,7 +34,7 @@ impl Progress {
         let now = Clock.now();
         if now.since(self.logged_at) >= self.interval {
             self.logged_at = now;
-            info!("{} {}, {} of {} {}", Self::PREFIX, self.stage, self.done, self.total, self.unit);
+            info!("{LOADING_JOURNAL} {}, {} of {} {}", self.stage, self.done, self.total, self.unit);
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::{io, path::Path};
 
 use star_client::ClientError;
-use star_core::compat::Marker;
 
 /// Why something was not done with a model.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +98,7 @@ fn cure_of(why: &str) -> Option<String> {
         });
     }
     // From `starstore`, which says itself what is wrong with an input.
-    if [Marker::ModelInput, Marker::ModelObject, Marker::ModelFormat].iter().any(|marker| marker.is_in(why)) {
+    if ["StarError: input", "StarError: there is no object", "FormatError: "].iter().any(|text| why.contains(text)) {
         return None;
     }
     let known = [

@@ -8,8 +8,8 @@ mod bug;
 mod waits;
 
 use star_core::{
+    Failure, FailureKind,
     collections::Set,
-    compat::Marker::IndexDamaged,
     error::ErrorCode,
     ids::StarId,
     key::Key,
@@ -76,10 +76,11 @@ pub(crate) fn worse(one: Availability, other: Availability) -> Availability {
 impl Replica {
     /// Returns the response to a request that needs an unreadable part of the index.
     pub(crate) fn index_damage_error(&self, cx: &Context<'_, impl Io>) -> ResponseBody {
-        let what = format!("{IndexDamaged}of star {} is damaged on the disk of {}", self.star, cx.config.name);
+        let what = format!("the key index of star {} is damaged on the disk of {}", self.star, cx.config.name);
         if self.peers.is_empty() {
             let advice = "Its other keys are served. `star status` names the next command";
-            ResponseBody::error(ErrorCode::Damaged, format!("{what}, and no other server serves that star. {advice}"))
+            let text = format!("{what}, and no other server serves that star. {advice}");
+            ResponseBody::Error(Failure::new(ErrorCode::Damaged, text).with_kind(FailureKind::IndexDamaged))
         } else {
             ResponseBody::error(ErrorCode::NotServing, format!("{what}. Try another server"))
         }

@@ -13,7 +13,6 @@ use std::{
 };
 
 use star_core::{
-    compat::Marker::DeleteObjects,
     error::ErrorCode,
     ids::{Seq, ServerId},
     message::ResponseBody,
@@ -45,12 +44,12 @@ pub(crate) const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns what to do about [`ErrorCode::NoSpace`], if memory is full.
 pub(crate) fn free_memory_advice(store: &impl Store) -> String {
     let advice = "or increase [store] capacity_bytes; if that is 0, free memory and space in [store] directory";
-    format!("{DeleteObjects}, {advice}{}", key_index_advice(store))
+    format!("Delete objects, {advice}{}", key_index_advice(store))
 }
 
 /// Returns what to do about [`ErrorCode::NoSpace`], if the store has no entry for a new key.
 pub(crate) fn free_entries_advice(store: &impl Store) -> String {
-    format!("{DeleteObjects}, or raise [store] entries_max{}", key_index_advice(store))
+    format!("Delete objects, or raise [store] entries_max{}", key_index_advice(store))
 }
 
 fn key_index_advice(store: &impl Store) -> &'static str {
@@ -238,7 +237,7 @@ impl Replica {
             }
             let name = &cx.config.name;
             let text =
-                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. {DeleteObjects}");
+                format!("server {name} is full, and its reserve cannot spare {value_bytes} bytes. Delete objects");
             ResponseBody::error(ErrorCode::NoSpace, text)
         })
     }
@@ -249,7 +248,7 @@ impl Replica {
         let star = self.star;
         let why = if self.space.disk_refusals.contains(&write) || !cx.store.has_disk_room() {
             format!(
-                "the journal disk of a replica of star {star} is nearly full. {DeleteObjects}, or free space or inodes on that disk"
+                "the journal disk of a replica of star {star} is nearly full. Delete objects, or free space or inodes on that disk"
             )
         } else if let Some(refusal) = retry_after_any_flush(cx.store, value_bytes as usize) {
             return refusal;

@@ -7,7 +7,7 @@ pub use star_core::status::Counters;
 use star_core::{
     ids::ServerId,
     protocol::StalledJoin,
-    status::{self, ServerStatus, StarStatus},
+    status::{self, ServerStatus, StarStatus, Warning, WarningKind},
     storage::StorageStatus,
     store::Store,
 };
@@ -23,8 +23,8 @@ pub struct PlaneStatus {
     pub role: PlaneRole,
     /// The name of the server that leads an embedded one, as far as this server knows.
     pub leader: Option<String>,
-    /// What is wrong, and what to do; nothing if all is well.
-    pub note: Option<String>,
+    /// What is wrong.
+    pub warnings: Vec<Warning>,
     /// The names of the servers that vote in an embedded one.
     pub voters: Vec<String>,
 }
@@ -60,9 +60,9 @@ impl PlaneRole {
 
 impl From<&PlaneStatus> for status::PlaneStatus {
     fn from(plane: &PlaneStatus) -> Self {
-        let PlaneStatus { backend, role, leader, note, voters } = plane;
+        let PlaneStatus { backend, role, leader, warnings, voters } = plane;
         let (backend, role) = ((*backend).to_owned(), role.name().to_owned());
-        Self { backend, role, leader: leader.clone(), note: note.clone(), voters: voters.clone() }
+        Self { backend, role, leader: leader.clone(), warnings: warnings.clone(), voters: voters.clone() }
     }
 }
 
@@ -82,17 +82,21 @@ impl<S: Store> StarNode<S> {
         self.replicas.iter().filter_map(|replica| replica.stalled_join(&self.facts(replica))).collect()
     }
 
-    /// Returns the status of the control plane. Its note also has the protocol's warnings.
+    /// Returns the status of the control plane, with the warnings of the protocol and the store.
     fn plane_status(&self) -> Option<status::PlaneStatus> {
         let mut plane = status::PlaneStatus::from(self.plane.as_ref()?);
-        let mut notes: Vec<String> = plane.note.into_iter().collect();
-        notes.extend(stall::describe(&self.timed_stalled_joins()));
-        notes.extend(self.store.storage().iter().flat_map(StorageStatus::warnings));
+        plane
+            .warnings
+            .extend(stall::describe(&self.timed_stalled_joins()).map(|text| WarningKind::JoinStalled.with(text)));
+        let storage = self.store.storage();
+        plane
+            .warnings
+            .extend(storage.iter().flat_map(StorageStatus::warnings).map(|text| WarningKind::Other.with(text)));
         // The members of an embedded control plane compare their clocks themselves.
         if plane.backend == "redis" {
-            notes.extend(self.shared.wall_clock.skew_warning(self.shared.now));
+            let skew = self.shared.wall_clock.skew_warning(self.shared.now);
+            plane.warnings.extend(skew.map(|text| WarningKind::ClockSkew.with(text)));
         }
-        plane.note = (!notes.is_empty()).then(|| notes.join("; "));
         Some(plane)
     }
 
@@ -123,6 +127,7 @@ impl<S: Store> StarNode<S> {
         let (mut counters, readers) = (self.shared.counters, self.store.readers_usage());
         counters.reads_clean += readers.map_or(0, |readers| readers.reads);
         ServerStatus {
+            version: star_core::VERSION.to_owned(),
             // The server loop adds it, because it depends on who asks.
             security: None,
             name: self.config.name.clone(),

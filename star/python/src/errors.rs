@@ -2,7 +2,7 @@
 
 use pyo3::{exceptions::PyRuntimeError, import_exception, prelude::*};
 use star_client::{CasOutcome, ClientError};
-use star_core::{ErrorCode, Version, compat::Marker, network::NetworkError};
+use star_core::{ErrorCode, Version, network::NetworkError};
 
 import_exception!(starstore.errors, AccessDeniedError);
 import_exception!(starstore.errors, ConflictError);
@@ -34,12 +34,7 @@ pub(crate) fn raise(error: &ClientError) -> PyErr {
     match error {
         ClientError::Refused(failure) if failure.is_access_denied() => AccessDeniedError::new_err(text),
         ClientError::Refused(failure) => match failure.code {
-            // Some server messages already include a hint.
-            ErrorCode::NoSpace if Marker::DeleteObjects.is_in(&text) => StoreFullError::new_err(text),
-            ErrorCode::NoSpace => {
-                let hint = "delete objects, or raise [store] capacity_bytes on the servers";
-                StoreFullError::new_err(format!("{text}; {hint}"))
-            }
+            ErrorCode::NoSpace => StoreFullError::new_err(text),
             ErrorCode::TooLarge => TooLargeError::new_err(text),
             ErrorCode::Replaced => ReplacedError::new_err(text),
             ErrorCode::Damaged => DamagedError::new_err(text),

@@ -8,7 +8,7 @@ use std::{
 
 use star_core::{
     Time,
-    compat::Marker::{ClockSkew, ShortLease},
+    status::{Warning, WarningKind},
 };
 
 use crate::{network::LIMIT_MAX, types::StoreId};
@@ -186,14 +186,14 @@ impl Contacts {
     }
 
     /// Returns what an operator should change: a lease that is too short for the network, or a clock.
-    pub(crate) fn warnings(&self, now: Time, lease: Duration) -> Vec<String> {
+    pub(crate) fn warnings(&self, now: Time, lease: Duration) -> Vec<Warning> {
         let state = self.lock();
         let round_trips = state.round_trips.iter().filter_map(|(server, recent)| Some((recent.shortest(now)?, server)));
         let farthest = round_trips.max().filter(|(round_trip, _)| lease < *round_trip * LEASE_ROUND_TRIPS_MIN);
         let of_lease = farthest.map(|(round_trip, server)| {
             let wanted_ms = (round_trip * LEASE_ROUND_TRIPS).as_millis().next_multiple_of(LEASE_STEP_MS);
             format!(
-                "the lease of {} ms {ShortLease} of {} ms to {server}: set [control] lease_ttl_ms to \
+                "the lease of {} ms is too short for the round trip of {} ms to {server}: set [control] lease_ttl_ms to \
                  {wanted_ms} at all servers",
                 lease.as_millis(),
                 round_trip.as_millis()
@@ -205,12 +205,13 @@ impl Contacts {
         let of_clock = of_clock.map(|(server, Skew { ahead_ms, .. })| {
             let direction = if *ahead_ms > 0 { "ahead of" } else { "behind" };
             format!(
-                "{ClockSkew}{} s {direction} that of {server}, which affects expiry, certificates and S3 signatures: \
+                "its clock is {} s {direction} that of {server}, which affects expiry, certificates and S3 signatures: \
                  synchronize the clocks, as with NTP",
                 (ahead_ms.unsigned_abs() + 500) / 1000
             )
         });
-        of_lease.into_iter().chain(of_clock).collect()
+        let of_lease = of_lease.map(|text| WarningKind::ShortLease.with(text));
+        of_lease.into_iter().chain(of_clock.map(|text| WarningKind::ClockSkew.with(text))).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -232,7 +233,7 @@ mod tests {
         (1..ROUND_TRIPS_MIN).for_each(|_| record(250));
         assert!(contacts.warnings(now, LEASE).is_empty());
         record(900);
-        assert!(contacts.warnings(now, LEASE)[0].contains("250 ms to b: set [control] lease_ttl_ms to 3000"));
+        assert!(contacts.warnings(now, LEASE)[0].text.contains("250 ms to b: set [control] lease_ttl_ms to 3000"));
         assert!(contacts.warnings(now, 5 * LEASE).is_empty());
         assert!(contacts.warnings(now + 2 * PERIOD, LEASE).is_empty());
         record(1);
@@ -245,7 +246,7 @@ mod tests {
         let warnings = |round_trip_s, ahead_ms| {
             let contacts = Contacts::default();
             contacts.on_round_trip(Time::ZERO, "b", Duration::from_secs(round_trip_s), LIMIT_MAX, Some(ahead_ms));
-            contacts.warnings(Time::ZERO, LEASE).concat()
+            Warning::join(&contacts.warnings(Time::ZERO, LEASE)).unwrap_or_default()
         };
         assert_eq!(warnings(20, 20_000), "");
         assert!(warnings(0, 20_000).contains("20 s ahead of that of b"));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use star_core::{
-    message::frame::{Decoder, Frame, FrameKind, HEADER_BYTES_MAX, ONE_WAY_ID, encode_with},
+    message::frame::{Decoder, Frame, FrameError, FrameKind, HEADER_BYTES_MAX, ONE_WAY_ID, encode_with},
     network::{StreamReader, StreamWriter},
     security::{Access, Action},
     server::ControlConnection,
@@ -18,6 +18,8 @@ use tracing::debug;
 
 /// The most connections at one time; more are closed at once.
 const CONNECTIONS_MAX: usize = 1024;
+/// How long a refused connection stays open.
+const LINGER: std::time::Duration = std::time::Duration::from_millis(200);
 /// The most calls of one connection that are not answered; it is not read from while it has that many.
 const CALLS_MAX: usize = 256;
 
@@ -110,6 +112,15 @@ async fn read<S: Answers>(
                 Ok(bytes) if bytes > 0 => {}
                 _ => return,
             },
+            Err(FrameError::Protocol(mismatch)) => {
+                let mut refusal = Vec::new();
+                mismatch.refuse(&mut refusal);
+                // Returning would close the connection before the refusal is written.
+                if answers.send(refusal).await.is_ok() {
+                    tokio::time::sleep(LINGER).await;
+                }
+                return debug!(%mismatch, "refusing a connection to the control plane");
+            }
             Err(error) => return debug!(%error, "closing a connection to the control plane"),
         }
         while calls.try_join_next().is_some() {}

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use star_control::embedded::CarryError;
-use star_core::{compat::Marker, network::DialError};
+use star_core::network::Cause;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -103,13 +103,11 @@ pub(crate) fn report<G: Group>(state: &watch::Sender<MemberState>, news: MemberS
 /// Returns why a probe has failed, unless the server just does not run.
 fn obstacle(response: &Result<Told, CarryError>) -> Option<Obstacle> {
     match response {
-        Ok(Told::Refused(why)) => Some(Obstacle::Refused(why.clone())),
+        Ok(Told::Refused(why)) => Some(Obstacle::Refused(why.to_string())),
         Ok(_) => None,
-        Err(error) => match error.to_string() {
-            why if DialError::is_about_keys(&why) => Some(Obstacle::Refused(why)),
-            why if Marker::ConnectionRefused.is_in(&why) => None,
-            why => Some(Obstacle::Unreachable(why)),
-        },
+        Err(error) if error.cause().is_refusal() => Some(Obstacle::Refused(error.to_string())),
+        Err(error) if error.cause() == Cause::ConnectionRefused => None,
+        Err(error) => Some(Obstacle::Unreachable(error.to_string())),
     }
 }
 

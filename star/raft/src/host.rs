@@ -14,7 +14,7 @@ use star_control::{
     clock::PlaneClock,
     embedded::{Carried, Carrier, CarryError, ClusterTimes, Envelope, TcpCarrier},
 };
-use star_core::compat::Marker::NoResponse;
+use star_core::{network::Cause, status::Warning};
 use tokio::{runtime, sync::watch, task::JoinSet};
 use tracing::{Instrument, error, info_span};
 
@@ -201,7 +201,7 @@ impl RaftHost {
     }
 
     /// Returns what an operator should change: a lease that is too short for the network, or a clock that differs from another's.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<Warning> {
         let Some(service) = self.0.current.service() else { return Vec::new() };
         service.network.contacts.warnings(PlaneClock::now(), service.options.ttl_max)
     }
@@ -261,8 +261,12 @@ impl Carrier for LocalFirst {
         }
         let answer = self.host.handle(call);
         Box::pin(async move {
-            let late =
-                |_| CarryError::NoAnswer(format!("this server's control-plane member did not {NoResponse} in time"));
+            let late = |_| {
+                CarryError::NoAnswer(
+                    Cause::TimedOut,
+                    "this server's control-plane member did not respond in time".into(),
+                )
+            };
             tokio::time::timeout(limit, answer).await.map(Bytes::from).map_err(late)
         })
     }

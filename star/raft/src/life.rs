@@ -101,7 +101,7 @@ pub(crate) fn unfinished(call: &[u8]) -> Vec<u8> {
 fn answer(call: &[u8], why: &str, reply: impl FnOnce(String) -> Reply) -> Vec<u8> {
     /// The first byte of an encoded `Envelope::Member`.
     const MEMBER: u8 = 1;
-    if call.first() == Some(&MEMBER) { encoded(&Told::Refused(why.into())) } else { encoded(&reply(why.into())) }
+    if call.first() == Some(&MEMBER) { encoded(&Told::refused(why)) } else { encoded(&reply(why.into())) }
 }
 
 /// What a member needs from its start to its end.

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use dashmap::DashSet;
 use star_control::embedded::{Carried, Carrier, CarryError};
+use star_core::network::Cause;
 
 /// The broken links of one member, by the other's place in the configuration. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -40,11 +41,15 @@ impl Carrier for LinkedCarrier {
             move || self.addrs.iter().position(|one| one == addr).is_some_and(|place| self.links.is_cut(place));
         Box::pin(async move {
             if is_cut() {
-                return Err(CarryError::NotSent(format!("the link to {addr} is cut")));
+                return Err(CarryError::NotSent(Cause::Other, format!("the link to {addr} is cut")));
             }
             let answer = self.carrier.exchange(addr, call, limit).await?;
             // It may have been cut meanwhile.
-            if is_cut() { Err(CarryError::NoAnswer(format!("the link to {addr} is cut"))) } else { Ok(answer) }
+            if is_cut() {
+                Err(CarryError::NoAnswer(Cause::Other, format!("the link to {addr} is cut")))
+            } else {
+                Ok(answer)
+            }
         })
     }
 

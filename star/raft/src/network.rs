@@ -24,8 +24,8 @@ use star_control::{
 };
 use star_core::{
     Time,
-    compat::Marker::{OtherGroup, OtherStore},
     message::{frame::HEADER_BYTES_MAX, from_postcard},
+    network::Cause,
     planted::is_planted,
 };
 use tokio::sync::watch;
@@ -35,7 +35,7 @@ use crate::{
     election::Grants,
     membership::directory::Directory,
     pipeline::{Pipeline, Range},
-    rpc::{Ask, MemberCall, Told},
+    rpc::{Ask, MemberCall, Refusal, Told},
     store::{Durable, Log, encoded},
     types::{Group, LogId, Site, StoreId, Vote},
 };
@@ -136,7 +136,7 @@ impl Network {
 
     async fn carry(&self, addr: &str, to: Option<StoreId>, call: &Bytes, limit: Duration) -> Result<Told, CarryError> {
         let answer = self.carrier.exchange(addr, call.clone(), limit).await?;
-        let told = from_postcard(&answer).map_err(CarryError::NoAnswer)?;
+        let told = from_postcard(&answer).map_err(|why| CarryError::NoAnswer(Cause::Other, why))?;
         match (&told, to) {
             (Told::Append(_) | Told::Snapshot(_), Some(to)) => {
                 self.contacts.on_ack(
@@ -147,7 +147,8 @@ impl Network {
             }
             // A server that has lost its disk is the right peer, with another store.
             (Told::Refused(why), _)
-                if OtherGroup.is_in(why) || OtherStore.is_in(why) && !self.directory.has_other(addr, to) =>
+                if *why == Refusal::OtherGroup
+                    || *why == Refusal::OtherStore && !self.directory.has_other(addr, to) =>
             {
                 self.carrier.on_wrong_peer(addr);
             }
@@ -290,7 +291,7 @@ impl Peer {
     /// What an answer to something else means: a member that does not take part.
     fn refused<E: std::error::Error>(&self, told: Told) -> Failure<E> {
         let why = match told {
-            Told::Refused(why) => why,
+            Told::Refused(why) => why.to_string(),
             other => format!("unexpected response from {}: {other:?}", self.addr),
         };
         Unreachable::new(&io::Error::other(why)).into()
@@ -299,8 +300,8 @@ impl Peer {
 
 fn failure<E: std::error::Error>(error: &CarryError) -> Failure<E> {
     match error {
-        CarryError::NotSent(_) => Unreachable::new(error).into(),
-        CarryError::NoAnswer(_) => NetworkError::new(error).into(),
+        CarryError::NotSent(..) | CarryError::NotAMember(_) => Unreachable::new(error).into(),
+        CarryError::NoAnswer(..) => NetworkError::new(error).into(),
     }
 }
 

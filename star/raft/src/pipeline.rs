@@ -5,6 +5,7 @@
 
 use openraft::raft::AppendEntriesResponse;
 use star_control::embedded::CarryError;
+use star_core::network::Cause;
 use tokio::task::JoinSet;
 
 use crate::{
@@ -60,7 +61,7 @@ impl Pipeline {
             }
             return response;
         }
-        Err(CarryError::NoAnswer("the call was cancelled".into()))
+        Err(CarryError::NoAnswer(Cause::Other, "the call was cancelled".into()))
     }
 }
 

@@ -55,7 +55,28 @@ pub enum Told {
     /// The snapshot's parts do not fit together: send it from its beginning.
     Mismatch(SnapshotMismatch),
     /// No, and why.
-    Refused(String),
+    Refused(Refusal),
+}
+
+/// Why a member refuses a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// The call has reached a member of another group.
+    #[error("this member belongs to another Raft group, or has a different configuration")]
+    OtherGroup,
+    /// The call is for an earlier store of the member.
+    #[error("the request is for a store that this member has lost")]
+    OtherStore,
+    /// Any other reason.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Told {
+    /// Returns a refusal for a reason that only people need to understand.
+    pub fn refused(why: impl Into<String>) -> Self {
+        Self::Refused(Refusal::Other(why.into()))
+    }
 }
 
 /// Who a member is, and what it knows of the plane.

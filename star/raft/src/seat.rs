@@ -14,13 +14,13 @@ use openraft::{
     error::{InstallSnapshotError, RaftError},
     raft::AppendEntriesResponse,
 };
-use star_core::{compat::Marker, message::from_postcard};
+use star_core::message::from_postcard;
 use tokio::time::timeout;
 
 use crate::{
     leadership::is_quorum,
     links::Links,
-    rpc::{Ask, MemberCall, Presence, Told},
+    rpc::{Ask, MemberCall, Presence, Refusal, Told},
     store::{Durable, Log},
     types::{Group, LogId, Raft, Reign, Site, StoreId, place_of},
 };
@@ -71,17 +71,17 @@ impl<G: Group> Seat<G> {
     }
 
     /// Decodes a call, and checks that it is for this member. The error is the reason for a refusal.
-    pub(crate) fn accept(&self, call: &[u8]) -> Result<Ask<G>, String> {
+    pub(crate) fn accept(&self, call: &[u8]) -> Result<Ask<G>, Refusal> {
         let MemberCall::<G> { plane, to, ask } =
-            from_postcard(call).map_err(|why| format!("cannot decode the Raft request: {why}"))?;
+            from_postcard(call).map_err(|why| Refusal::Other(format!("cannot decode the Raft request: {why}")))?;
         if plane != self.plane {
-            return Err(Marker::OtherGroup.to_string());
+            return Err(Refusal::OtherGroup);
         }
         if to.is_some_and(|to| to != self.store) {
-            return Err(Marker::OtherStore.to_string());
+            return Err(Refusal::OtherStore);
         }
         if ask.sender().is_some_and(|sender| self.links.is_cut(place_of(sender))) {
-            return Err("the link is cut".into());
+            return Err(Refusal::Other("the link is cut".into()));
         }
         Ok(ask)
     }
@@ -121,13 +121,13 @@ impl<G: Group> Seat<G> {
         // Another leader may have put other entries there meanwhile, of which this one knows nothing.
         let follows = self.lock_log().vote.map(|vote| vote.leader_id);
         if follows != Some(leader) {
-            return Told::Refused("this member now follows another leader".into());
+            return Told::refused("this member now follows another leader");
         }
         match self.durable.upto() {
             upto if upto >= last => Told::Append(AppendEntriesResponse::Success),
             // That nothing at all is there is no part of anything, and the library takes it for a mistake.
             upto if upto.is_some() && upto >= prev => Told::Append(AppendEntriesResponse::PartialSuccess(upto)),
-            _ => Told::Refused("the entries are not on disk yet".into()),
+            _ => Told::refused("the entries are not on disk yet"),
         }
     }
 
@@ -172,7 +172,7 @@ fn is_on_most_disks(
 }
 
 fn refused(error: impl std::fmt::Display) -> Told {
-    Told::Refused(error.to_string())
+    Told::refused(error.to_string())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use star_control::{
     embedded::{Call, CarryError, Envelope, Reply},
     machine::{Answer, Command},
 };
-use star_core::{compat::Marker::OtherPlane, message::from_postcard};
+use star_core::message::from_postcard;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -66,11 +66,7 @@ impl Answers for Service {
         let refused = |why: String| encoded(&Reply::Answer(Answer::Refused(why)));
         let (envelope, names_plane) = match from_postcard(call) {
             Ok(Envelope::ForPlane(id, _)) if self.plane_id().is_some_and(|own| own != id) => {
-                return encoded(&Reply::Unsure(format!(
-                    "{} {OtherPlane}. If that cluster was recreated on purpose, move this server's \
-                     control directory away",
-                    self.options.own_addr()
-                )));
+                return encoded(&Reply::OtherPlane);
             }
             Ok(Envelope::ForPlane(_, call)) => (from_postcard(call), true),
             envelope => (envelope, false),
@@ -159,8 +155,10 @@ impl Service {
         let call = encoded(&Envelope::ForPlane(plane_id, call));
         match self.network.carrier.exchange(&leader, call.into(), FORWARD_WITHIN).await {
             Ok(reply) => reply.into(),
-            Err(CarryError::NotSent(_)) => encoded(&Reply::NotLeader { leader: Some(leader) }),
-            Err(CarryError::NoAnswer(why)) => encoded(&Reply::Unsure(why)),
+            Err(CarryError::NotSent(..) | CarryError::NotAMember(_)) => {
+                encoded(&Reply::NotLeader { leader: Some(leader) })
+            }
+            Err(CarryError::NoAnswer(_, why)) => encoded(&Reply::Unsure(why)),
         }
     }
 

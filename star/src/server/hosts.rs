@@ -11,7 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use star_core::security::Security;
-use star_host::{Company, ControlPlane, Host, HostError, PlaneAccess};
+use star_host::{Company, ControlPlane, Host, HostError, PlaneAccess, ServerFailure};
 use tokio::sync::watch;
 use tracing::{debug, error, info};
 
@@ -41,7 +41,7 @@ pub(super) struct Launcher {
     pub(super) plane: ControlPlane,
     pub(super) access: PlaneAccess,
     pub(super) security: Arc<Security>,
-    pub(super) failure: watch::Sender<Option<String>>,
+    pub(super) failure: watch::Sender<Option<ServerFailure>>,
 }
 
 /// The write threads, with their resources open.
@@ -142,7 +142,7 @@ impl Hosts {
                 && let Err(error) = launcher.restart(&mut running, listeners, stars)
             {
                 error!(%error, "the server must stop");
-                failure.send_replace(Some(error.to_string()));
+                failure.send_replace(Some(ServerFailure::Other(error.to_string())));
             }
         };
         hosts.restarter = Some(std::thread::Builder::new().name(format!("stars-{}", hosts.name)).spawn(restart)?);

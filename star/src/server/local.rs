@@ -8,7 +8,7 @@ use star_control::ClusterState;
 use star_core::{
     Clock, Epoch, ErrorCode, Key, StarId, Time, Version,
     admission::{refuse_key, refuse_request_id, refuse_value},
-    message::{Local, Notice, Position, Request, RequestBody, ResponseBody, SERVICE_LIST, TELL_SERVICE},
+    message::{Local, Notice, Position, Request, RequestBody, ResponseBody, SERVICE_LIST},
     protocol::Token,
     server::{LocalOutcome, LocalService},
     store::Encoding,
@@ -100,7 +100,7 @@ struct Watcher {
     after: Position,
     limit: usize,
     until: Time,
-    /// See [`TELL_SERVICE`].
+    /// See [`Local::Watch`].
     wants_service: bool,
     /// Whether it begins here: it hears at once of which stars it will be told.
     is_new: bool,
@@ -155,14 +155,13 @@ impl LocalService<Node> for StoreService {
                 store.release_pinned();
                 ResponseBody::Capacity(store.capacity())
             }
-            Local::Watch { prefix, after, limit, wait_ms } => {
+            Local::Watch { prefix, after, limit, wait_ms, wants_service } => {
                 if self.watched_until == Time::ZERO {
                     store.watch(true);
                 }
                 self.watched_until = now + REMEMBER_FOR;
                 let (is_new, after) = (after.is_none(), after.unwrap_or_else(|| store.position()));
-                let wants_service = limit & !0xffff == TELL_SERVICE;
-                let limit = if wants_service { limit & 0xffff } else { limit }.clamp(1, NOTICES_MAX) as usize;
+                let limit = limit.clamp(1, NOTICES_MAX) as usize;
                 let until = now + Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
                 let mut watcher = Watcher { token, prefix, after, limit, until, wants_service, is_new };
                 match watcher.look(now, has_lease, store, &self.service) {
@@ -253,7 +252,12 @@ fn refuse(error: &RoomError) -> ResponseBody {
                 "the store has no further room of this size: send the value with SET",
             );
         }
-        RoomError::NoSpace(_) => ErrorCode::NoSpace,
+        RoomError::NoSpace(_) => {
+            return ResponseBody::error(
+                ErrorCode::NoSpace,
+                format!("{error}. Delete objects, or raise [store] capacity_bytes"),
+            );
+        }
         RoomError::LockInUse { .. } => ErrorCode::Overloaded,
         // Of this store, which the asker may not have opened yet.
         RoomError::NotLocked { .. } => ErrorCode::NotServing,

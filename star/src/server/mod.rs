@@ -7,6 +7,7 @@ mod journal;
 mod key_index;
 mod local;
 mod options;
+mod peer_protocol;
 mod plane;
 mod ports;
 mod prepared;
@@ -25,7 +26,7 @@ use std::{
 
 use star_control::{ClusterState, ControlEvent};
 use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::Store};
-use star_host::{Companions, ControlPlane, HostError, PlaneAccess};
+use star_host::{Companions, ControlPlane, HostError, PlaneAccess, ServerFailure};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -40,6 +41,7 @@ use self::{
 };
 pub use self::{
     options::{ServerOptions, StartError},
+    peer_protocol::wait_for_peers,
     plane::control_plane,
 };
 use crate::protocol::StarNode;
@@ -51,7 +53,7 @@ type Node = StarNode<MappedStore>;
 pub struct StarServer {
     /// One for each thread that writes, and those that hand over what an earlier start left. The first has the server's name.
     hosts: Hosts,
-    failure: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<ServerFailure>>,
     /// After `hosts`, which serve clients while they stop.
     _keys: KeyThread,
 }
@@ -65,6 +67,7 @@ impl StarServer {
 
     /// Starts a server on a socket from [`ServerOptions::bind`] or [`star_core::server::bind`].
     pub fn start_on(listener: TcpListener, options: ServerOptions) -> Result<Self, StartError> {
+        peer_protocol::check(&options)?;
         star_core::memory::Budget::configure(options.memory_bytes_max);
         star_core::memory::Budget::warning().into_iter().for_each(|warning| warn!("{warning}"));
         let bound = listener.local_addr().map_err(HostError::from)?;
@@ -90,6 +93,7 @@ impl StarServer {
         }
         let shared_settings = plane::shared_settings(&options);
         let mut ports = Ports::read(&options);
+        let protocol_file = options.protocol_file.clone();
         let mut writers = writers::plan(options)?;
         let mut listeners = ports.bind(&mut writers[1..], bound)?;
         let mut plane = plane::join(&writers[0].options, bound, &access, shared_settings)?;
@@ -101,6 +105,7 @@ impl StarServer {
         let prepared = launcher.prepare(listeners)?;
         // Only now is it certain that no other process runs as this server.
         ports.save();
+        protocol_file.iter().for_each(|file| peer_protocol::record(file));
         let keys = keys.start(keys_plane, failure.clone()).map_err(HostError::from)?;
         Ok(Self { failure: failure.subscribe(), hosts: Hosts::start(launcher, prepared)?, _keys: keys })
     }
@@ -116,7 +121,7 @@ impl StarServer {
     }
 
     /// Returns a channel that receives the reason if the server stops because of a failure.
-    pub fn failure(&self) -> watch::Receiver<Option<String>> {
+    pub fn failure(&self) -> watch::Receiver<Option<ServerFailure>> {
         self.failure.clone()
     }
 

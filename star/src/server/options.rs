@@ -45,6 +45,8 @@ pub struct ServerOptions {
     pub writer_port_step: u16,
     /// The file in which the server remembers the ports of its write threads; with `None`, free ports change at each start.
     pub ports_file: Option<PathBuf>,
+    /// The file in which the server records the protocol that its data belongs to. With `None`, it does not check its peers' protocol.
+    pub protocol_file: Option<PathBuf>,
     /// The number of reader threads; 0 means one for every two CPUs.
     pub readers: usize,
     /// The I/O mechanism of the reader threads.
@@ -154,6 +156,7 @@ impl ServerOptions {
             writers: config.server.writers,
             writer_port_step: config.server.writer_port_step,
             ports_file: Some(config.control_directory().join(&cluster.name).join(format!("{name}.ports"))),
+            protocol_file: Some(config.control_directory().join(&cluster.name).join(format!("{name}.protocol"))),
             readers: config.server.readers,
             reader_io: config.server.reader_io,
             store_path: config.store.directory.join(&cluster.name).join(name),
@@ -226,6 +229,9 @@ pub enum StartError {
         /// The configured names, separated by commas.
         known: String,
     },
+    /// Another server of the cluster has another protocol. No file has changed, and [`crate::wait_for_peers`] waits for its end.
+    #[error("{0}")]
+    OtherProtocol(String),
     /// The listening socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),

@@ -8,6 +8,7 @@ use star_core::{
     config::{Config, ReplicationConfig},
     protocol::Input,
     server::Handle,
+    status::{Warning, WarningKind},
 };
 use star_host::{ControlOptions, ControlPlane, HostError, PlaneAccess};
 use star_raft::{Member, MemberState, Obstacle, RaftHost};
@@ -27,11 +28,11 @@ const LOOK_AFTER_EVENT: Duration = Duration::from_millis(300);
 const WITHOUT_LEADER: &str = "this server has no control-plane data, and finds no leader: start the voters, and check the network to \
      them; if most of them have lost their data, see `star server recover`";
 
-fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
+fn status(plane: &ControlPlane, trouble: Option<Warning>) -> PlaneStatus {
     let Some(member) = &plane.member else {
         let backend = if matches!(plane.client, Plane::Embedded(_)) { "embedded" } else { "redis" };
-        let note = trouble.map(ToOwned::to_owned);
-        return PlaneStatus { backend, role: PlaneRole::Client, leader: None, note, voters: Vec::new() };
+        let warnings = Vec::from_iter(trouble);
+        return PlaneStatus { backend, role: PlaneRole::Client, leader: None, warnings, voters: Vec::new() };
     };
     let (role, note) = match &*member.state().borrow() {
         MemberState::Founding { missing } => (PlaneRole::Founding, Some(founding(member, missing))),
@@ -41,12 +42,11 @@ fn status(plane: &ControlPlane, trouble: Option<&str>) -> PlaneStatus {
         MemberState::Stranger { why } => (PlaneRole::Stranger, Some(why.clone())),
         MemberState::Failed { why } => (PlaneRole::Failed, Some(failed(why))),
     };
-    let mut notes = member.warnings();
-    notes.extend(note.or_else(|| trouble.map(ToOwned::to_owned)));
-    let note = (!notes.is_empty()).then(|| notes.join("; "));
+    let mut warnings = member.warnings();
+    warnings.extend(note.map(|text| WarningKind::Other.with(text)).or(trouble));
     let mut voters: Vec<_> = member.voters().into_iter().map(|voter| voter.name).collect();
     voters.dedup();
-    PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), note, voters }
+    PlaneStatus { backend: "embedded", role, leader: member.leader().map(|leader| leader.name), warnings, voters }
 }
 
 /// Returns a client of the configured control plane, for programs that are not servers. Use it on a single runtime.
@@ -139,11 +139,11 @@ fn failed(why: &str) -> String {
 }
 
 /// Tells the protocol, which answers for the server's status, what people should know of the control plane.
-pub(super) async fn report(plane: ControlPlane, mut trouble: watch::Receiver<Option<String>>, handle: Handle<Node>) {
+pub(super) async fn report(plane: ControlPlane, mut trouble: watch::Receiver<Option<Warning>>, handle: Handle<Node>) {
     let mut told = None;
     let mut pause = LOOK_EVERY;
     loop {
-        let status = status(&plane, trouble.borrow().as_deref());
+        let status = status(&plane, trouble.borrow().clone());
         if told.as_ref() != Some(&status) {
             handle.input(Input::Control(Control::Plane(status.clone())));
             told = Some(status);

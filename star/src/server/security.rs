@@ -17,7 +17,7 @@ use star_core::{
         Security, ServerMode,
     },
 };
-use star_host::ControlOptions;
+use star_host::{ControlOptions, ServerFailure};
 use tokio::{
     sync::{Notify, oneshot, watch},
     time::sleep,
@@ -83,6 +83,13 @@ struct State {
 #[derive(Debug)]
 pub(super) struct KeyThread(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
+/// Returns the hosts of the servers, which are further names in a server's certificate.
+pub(super) fn hosts(options: &ServerOptions) -> Vec<String> {
+    let host = |addr: &String| Some(addr.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
+    let hosts = [&options.addr].into_iter().chain(options.seeds.iter().map(|server| &server.addr)).filter_map(host);
+    hosts.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+}
+
 impl ServerKeys {
     /// Loads the key folder and the saved mode. Must run before the server creates any file.
     pub(super) fn load(options: &ServerOptions) -> Result<Self, StartError> {
@@ -104,13 +111,11 @@ impl ServerKeys {
             (_, false) => ServerMode::Open,
             (mode, true) => mode,
         };
-        let host = |addr: &String| Some(addr.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
-        let hosts = [&options.addr].into_iter().chain(options.seeds.iter().map(|server| &server.addr)).filter_map(host);
         let keys = Self {
             security: Arc::default(),
             name: options.name.clone(),
             folder,
-            hosts: hosts.collect::<std::collections::BTreeSet<_>>().into_iter().collect(),
+            hosts: hosts(options),
             mode_file: options.key_mode_file.clone(),
             valid_for: (options.lease.ttl + VALID_BEYOND_LEASE).max(VALID_FOR_MIN),
             uses_redis: control.is_none(),
@@ -136,7 +141,11 @@ impl ServerKeys {
     }
 
     /// Starts the thread. It reports to `failure` if the server must stop.
-    pub(super) fn start(self, plane: Plane, failure: watch::Sender<Option<String>>) -> std::io::Result<KeyThread> {
+    pub(super) fn start(
+        self,
+        plane: Plane,
+        failure: watch::Sender<Option<ServerFailure>>,
+    ) -> std::io::Result<KeyThread> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stop, stopped) = oneshot::channel();
         let span = info_span!("keys", name = %self.name);
@@ -149,7 +158,7 @@ impl ServerKeys {
                     () = key_use::publish(self.security.uses(), || self.secret().map(|secret| (plane.clone(), secret))) => {}
                     why = self.follow_plane(&plane) => {
                         error!(why, "the server must stop");
-                        failure.send_replace(Some(why));
+                        failure.send_replace(Some(ServerFailure::Other(why)));
                     }
                 }
             };

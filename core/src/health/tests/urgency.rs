@@ -31,7 +31,10 @@ fn what_fails_requests_comes_before_what_costs_a_copy() {
 fn advice_leaves_the_cluster_well() {
     const LEASE: &str = "the lease of 600 ms is too short for the round trip of 200 ms to b: set it";
     const CLOCK: &str = "its clock is 9 s behind that of b: synchronize the clocks";
-    let case = three().note("a", &format!("{LEASE}; {CLOCK}")).disk("b", JournalUsage::default());
+    let case = three()
+        .warning("a", WarningKind::ShortLease, LEASE)
+        .warning("a", WarningKind::ClockSkew, CLOCK)
+        .disk("b", JournalUsage::default());
     let mut probes = case.probes();
     probes[1].has_lost_store = true;
     let mut health = assess(&probes);
@@ -45,6 +48,6 @@ fn advice_leaves_the_cluster_well() {
         "a reports that its clock is 9 s behind that of b; synchronize the clocks"
     );
 
-    let health = three().note("a", &format!("{CLOCK}; a disk has failed; mount it")).assess();
+    let health = three().warning("a", WarningKind::ClockSkew, CLOCK).note("a", "a disk has failed; mount it").assess();
     assert_eq!((health.level, health.problems[0].action.as_str()), (Level::Degraded, "a disk has failed; mount it"));
 }

@@ -224,6 +224,7 @@ impl Fields<'_> {
             after: self.after.map(position).transpose()?,
             limit: self.limit()?,
             wait_ms: wait_ms.map_or(WAIT_MS_DEFAULT, |wait| u32::try_from(wait).unwrap_or(u32::MAX)),
+            wants_service: false,
         })
     }
 

@@ -49,9 +49,11 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             }
             Frame::Json(_) => (JSON_REQUEST, Action::Any),
             Frame::TooLarge { id, .. } => (id.unwrap_or(JSON_REQUEST), Action::Any),
-            Frame::Compact { kind: FrameKind::Request | FrameKind::Local | FrameKind::Fault, id, .. } => {
-                (*id, Action::Any)
-            }
+            Frame::Compact {
+                kind: FrameKind::Request | FrameKind::Local | FrameKind::Fault | FrameKind::Gateway,
+                id,
+                ..
+            } => (*id, Action::Any),
             Frame::Compact { id, .. } => (*id, Action::ServerFrame),
         };
         let denial = self.authorize(action).err()?;

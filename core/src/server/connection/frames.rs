@@ -54,6 +54,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 }
             }
             Frame::Compact { kind: FrameKind::Local, id, header, tail } => return self.on_local(id, &header, tail),
+            Frame::Compact { kind: FrameKind::Gateway, id, header, .. } => return self.on_gateway_message(id, &header),
             Frame::Compact { kind: FrameKind::Response, header, .. } if self.is_link() => {
                 warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a peer rejected a message");
             }
@@ -109,9 +110,6 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             return self.refuse_reserved_id();
         }
         self.begin_request();
-        if let Some(message) = gateways::Message::decode(header) {
-            return self.on_gateway_message(frame_id, message);
-        }
         match Local::decode(header, tail) {
             Ok(question) => return self.ask_local(frame_id, question),
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
@@ -120,12 +118,16 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     /// The protocol never sees the message, so an idle server stays idle.
-    fn on_gateway_message(&self, frame_id: u64, message: Result<gateways::Message, String>) -> Next {
+    fn on_gateway_message(&self, frame_id: u64, header: &[u8]) -> Next {
+        if frame_id == JSON_REQUEST {
+            return self.refuse_reserved_id();
+        }
+        self.begin_request();
         if let Err(denial) = self.authorize_restricted(Access::authorize_gateway) {
             return self.deny(frame_id, denial);
         }
         let registry = self.shared.state.borrow().io.gateways.clone();
-        let response = match (registry, message) {
+        let response = match (registry, gateways::Message::decode(header)) {
             (Some(registry), Ok(message)) => registry.handle(message),
             (None, _) => ResponseBody::error(ErrorCode::Disabled, "this server does not track gateways"),
             (_, Err(why)) => ResponseBody::error(ErrorCode::BadRequest, why),
@@ -209,7 +211,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 Next::Read
             }
             Err(why) => {
-                warn!(%from, %why, "closing a link: cannot decode a peer's message; check that both servers run compatible versions");
+                warn!(%from, %why, "closing a link: cannot decode a peer's message");
                 Next::End
             }
         }
@@ -240,6 +242,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         if let Some(next) = matches!(error, FrameError::Absurd { .. }).then(|| self.deny_long_frame()).flatten() {
             return next;
         }
+        if let FrameError::Protocol(mismatch) = error {
+            debug!(from = ?self.from, %mismatch, "refusing a connection");
+            self.with(|connection| connection.access.count(Refusal::BadProtocol));
+            self.shared.with_io(|io| io.send_unasked(self.id, |out| mismatch.refuse(out)));
+            return Next::End;
+        }
         let is_tls_offer = error == FrameError::Garbage(HANDSHAKE_BYTE) && !self.is_tls;
         if !is_tls_offer {
             debug!(from = ?self.from, %error, "closing a connection after an invalid frame");
@@ -251,7 +259,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         };
         let is_json = match error {
             FrameError::Garbage(_) => true,
-            FrameError::UnknownKind(_) | FrameError::Reserved(_) => false,
+            FrameError::UnknownKind(_) | FrameError::Protocol(_) => false,
             FrameError::Absurd { is_json, .. } => is_json,
         };
         let hint = if is_tls_offer { ", and this server has no key folder for TLS" } else { "" };

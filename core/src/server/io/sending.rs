@@ -99,12 +99,19 @@ impl Io {
     /// Queues an error response that belongs to no request id.
     pub(crate) fn refuse(&mut self, id: ConnectionId, as_json: bool, body: &ResponseBody) {
         self.record_refusal(body);
-        if let Some(connection) = self.get(id) {
+        self.send_unasked(id, |out| {
             if as_json {
-                json::response(body, &[], connection.outbox.open());
+                json::response(body, &[], out);
             } else {
-                frame::encode_with(FrameKind::Response, 0, 0, connection.outbox.open(), |out| to_postcard(body, out));
+                frame::encode_with(FrameKind::Response, 0, 0, out, |out| to_postcard(body, out));
             }
+        });
+    }
+
+    /// Queues bytes that respond to no request in flight.
+    pub(crate) fn send_unasked(&mut self, id: ConnectionId, write: impl FnOnce(&mut Vec<u8>)) {
+        if let Some(connection) = self.get(id) {
+            write(connection.outbox.open());
             self.count_unread(id);
             self.mark_dirty(id);
         }

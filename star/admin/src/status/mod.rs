@@ -27,12 +27,11 @@ use serde::Serialize;
 use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     ServerId,
-    compat::Marker,
     health::{Assessment, Probe, ProblemKind, assess, newest_state},
     machine,
-    network::{DialError, NetworkError, is_name},
+    network::{Cause, NetworkError, is_name},
     security::Credentials,
-    status::{Readiness, ServerStatus, server_version},
+    status::{Readiness, ServerStatus},
 };
 use tokio::task::JoinSet;
 
@@ -141,9 +140,12 @@ pub struct ServerLine {
     /// What is wrong with it, and what to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Why it runs and gave no status: it refused this program's key, or its certificate is not trusted.
+    /// Why it runs and gave no status: it refused this program's key or protocol, or its certificate is not trusted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The kind of reason for which it gave no status.
+    #[serde(skip)]
+    pub cause: Cause,
     /// All that it says of itself, if it answered.
     #[serde(skip)]
     pub own: Option<ServerStatus>,
@@ -152,7 +154,18 @@ pub struct ServerLine {
 impl ServerLine {
     /// Returns the line of a server that gave no status.
     fn new(name: String, addr: String, state: &'static str) -> Self {
-        Self { name, addr, pid: None, state, version: None, is_exposed: false, note: None, error: None, own: None }
+        Self {
+            name,
+            addr,
+            pid: None,
+            state,
+            version: None,
+            is_exposed: false,
+            note: None,
+            error: None,
+            cause: Cause::Other,
+            own: None,
+        }
     }
 
     /// Returns whether it gave no status, but may well run. With a note, the request has not reached it.
@@ -195,6 +208,7 @@ const SILENT: &str = "no answer";
 const DEMOTED: &str = "demoted";
 const DOWN: &str = "down";
 const REFUSED: &str = "refused";
+const WAITING: &str = "waiting";
 const STARTING: &str = "starting";
 const NO_LEASE: &str = "no lease";
 const JOINING: &str = "joining";
@@ -269,6 +283,7 @@ fn assess_lines(lines: &[ServerLine]) -> Assessment {
         probe.is_loading = line.state == LOADING;
         probe.has_timed_out = line.has_timed_out();
         probe.refusal = line.error.as_deref();
+        probe.cause = line.cause;
         probe.wrong_address = line.note.as_deref().filter(|_| line.own.is_none());
         probe
     });
@@ -310,27 +325,38 @@ async fn ask_all(
                     let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback())
                         && !own.security.as_ref().is_some_and(|security| security.is_required);
                     let line = ServerLine::new(own.name.clone(), addr, state(own.readiness_with(text)));
-                    ServerLine { pid, version: server_version(text), is_exposed, note, own: Some(own), ..line }
+                    ServerLine {
+                        pid,
+                        version: Some(own.version.clone()).filter(|version| !version.is_empty()),
+                        is_exposed,
+                        note,
+                        own: Some(own),
+                        ..line
+                    }
                 }
                 Err(error) => {
-                    let has_no_dns = Marker::DnsTimedOut.is_in(&error.to_string());
-                    let note = has_no_dns.then(|| format!("the DNS server does not respond for {addr}"));
+                    let cause = error.cause();
+                    let note =
+                        (cause == Cause::DnsTimedOut).then(|| format!("the DNS server does not respond for {addr}"));
                     let (state, error) = match error {
-                        NetworkError::Unreachable { reason, .. }
-                            if is_name(&addr) && Marker::TimedOut.is_in(&reason) =>
+                        NetworkError::Unreachable { cause: Cause::TimedOut | Cause::DnsTimedOut, .. }
+                            if is_name(&addr) =>
                         {
                             (SILENT, None)
+                        }
+                        NetworkError::Unreachable { reason, cause: Cause::AwaitsUpgrade, .. } => {
+                            (WAITING, Some(reason))
                         }
                         NetworkError::TimedOut { .. } => (SILENT, None),
                         NetworkError::Unexpected { reason, .. } => (REFUSED, Some(reason)),
                         NetworkError::Unreachable { reason, .. } | NetworkError::Broken { reason, .. }
-                            if DialError::is_about_keys(&reason) =>
+                            if cause.is_refusal() =>
                         {
                             (REFUSED, Some(reason))
                         }
                         _ => (DOWN, None),
                     };
-                    ServerLine { note, error, ..ServerLine::new(name, addr, state) }
+                    ServerLine { note, error, cause, ..ServerLine::new(name, addr, state) }
                 }
             };
             (place, line, json)
@@ -349,7 +375,7 @@ async fn ask_all(
 /// What is wrong with a server, if anything is, and what to do.
 fn note(own: &ServerStatus, addr: &str, pid: Option<u32>) -> Option<String> {
     let lost = lost_store(own, addr, pid).map(machine::lost_store);
-    let notes: Vec<String> = own.plane.iter().filter_map(|plane| plane.note.clone()).chain(lost).collect();
+    let notes: Vec<String> = own.plane.iter().filter_map(|plane| plane.note()).chain(lost).collect();
     (!notes.is_empty()).then(|| notes.join("; "))
 }
 

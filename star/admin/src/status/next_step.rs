@@ -2,9 +2,9 @@
 
 use star_core::{
     ClusterState, StarId, View,
-    compat::Marker::LostState,
     damage::{JournalFindings, shell_quoted},
     health::{Assessment, Detail, Problem, ProblemKind},
+    status::WarningKind,
     storage::{DiskState, DiskStatus},
 };
 
@@ -34,7 +34,7 @@ pub fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, storage
 fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str) -> Option<String> {
     let [server] = &cluster.servers[..] else { return None };
     let plane = server.own.as_ref()?.plane.as_ref().filter(|plane| plane.backend == "embedded")?;
-    plane.note.as_ref().filter(|note| LostState.is_in(note))?;
+    plane.warns_of(WarningKind::LostState).then_some(())?;
     let name = &server.name;
     let start = storage.findings.get(name)?.start_command.as_ref()?;
     let step = if start.contains(" --single ") {
@@ -43,7 +43,7 @@ fn for_lost_control_plane(cluster: &ClusterStatus, storage: &Storage, star: &str
         format!("`{star} server recover --name {name}`, and then `{start}`")
     };
     Some(format!(
-        "{LostState}. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
+        "the control plane lost its state. If you can put the latest control directory back, do that and restart. Otherwise stop {name}, and run {step}. That \
          keeps all objects"
     ))
 }

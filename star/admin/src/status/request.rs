@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures_util::future::join_all;
 use star_core::{
     message::{RequestBody, Response, ResponseBody},
-    network::{ClientOptions, NetworkError, TcpClient},
+    network::{Cause, ClientOptions, NetworkError, TcpClient},
     security::Credentials,
     status::ServerStatus,
 };
@@ -40,7 +40,7 @@ pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkErro
     Ok(status_and_text(client).await?.0)
 }
 
-/// Requests a server's status, and returns it with its JSON, which also has the newer fields.
+/// Requests a server's status, and returns it with its JSON, which has further fields.
 pub(crate) async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String), NetworkError> {
     let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
     match client.call(&RequestBody::Status.into()).await? {
@@ -48,12 +48,20 @@ pub(crate) async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus,
             let status = serde_json::from_str(&text).map_err(|error| unexpected(error.to_string()))?;
             Ok((status, text))
         }
-        Response { body: ResponseBody::Error(failure), .. } => Err(unexpected(failure.message)),
+        Response { body: ResponseBody::Error(failure), .. } => Err(match failure.cause() {
+            Cause::Other => unexpected(failure.message),
+            cause => NetworkError::Unreachable {
+                addr: client.addr().to_owned(),
+                reason: failure.message,
+                cause,
+                retry_in_ms: 0,
+            },
+        }),
         other => Err(unexpected(format!("{:?}", other.body))),
     }
 }
 
-/// Asks the servers that have responded again, and returns their statuses by name. The text also has the sections that `ServerStatus` omits.
+/// Asks the servers that have responded again, and returns the JSON of their statuses by name.
 pub async fn status_texts(
     cluster: &ClusterStatus,
     timeout: Duration,

@@ -14,7 +14,7 @@ use star_backup::{
     backup::{self, Event, Options, Summary},
     file::{Item, Reader},
 };
-use star_core::{compat::Marker::ObjectDamaged, config::units::parse_duration};
+use star_core::config::units::parse_duration;
 use star_s3::restore::{classify, is_match, is_selected};
 
 use super::repo::{self, place::PlaceArgs};
@@ -228,8 +228,8 @@ fn may_have_objects(path: &Path, name: &str, prefix: &str) -> bool {
 
 pub(super) fn print_flaw(flaw: &Flaw) {
     output::note(match flaw {
-        Flaw::Omitted { key, reason } if ObjectDamaged.is_in(reason) => {
-            format!("damaged: {}{}", key_or_record(key), output::printable(&reason[ObjectDamaged.text().len()..]))
+        Flaw::Omitted { key, reason } if let Some(rest) = reason.strip_prefix(Flaw::DAMAGED) => {
+            format!("damaged: {}{}", key_or_record(key), output::printable(rest))
         }
         _ => output::printable(&flaw.to_string()),
     });

@@ -106,7 +106,7 @@ pub(super) fn serve(
     star_core::logger::log_panics();
     let runtime = connection::runtime()?;
     // Before the server starts: a signal that comes while it does must stop it too, in good order.
-    let signals = {
+    let mut signals = {
         let _inside = runtime.enter();
         Signals::new()?
     };
@@ -120,7 +120,23 @@ pub(super) fn serve(
     let admin = AdminPort::start(admin)?;
     let failure = FailureFile::new(&config.service.directory, &config.cluster.name, name);
     failure.remove();
-    let server = StarServer::start_on(listener, options).map_err(|error| {
+    let started = loop {
+        match StarServer::start_on(listener.try_clone()?, options.clone()) {
+            Err(StartError::OtherProtocol(_)) => {}
+            started => break started,
+        }
+        let waited = runtime.block_on(async {
+            tokio::select! {
+                () = stop_request(&mut signals, until_stdin_closes) => None,
+                waited = star::wait_for_peers(&listener, &options) => Some(waited),
+            }
+        });
+        let Some(waited) = waited else { return Ok(Exit::Done) };
+        waited?;
+    };
+    // The port must close when the server stops.
+    drop(listener);
+    let server = started.map_err(|error| {
         let mut error = CliError::from(error);
         if only_server::has_damaged_control_file(config, name) {
             let star = restart::client_command(global);
@@ -152,16 +168,22 @@ fn default_admin_port(config: &Config, name: &str) -> u16 {
 async fn wait(server: &StarServer, mut signals: Signals, until_stdin_closes: bool) -> CliResult {
     let mut failure = server.failure();
     tokio::select! {
-        () = signals.next() => Ok(Exit::Done),
-        () = stdin_closes(), if until_stdin_closes => Ok(Exit::Done),
+        () = stop_request(&mut signals, until_stdin_closes) => Ok(Exit::Done),
         failed = failure.wait_for(Option::is_some) => match failed {
             Ok(why) => Err(CliError::new(format!(
                 "server {} failed: {}",
                 server.name(),
-                why.as_deref().unwrap_or("unknown cause")
+                why.as_ref().map_or_else(|| "unknown cause".to_owned(), ToString::to_string)
             ))),
             Err(_) => Err(CliError::new(format!("the thread of server {} exited unexpectedly", server.name()))),
         },
+    }
+}
+
+async fn stop_request(signals: &mut Signals, until_stdin_closes: bool) {
+    tokio::select! {
+        () = signals.next() => {}
+        () = stdin_closes(), if until_stdin_closes => {}
     }
 }
 

@@ -40,7 +40,7 @@ fn bad_input_before_authentication_is_refused() {
 /// Only the length is sent. A server that waited for the rest would close the connection later, without a response.
 fn announce_long_frames(server: &Server, port: &Port) {
     let compact = |header_bytes: u32, tail_bytes: u32| {
-        let start = [MAGIC, FrameKind::Request as u8, 0, 0];
+        let start = FrameKind::Request.start();
         [&start[..], &header_bytes.to_le_bytes(), &tail_bytes.to_le_bytes(), &[0; 8]].concat()
     };
     // With a key, the first two lengths would be allowed.
@@ -62,7 +62,7 @@ fn send_random_bytes(server: &Server, port: &Port) {
     let before = total();
     // Beginnings that lead into each decoder. The frames that they announce are shorter than the bytes that follow.
     let mut starts = vec![vec![], vec![MAGIC], vec![0; 7]];
-    starts.extend((1..=8).map(|kind| vec![MAGIC, kind, 0, 0, 40, 0, 0, 0, 9, 0, 0, 0]));
+    starts.extend((1..=9).map(|kind| vec![MAGIC, kind, 1, 0, 40, 0, 0, 0, 9, 0, 0, 0]));
     let mut attempts = 0;
     for start in starts.iter().cycle().take(5 * starts.len()) {
         let mut bytes = start.clone();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::compat::Marker;
+use star_core::status::{Warning, WarningKind};
 
 use crate::plane::{PlaneError, WAY_OUT};
 
@@ -13,13 +13,13 @@ pub enum AgentError {
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// The control plane did not respond in time for the lease to be renewed.
-    #[error("the control plane did not {respond} within {0:?}; retrying", respond = Marker::NoResponse)]
+    #[error("the control plane did not respond within {0:?}; retrying")]
     Slow(Duration),
     /// The control plane's state cannot be a successor of the state that this server has seen.
-    #[error("{lost}: {0}; {way_out}", lost = Marker::LostState, way_out = WAY_OUT)]
+    #[error("the control plane lost its state: {0}; {way_out}", way_out = WAY_OUT)]
     Forgot(String),
     /// The control plane lost its state, and the operator has passed `--lose-objects`: the server sets its journal aside.
-    #[error("{lost}: {0}; --lose-objects sets the journal aside", lost = Marker::LostState)]
+    #[error("the control plane lost its state: {0}; --lose-objects sets the journal aside")]
     GivenUp(String),
     /// The journal has committed writes that the other servers lacked when they resumed. The server stops and keeps the journal.
     #[error(
@@ -63,9 +63,8 @@ pub enum AgentError {
     /// The name belongs to a server at another location, which may have the last copy of some objects. This server stops.
     #[error(
         "server {name:?} is registered at {addr} with the store {store}, which may have the last copy of some objects; \
-         this process at {ours} has none of them. {move_store}, or discard its objects with --lose-objects (a \
-         separate cluster needs its own [cluster] name)",
-        move_store = Marker::StoreElsewhere
+         this process at {ours} has none of them. Move that store here, or discard its objects with --lose-objects (a \
+         separate cluster needs its own [cluster] name)"
     )]
     Elsewhere {
         /// The server's name.
@@ -114,6 +113,16 @@ const NOT_RECOVERED_HINT: &str =
     "Its data was kept. To add it as a new server, move its journal and store away; see docs/operate/recover.md";
 
 impl AgentError {
+    /// Returns this error as a warning in the server's status.
+    pub(super) fn warning(&self) -> Warning {
+        let kind = match self {
+            Self::Slow(_) | Self::Plane(PlaneError::Unreachable { .. }) => WarningKind::NoResponse,
+            Self::Forgot(_) | Self::GivenUp(_) | Self::Plane(PlaneError::WentBack { .. }) => WarningKind::LostState,
+            _ => WarningKind::Other,
+        };
+        kind.with(self.to_string())
+    }
+
     /// Returns whether the operator has agreed to discard the server's journal, so that the next start sets it aside.
     pub fn gives_journal_up(&self) -> bool {
         matches!(

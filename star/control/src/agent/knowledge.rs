@@ -143,7 +143,7 @@ impl Knowledge {
         let gravest = self.troubled.values().max().copied();
         if self.told != gravest {
             self.told = gravest;
-            self.tell(ControlEvent::Unreachable(error.to_string()));
+            self.tell(ControlEvent::Unreachable(error.warning()));
         }
     }
 
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn people_hear_what_to_do_when_a_plane_that_was_away_comes_back_without_what_it_knew() {
         let mut knowledge = Knowledge::default();
-        let told = |error: &AgentError| Some(ControlEvent::Unreachable(error.to_string()));
+        let told = |error: &AgentError| Some(ControlEvent::Unreachable(error.warning()));
         knowledge.trouble(Part::Views, &away());
         assert_eq!(said(&mut knowledge), told(&away()));
         knowledge.trouble(Part::Lease, &away());

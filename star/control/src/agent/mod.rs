@@ -72,8 +72,8 @@ pub enum ControlEvent {
     /// Registration waits for something to end by itself; a sentence for people.
     Waiting(String),
     /// The control plane gives no answer, or none that can be used; it is tried again all the time. What the server
-    /// knows still holds, and its lease until it ends. A sentence for people.
-    Unreachable(String),
+    /// knows still holds, and its lease until it ends.
+    Unreachable(star_core::status::Warning),
     /// What [`ControlEvent::Waiting`] or [`ControlEvent::Unreachable`] said is over.
     Answers,
     /// Which stars wait for servers that have ended, and what to do; `None`: none does any more.

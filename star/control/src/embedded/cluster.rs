@@ -17,9 +17,8 @@ use dashmap::DashMap;
 use serde::{Deserialize, Serialize};
 use star_core::{
     Time,
-    compat::Marker::{NoResponse, NotAMember, OtherPlane},
     message::{ResponseBody, frame::FrameKind, from_postcard, to_postcard},
-    network::{ClientOptions, NetworkError, TcpClient},
+    network::{Cause, ClientOptions, NetworkError, TcpClient},
     security::{Credentials, Purpose},
 };
 
@@ -55,17 +54,32 @@ pub enum Reply {
     },
     /// What was asked for may or may not be done; the sentence says why nobody knows.
     Unsure(String),
+    /// Nothing was done: the call names another control plane than that of this member.
+    OtherPlane,
 }
 
 /// Why a call got no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CarryError {
     /// It was not sent, so that nothing was done.
-    #[error("{0}")]
-    NotSent(String),
+    #[error("{1}")]
+    NotSent(Cause, String),
+    /// The server at this address has no embedded control plane, so nothing was done.
+    #[error("the server at {0} is not a member of the control plane")]
+    NotAMember(String),
     /// It may have arrived, or not.
-    #[error("{0}")]
-    NoAnswer(String),
+    #[error("{1}")]
+    NoAnswer(Cause, String),
+}
+
+impl CarryError {
+    /// Returns the kind of reason for which the member cannot be used.
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::NotSent(cause, _) | Self::NoAnswer(cause, _) => *cause,
+            Self::NotAMember(_) => Cause::Other,
+        }
+    }
 }
 
 /// A call on its way.
@@ -84,12 +98,6 @@ pub trait Carrier: Debug + Send + Sync + 'static {
     /// Reports that another server than the expected one answers at `addr`. The next call should resolve the name again.
     fn on_wrong_peer(&self, _addr: &str) {}
 }
-
-/// Part of a member's reply to a call that names another control plane.
-pub const OTHER_PLANE: &str = OtherPlane.text();
-
-/// Part of the error for a server that has no embedded control plane.
-pub const NOT_A_MEMBER: &str = NotAMember.text();
 
 /// How long a connection to a wrong server is kept, so that a stale name causes only a few handshakes per second.
 const WRONG_PEER_KEPT_FOR: Duration = Duration::from_millis(250);
@@ -145,24 +153,26 @@ impl Carrier for TcpCarrier {
                 Ok((FrameKind::ControlAnswer, header, _)) => Ok(header),
                 Ok((FrameKind::Response, header, _))
                     if let Ok(ResponseBody::Error(failure)) = from_postcard(&header)
-                        && failure.is_access_denied() =>
+                        && failure.cause() != Cause::Other =>
                 {
-                    Err(CarryError::NotSent(format!("{addr}: {}", failure.message)))
+                    Err(CarryError::NotSent(failure.cause(), format!("{addr}: {}", failure.message)))
                 }
                 // A server that does not know such frames has done nothing.
-                Ok((kind, ..)) => {
+                Ok(_) => {
                     self.on_wrong_peer(addr);
-                    Err(CarryError::NotSent(format!("the server at {addr} {NotAMember} (it sent a {kind:?} frame)")))
+                    Err(CarryError::NotAMember(addr.to_owned()))
                 }
                 Err(error @ NetworkError::Unreachable { retry_in_ms, .. }) => {
                     // A member that is back must be heard of well within a lease, however long it was away.
                     if retry_in_ms > RETRY_MS_MAX {
                         client.disconnect(&error);
                     }
-                    Err(CarryError::NotSent(error.without_advice()))
+                    Err(CarryError::NotSent(error.cause(), error.without_advice()))
                 }
-                Err(error @ NetworkError::RequestTooLarge { .. }) => Err(CarryError::NotSent(error.to_string())),
-                Err(error) => Err(CarryError::NoAnswer(error.without_advice())),
+                Err(error @ NetworkError::RequestTooLarge { .. }) => {
+                    Err(CarryError::NotSent(Cause::Other, error.to_string()))
+                }
+                Err(error) => Err(CarryError::NoAnswer(error.cause(), error.without_advice())),
             }
         })
     }
@@ -286,7 +296,7 @@ impl Cluster {
         loop {
             let left = ends.since(PlaneClock::now());
             if left.is_zero() || self.count() == 0 {
-                return Err(self.unreachable(format!("no leader {NoResponse}ed in time (last error: {why})")));
+                return Err(self.unreachable(format!("no leader responded in time (last error: {why})")));
             }
             let within = |limit: Duration| if repeatable { left.min(limit + wait) } else { left };
             let member = self.preferred.load(Ordering::Relaxed) % self.count();
@@ -297,7 +307,7 @@ impl Cluster {
             }
             let answer = tokio::time::timeout(within(self.times.attempt), first(&mut asked)).await;
             let Ok((member, answer)) = answer else {
-                why = format!("{} does not {NoResponse}", self.addr(member));
+                why = format!("{} does not respond", self.addr(member));
                 if !repeatable {
                     return Err(self.unreachable(why));
                 }
@@ -335,16 +345,18 @@ impl Cluster {
         let addr = self.addr(member);
         let bytes = match answer {
             Ok(bytes) => bytes,
-            Err(CarryError::NotSent(why)) => return Ok(Attempt::Next(why)),
-            Err(CarryError::NoAnswer(why)) => return Ok(Attempt::Unsure(why)),
+            Err(CarryError::NoAnswer(_, why)) => return Ok(Attempt::Unsure(why)),
+            Err(error) => return Ok(Attempt::Next(error.to_string())),
         };
         Ok(match from_postcard::<Reply>(&bytes) {
             Ok(Reply::Answer(answer)) => Attempt::Done(answer),
-            Ok(Reply::Unsure(why)) => {
-                if OtherPlane.is_in(&why) {
-                    self.carrier.on_wrong_peer(&addr);
-                }
-                Attempt::Unsure(why)
+            Ok(Reply::Unsure(why)) => Attempt::Unsure(why),
+            Ok(Reply::OtherPlane) => {
+                self.carrier.on_wrong_peer(&addr);
+                Attempt::Next(format!(
+                    "{addr} belongs to another control plane. If that cluster was recreated on purpose, move this server's control \
+                     directory away"
+                ))
             }
             Ok(Reply::NotLeader { leader }) => match leader.map(|leader| self.index(leader)) {
                 Some(leader) if leader != member => Attempt::Ask(leader),

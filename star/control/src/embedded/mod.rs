@@ -7,7 +7,7 @@ mod client;
 mod cluster;
 
 pub use client::EmbeddedClient;
-pub use cluster::{Carried, Carrier, CarryError, ClusterTimes, Envelope, NOT_A_MEMBER, OTHER_PLANE, Reply, TcpCarrier};
+pub use cluster::{Carried, Carrier, CarryError, ClusterTimes, Envelope, Reply, TcpCarrier};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use star_core::{
-    compat::Marker::JoinStalled,
     ids::{Epoch, Seq, ServerId},
     protocol::StalledJoin,
     time::Time,
@@ -158,7 +157,7 @@ pub(crate) fn describe(joins: &[(StalledJoin, Duration)]) -> Option<String> {
     let (oldest, stalled_for) = joins.iter().rev().max_by_key(|(_, stalled_for)| *stalled_for)?;
     let others = if joins.len() > 1 { format!(" and {} more", joins.len() - 1) } else { String::new() };
     let seconds = stalled_for.as_secs();
-    Some(format!("{JoinStalled} in star {}{others} for {seconds} s, because {}", oldest.star, oldest.cause))
+    Some(format!("no progress in star {}{others} for {seconds} s, because {}", oldest.star, oldest.cause))
 }
 
 #[cfg(test)]

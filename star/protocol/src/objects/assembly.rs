@@ -5,7 +5,7 @@
 use std::iter::Peekable;
 
 use star_core::{
-    compat::Marker::AssemblyRefused,
+    Failure, FailureKind,
     error::ErrorCode,
     ids::StarId,
     key::Key,
@@ -64,10 +64,11 @@ impl Assembly {
             needs_permit.then(|| read.asker.permit(cx.effects, &mut cx.shared.gathers, wanted_bytes)).flatten();
         if !fits_buffers || needs_permit && permit.is_none() {
             let text = format!(
-                "server {} {AssemblyRefused} for its free memory. Retry later, or read the object in ranges",
+                "server {} is assembling too many large responses for its free memory. Retry later, or read the object in ranges",
                 cx.config.name
             );
-            cx.answer(read.asker, &ResponseBody::error(ErrorCode::Overloaded, text), &[]);
+            let refusal = Failure::new(ErrorCode::Overloaded, text).with_kind(FailureKind::AssemblyRefused);
+            cx.answer(read.asker, &ResponseBody::Error(refusal), &[]);
             return None;
         }
         cx.shared.assembling_bytes += wanted_bytes;

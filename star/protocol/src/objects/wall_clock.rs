@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{compat::Marker, ids::ServerId, protocol::Effects, store::Store, time::Time};
+use star_core::{ids::ServerId, protocol::Effects, store::Store, time::Time};
 
 use super::ObjectBug;
 use crate::{
@@ -83,8 +83,7 @@ impl WallClock {
         let seconds = (median.unsigned_abs() + 500) / 1000;
         (median.unsigned_abs() > SKEW_MAX_MS).then(|| {
             format!(
-                "{}{seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP",
-                Marker::ClockSkew
+                "its clock is {seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP"
             )
         })
     }

@@ -11,17 +11,14 @@ use std::{
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use star_control::{clock::PlaneClock, embedded::CarryError};
-use star_core::{
-    Time,
-    compat::Marker::{NoResponse, OtherStore},
-};
+use star_core::Time;
 use tokio::{task::JoinSet, time::timeout};
 use tracing::warn;
 
 use super::position;
 use crate::{
     leadership::is_quorum,
-    rpc::{Ask, Told},
+    rpc::{Ask, Refusal, Told},
     serve::Service,
     types::{Membership, StoreId, Types, Vote},
 };
@@ -144,12 +141,12 @@ async fn collect(service: &Service, request: &VoteRequest<StoreId>, since: Time)
 fn describe_refusal(request: &VoteRequest<StoreId>, result: &Result<Told, CarryError>) -> String {
     match result {
         Ok(Told::Vote(response)) if response.last_log_id > request.last_log_id => "has a longer log".to_owned(),
-        Ok(Told::Refused(why)) if OtherStore.is_in(why) => {
+        Ok(Told::Refused(Refusal::OtherStore)) => {
             "is not at its address: its DNS entry is stale, or it has lost its disk".to_owned()
         }
         Ok(Told::Refused(why)) => format!("refuses ({why})"),
         Ok(_) => "follows another server".to_owned(),
-        Err(error) => format!("does not {NoResponse} ({error})"),
+        Err(error) => format!("does not respond ({error})"),
     }
 }
 
@@ -161,9 +158,7 @@ fn describe_missing(
 ) -> String {
     let describe = |voter: StoreId| {
         let name = &membership.membership().get_node(&voter)?.name;
-        Some(
-            refusals.get(&voter).map_or_else(|| format!("{name} does not {NoResponse}"), |why| format!("{name} {why}")),
-        )
+        Some(refusals.get(&voter).map_or_else(|| format!("{name} does not respond"), |why| format!("{name} {why}")))
     };
     let missing = membership.voter_ids().filter(|voter| !supporters.contains(voter));
     missing.filter_map(describe).collect::<Vec<_>>().join("; ")

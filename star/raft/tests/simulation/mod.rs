@@ -190,7 +190,8 @@ fn three_distant_sites_keep_their_leases_whichever_leader_fails() {
 fn a_lease_that_is_too_short_for_the_network_is_reported_with_one_that_would_do() {
     let mut world = three_sites(LEASE);
     world.members().for_each(|member| world.start(member));
-    let is_reported = |world: &World| world.host(2).warnings().concat().contains("set [control] lease_ttl_ms to");
+    let is_reported =
+        |world: &World| world.host(2).warnings().iter().any(|it| it.text.contains("set [control] lease_ttl_ms to"));
     world.run_until("the lease is reported", seconds(20), is_reported);
 }
 

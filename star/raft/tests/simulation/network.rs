@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use star_control::embedded::{Carried, Carrier, CarryError};
+use star_core::network::Cause;
 use star_raft::RaftHost;
 use tokio::time::{sleep, timeout};
 
@@ -101,7 +102,8 @@ impl Dialer {
         let name: usize = addr[1..2].parse().expect("a member's name");
         let ip = self.network.lock().dns[&(self.from, name)];
         let listener = self.network.lock().listeners.get(&ip).cloned();
-        let listener = listener.ok_or_else(|| CarryError::NotSent(format!("{addr}: Connection refused")))?;
+        let listener = listener
+            .ok_or_else(|| CarryError::NotSent(Cause::ConnectionRefused, format!("{addr}: Connection refused")))?;
         let connection = Connection { ip, incarnation: listener.incarnation };
         self.connections.lock().expect("a lock").insert(addr.to_owned(), connection);
         // The handshake.
@@ -112,7 +114,9 @@ impl Dialer {
 
     async fn call(&self, addr: &str, call: Bytes) -> Result<Bytes, CarryError> {
         let connection = self.connect(addr).await?;
-        let peer = || self.peer(connection).ok_or_else(|| CarryError::NoAnswer(format!("{addr}: connection reset")));
+        let peer = || {
+            self.peer(connection).ok_or_else(|| CarryError::NoAnswer(Cause::Other, format!("{addr}: connection reset")))
+        };
         let to = peer()?.member;
         self.transmit(to, false).await;
         // A paused member executes the call later, although the caller has given up.
@@ -126,7 +130,7 @@ impl Dialer {
 impl Carrier for Dialer {
     fn exchange<'a>(&'a self, addr: &'a str, call: Bytes, limit: Duration) -> Carried<'a> {
         Box::pin(async move {
-            let late = |_| CarryError::NoAnswer(format!("{addr} does not respond"));
+            let late = |_| CarryError::NoAnswer(Cause::Other, format!("{addr} does not respond"));
             timeout(limit, self.call(addr, call)).await.map_err(late)?
         })
     }

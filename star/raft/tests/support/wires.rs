@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use star_control::embedded::{Carried, Carrier, CarryError};
+use star_core::network::Cause;
 use star_raft::RaftHost;
 
 /// Who is there, and who cannot hear whom.
@@ -82,9 +83,9 @@ impl Carrier for Wire {
             self.wires.travel(&self.from, addr).await;
             let host = self.wires.0.lock().expect("a lock").hosts.get(addr).cloned();
             let Some(host) = host else {
-                return Err(CarryError::NotSent(format!("nobody at {addr}")));
+                return Err(CarryError::NotSent(Cause::Other, format!("nobody at {addr}")));
             };
-            let lost = || CarryError::NoAnswer(format!("{addr} does not answer"));
+            let lost = || CarryError::NoAnswer(Cause::Other, format!("{addr} does not answer"));
             if !self.wires.hears(&self.from, addr) {
                 tokio::time::sleep(limit).await;
                 return Err(lost());

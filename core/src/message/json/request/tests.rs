@@ -168,6 +168,7 @@ fn questions_about_a_store_are_understood() {
         after: after.map(|text| text.parse().unwrap()),
         limit,
         wait_ms,
+        wants_service: false,
     };
     for (text, wanted) in [
         (

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use star::{ClientError, StarClient};
-use star_core::{Clock, Time, network::DialError};
+use star_core::{Clock, Time};
 use tokio::{net::TcpStream, time};
 
 use crate::{
@@ -75,7 +75,7 @@ impl Wait {
 
 fn may_be_stall(error: &ClientError) -> bool {
     match error {
-        ClientError::NoCluster { last, .. } => !DialError::is_about_keys(last),
+        ClientError::NoCluster { cause, .. } => !cause.is_refusal(),
         error => error.retry(),
     }
 }

@@ -61,7 +61,7 @@ pub(super) async fn send(server: &TcpClient, message: &Message) -> Result<(), Cl
 
 /// Sends a message to one server, and returns its refusal, if any.
 async fn exchange(server: &TcpClient, message: &Message) -> Result<Option<Failure>, CliError> {
-    let (_, header, tail) = server.exchange(FrameKind::Local, &message.encode(), Bytes::new()).await?;
+    let (_, header, tail) = server.exchange(FrameKind::Gateway, &message.encode(), Bytes::new()).await?;
     match Response::decode(&header, tail).map_err(CliError::new)?.body {
         ResponseBody::Error(failure) => Ok(Some(failure)),
         _ => Ok(None),
@@ -216,7 +216,7 @@ mod tests {
             ("a", None, false),
             ("a", too_long, true),
         ] {
-            let refusal = response.map(|(code, text)| Failure { code, message: text.to_owned() });
+            let refusal = response.map(|(code, text)| Failure::new(code, text));
             assert_eq!(refusals.record(addr, refusal).is_some(), is_reported, "{addr}: {response:?}");
         }
     }

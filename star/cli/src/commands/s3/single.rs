@@ -15,9 +15,9 @@ use std::{
     time::Duration,
 };
 
-use star::{Options, ServerOptions, StarServer};
+use star::{Options, ServerFailure, ServerOptions, StarServer};
+use star_control::AgentError;
 use star_core::{
-    compat::{Marker, names_setting},
     security::KeyFile,
     status::{Readiness, ServerStatus},
 };
@@ -143,7 +143,7 @@ fn bind_server(data: Option<&Path>) -> Result<TcpListener, CliError> {
 
 /// Explains how to change a setting that an error names as `[section] key`.
 fn with_settings_hint(error: CliError) -> CliError {
-    if !names_setting(&error.message()) {
+    if !error.message().contains("] ") {
         return error;
     }
     error.hint("`star s3 --single` reads no configuration file: change a setting with `--set SECTION.KEY=VALUE`")
@@ -152,10 +152,10 @@ fn with_settings_hint(error: CliError) -> CliError {
 async fn failure(server: &StarServer, data: &Path) -> CliError {
     let why = server.failure().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
     // The mapped store of each start has a new path, so the server takes an outdated journal for another machine's.
-    if why.as_ref().is_some_and(|why| Marker::StoreElsewhere.is_in(why)) {
+    if matches!(why, Some(ServerFailure::Agent(AgentError::Elsewhere { .. }))) {
         let why = format!("{}/journal is an older copy, or has lost its end", data.display());
         return CliError::new(why).hint_with_flag(LOSE_OBJECTS_HINT, "--lose-objects");
     }
-    let why = why.as_deref().unwrap_or("its thread exited unexpectedly");
+    let why = why.map_or_else(|| "its thread exited unexpectedly".to_owned(), |why| why.to_string());
     with_settings_hint(CliError::new(format!("the server failed: {why}")))
 }

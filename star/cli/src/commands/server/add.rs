@@ -8,6 +8,7 @@ use std::{
 
 use clap::Args;
 use star::{ControlOptions, ServerOptions};
+use star_control::embedded::CarryError;
 use star_control::{
     ClusterState, ServerRecord,
     plan::check_witness,
@@ -16,7 +17,6 @@ use star_control::{
 use star_core::{
     Clock,
     cluster::ServerInfo,
-    compat::Marker,
     config::{Config, system_file, system_key_folder},
 };
 use star_raft::Description;
@@ -352,8 +352,7 @@ async fn wait_for_description(addrs: &[String], config: &Config) -> Result<Descr
             Ok(Some(_)) if !std::mem::replace(&mut has_waited, true) => {
                 output::note("waiting for the cluster's first start");
             }
-            Ok(None) => return Err(no_description()),
-            Err(error) if Marker::NotAMember.is_in(&error.to_string()) => return Err(no_description()),
+            Ok(None) | Err(CarryError::NotAMember(_)) => return Err(no_description()),
             Err(error) if let Some(denial) = denied(&error, config) => return Err(denial),
             Err(error) if !std::mem::replace(&mut has_waited, true) => {
                 output::note(format!("waiting for the cluster: {error}"));

@@ -6,7 +6,7 @@ use star_control::embedded::{CarryError, TcpCarrier};
 use star_core::{
     cluster::ServerInfo,
     config::{Backend, Config},
-    network::DialError,
+    network::Cause,
 };
 use star_raft::Description;
 use tokio::task::JoinSet;
@@ -55,13 +55,15 @@ pub(super) async fn with_responder_first(mut config: Config) -> Result<Config, C
     denial.map_or(Ok(config), Err)
 }
 
-/// Returns the error to end with if a server runs, and does not accept this machine's key folder or its lack of one.
+/// Returns the error to end with if a server runs, and does not accept this machine's protocol, key folder or lack of one.
 pub(super) fn denied(error: &CarryError, config: &Config) -> Option<CliError> {
     let hint = format!(
         "this command needs a current copy of the cluster's key folder at {}",
         config.key_folder().path().display()
     );
-    DialError::is_about_keys(&error.to_string()).then(|| CliError::new(error.to_string()).hint(hint))
+    let cause = error.cause();
+    let hint = if cause.is_about_keys() { hint } else { "use the program of the servers' release".to_owned() };
+    cause.is_refusal().then(|| CliError::new(error.to_string()).hint(hint))
 }
 
 /// Returns servers of which only the addresses are known. No real server can have such a name.
@@ -72,7 +74,7 @@ pub(super) fn seeds(addrs: &[String]) -> impl Iterator<Item = ServerInfo> {
 /// Returns the first description that one of these servers gives. Fails if none of them responds.
 pub(in crate::commands) async fn describe_any(addrs: &[String], config: &Config) -> Response {
     let mut requests = describe_all(addrs.iter(), config);
-    let mut result = Err(CarryError::NotSent("no address was given".into()));
+    let mut result = Err(CarryError::NotSent(Cause::Other, "no address was given".into()));
     while let Some(Ok((_, response))) = requests.join_next().await {
         match response {
             Ok(Some(description)) => return Ok(Some(description)),

@@ -20,9 +20,8 @@ use star_control::{
 };
 use star_core::{
     Clock, ServerId,
-    compat::Marker,
     config::Config,
-    health::{Problem, ProblemKind},
+    health::{Detail, Problem, ProblemKind},
     view::Impairment,
 };
 
@@ -343,7 +342,7 @@ fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
 
 /// Returns whether a problem is more than the copy that every drain causes.
 fn blocks_drain(problem: &Problem) -> bool {
-    problem.kind != ProblemKind::Joining || Marker::JoinStalled.is_in(&problem.action)
+    problem.kind != ProblemKind::Joining || problem.detail == Some(Detail::JoinStalled)
 }
 
 /// Asks all servers for their status, which has the progress of those that replace a drained one.

@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use star_core::{Clock, compat::Marker, damage::start_command, network::TcpClient, status::ServerStatus};
+use star_core::{Clock, damage::start_command, network::TcpClient, status::ServerStatus, status::WarningKind};
 use star_s3::StartingGateway;
 use tracing::warn;
 
@@ -68,8 +68,7 @@ pub(super) async fn wait_for(
 
 impl Damage {
     fn of(status: &ServerStatus) -> Option<Self> {
-        let note = status.plane.as_ref().and_then(|plane| plane.note.as_deref());
-        if note.is_some_and(|note| Marker::LostState.is_in(note)) {
+        if status.plane.as_ref().is_some_and(|plane| plane.warns_of(WarningKind::LostState)) {
             return Some(Self::OlderControl);
         }
         let cluster = status.cluster.as_ref()?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use star_core::{
     cluster::ServerInfo,
     config::Config,
-    network::{DialError, NetworkError},
+    network::{Cause, NetworkError},
 };
 use tokio::task::JoinSet;
 
@@ -37,7 +37,7 @@ pub(super) fn check_stopped(
                 running.insert(format!("{name} at {addr}"));
             }
             Ok(_) => {}
-            Err(NetworkError::Unreachable { reason, .. }) if !DialError::is_about_keys(&reason) => {}
+            Err(NetworkError::Unreachable { cause, .. }) if !cause.is_refusal() && cause != Cause::AwaitsUpgrade => {}
             Err(_) if assumed_stopped.contains(&name) => {}
             Err(_) => drop(silent.insert(format!("{name} at {addr}"))),
         }

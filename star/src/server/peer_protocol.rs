@@ -1,0 +1,131 @@
+//! Keeps a server away from its data while other servers of its cluster have another protocol.
+//!
+//! A start migrates the data, and there is no way back. So a restart of one server after another, across a change of the protocol, changes
+//! no file until the last server of the other protocol has stopped.
+
+use std::{fs, io, net::TcpListener, path::Path, time::Duration};
+
+use bytes::Bytes;
+use star_core::{
+    VERSION,
+    health::list,
+    message::{PEER_PROTOCOL, frame::FrameKind},
+    network::{Cause, ClientOptions, TcpClient},
+    security::{Certificates, Credentials},
+    server::stand_by,
+};
+use star_host::{ControlOptions, HostError};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+use tracing::{debug, info, warn};
+
+use super::{ServerOptions, StartError};
+
+/// A server that is loading its journal answers no probe, so the first probe may delay a start by this much.
+const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Once a peer with another protocol is known, a slow response must not end the wait.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Fails if a configured server has another protocol, unless this server's data is known to belong to its own.
+pub(super) fn check(options: &ServerOptions) -> Result<(), StartError> {
+    if !needs_check(options) {
+        return Ok(());
+    }
+    // The caller's thread may already run a runtime.
+    let probe = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        io::Result::Ok(runtime.block_on(find_mismatch(options, FIRST_PROBE_TIMEOUT)))
+    };
+    let found = std::thread::scope(|scope| scope.spawn(probe).join()).expect("the probes do not panic");
+    found.map_err(HostError::from)?.map_or(Ok(()), |reason| Err(StartError::OtherProtocol(reason)))
+}
+
+fn needs_check(options: &ServerOptions) -> bool {
+    let Some(file) = &options.protocol_file else { return false };
+    // Even a server without data would migrate the cluster's documents in Redis.
+    let has_data = match &options.control {
+        ControlOptions::Embedded { directory, .. } => {
+            [Some(directory), options.journal.as_ref(), Some(&options.store_path)]
+                .into_iter()
+                .flatten()
+                .any(|path| path.exists())
+        }
+        ControlOptions::Redis(_) => true,
+    };
+    has_data && !is_recorded(file)
+}
+
+fn is_recorded(file: &Path) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text == contents())
+}
+
+fn contents() -> String {
+    format!("{PEER_PROTOCOL}\n")
+}
+
+/// Records that the server's data belongs to this protocol. Without the record, the next start only probes again.
+pub(super) fn record(file: &Path) {
+    if !is_recorded(file)
+        && let Err(error) = fs::create_dir_all(file.parent().unwrap_or(file)).and_then(|()| fs::write(file, contents()))
+    {
+        debug!(%error, file = %file.display(), "cannot record the protocol");
+    }
+}
+
+/// Waits after [`StartError::OtherProtocol`] until no configured server has another protocol. Meanwhile, every request at `listener`
+/// gets the reason. No file changes.
+pub async fn wait_for_peers(listener: &TcpListener, options: &ServerOptions) -> Result<(), StartError> {
+    let Some(reason) = find_mismatch(options, PROBE_TIMEOUT).await else { return Ok(()) };
+    warn!("{reason}");
+    let folder = &options.key_folder;
+    let certificates = folder.exists().then(|| Certificates::new(&folder.read()?, &super::security::hosts(options)));
+    let certificates = certificates.transpose().map_err(|error| StartError::Keys(error.to_string()))?;
+    let listener = listener.try_clone().and_then(|listener| {
+        listener.set_nonblocking(true)?;
+        tokio::net::TcpListener::from_std(listener)
+    });
+    let (current, reason) = watch::channel(reason);
+    let poll = async {
+        while let Some(reason) = find_mismatch(options, PROBE_TIMEOUT).await {
+            if current.send_replace(reason.clone()) != reason {
+                warn!("{reason}");
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        never = stand_by(listener.map_err(HostError::from)?, certificates, reason) => match never {},
+        () = poll => info!("no server with another protocol runs any more"),
+    }
+    Ok(())
+}
+
+/// Probes all other configured servers. If some have another protocol, returns a message that says what to do.
+async fn find_mismatch(options: &ServerOptions, timeout: Duration) -> Option<String> {
+    let mut probes = JoinSet::new();
+    for peer in options.seeds.iter().filter(|peer| peer.name != options.name && peer.addr != options.addr) {
+        // A frame's number is checked before its sender, so a probe needs no key.
+        let credentials = Credentials::none();
+        let settings =
+            ClientOptions { pool_size: 1, request_timeout: timeout, credentials, ..ClientOptions::default() };
+        let (name, client) = (peer.name.clone(), TcpClient::new(peer.addr.clone(), settings));
+        probes.spawn(async move {
+            let error = client.exchange(FrameKind::Peer, &[], Bytes::new()).await.err();
+            (name, error.map(|error| error.cause()))
+        });
+    }
+    let mut causes = probes.join_all().await;
+    causes.sort_by(|one, other| one.0.cmp(&other.0));
+    let with = |wanted| {
+        let names: Vec<_> = causes.iter().filter(|(_, cause)| *cause == Some(wanted)).map(|(name, _)| name).collect();
+        (!names.is_empty()).then(|| list(names))
+    };
+    let start = format!("server {} runs Star {VERSION}, and waits without changing a file", options.name);
+    if let Some(newer) = with(Cause::NewerRelease) {
+        return Some(format!("{start}. A newer release with another protocol runs on {newer}: upgrade this server"));
+    }
+    let older = with(Cause::OlderRelease)?;
+    Some(format!(
+        "{start}. An older release with another protocol runs on {older}: upgrade and restart all of them now"
+    ))
+}
