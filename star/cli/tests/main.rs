@@ -28,6 +28,7 @@ mod listen;
 mod locate;
 mod manual;
 mod manual_servers;
+mod migrate;
 mod model;
 mod moves;
 mod next_step;
