@@ -52,6 +52,6 @@ install_tree() {
     "$programs/star" completions zsh > "$share/zsh/site-functions/_star"
     "$programs/star" completions fish > "$share/fish/vendor_completions.d/star.fish"
     install -D -m 644 -t "$share/starstore/monitoring" "$packaging"/monitoring/{alerts.yml,dashboard.json}
-    install -m 644 "$packaging/config.toml" "$share/starstore"
+    install -m 644 -t "$share/starstore" "$packaging/config.toml" "$packaging/../CHANGELOG.md"
     install -m 755 "$packaging/nightly-backup.sh" "$share/starstore"
 }

@@ -10,7 +10,7 @@ x-environment: &environment
   STAR_ADMIN__LISTEN: 0.0.0.0:9700
 
 x-container: &container
-  image: ${STAR_IMAGE:-localhost/star:0.3.0}
+  image: ${STAR_IMAGE:-localhost/star:0.4.0}
   restart: unless-stopped
   stop_grace_period: 30s
   read_only: true
