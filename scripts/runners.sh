@@ -36,6 +36,7 @@ long+=' or (package(star-objstore) and test(filled_and_churned))'
 long+=' or (package(star-journal) and test(the_crash_test_finds_early_removals))'
 long+=' or (package(star-cli) and test(/^damage_matrix::(a_seeded_sample|holes_at_different|older_copies::a_few_cells)/))'
 long+=' or (package(star-cli) and test(/^repository_model::(a_prune_that|a_backup_that|a_backup_or_a_prune)/))'
+long+=' or (package(star-cli) and test(/^migrate::.*survives_every_cut/))'
 long+=' or (package(star-cli) and test(/^stars::a_cluster_(without_journals|with_redis)_keeps/))'
 
 # The long tests whose size a variable sets. `make soak` runs them in full, and the gate with these variables.

@@ -46,6 +46,7 @@ in_python|python3|command -v python3
 on_triton|Triton|[ -e "$target/triton/server" ]
 under_valgrind|valgrind|valgrind --tool=callgrind --callgrind-out-file=/dev/null true
 under_strace|strace|strace -o /dev/null true
+under_ptrace|ptrace, which strace tries|strace -o /dev/null true
 when_power_fails|root with loop devices|unshare --mount true && losetup --find && command -v mkfs.ext4
 on_a_small_disk|user namespaces|unshare --map-root-user --mount true
 in_a_network_namespace|user namespaces with iproute2|unshare --map-root-user --mount --net ip link set lo up
@@ -59,7 +60,7 @@ END
 
 # The tests that --quick leaves out.
 slow='bad_input|bench|beyond_memory|chaos|compare|craq|damage_matrix|disks|exhaustive|faults|fill|full_stop|journal_recovery|keys'
-slow+='|last_copy|leaving|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|snapshot_holes|star|triton|up|write_threads'
+slow+='|last_copy|leaving|migrate::crashes|model|open_loop|pieces|planted|raft|reach|reader_histories|slow_socket|snapshot_holes|star|triton|up|write_threads'
 slow="test(/^($slow)::/) or binary(counts)"
 
 # Runs an installation that not every machine allows. Its failure ends the run only with CI=true.

@@ -54,7 +54,7 @@ macro_rules! data_sets {
             }
 
             #[test]
-            fn survives_every_cut_under_strace() {
+            fn survives_every_cut_under_ptrace() {
                 crashes::cut_at_every_operation(DATA, crashes::CUTS_MIN);
             }
         }
