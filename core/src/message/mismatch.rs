@@ -33,13 +33,15 @@ pub struct Mismatch {
 impl Mismatch {
     /// Appends a server's refusal of the frame, which says what to upgrade.
     ///
-    /// A newer sender gets an ordinary error. An older one cannot know that layout, so it gets a response with the number 0, whose
+    /// A newer sender gets an error with this server's number. An older one cannot know that layout, so it gets a response with the number 0, whose
     /// layout never changes. Its tail is this server's number.
     pub fn refuse(self, out: &mut Vec<u8>) {
         if self.is_newer {
             let text = format!("this server runs Star {VERSION}, which has an older protocol. Upgrade the servers");
             let body = ResponseBody::error(ErrorCode::Disabled, text);
-            return frame::encode_with(FrameKind::Response, self.id, 0, out, |out| to_postcard(&body, out));
+            // The kind selects the number that the frame carries, which must be the one that differs.
+            let kind = if self.kind.is_between_servers() { self.kind } else { FrameKind::Response };
+            return frame::encode_with(kind, self.id, 0, out, |out| to_postcard(&body, out));
         }
         let advice = if self.kind.is_between_servers() {
             "Upgrade this machine: stop all servers, replace their programs, and start them"

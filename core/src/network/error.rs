@@ -48,6 +48,11 @@ impl Cause {
         matches!(self, Self::Keys | Self::CertificateExpired)
     }
 
+    /// Returns whether the server runs, and an unfinished upgrade is the obstacle.
+    pub fn is_about_upgrade(self) -> bool {
+        matches!(self, Self::OlderRelease | Self::NewerRelease | Self::AwaitsUpgrade)
+    }
+
     /// Returns whether the server runs, and only an operator can make it usable.
     pub fn is_refusal(self) -> bool {
         self.is_about_keys() || matches!(self, Self::OlderRelease | Self::NewerRelease)

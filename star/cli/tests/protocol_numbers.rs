@@ -79,7 +79,9 @@ fn assert_refuses_other_numbers(addr: &str) {
         assert!(String::from_utf8_lossy(&refusal).contains(advice), "{kind:?}");
 
         let refusal = response_to(addr, &frame(kind, NEWER, 77));
-        assert_eq!(refusal[..4], FrameKind::Response.start(), "{kind:?}");
+        // A newer server must see the peer protocol's number, because the client protocol's may be its own.
+        let expected = if server.contains(&(kind, advice)) { kind } else { FrameKind::Response };
+        assert_eq!(refusal[..4], expected.start(), "{kind:?}");
         assert!(String::from_utf8_lossy(&refusal).contains("Upgrade the servers"), "{kind:?}");
     }
 }

@@ -128,6 +128,7 @@ fn attempt(
     let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
     if cluster.servers.iter().all(|server| server.own.is_none())
         && !is_loading
+        && !cluster.servers.iter().any(|server| server.cause.is_about_upgrade())
         && stopped::failures(&cluster, config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
