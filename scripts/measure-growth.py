@@ -5,8 +5,7 @@
 
 A client writes and reads throughout. Afterwards every object is read from each of its replicas. The rate limit is low,
 so that it bounds the time. The exit code is 1 if a request fails, an object is wrong, or a star moves needlessly. It is
-also 1 if the program takes more than a third of the peer's time. With --old, the first three servers run that program,
-as during a rolling upgrade.
+also 1 if the program takes more than a third of the peer's time.
 """
 
 from __future__ import annotations
@@ -144,7 +143,7 @@ def verify(cluster: Cluster, objects: int) -> None:
             sys.exit(f"error: key-{number} is wrong, or has {len(found)} replicas")
 
 
-def grow(old_program: str, program: str, stars: int, args: argparse.Namespace) -> Result:
+def grow(program: str, stars: int, args: argparse.Namespace) -> Result:
     settings = [
         f"cluster.replicas = {REPLICAS}",
         f"cluster.stars = {stars}",
@@ -153,7 +152,7 @@ def grow(old_program: str, program: str, stars: int, args: argparse.Namespace) -
         'store.capacity_bytes = "128 MiB"',
     ]
     with tempfile.TemporaryDirectory() as directory, contextlib.closing(Cluster(Path(directory), settings)) as cluster:
-        cluster.start(old_program, OLD, OLD)
+        cluster.start(program, OLD, OLD)
         wait_until("the cluster serves", lambda: all(map(cluster.serves_all, OLD)))
         for first in range(0, args.objects, 32):
             numbers = range(first, min(first + 32, args.objects))
@@ -201,7 +200,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program")
     parser.add_argument("--peer", help="a program to compare with")
-    parser.add_argument("--old", help="the program of the first three servers")
     parser.add_argument("--stars", type=int, nargs="+", default=[8, 16, 64])
     parser.add_argument("--objects", type=int, default=4096, help="of 16 KiB each")
     parser.add_argument("--rate", default="512 KiB", help="[replication] copy_bytes_per_second")
@@ -209,12 +207,12 @@ def main() -> None:
     args = parser.parse_args()
     failures = []
     for stars in args.stars:
-        own = grow(args.old or args.program, args.program, stars, args)
+        own = grow(args.program, stars, args)
         needed = -(-stars * REPLICAS * len(NEW) // len(OLD + NEW))
         if own.copies > needed:
             failures.append(f"{stars} stars: {own.copies} copies were made, and {needed} are needed")
         if args.peer:
-            ratio = own.seconds / grow(args.peer, args.peer, stars, args).seconds
+            ratio = own.seconds / grow(args.peer, stars, args).seconds
             print(f"{stars} stars: {ratio:.2f} of the peer's time", flush=True)
             if ratio > 1 / 3:
                 failures.append(f"{stars} stars: more than a third of the peer's time")

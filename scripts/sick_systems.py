@@ -29,8 +29,6 @@ PORT = 7000
 # How long one attempt of a request may take, as with Star's own clients.
 ATTEMPT_SECONDS = 5.0
 READY_SECONDS = 60.0
-# The encodings of core/src/compat/document.rs.
-DEMOTED, SLOW, FLAPPING = 0xFFFE, 0x4000, 0x8000
 
 
 def wait_until(condition: Callable[[], object], seconds: float) -> bool:
@@ -184,13 +182,14 @@ class Star(Cluster):
     def standings(self, asked: int) -> dict[int, Standing]:
         """Returns the standing of each registered server, as one server knows it."""
         document = self.status(asked).get("cluster") or {"servers": [], "stars": []}
-        entries = {record["id"]: set(record.get("unreachable", [])) for record in document["servers"]}
+        records = {record["id"]: record for record in document["servers"]}
+        reports = [record.get("slow_peers", []) + record.get("flapping_peers", []) for record in records.values()]
         views = document["stars"]
 
         def standing(id: int) -> Standing:
             return Standing(
-                reporters=sum(bool(own & {id | SLOW, id | FLAPPING}) for own in entries.values()),
-                is_demoted=DEMOTED in entries[id],
+                reporters=sum(id in peers for peers in reports),
+                is_demoted=records[id].get("demoted", False),
                 is_out=not any(id in view["members"] + view["joining"] + view["learners"] for view in views),
                 is_member_of_all=all(
                     id in view["members"] and id not in view["joining"] + view.get("leaving", []) for view in views

@@ -124,7 +124,7 @@ ageing_test() {
         scripts/python.sh test "${AGEING_PROGRAM:-$target/release/star}" -m soak -k test_ageing --capture=no
 }
 
-# PEER names a program of another release, whose time is then compared.
+# PEER names another build of `star`, whose time is then compared.
 growth_test() {
     "$cargo" build --quiet --workspace --tests && scripts/measure-growth.py "$target/debug/star" ${PEER:+--peer "$PEER"}
 }
@@ -141,7 +141,7 @@ site_test() {
     scripts/need.sh systemd-analyze dbus-daemon haproxy rsync ip curl openssl dpkg-shlibdeps && s3_tests -m soak -k the_page_sets_up_a_site
 }
 
-# The test's header has its variables. It builds release 0.2.0, unless STAR_RELEASED_PROGRAM names that program.
+# The test's header has its variables.
 together_test() { TOGETHER_SIZE="${TOGETHER_SIZE:-$((3 * scale))}" measured_tests test_features_together; }
 
 # Runs each row of `make bench` once. Fails without a peer, because `star compare` would only skip it.

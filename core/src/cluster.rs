@@ -7,7 +7,6 @@ mod write_threads;
 pub use manager::{ClusterError, ClusterManager, Running};
 use serde::{Deserialize, Serialize};
 pub use topology::{Topology, TopologyError};
-pub use write_threads::{write_thread_name as neighbour_name, write_thread_paths as neighbours_beside};
 pub use write_threads::{write_thread_name, write_thread_paths, write_thread_port};
 
 /// A server as its cluster knows it.

@@ -31,7 +31,9 @@ pub struct Heartbeat {
     pub address: String,
     /// The value of `--listen`. A gateway with a new name replaces an absent one that has the same value.
     pub listen: String,
+    /// Its process id.
     pub pid: u32,
+    /// Its program's version.
     pub version: String,
     /// Whether it runs in the server's process, so that it cannot be missing after a restart.
     pub is_in_server: bool,
@@ -47,6 +49,7 @@ pub struct Heartbeat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Message {
+    /// The gateway runs, and this is its state.
     Heartbeat(Box<Heartbeat>),
     /// The gateway with this name is stopping, or an operator has given it up.
     Forget(String),

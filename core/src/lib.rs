@@ -58,13 +58,6 @@ pub use key::{Key, KeyRef};
 pub use time::{Clock, Time};
 pub use view::{ClusterState, ServerRecord, View};
 
-// Released paths.
-#[cfg(feature = "server")]
-pub use replication::{
-    catch_up, dirty_keys as dirty, early_messages as early, gather, graceful_leave as leaving, lists, log, requests,
-    result_cache as results, retransmit as repair,
-};
-
 /// The version of this build: the value of `STAR_VERSION` at compile time, or the package version if that is unset or empty.
 pub const VERSION: &str = match option_env!("STAR_VERSION") {
     Some(version) if !version.is_empty() => version,

@@ -177,7 +177,7 @@ pub struct SettingsStatus {
     pub is_adopted: bool,
     /// For each key, the servers whose configuration has another value, with that value.
     pub differing: BTreeMap<String, BTreeMap<String, u64>>,
-    /// The servers that have not reported their configuration since they started, as those of releases before 0.3.0 never do.
+    /// The servers that have not reported their configuration since they started.
     pub unreported: Vec<String>,
 }
 
@@ -200,6 +200,6 @@ pub struct Wait {
     pub is_maintenance: bool,
     /// Whether the operator has chosen that even a star with only one copy left waits.
     pub no_copy: bool,
-    /// The time that is left of its announced maintenance, which may end before the wait. Releases before 0.3.0 report 0.
+    /// The time that is left of its announced maintenance, which may end before the wait.
     pub maintenance_ms: u64,
 }

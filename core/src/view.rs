@@ -58,9 +58,6 @@ pub struct ServerRecord {
     /// Whether it keeps a journal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub journals: bool,
-    /// Whether it understands letters.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub knows_letters: bool,
     /// The machine that it shares with the server of this name, so that no star relies on both. Empty: it is the first server of
     /// its machine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -105,9 +102,6 @@ pub struct ServerRecord {
     /// its members while it lived.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<BTreeSet<StarId>>,
-    /// Which messages it can decode: see [`Self::LEVEL`].
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub level: u32,
     /// Whether its journal is on a disk, and not on a memory file system.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub durable: bool,
@@ -126,11 +120,6 @@ pub struct ServerRecord {
     /// The stars that resumed from other servers' journals while it was down: the new epoch, and where those logs ended.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub missed: BTreeMap<StarId, (Epoch, Seq)>,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(level: &u32) -> bool {
-    *level == 0
 }
 
 impl ServerRecord {

@@ -13,7 +13,7 @@ pub fn add_damaged_snapshots(node: &mut StarNode<impl Store>, journal: &Journal)
             SnapshotItem::Object(entry) => SnapshotPart::Object(object_of(entry)),
             SnapshotItem::Scanned(entry) => SnapshotPart::Object(object_of(entry).scanned()),
             SnapshotItem::Unconfirmed(entry) => SnapshotPart::Unconfirmed(object_of(entry)),
-            _ => SnapshotPart::Hole,
+            SnapshotItem::Hole => SnapshotPart::Hole,
         });
         node.add_damaged_snapshot(snapshot.star, snapshot.state, snapshot.is_in_log, parts.collect())
     })

@@ -108,7 +108,7 @@ fn starting(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Option<Proble
         (_, Some(quorum)) if cluster.state.is_none() && silent.is_empty() => {
             format!("check that the voters {} run", list(&quorum.voters))
         }
-        (Some(note), _) => note.to_owned(),
+        (Some(note), _) => note.clone(),
         (None, _) if silent.is_empty() => "wait, and if this lasts, start all configured servers".to_owned(),
         (None, _) if silent.iter().any(|name| cluster.is_running(name)) => format!("repair {}", list(&silent)),
         (None, _) => format!("start {}", list(&silent)),
@@ -138,7 +138,7 @@ fn unserved(cluster: &Cluster<'_>) -> Vec<Problem> {
             (Some(why), _) => (format!("{subject} not served"), why),
             (None, []) => {
                 let action = first_note(cluster).unwrap_or_else(|| "wait, and if this lasts, check the members' logs".to_owned());
-                (format!("{subject} not served"), action.to_owned())
+                (format!("{subject} not served"), action.clone())
             }
             (None, names) if names.iter().all(|name| loading.contains(name)) => {
                 let are = plural(names.len(), "is", "are");

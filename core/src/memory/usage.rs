@@ -104,7 +104,7 @@ impl MemoryUsage {
         }
     }
 
-    /// Returns the field `memory` of a status. Servers before 0.2.0 send none.
+    /// Returns the field `memory` of a status.
     pub fn of_status(status_json: &str) -> Option<Self> {
         crate::status::field(status_json, "memory")
     }

@@ -74,7 +74,7 @@ pub enum RequestBody {
     },
     /// How this server sees itself and the cluster.
     Status,
-    /// A request about objects with attributes, expiry times or chunks. Since release 0.1.2.
+    /// A request about objects with attributes, expiry times or chunks.
     Object(Box<ObjectRequest>),
 }
 
@@ -100,8 +100,6 @@ pub enum Condition {
     /// Only if the key's object has this version; version 0 stands for "no object".
     IfVersion(Version),
     /// A compare-and-set that also moves the key's star to a later generation of versions. `star restore` sends it.
-    ///
-    /// Send it only if [`crate::ClusterState::level`] is at least 1: older servers cannot decode it.
     Restore {
         /// The version that the key must have; 0 stands for "no object".
         expected: Version,

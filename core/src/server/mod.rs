@@ -46,7 +46,6 @@ use io::{ConnectionId, Io};
 use lease_wait::LeaseWait;
 pub use listen::{BindError, bind, bind_for};
 pub use local::{LocalOutcome, LocalService};
-pub use offload::{OffloadState as Pass, OffloadedConnection as Moving, ReaderHandoff as ReaderDoor};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
 use reach::Reach;
 pub use standby::stand_by;

@@ -67,10 +67,6 @@ impl OffloadState {
         Some(metrics)
     }
 
-    pub fn note_reads(&mut self, count: u32) {
-        self.count_reads(count);
-    }
-
     /// Whether the server's thread wants the connection back with its next request.
     pub fn is_recalled(&self) -> bool {
         self.offloaded.is_recalled()

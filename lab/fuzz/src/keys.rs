@@ -24,8 +24,7 @@ pub(crate) fn documents(input: &[u8]) -> bool {
 }
 
 pub(crate) fn document_seeds() -> Vec<Vec<u8>> {
-    let mut keyring = Keyring::default();
-    keyring.is_required = Some(true);
+    let mut keyring = Keyring { is_required: Some(true), ..Keyring::default() };
     keyring.keys.push(KeyRecord::generate("shop", Rights::default()).expect("a valid name"));
     let file = r#"{"id":"STAR1","secret":"s","addresses":["127.0.0.1:7000"],"server_name":"star.internal","ca":""}"#;
     let mut format_3 = keyring.clone();

@@ -187,14 +187,15 @@ impl StarSettings {
     /// The same, with servers that take the ring under the least load, and change the route often.
     #[must_use]
     pub fn with_ring(mut self, random: &mut Random) -> Self {
-        let mut policy = RingPolicy::default();
-        policy.period = Duration::from_millis(random.between(20, 100));
-        policy.in_flight_min = 0.0;
-        policy.direct_up_to = *random.pick(&[0, 0, 1, 2]);
-        policy.batched_share_min = 0.0;
-        policy.deficit_max = *random.pick(&[0.0, 1.0, 1.0]);
-        policy.first_trial_periods = 1;
-        policy.cpu_bound_trial_periods = 1;
+        let policy = RingPolicy {
+            period: Duration::from_millis(random.between(20, 100)),
+            in_flight_min: 0.0,
+            direct_up_to: *random.pick(&[0, 0, 1, 2]),
+            batched_share_min: 0.0,
+            deficit_max: *random.pick(&[0.0, 1.0, 1.0]),
+            first_trial_periods: 1,
+            cpu_bound_trial_periods: 1,
+        };
         self.route = Route::Auto;
         self.ring = Some(policy);
         self
@@ -204,8 +205,7 @@ impl StarSettings {
 /// Tells a new server what its driver would measure. From now on, it gets no key for which it has not waited.
 fn with_load(mut node: StarNode<MemoryStore>, settings: &StarSettings) -> StarNode<MemoryStore> {
     node.store().hide_cold_keys(true);
-    let mut load = Load::default();
-    load.is_busy = settings.ring.is_some();
+    let load = Load { is_busy: settings.ring.is_some(), ..Load::default() };
     node.observe_load(&load);
     node
 }

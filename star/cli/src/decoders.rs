@@ -25,7 +25,7 @@ pub fn read_backup(file: &[u8], value_bytes_max: u64) -> Result<Vec<Object>, Cli
                 objects.push((record.header.key, record.header.info, value));
             }
             Item::Flaw(flaw) => return Err(CliError::new(flaw.to_string())),
-            _ => {}
+            Item::Object(_) => {}
         }
     }
     Ok(objects)

@@ -23,9 +23,8 @@ const LEAVE_AFTER: Duration = Duration::from_secs(5);
 /// Pauses before a server that failed is asked again.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How old the views may be where they are needed: while stars are not heard of, and for servers that do not say what they serve.
+/// How old the views may be while a star has no working server.
 const VIEWS_AGE_MAX: Duration = Duration::from_millis(200);
-const VIEWS_AGE_MAX_OLD: Duration = Duration::from_secs(1);
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -44,8 +43,8 @@ struct Ear {
     server: Arc<Server>,
     /// Where it goes on; `None` before the first answer.
     position: Option<Position>,
-    /// The stars of which the server is told every change, by its own word. `None`: it does not say, as servers of 2892d54.
-    serves: Option<BTreeSet<StarId>>,
+    /// The stars of which the server is told every change, by its own word. Its first answer lists them.
+    serves: BTreeSet<StarId>,
     is_asked: bool,
     /// How long the question under way has taken.
     waited: Duration,
@@ -64,10 +63,8 @@ impl Ear {
     }
 
     /// Whether it hears every change of a star from now on.
-    fn hears(&self, star: StarId, directory: &Directory) -> bool {
-        let serves =
-            || self.serves.as_ref().map_or_else(|| directory.serves(&self.server, star), |all| all.contains(&star));
-        self.position.is_some() && self.is_well() && serves()
+    fn hears(&self, star: StarId) -> bool {
+        self.is_well() && self.serves.contains(&star)
     }
 }
 
@@ -82,11 +79,9 @@ impl Ears {
 
     /// Whether to ask who serves what before the next [`Self::cover`].
     pub(super) fn wants_views(&mut self) -> bool {
-        let says_nothing = self.all.iter().any(|ear| ear.position.is_some() && ear.serves.is_none());
         let is_open = !self.stars.is_empty() && (!self.hears_all() || self.all.iter().any(|ear| !ear.is_well()));
         let wants = self.stars.is_empty() && self.last == 0 && self.views_age > Duration::ZERO
-            || is_open && self.views_age >= VIEWS_AGE_MAX
-            || says_nothing && self.views_age >= VIEWS_AGE_MAX_OLD;
+            || is_open && self.views_age >= VIEWS_AGE_MAX;
         if wants {
             self.views_age = Duration::ZERO;
         }
@@ -98,7 +93,7 @@ impl Ears {
         self.stars.resize(directory.stars().count(), None);
         self.leave_the_late(directory);
         for (star, heard_by) in directory.stars().zip(&mut self.stars).filter(|(_, heard_by)| heard_by.is_none()) {
-            if let Some(ear) = self.all.iter().find(|ear| ear.hears(star, directory)) {
+            if let Some(ear) = self.all.iter().find(|ear| ear.hears(star)) {
                 *heard_by = Some(ear.number);
                 say_missed(events);
             }
@@ -115,7 +110,7 @@ impl Ears {
             let is_new = !tried.iter().any(|addr| addr == server.client.addr());
             if is_new && stars.iter().any(|star| directory.serves(&server, *star)) {
                 self.last += 1;
-                let (number, position, serves) = (self.last, None, None);
+                let (number, position, serves) = (self.last, None, BTreeSet::new());
                 let (is_asked, waited, failures) = (false, Duration::ZERO, 0);
                 self.all.push(Ear { number, server, position, serves, is_asked, waited, failures });
             }
@@ -127,9 +122,9 @@ impl Ears {
         });
     }
 
-    /// Stars of servers that do not answer, or do not say what they serve, go by the views.
+    /// Stars of servers that do not answer go by the views.
     fn leave_the_late(&mut self, directory: &Directory) {
-        for ear in self.all.iter().filter(|ear| ear.late_by().is_some() || ear.serves.is_none()) {
+        for ear in self.all.iter().filter(|ear| ear.late_by().is_some()) {
             let is_left = |star: StarId| {
                 let others =
                     directory.all().iter().filter(|one| !one.health.is_silent() && one.name != ear.server.name);
@@ -177,20 +172,18 @@ impl Ears {
                 continue;
             }
             if notice.version == SERVICE_LIST {
-                ear.serves = Some(BTreeSet::new());
+                ear.serves.clear();
                 continue;
             }
             let star = StarId(notice.version.0 as u16);
-            let (Some(serves), Some(heard_by)) = (&mut ear.serves, stars.get_mut(usize::from(star.0))) else {
-                continue;
-            };
+            let Some(heard_by) = stars.get_mut(usize::from(star.0)) else { continue };
             if notice.value_bytes.is_none() {
-                serves.remove(&star);
+                ear.serves.remove(&star);
                 if *heard_by == Some(number) {
                     *heard_by = None;
                 }
             } else {
-                serves.insert(star);
+                ear.serves.insert(star);
                 if heard_by.is_none() {
                     *heard_by = Some(number);
                     say_missed(events);
@@ -199,7 +192,7 @@ impl Ears {
         }
         // A list that came anew has not named what was lost before it.
         for (star, heard_by) in (0..).map(StarId).zip(stars) {
-            if *heard_by == Some(number) && ear.serves.as_ref().is_some_and(|serves| !serves.contains(&star)) {
+            if *heard_by == Some(number) && !ear.serves.contains(&star) {
                 *heard_by = None;
             }
         }
@@ -321,18 +314,5 @@ mod tests {
         assert!(ears.hears_all() && ears.wants_views(), "it is still in the views, as far as is known");
         ears.cover(&directory(2, &[&[0], &[0]]), 0, &mut events);
         assert_eq!(asked(&mut ears), [("a".to_owned(), 3)]);
-    }
-
-    #[test]
-    fn servers_that_do_not_say_what_they_serve_go_by_the_views() {
-        let (mut ears, mut events) = (Ears::default(), VecDeque::new());
-        ears.cover(&directory(2, &[&[0, 1], &[0, 1]]), 0, &mut events);
-        assert_eq!(asked(&mut ears).len(), 1);
-        ears.take(1, answer(false, Vec::new()), &mut events);
-        ears.cover(&directory(2, &[&[0, 1], &[0, 1]]), 0, &mut events);
-        assert!(ears.hears_all());
-        ears.cover(&directory(2, &[&[0, 1], &[1]]), 0, &mut events);
-        assert!(!ears.hears_all());
-        assert_eq!(asked(&mut ears).last().unwrap().0, "b");
     }
 }

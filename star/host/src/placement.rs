@@ -45,11 +45,12 @@ impl PlacementOptions {
 
     /// Returns the policy before the document is read. `has_replicas`: whether a star is limited to some number of members.
     pub(crate) fn first_policy(&self, has_replicas: bool) -> PlacementPolicy {
-        let mut policy = PlacementPolicy::default();
-        policy.replace_after = self.replace_after;
-        policy.is_unread = self.is_enabled();
-        policy.capacities = (has_replicas && self.is_enabled()).then(BTreeMap::new);
-        policy
+        PlacementPolicy {
+            replace_after: self.replace_after,
+            is_unread: self.is_enabled(),
+            capacities: (has_replicas && self.is_enabled()).then(BTreeMap::new),
+            ..PlacementPolicy::default()
+        }
     }
 }
 

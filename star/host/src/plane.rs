@@ -96,7 +96,7 @@ impl ControlPlane {
     pub fn start(options: &ControlOptions, cluster: &str, name: &str, ttl_max: Duration) -> Result<Self, HostError> {
         match options {
             ControlOptions::Embedded { members, directory } if members.iter().any(|member| member.name == name) => {
-                let part = RaftOptions::new(cluster, name, members.clone(), directory, ttl_max);
+                let part = RaftOptions::new(cluster, name, members.clone(), directory.clone(), ttl_max);
                 let member = RaftHost::start(part)?;
                 Ok(Self {
                     client: Plane::Embedded(member.client(ClusterTimes::for_leases(ttl_max))),
@@ -121,13 +121,10 @@ impl ControlPlane {
         let only_client =
             || Ok(Self { client: options.client_with(cluster, ttl_max, access)?, member: None, is_shared: false });
         let ControlOptions::Embedded { members, directory } = options else { return only_client() };
-        // Programs for older releases give a further server the options of the first one, whose directory it did not use.
-        let is_of_other = members.iter().any(|other| other.name != me.name && directory.ends_with(&other.name));
         let is_founder = members.iter().any(|member| member.name == me.name);
         if !is_founder && directory.as_os_str().is_empty() {
             return only_client();
         }
-        let directory = if is_of_other && !is_founder { directory.with_file_name(&me.name) } else { directory.clone() };
         let mut part = RaftOptions::new(cluster, &me.name, members.clone(), directory, ttl_max);
         part.seeds.push(me);
         part.use_credentials(access.credentials.clone());

@@ -204,9 +204,11 @@ impl Run {
 
     /// Returns the channel for the field `placement` of the status.
     fn show_placement<P: Hosted<Store = MappedStore>>(&self, server: &mut Server<P>) -> watch::Sender<PlacementStatus> {
-        let mut status = PlacementStatus::default();
-        status.replicas = self.options.plan.replicas.unwrap_or_default();
-        status.configured_bytes = self.options.placement.share_of(0);
+        let status = PlacementStatus {
+            replicas: self.options.plan.replicas.unwrap_or_default(),
+            configured_bytes: self.options.placement.share_of(0),
+            ..PlacementStatus::default()
+        };
         let (sender, receiver) = watch::channel(status);
         if self.options.placement.is_enabled() {
             server.show_placement(receiver);
@@ -244,8 +246,6 @@ impl Run {
             store: Some(options.store_path.display().to_string()),
             // A witness has no objects to log, and must not keep the cluster from relying on journals.
             journals: options.journal_directory.is_some() || options.placement.is_witness,
-            knows_letters: true,
-            level: ServerRecord::LEVEL,
             durable: options.is_durable,
             zone: options.zone.clone(),
             machine: options.company.machine.clone(),

@@ -243,7 +243,7 @@ impl BucketImport<'_> {
         Ok(match self.target.refresh(slot, &description).await? {
             Refreshed::Outdated => None,
             Refreshed::Updated => Some(Outcome::Updated),
-            _ => Some(Outcome::Unchanged),
+            Refreshed::Unchanged => Some(Outcome::Unchanged),
         })
     }
 }

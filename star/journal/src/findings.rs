@@ -11,11 +11,13 @@ impl Journal {
     /// Returns what the start has found.
     pub(crate) fn findings(&self) -> JournalFindings {
         let path = &self.directory.path;
-        let mut findings = JournalFindings::default();
-        findings.directory = std::path::absolute(path).as_ref().unwrap_or(path).display().to_string();
-        findings.start_command = start_command().map(str::to_owned);
-        findings.is_older_copy = self.rollback.is_some();
-        findings.has_diverged = self.rollback.is_some_and(|rollback| rollback.has_diverged);
+        let mut findings = JournalFindings {
+            directory: std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+            start_command: start_command().map(str::to_owned),
+            is_older_copy: self.rollback.is_some(),
+            has_diverged: self.rollback.is_some_and(|rollback| rollback.has_diverged),
+            ..JournalFindings::default()
+        };
         // Only the snapshots that are key indexes are directories.
         findings.has_unusable_index =
             self.damage.iter().any(|damage| matches!(damage.kind, DamageKind::Snapshot(_)) && damage.path.is_dir());

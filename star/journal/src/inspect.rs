@@ -102,7 +102,7 @@ impl Journal {
         let path = &self.options.directory;
         match fault {
             ValueFault::Inaccessible(why) => JournalError::io("read", path)(std::io::Error::other(why)),
-            _ => JournalError::Damaged { path: path.clone(), what: format!("{what} cannot be read") },
+            ValueFault::Damaged => JournalError::Damaged { path: path.clone(), what: format!("{what} cannot be read") },
         }
     }
 }

@@ -68,7 +68,7 @@ impl<S: Store> StarNode<S> {
             Availability::Ready => {}
             _ if self.config.has_bug(IndexBug::ListWithoutKeys) => {}
             Availability::Pending => return self.shared.lists.wait_for_disk(list),
-            _ => {
+            Availability::Damaged => {
                 let is_damaged = |star: &&StarId| index_damaged_since(&self.store, **star).is_some();
                 let star = list.stars.iter().find(is_damaged).map_or(0, |star| usize::from(star.0));
                 let (replica, cx) = self.parts(star, effects);

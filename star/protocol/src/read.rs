@@ -125,7 +125,7 @@ impl Replica {
         match fetch_key(cx.store, &read.key, true) {
             Availability::Ready => return Some(read),
             Availability::Pending => self.reads.disk.reads.push(read),
-            _ => cx.answer(read.asker, &self.index_damage_error(cx), &[]),
+            Availability::Damaged => cx.answer(read.asker, &self.index_damage_error(cx), &[]),
         }
         None
     }
@@ -199,7 +199,7 @@ impl Replica {
                 return cx.answer(read.asker, &ObjectResponse::Runs(info, runs).into(), &[]);
             }
             ReadPart::Bytes(range) | ReadPart::BytesOrRuns(range) => range.within(info.size),
-            _ => return cx.answer(read.asker, &ObjectResponse::Info(info).into(), &[]),
+            ReadPart::Info => return cx.answer(read.asker, &ObjectResponse::Info(info).into(), &[]),
         };
         if !runs.is_empty() {
             if let Some(assembly) = Assembly::begin(cx, read, (info, runs), range) {
@@ -276,7 +276,7 @@ impl Replica {
                 let text = format!("server {} cannot read the value now: {why}. Try another server", cx.config.name);
                 Some(ResponseBody::error(ErrorCode::NotServing, text))
             }
-            _ => self.repair_value(cx, key),
+            ValueFault::Damaged => self.repair_value(cx, key),
         }
     }
 

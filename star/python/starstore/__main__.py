@@ -28,7 +28,7 @@ MARKER = "supervised"
 SHARED_MEMORY_BYTES_MIN = 128 << 20
 STOP_SECONDS = 30.0
 PORT_ATTEMPTS = 5
-#: The texts of two variants of `Marker` in core/src/compat/marker.rs, which this script cannot import.
+#: What `star` prints once it serves, and if its port is taken.
 SERVING = "serving"
 ADDRESS_IN_USE = b"is in use by another process"
 

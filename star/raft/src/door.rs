@@ -42,6 +42,7 @@ impl<S> Clone for Door<S> {
 }
 
 impl<S: Answers> Door<S> {
+    /// Returns a door that passes connections to `service`.
     pub fn new(service: Arc<S>) -> Self {
         Self { service, room: Arc::new(Semaphore::new(CONNECTIONS_MAX)) }
     }

@@ -21,6 +21,7 @@ impl Links {
         }
     }
 
+    /// Returns whether the link to the member at this position is broken.
     pub fn is_cut(&self, place: usize) -> bool {
         self.0.contains(&place)
     }
@@ -29,7 +30,9 @@ impl Links {
 /// Brings calls to members, but to those behind a broken link.
 #[derive(Debug)]
 pub struct LinkedCarrier {
+    /// Carries the calls that pass.
     pub carrier: Arc<dyn Carrier>,
+    /// The broken links.
     pub links: Links,
     /// Where the members listen, in the order of the configuration.
     pub addrs: Vec<String>,

@@ -61,7 +61,9 @@ type Failure<E = openraft::error::Infallible> = RPCError<StoreId, Site, RaftErro
 /// Makes the ways to other members.
 #[derive(Clone, Debug)]
 pub struct Network {
+    /// Carries the calls.
     pub carrier: Arc<dyn Carrier>,
+    /// Identifies the Raft group in each call.
     pub plane: u64,
     /// Of this member's log.
     pub durable: Durable,
@@ -79,6 +81,7 @@ pub struct Network {
 }
 
 impl Network {
+    /// Returns the network of a group whose members do not change.
     pub fn new(carrier: Arc<dyn Carrier>, plane: u64, durable: Durable) -> Self {
         Self {
             carrier,

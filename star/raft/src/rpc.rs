@@ -19,6 +19,7 @@ pub struct MemberCall<G: Group> {
     pub plane: u64,
     /// Who is meant: a store, not an address. `None` for whoever is there.
     pub to: Option<StoreId>,
+    /// The request.
     pub ask: Ask<G>,
 }
 
@@ -26,9 +27,13 @@ pub struct MemberCall<G: Group> {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub enum Ask<G: Group> {
+    /// Asks for the member's [`Presence`].
     Probe,
+    /// Raft's `RequestVote`.
     Vote(VoteRequest<StoreId>),
+    /// Raft's `AppendEntries`.
     Append(AppendEntriesRequest<G>),
+    /// Raft's `InstallSnapshot`.
     Snapshot(InstallSnapshotRequest<G>),
 }
 
@@ -48,9 +53,13 @@ impl<G: Group> Ask<G> {
 /// The answer.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Told {
+    /// The response to [`Ask::Probe`].
     Probe(Presence),
+    /// The response to [`Ask::Vote`].
     Vote(VoteResponse<StoreId>),
+    /// The response to [`Ask::Append`].
     Append(AppendEntriesResponse<StoreId>),
+    /// The response to [`Ask::Snapshot`].
     Snapshot(InstallSnapshotResponse<StoreId>),
     /// The snapshot's parts do not fit together: send it from its beginning.
     Mismatch(SnapshotMismatch),
@@ -82,6 +91,7 @@ impl Told {
 /// Who a member is, and what it knows of the plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
+    /// The member's id.
     pub store: StoreId,
     /// Whether it holds a vote or a log.
     pub is_founded: bool,

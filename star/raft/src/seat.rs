@@ -27,12 +27,16 @@ use crate::{
 
 /// What is needed to answer other members.
 pub struct Seat<G: Group> {
+    /// The running Raft member.
     pub raft: Raft<G>,
+    /// Its log, with the entries that are not yet durable.
     pub log: Arc<Mutex<Log<G>>>,
+    /// How much of the log is durable.
     pub durable: Durable,
     /// How long a leader that sends entries waits for the disk; then it hears how far that is. Well within a heartbeat, the
     /// time after which the leader takes its call for lost.
     pub patience: Duration,
+    /// This member's id.
     pub store: StoreId,
     /// The group in one number; calls of others are refused.
     pub plane: u64,

@@ -58,12 +58,19 @@ pub fn place_of(store: StoreId) -> usize {
 /// Who leads, and in which term: everything in the log was appended under one reign.
 pub type Reign = LeaderId<StoreId>;
 
+/// The leader and index of a log entry.
 pub type LogId = openraft::LogId<StoreId>;
+/// A log entry.
 pub type Entry<G = Types> = openraft::Entry<G>;
+/// A term, and the candidate or leader that a member supports in it.
 pub type Vote = openraft::Vote<StoreId>;
+/// The group's members, and the entry that set them.
 pub type Membership = openraft::StoredMembership<StoreId, Site>;
+/// The last entry and the members of a snapshot.
 pub type SnapshotMeta = openraft::SnapshotMeta<StoreId, Site>;
+/// A failure of the store.
 pub type StorageError = openraft::StorageError<StoreId>;
+/// A running member.
 pub type Raft<G = Types> = openraft::Raft<G>;
 
 openraft::declare_raft_types!(
@@ -81,7 +88,9 @@ openraft::declare_raft_types!(
 /// What the log holds: a command and when it was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
+    /// When it was proposed.
     pub stamp: Stamp,
+    /// What the state machine is to do.
     pub command: Command,
 }
 
@@ -96,5 +105,6 @@ impl fmt::Display for Proposal {
 pub struct Stamp {
     /// The reign of the last entry that the member had applied. The reading counts under that reign alone.
     pub reign: Option<Reign>,
+    /// The time.
     pub at: Time,
 }

@@ -74,12 +74,13 @@ impl PreparedServer {
         // The host sets the cluster's number of replicas.
         node.drop_policy.get_or_insert(DropPolicy::new(None));
         node.probes_peers = true;
-        let mut placement = PlacementOptions::default();
-        placement.replace_after = options.replace_after;
-        placement.write_threads = options.writers.max(1) as u64;
-        placement.capacity_bytes = options.disk_capacity_bytes;
-        placement.demotes_slow_servers = options.demote_slow_servers;
-        placement.is_witness = options.is_witness;
+        let placement = PlacementOptions {
+            replace_after: options.replace_after,
+            write_threads: options.writers.max(1) as u64,
+            capacity_bytes: options.disk_capacity_bytes,
+            demotes_slow_servers: options.demote_slow_servers,
+            is_witness: options.is_witness,
+        };
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),
             capacity_bytes: options.store_capacity_bytes,

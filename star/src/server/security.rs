@@ -305,7 +305,9 @@ impl ServerKeys {
             match mode {
                 ServerMode::Required => info!("keys are required: connections without one are refused"),
                 ServerMode::Open => warn!("keys are not required: any client may connect until `star keys require`"),
-                _ => info!("connections without a key are refused, unless the cluster turns out to be open"),
+                ServerMode::Undecided => {
+                    info!("connections without a key are refused, unless the cluster turns out to be open");
+                }
             }
         }
         if let Some(path) = self.mode_file.as_ref().filter(|_| state.saved_mode != mode) {

@@ -71,9 +71,8 @@ impl World {
         let member = &self.machines[at].member;
         let membership = self.machines[at].member.membership();
         let leader = member.leader()?;
-        let mut facts = Facts::default();
-        facts.leader = member.store;
-        facts.knows_who_runs = self.now >= leader.since + LIVE_FOR;
+        let mut facts =
+            Facts { leader: member.store, knows_who_runs: self.now >= leader.since + LIVE_FOR, ..Facts::default() };
         facts.voter_sets.clone_from(&membership.voter_sets);
         facts.members.clone_from(&membership.members);
         facts.cluster = Some(self.cluster.clone());
@@ -121,7 +120,7 @@ impl World {
                 self.step_down(at, &next);
                 return Ok(());
             }
-            other => return Err(format!("{other:?} is not simulated")),
+            other @ Change::Extend(_) => return Err(format!("{other:?} is not simulated")),
         }
         let id = self.new_id();
         self.machines[at].member.append(id, Some(next));

@@ -226,9 +226,11 @@ impl<S: Subject> World<S> {
         let moves = self.settings.moves?;
         let largest = self.now / moves.period % u64::from(self.settings.servers);
         let size = |id: u16| (server_name(ServerId(id)), if u64::from(id) == largest { 100 } else { 1 });
-        let mut policy = PlacementPolicy::default();
-        policy.replace_after = Duration::from_nanos(moves.replace_after);
-        policy.capacities = (!self.healing).then(|| (0..self.settings.servers).map(size).collect());
+        let policy = PlacementPolicy {
+            replace_after: Duration::from_nanos(moves.replace_after),
+            capacities: (!self.healing).then(|| (0..self.settings.servers).map(size).collect()),
+            ..PlacementPolicy::default()
+        };
         Some(policy)
     }
 

@@ -299,8 +299,6 @@ pub(crate) fn server_record(id: ServerId, incarnation: Incarnation, journals: bo
         store: None,
         journals,
         durable: journals,
-        level: ServerRecord::LEVEL,
-        knows_letters: true,
         ..ServerRecord::default()
     }
 }

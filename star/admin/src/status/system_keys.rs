@@ -17,7 +17,7 @@ pub(crate) async fn read<T>(
     let timeout = match cluster.assess().level {
         Level::Ok => timeout,
         Level::Degraded => timeout / 4,
-        _ => return Err(Unknown::Unavailable),
+        Level::Unavailable => return Err(Unknown::Unavailable),
     };
     // The servers would count a refusal, or record a client without a key. Either would alarm an operator.
     let mut securities = cluster.servers.iter().filter_map(|line| line.own.as_ref()?.security.as_ref());

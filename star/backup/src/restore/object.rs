@@ -178,7 +178,7 @@ impl Target {
         Ok(first.and_then(|entry| entry.object).unwrap_or_default().version)
     }
 
-    fn next_step(&self, wanted: &Wanted, found: Found) -> Step {
+    fn next_step(wanted: &Wanted, found: Found) -> Step {
         let Wanted { info, rule, .. } = wanted;
         let unchanged = Step::Done(Some(Status::Unchanged));
         let conflict = |version, is_damaged| {
@@ -216,7 +216,7 @@ impl Target {
     async fn put_object(&self, wanted: &Wanted, value: &impl Value, mut found: Found) -> Result<Option<Status>, Error> {
         // The futures of the rare steps are boxed, so that they do not enlarge the task of every small object.
         loop {
-            let (expected, status) = match self.next_step(wanted, found) {
+            let (expected, status) = match Self::next_step(wanted, found) {
                 Step::Done(status) => return Ok(status),
                 Step::Compare => {
                     found = Box::pin(self.compare(wanted, value)).await?;

@@ -75,7 +75,7 @@ fn outcome(version: VersionOutcome) -> Outcome {
     let status = match version.status {
         VersionStatus::Restored => Status::Restored,
         VersionStatus::Unchanged => Status::Unchanged,
-        _ => Status::ContentMissing,
+        VersionStatus::ContentMissing => Status::ContentMissing,
     };
     Outcome { key: version.object, version_id: Some(version.version_id), status }
 }

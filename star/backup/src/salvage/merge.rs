@@ -129,7 +129,7 @@ impl Journals {
                     SnapshotItem::Object(entry) | SnapshotItem::Scanned(entry) | SnapshotItem::Unconfirmed(entry) => {
                         Some(entry)
                     }
-                    _ => None,
+                    SnapshotItem::Hole => None,
                 });
             let intact = journal.objects_outside_indexes().flat_map(|(_, entries)| entries).flatten();
             intact.chain(damaged).for_each(|entry| add(journal, entry));

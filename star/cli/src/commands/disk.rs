@@ -271,7 +271,7 @@ impl Command<'_> {
                 }
                 self.done(journals, directory, "removed", "is drained, and has no values of this server")
             }
-            _ => Err(CliError::new(format!("the drain of {} was cancelled", directory.display()))),
+            DiskRole::Active => Err(CliError::new(format!("the drain of {} was cancelled", directory.display()))),
         }
     }
 

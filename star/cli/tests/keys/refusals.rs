@@ -54,7 +54,6 @@ fn a_client_without_a_valid_key_is_refused_and_counted_at_every_port() {
         ];
         let others = others.iter().flat_map(|request| CODECS.map(|codec| codec.encode(request)));
         for request in requests(&port.shop).into_iter().chain(others) {
-            // Released clients know no newer code.
             assert_eq!(server.counted(Refusal::NoKey, || plain().last_errors(&request)), ["DISABLED"]);
             let errors = server.counted(Refusal::NoKey, || server.tls(&port.addr).last_errors(&request));
             assert_eq!(errors, ["UNAUTHENTICATED"]);

@@ -56,11 +56,9 @@ impl Site {
         let addrs = [addr.to_owned()];
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let mut rights = Rights::default();
-        rights.admin = true;
+        let rights = Rights { admin: true, ..Rights::default() };
         let keys = Keys::fixed(vec![AccessKey::new(KEY_ID.to_owned(), Secret::new(SECRET), rights)]);
-        let mut settings = Settings::default();
-        settings.threads = 1;
+        let settings = Settings { threads: 1, ..Settings::default() };
         Self {
             addr: addr.to_owned(),
             client: runtime.block_on(StarClient::connect(&addrs, client_options())).unwrap(),

@@ -213,9 +213,11 @@ impl<'a> World<'a> {
         let task = Task::Backup(self.current_state(), Vec::new());
         let client = self.fixture.source.client.clone();
         let runtime = self.fixture.runtime.handle().clone();
-        let mut options = BackupOptions::default();
-        options.started_ms = Some(self.time_ms);
-        options.checkpoint_bytes = self.checkpoint_bytes;
+        let mut options = BackupOptions {
+            started_ms: Some(self.time_ms),
+            checkpoint_bytes: self.checkpoint_bytes,
+            ..BackupOptions::default()
+        };
         self.start(task, "", trigger, move |repository, stop| {
             options.stop = stop;
             Outcome::Backup(repository.back_up(&client, &runtime, &options, &mut |_| {}))
@@ -230,8 +232,7 @@ impl<'a> World<'a> {
     }
 
     pub(super) fn verify(&mut self, is_quick: bool, trigger: Option<Trigger>) {
-        let mut options = VerifyOptions::default();
-        options.quick = is_quick;
+        let options = VerifyOptions { quick: is_quick, ..VerifyOptions::default() };
         self.start(Task::Verify { is_quick }, &format!("{options:?}"), trigger, move |repository, _| {
             let mut flaws = Vec::new();
             let result = repository.verify(&options, &mut |finding| {

@@ -68,12 +68,14 @@ pub fn plan_recovery(stored: &ClusterState, revision: Revision, request: &Recove
 
     let earlier = || known().filter_map(|state| state.recovery.as_deref());
     let latest_epoch = known().flat_map(|state| &state.stars).map(|view| view.epoch.0).max().unwrap_or(0);
-    let mut recovery = Recovery::default();
-    recovery.id = earlier().map(|one| one.id + 1).fold(request.now_ms.max(1), u64::max);
-    recovery.epoch = Epoch(latest_epoch + EPOCHS_SKIPPED);
-    recovery.generation = earlier().map(|one| one.generation).max().unwrap_or(0) + GENERATIONS_SKIPPED;
-    recovery.accepts_loss = request.accepts_loss;
-    recovery.stars = stored.stars.iter().map(|view| (view.star, last_view(stored, view))).collect();
+    let mut recovery = Recovery {
+        id: earlier().map(|one| one.id + 1).fold(request.now_ms.max(1), u64::max),
+        epoch: Epoch(latest_epoch + EPOCHS_SKIPPED),
+        generation: earlier().map(|one| one.generation).max().unwrap_or(0) + GENERATIONS_SKIPPED,
+        accepts_loss: request.accepts_loss,
+        stars: stored.stars.iter().map(|view| (view.star, last_view(stored, view))).collect(),
+        ..Recovery::default()
+    };
     let mut state = ClusterState {
         servers: stored.servers.iter().map(removed_record).collect(),
         stars: stored.stars.iter().map(|view| without_members(view, recovery.epoch)).collect(),

@@ -169,7 +169,7 @@ impl Walk {
             4 | 5 if id != other => {
                 let mut cut = self.state.server(id).expect("it is known").unreachable.clone();
                 let _ = what == 4 && cut.insert(other) || cut.remove(&other);
-                let next = reported(&self.state, id, &Vec::from_iter(cut.into_iter().map(Impairment::Link)));
+                let next = reported(&self.state, id, &cut.into_iter().map(Impairment::Link).collect::<Vec<_>>());
                 self.install(next, Some(id));
             }
             6 => {

@@ -163,9 +163,8 @@ impl SettingsDocument {
     /// Returns the document as the status shows it.
     pub fn status(&self, state: &ClusterState) -> SettingsStatus {
         let unreported = self.unreported(state);
-        let mut status = SettingsStatus::default();
-        status.generation = self.generation;
-        status.is_adopted = self.is_adopted();
+        let mut status =
+            SettingsStatus { generation: self.generation, is_adopted: self.is_adopted(), ..SettingsStatus::default() };
         for setting in Setting::ALL {
             let Some((entry, value)) = self.settings.get(setting.key()).zip(self.value(setting)) else { continue };
             status.values.insert(setting.key().to_owned(), value);

@@ -144,8 +144,7 @@ pub(crate) async fn send(
     };
     let failed = |message| Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, message };
     let request = head.body(Either::Right(Full::new(body.into()))).map_err(|error| failed(error.to_string()))?;
-    let mut rights = Rights::default();
-    rights.admin = true;
+    let rights = Rights { admin: true, ..Rights::default() };
     let caller = Arc::new(AccessKey::new(key_id.to_owned(), Secret::new(""), rights));
     let (head, body) = Box::pin(service.respond(caller, request)).await.into_parts();
     let body = body.collect().await.map_err(|error| failed(error.to_string()))?.to_bytes();

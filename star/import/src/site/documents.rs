@@ -14,10 +14,7 @@ const LIFECYCLE_ACTIONS: [&str; 6] =
     ["expire_days", "expire_date", "expire_delete_markers", "noncurrent_days", "keep_noncurrent", "abort_uploads_days"];
 
 fn parent(name: &'static str, children: Vec<Element>) -> Element {
-    let mut element = Element::default();
-    element.name = name.into();
-    element.children = children;
-    element
+    Element { name: name.into(), children, ..Element::default() }
 }
 
 fn leaf(name: &'static str, text: impl Into<String>) -> Element {

@@ -124,13 +124,14 @@ impl WantedKey {
 
 fn rights(table: &Table<'_>) -> Result<Rights> {
     let prefixes = |name| table.get(name).map_or(Ok(Vec::new()), Node::texts);
-    let mut rights = Rights::default();
-    rights.read = prefixes("read")?;
-    rights.write = prefixes("write")?;
-    rights.add = prefixes("add")?;
-    rights.put = prefixes("put")?;
-    rights.delete = prefixes("delete")?;
-    rights.admin = table.get("admin").map_or(Ok(false), Node::flag)?;
+    let rights = Rights {
+        read: prefixes("read")?,
+        write: prefixes("write")?,
+        add: prefixes("add")?,
+        put: prefixes("put")?,
+        delete: prefixes("delete")?,
+        admin: table.get("admin").map_or(Ok(false), Node::flag)?,
+    };
     Ok(rights)
 }
 

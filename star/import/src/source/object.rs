@@ -80,8 +80,7 @@ impl Source {
             response.read_all().await.ok();
         }
         let text = |name| header(&response.headers, name);
-        let mut version = Version::default();
-        version.is_marker = response.status == StatusCode::NOT_FOUND;
+        let mut version = Version { is_marker: response.status == StatusCode::NOT_FOUND, ..Version::default() };
         if version.is_marker && text("x-amz-delete-marker") != "true" {
             return Ok(None);
         }

@@ -220,7 +220,7 @@ impl IndexTree {
             StepError::Write(error) if !is_planted("index-write-error-is-damage") => error.to_string(),
             StepError::Read(error) | StepError::Write(error) => match self.fault(&error) {
                 ValueFault::Inaccessible(cause) => cause,
-                _ => return,
+                ValueFault::Damaged => return,
             },
         };
         let seqno = self.tree.current_version().seqno();

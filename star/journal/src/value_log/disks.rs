@@ -353,11 +353,13 @@ impl ValueLog {
         let mut storage = StorageStatus::default();
         let mut devices = Vec::new();
         for disk in self.disks().iter().filter(|disk| disk.is_journal() || !disk.has_role(DiskRole::Removed)) {
-            let mut status = DiskStatus::default();
-            status.directory = disk.root.display().to_string();
-            status.has_log = disk.is_journal();
-            status.value_bytes = self.state.lock().files.bytes_on(disk.index);
-            status.cause = disk.directory().err().map(|error| error.to_string()).unwrap_or_default();
+            let mut status = DiskStatus {
+                directory: disk.root.display().to_string(),
+                has_log: disk.is_journal(),
+                value_bytes: self.state.lock().files.bytes_on(disk.index),
+                cause: disk.directory().err().map(|error| error.to_string()).unwrap_or_default(),
+                ..DiskStatus::default()
+            };
             if let Some(volume) = disk.volume().filter(|volume| volume.size_bytes > 0) {
                 status.size_bytes = volume.size_bytes;
                 status.free_bytes = volume.free_bytes;

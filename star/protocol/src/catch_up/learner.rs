@@ -244,7 +244,7 @@ impl Learner {
                     self.transfer.deferred = Some(Deferred::Request(number, since));
                     return None;
                 }
-                _ => return None,
+                Availability::Damaged => return None,
             },
             _ => Vec::new(),
         };

@@ -114,7 +114,7 @@ impl Part {
         match fetch_key(store, key, false) {
             Availability::Ready => {}
             Availability::Pending => return self.missing_bytes += PENDING_KEY_BYTES,
-            _ => return self.is_unreadable = true,
+            Availability::Damaged => return self.is_unreadable = true,
         }
         let (value_bytes, modified) =
             store.header_of(key).map(|header| (header.value_bytes, header.modified)).unwrap_or_default();
@@ -241,7 +241,7 @@ impl Source {
                         self.waiting.push(request);
                         return None;
                     }
-                    _ => return None,
+                    Availability::Damaged => return None,
                 }
                 let deferred = begun.map(|begun| changed_keys(config, contents.recent, begun)).unwrap_or_default();
                 let offer = Offer::new(&request.kept, config);

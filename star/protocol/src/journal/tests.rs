@@ -390,8 +390,7 @@ fn a_member_that_joins_an_empty_star_after_a_disaster_skips_the_lost_versions() 
             unreachable!()
         };
         let mut state = (*state).clone();
-        let mut recovery = star_core::view::Recovery::default();
-        recovery.generation = 1024;
+        let recovery = star_core::view::Recovery { generation: 1024, ..star_core::view::Recovery::default() };
         state.recovery = Some(Box::new(recovery));
         let install = from_leader(epoch, Body::Install { from: Seq(0), stamps: Vec::new() }, b"");
         vec![Input::Control(Control::Cluster(state.into())), install]

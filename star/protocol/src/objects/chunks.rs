@@ -152,7 +152,7 @@ impl Replica {
                         self.collector.awaits_keys = true;
                         break;
                     }
-                    _ => continue,
+                    Availability::Damaged => continue,
                 }
                 cx.store.list(self.star, &prefix, None, &mut |key| {
                     keys.extend(Some(Key::new(key)).filter(|key| !self.dirty.contains_key(key)));

@@ -14,8 +14,7 @@ impl Cluster {
             config.ring.in_flight_min = 0.0;
             config.ring_bug = bug;
         });
-        let mut load = Load::default();
-        load.is_busy = true;
+        let load = Load { is_busy: true, ..Load::default() };
         cluster.nodes[0].observe_load(&load);
         cluster.write(0, 8);
         cluster.deliver_all();

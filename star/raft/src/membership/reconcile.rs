@@ -98,9 +98,7 @@ fn facts(service: &Service, leads_since: Time) -> Facts {
         server.is_recent = now.since(live.since) < CATCH_UP_WITHIN;
         (store, server)
     });
-    let mut facts = Facts::default();
-    facts.leader = me;
-    facts.running = running.collect();
+    let mut facts = Facts { leader: me, running: running.collect(), ..Facts::default() };
     facts.voter_sets.clone_from(membership.membership().get_joint_config());
     facts.members = membership.nodes().map(|(store, site)| (*store, site.clone())).collect();
     facts.knows_who_runs = now.since(leads_since) >= LIVE_FOR;

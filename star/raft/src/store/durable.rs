@@ -12,7 +12,9 @@ use crate::types::{LogId, StoreId, Vote};
 /// What a store holds on disk: whoever opens it again must find at least this.
 #[derive(Clone, Copy, Debug)]
 pub struct Held {
+    /// The store's id.
     pub store: StoreId,
+    /// The latest vote.
     pub vote: Option<Vote>,
     /// The last entry of the log, or of the snapshot.
     pub last: Option<LogId>,

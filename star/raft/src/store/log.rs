@@ -21,8 +21,11 @@ use crate::types::{Entry, Group, LogId, StorageError, Types, Vote};
 /// What is on disk, or on its way there.
 #[derive(Debug)]
 pub struct Log<G: Group = Types> {
+    /// The entries by index.
     pub entries: BTreeMap<u64, Entry<G>>,
+    /// The last entry that was dropped after a snapshot.
     pub purged: Option<LogId>,
+    /// The latest vote.
     pub vote: Option<Vote>,
 }
 
@@ -52,6 +55,7 @@ pub struct LogStore<G: Group = Types> {
 }
 
 impl<G: Group> LogStore<G> {
+    /// Returns a store that starts with `log`, and writes changes to `disk`.
     pub fn new(log: Log<G>, disk: Disk<G>) -> Self {
         Self { log: Arc::new(Mutex::new(log)), disk }
     }

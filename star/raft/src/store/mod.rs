@@ -56,9 +56,13 @@ pub type Kept = (SnapshotMeta, bytes::Bytes);
 
 /// A store that was just opened.
 pub struct Opened<G: Group = Types> {
+    /// The store's id.
     pub store: StoreId,
+    /// The log, as Raft uses it.
     pub log: LogStore<G>,
+    /// The handle of the thread that writes.
     pub disk: Disk<G>,
+    /// The latest snapshot.
     pub snapshot: Option<Kept>,
     /// Ends by itself when log and disk are dropped.
     pub thread: std::thread::JoinHandle<()>,
@@ -144,12 +148,14 @@ fn begins_as_follower(vote: Vote, store: StoreId) -> Vote {
     if led { Vote { committed: false, ..vote } } else { vote }
 }
 
+/// Encodes a value in postcard.
 pub fn encoded<T: serde::Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     to_postcard(value, &mut bytes);
     bytes
 }
 
+/// Decodes the result of [`encoded`].
 pub fn decoded<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     from_postcard(bytes)
 }

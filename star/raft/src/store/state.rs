@@ -149,6 +149,7 @@ impl RaftStateMachine<Types> for StateStore {
 pub struct Latest(Arc<Mutex<Option<Kept>>>);
 
 impl Latest {
+    /// Starts with the snapshot that the store has, if any.
     pub fn new(kept: Option<Kept>) -> Self {
         Self(Arc::new(Mutex::new(kept)))
     }

@@ -129,7 +129,7 @@ impl Policy {
             let objects = match statement.resources {
                 Selection::Except(_) if named.is_empty() => "all objects".to_owned(),
                 Selection::Except(_) => format!("all objects except {named}"),
-                _ => named,
+                Selection::Only(_) => named,
             };
             let suffix = if statement.conditions.is_empty() { "" } else { " on a condition" };
             let kinds = [

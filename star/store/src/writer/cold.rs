@@ -221,17 +221,17 @@ impl ColdKeys {
 
     /// `lacks_space` returns whether the disk is too full for a star's flush.
     pub(super) fn status(&self, resident_keys: u64, lacks_space: impl Fn(StarId) -> bool) -> KeyIndexStatus {
-        let mut status = KeyIndexStatus::default();
-        status.is_enabled = self.is_enabled.load(Relaxed);
-        status.is_off_by_setting = self.is_off_by_setting.get();
-        status.resident_keys = resident_keys;
-        status.cold_keys = self.count();
-        status.bytes = self.trees().map(|tree| tree.bytes()).sum();
-        status.stars = self.trees().map(|tree| tree.star()).collect();
-        status.damaged_stars = self.damaged_stars().collect();
-        status.blocking_reads = self.blocking_reads.get();
-        status.compaction = Some(self.compaction_status(lacks_space));
-        status
+        KeyIndexStatus {
+            is_enabled: self.is_enabled.load(Relaxed),
+            is_off_by_setting: self.is_off_by_setting.get(),
+            resident_keys,
+            cold_keys: self.count(),
+            bytes: self.trees().map(|tree| tree.bytes()).sum(),
+            stars: self.trees().map(|tree| tree.star()).collect(),
+            damaged_stars: self.damaged_stars().collect(),
+            blocking_reads: self.blocking_reads.get(),
+            compaction: Some(self.compaction_status(lacks_space)),
+        }
     }
 
     fn star_of(&self, key: &Key) -> StarId {

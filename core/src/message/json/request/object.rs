@@ -21,7 +21,7 @@ use crate::{
 /// The types of these requests.
 pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREFIX", "HOLD", "PUT_CHUNK"];
 
-/// The fields that only these requests have. Other requests ignore them, as released servers do.
+/// The fields that only these requests have. Other requests ignore them.
 #[derive(Deserialize)]
 #[serde(bound = "'de: 'a")]
 struct ObjectFields<'a> {

@@ -200,7 +200,7 @@ fn star_json(loss: &Loss) -> Value {
         ReplicaKind::Member => "member",
         ReplicaKind::NonMember => "non_member",
         ReplicaKind::Unfinished => "unfinished",
-        _ => "absent",
+        ReplicaKind::Absent => "absent",
     });
     fields
 }

@@ -101,9 +101,7 @@ impl AdminKey {
 }
 
 pub(super) fn all_rights() -> Rights {
-    let mut rights = Rights::default();
-    rights.admin = true;
-    rights
+    Rights { admin: true, ..Rights::default() }
 }
 
 /// Returns whether an id has the form of a generated client key, or of a temporary one.

@@ -189,7 +189,7 @@ impl Report<'_> {
             KeyStatus::Deleted => (&mut self.counts.deleted, if dry_run { "would delete" } else { "deleted" }),
             KeyStatus::Lost => (&mut self.counts.lost, "lost"),
             KeyStatus::Unknown => (&mut self.counts.unknown, "unknown"),
-            _ => (&mut self.counts.failed, if dry_run { "would fail" } else { "failed" }),
+            KeyStatus::Failed => (&mut self.counts.failed, if dry_run { "would fail" } else { "failed" }),
         };
         *count += 1;
         if self.global.json {

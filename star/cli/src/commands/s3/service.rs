@@ -16,8 +16,7 @@ pub(crate) async fn connect(
     keys: &[KeyRecord],
 ) -> Result<Service, CliError> {
     let keys = Keys::fixed(keys.iter().map(AccessKey::from_record).collect());
-    let mut settings = Settings::default();
-    settings.deny_store = Some(Arc::new(DenyRules::new(global, config)));
+    let settings = Settings { deny_store: Some(Arc::new(DenyRules::new(global, config))), ..Settings::default() };
     let addrs: Vec<_> = connection::servers(&global.connect, config).into_iter().map(|(_, addr)| addr).collect();
     let options = connection::without_frame_limit(connection::options(config, timeout, star::Transport::Tcp));
     Ok(Box::pin(Service::connect(&addrs, options, keys, settings)).await?)

@@ -96,13 +96,14 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
     })?;
     probe::check_stopped(config, known.clone(), &args.assume_stopped)?;
 
-    let mut request = RecoveryRequest::default();
-    request.survivors = survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect();
-    request.writers = config.server.writers;
-    request.accepts_loss = args.lose_objects;
-    request.recorded = local.recorded;
-    request.local_copies = local.copies;
-    request.now_ms = Clock.unix_ms();
+    let request = RecoveryRequest {
+        survivors: survivors.iter().map(|name| ServerInfo::new(name, addr(name).unwrap_or_default())).collect(),
+        writers: config.server.writers,
+        accepts_loss: args.lose_objects,
+        recorded: local.recorded,
+        local_copies: local.copies,
+        now_ms: Clock.unix_ms(),
+    };
     let plan = plan_recovery(&state, revision, &request);
     let was_removed = |name: &&String| state.server_named(name).is_some_and(|one| one.standing == Standing::Removed);
     for name in survivors.iter().filter(was_removed) {

@@ -38,8 +38,10 @@ pub fn publish_logs(
     let others = state.present().filter(|server| server.id != me).filter_map(|server| server.returning.as_ref());
     let slots = LOG_ENDS_MAX.saturating_sub(others.map(|returning| returning.logs.len()).sum());
     let unserved = state.stars.iter().filter(|view| is_unserved(view, running));
-    let mut returning = Returning::default();
-    returning.logs = unserved.filter_map(|view| Some((view.star, *logs.get(&view.star)?))).take(slots).collect();
+    let returning = Returning {
+        logs: unserved.filter_map(|view| Some((view.star, *logs.get(&view.star)?))).take(slots).collect(),
+        ..Returning::default()
+    };
     let mut next = state.clone();
     let record = &mut next.servers[usize::from(me.0)];
     // Logs that were compared stay marked as compared, as long as the journal is unchanged.
@@ -92,11 +94,7 @@ pub(super) fn keep_longest_logs(
         for (id, end) in truncated.iter().copied().chain(superseded) {
             let record = &mut next.servers[usize::from(id.0)];
             if record.durable {
-                let mut held = Held::default();
-                held.incarnation = record.incarnation;
-                held.end = Some(end);
-                held.is_exact = true;
-                held.floor = floor;
+                let held = Held { incarnation: record.incarnation, end: Some(end), is_exact: true, floor };
                 record.held.insert(view.star, held);
             }
         }

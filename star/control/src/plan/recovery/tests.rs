@@ -44,10 +44,7 @@ fn lost(end: Option<LogEnd>) -> ClusterState {
         });
     }
     state.stars[0] = View { epoch: Epoch(9), founded: Epoch(1), last_holders: vec![A], ..View::default() };
-    let mut held = Held::default();
-    held.incarnation = Incarnation(2);
-    held.end = end;
-    held.is_exact = true;
+    let held = Held { incarnation: Incarnation(2), end, is_exact: true, ..Held::default() };
     state.servers[0].held = BTreeMap::from([(STAR, held)]);
     state
 }

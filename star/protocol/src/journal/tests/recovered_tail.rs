@@ -41,8 +41,7 @@ fn resume_after_disaster(generation: u32) -> Server {
         panic!("expected a cluster state")
     };
     let mut state = (*lost).clone();
-    let mut recovery = Recovery::default();
-    recovery.generation = generation;
+    let mut recovery = Recovery { generation, ..Recovery::default() };
     recovery.stars.insert(STAR, LastView::new(Epoch(2), Vec::new()));
     state.recovery = Some(Box::new(recovery.clone()));
     let mut c = Server::start(2, log_with_a_tail(), None);

@@ -140,9 +140,7 @@ impl Server {
 /// The star has no members. Server c was its last holder, and its log ended with the third write.
 fn lost() -> Input<Message, Control> {
     state(2, 5, [&[], &[], &[]], |state| {
-        let mut held = Held::default();
-        held.end = Some(LogEnd::new(Epoch(1), Seq(3), Seq(2)));
-        held.is_exact = true;
+        let held = Held { end: Some(LogEnd::new(Epoch(1), Seq(3), Seq(2))), is_exact: true, ..Held::default() };
         state.servers[2].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![C];
     })
@@ -182,9 +180,7 @@ fn another_servers_record_fills_a_gap() {
 fn a_repair_continues_after_a_restart_in_the_same_epoch() {
     let lost_with_more = || {
         state(2, 5, [&[], &[], &[]], |state| {
-            let mut held = Held::default();
-            held.end = Some(LogEnd::new(Epoch(1), Seq(9), Seq(9)));
-            held.is_exact = true;
+            let held = Held { end: Some(LogEnd::new(Epoch(1), Seq(9), Seq(9))), is_exact: true, ..Held::default() };
             state.servers[0].held.insert(StarId(0), held);
             state.stars[0].last_holders = vec![A];
         })
@@ -208,9 +204,7 @@ fn the_prefix_of_a_damaged_log_counts_only_after_its_snapshot() {
     let (mut c, _) = with_a_gap(None);
     assert!(!c.node.claims()[0].whole);
     c.turn(vec![state(2, 5, [&[], &[], &[]], |state| {
-        let mut held = Held::default();
-        held.end = Some(LogEnd::new(Epoch(1), Seq(1), Seq(1)));
-        held.is_exact = true;
+        let held = Held { end: Some(LogEnd::new(Epoch(1), Seq(1), Seq(1))), is_exact: true, ..Held::default() };
         state.servers[0].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![A];
     })]);
@@ -344,9 +338,7 @@ fn a_log_from_before_a_resumption_is_a_prefix_of_the_new_history() {
     let mut c = with_three_writes(None).0.restart(2, None);
     let view = state(2, 6, [&[], &[], &[]], |state| {
         resumed_elsewhere(state);
-        let mut held = Held::default();
-        held.end = Some(LogEnd::new(Epoch(5), Seq(3), Seq(3)));
-        held.is_exact = true;
+        let held = Held { end: Some(LogEnd::new(Epoch(5), Seq(3), Seq(3))), is_exact: true, ..Held::default() };
         state.servers[0].held.insert(StarId(0), held);
         state.stars[0].last_holders = vec![A];
     });

@@ -226,7 +226,7 @@ fn restrictions_keep_their_authors() {
     assert_eq!(by_admin(read(None, None).unwrap()), [false; 4]);
     for (index, (_, mark)) in all.iter().enumerate() {
         let bucket = read(Some(2), Some(mark)).unwrap();
-        assert_eq!(Vec::from_iter(bucket.imported.keys()), ["cors"]);
+        assert_eq!(bucket.imported.keys().collect::<Vec<_>>(), ["cors"]);
         assert_eq!(bucket.access.policy_text(), Some(policy.as_str()));
         assert_eq!(by_admin(bucket), std::array::from_fn(|other| other != index));
     }

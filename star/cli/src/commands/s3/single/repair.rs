@@ -136,11 +136,13 @@ fn recorded_cluster(journal: &Path, config: &Config) -> Result<Option<ClusterSta
 
 /// Returns the cluster document with which the server continues from its journal, as after `star server recover`.
 fn recovered_document(config: &Config, recorded: ClusterState) -> Versioned {
-    let mut request = RecoveryRequest::default();
-    request.survivors = vec![ServerInfo::new(SERVER_NAME, &config.cluster.servers[0].addr)];
-    request.writers = config.server.writers;
-    request.now_ms = Clock.unix_ms();
-    request.recorded = vec![recorded];
+    let request = RecoveryRequest {
+        survivors: vec![ServerInfo::new(SERVER_NAME, &config.cluster.servers[0].addr)],
+        writers: config.server.writers,
+        now_ms: Clock.unix_ms(),
+        recorded: vec![recorded],
+        ..RecoveryRequest::default()
+    };
     let plan = plan_recovery(&request.recorded[0], Revision::ABSENT, &request);
     Versioned { revision: plan.revision, value: plan.state.encode() }
 }

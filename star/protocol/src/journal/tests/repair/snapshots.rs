@@ -67,9 +67,11 @@ impl History {
     /// The star has no members, and its log ended with the last write.
     fn lost(&self) -> Input<Message, Control> {
         state(2, 5, [&[], &[], &[]], |state| {
-            let mut held = Held::default();
-            held.end = Some(LogEnd::new(Epoch(1), Seq(self.writes), Seq(self.writes)));
-            held.is_exact = true;
+            let held = Held {
+                end: Some(LogEnd::new(Epoch(1), Seq(self.writes), Seq(self.writes))),
+                is_exact: true,
+                ..Held::default()
+            };
             state.servers[0].incarnation = Incarnation(2);
             state.servers[2].held.insert(StarId(0), held);
             state.stars[0].last_holders = vec![C];
