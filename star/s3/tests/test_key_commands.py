@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import starstore
 from buckets import Bucket
-from checks import outcome
 from gateway import Gateway, Key, single, unique_name
 from times import TIMEOUT, wait_until
 

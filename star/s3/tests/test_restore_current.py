@@ -6,13 +6,12 @@ import json
 import os
 import subprocess
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 from buckets import Bucket, current, history, tag_set
 from checks import MIB, data, from_now, refused
-from gateway import S3, Gateway, single
+from gateway import S3, Gateway
 from policies import set_ownership
 from raw_http import fetch
 from restoring import listed

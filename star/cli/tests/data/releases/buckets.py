@@ -84,7 +84,9 @@ class Buckets:
         headers = {**(headers or {}), "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
         for _ in range(20):
             with closing(http.client.HTTPConnection(HOST, GATEWAY_PORT)) as connection:
-                connection.request(method, target, body, signed_headers(self.site.key("admin"), method, target, headers))
+                connection.request(
+                    method, target, body, signed_headers(self.site.key("admin"), method, target, headers)
+                )
                 response = connection.getresponse()
                 text = response.read().decode()
             if response.status < 300:
@@ -220,7 +222,10 @@ class Buckets:
 
     def fill_locked(self) -> None:
         self.create("locked", {"x-amz-bucket-object-lock-enabled": "true"})
-        retention = {"x-amz-object-lock-mode": "COMPLIANCE", "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z"}
+        retention = {
+            "x-amz-object-lock-mode": "COMPLIANCE",
+            "x-amz-object-lock-retain-until-date": "2099-01-01T00:00:00Z",
+        }
         for name, headers in [("held", {"x-amz-object-lock-legal-hold": "ON"}), ("retained", retention)]:
             self.site.checks.append(request("DELETE", self.put(f"/locked/{name}", 5, headers)[0], 403))
 
@@ -231,7 +236,9 @@ class Buckets:
         value = self.put("/public/open/a", 5)[1]
         self.put("/public/safe/a", 5)
         allow = statement("Allow", "GetObject", "public/open/*", Principal="*")
-        self.send("PUT", "/public?policy", policy(allow, statement("Deny", "DeleteObject", "public/safe/*", Principal="*")))
+        self.send(
+            "PUT", "/public?policy", policy(allow, statement("Deny", "DeleteObject", "public/safe/*", Principal="*"))
+        )
         site.run("s3", "quota", "public", "--objects", "77")
         site.checks += [
             request("GET", "/public/open/a", key=None, body=value),

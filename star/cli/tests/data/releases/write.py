@@ -264,7 +264,16 @@ def main() -> None:
             continue
         # Data disks must not be on a memory file system. The end of the PID namespace ends every server.
         with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:
-            unshare = ["unshare", "--map-root-user", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
+            unshare = [
+                "unshare",
+                "--map-root-user",
+                "--mount",
+                "--net",
+                "--uts",
+                "--pid",
+                "--kill-child",
+                "--mount-proc",
+            ]
             words = [__file__, arguments.program, arguments.release, write.__name__, "--scratch", scratch]
             subprocess.run([*unshare, sys.executable, "-B", *words], check=True, env={"PATH": os.environ["PATH"]})
 
