@@ -123,6 +123,7 @@ pub struct Failure {
     /// The sentence for people.
     pub message: String,
     /// The particular case of the code.
+    #[serde(default)]
     pub kind: FailureKind,
 }
 

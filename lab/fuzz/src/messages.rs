@@ -86,7 +86,9 @@ pub(crate) fn compact_seeds() -> Vec<Vec<u8>> {
         postcard_of(&ResponseBody::error(ErrorCode::NoLease, "no lease")),
         postcard_of(&ResponseBody::from(ObjectResponse::Runs(info(), runs()))),
         postcard_of(&Local::Create { key: Key::new("k"), encoding: Encoding::Raw, value_bytes: 1 << 20, lock: 1 }),
-        seed::<Local>(r#"{"Watch":{"prefix":"a","after":{"life":1,"number":2},"limit":5,"wait_ms":9}}"#),
+        seed::<Local>(
+            r#"{"Watch":{"prefix":"a","after":{"life":1,"number":2},"limit":5,"wait_ms":9,"wants_service":true}}"#,
+        ),
         postcard_of(&Fault::FailLink { server: "a".into() }),
         seed::<Hello>(r#"{"cluster":"c","to":1,"server":2,"incarnation":3}"#),
     ]);
