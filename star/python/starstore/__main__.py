@@ -69,7 +69,8 @@ class Supervisor:
     def lock_data(self, directory: Path) -> int:
         """Locks a durable store's directory. Returns the lock to release as soon as the server is no longer needed."""
         directory.mkdir(parents=True, exist_ok=True)
-        others = sorted({path.name for path in directory.glob("control/*/*") if path != directory / "control/star/a"})
+        servers = filter(Path.is_dir, directory.glob("control/*/*"))
+        others = sorted({path.name for path in servers if path != directory / "control/star/a"})
         if others:
             raise StartError(
                 f"{directory} holds the data of another cluster, with the servers {', '.join(others)}. "
