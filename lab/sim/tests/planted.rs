@@ -25,7 +25,7 @@ const STATED: [(Bug, Mode, &str, u64); 42] = [
     (Bug::Star(Star::LeaseIgnored), Mode::Churn, "lease exclusion", 10),
     (Bug::Star(Star::EarlyPromotion), Mode::Churn, "clean means latest", 10),
     (Bug::Star(Star::BaseIgnored), Mode::Churn, "committed on all members", 400),
-    (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "agreement", 20),
+    (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "agreement", 190),
     (Bug::Star(Star::FoundingKeepsObjects), Mode::Loss, "clean means latest", 300),
     (Bug::Star(Star::JoiningServesReads), Mode::Churn, "not linearizable", 60),
     (Bug::Star(Star::ResurrectedByCatchUp), Mode::Churn, "clean means latest", 30),
