@@ -169,7 +169,10 @@ fn a_server_changes_no_file_until_the_last_older_one_has_stopped() {
         assert_refuses_other_numbers(&place.addrs[0]);
         let status = place.run(&["status", "--json"]).json();
         assert_eq!(status["servers"][0]["state"], "waiting", "{status}");
-        assert!(status["health"]["summary"].as_str().unwrap().contains("upgrade and restart b and c now"), "{status}");
+        // The stand-ins have no TLS, so with keys only the waiting server can name them.
+        let advice =
+            if has_keys { "b and c: upgrade and restart all of them" } else { "upgrade and restart b and c now" };
+        assert!(status["health"]["summary"].as_str().unwrap().contains(advice), "{status}");
         assert_eq!(cluster.stop("a", Signal::TERM), Some(0));
 
         cluster.start("a", &[]);

@@ -232,6 +232,18 @@ pub enum StartError {
     /// Another server of the cluster has another protocol. No file has changed, and [`crate::wait_for_peers`] waits for its end.
     #[error("{0}")]
     OtherProtocol(String),
+    /// A release with a newer protocol has used this server's data.
+    #[error(
+        "this server's data has the formats of protocol {protocol}, according to {}, which is newer than this program. No file has \
+         changed: start the newer release of Star that wrote it",
+        file.display()
+    )]
+    NewerData {
+        /// The file that records the protocol.
+        file: PathBuf,
+        /// The recorded number.
+        protocol: u16,
+    },
     /// The listening socket cannot be bound.
     #[error(transparent)]
     Bind(#[from] BindError),

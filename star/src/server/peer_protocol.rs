@@ -26,10 +26,19 @@ const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Fails if a configured server has another protocol, unless this server's data is known to belong to its own.
+/// Fails if this server's data is of a newer protocol. Unless it is known to be of this one, also fails if a configured server has another.
 pub(super) fn check(options: &ServerOptions) -> Result<(), StartError> {
-    if !needs_check(options) {
-        return Ok(());
+    let Some(file) = &options.protocol_file else { return Ok(()) };
+    let (has_data, uses_redis) = (has_data(options), matches!(options.control, ControlOptions::Redis(_)));
+    match recorded(file) {
+        Some(PEER_PROTOCOL) => return Ok(()),
+        // Raft would append to its log before any document is decoded.
+        Some(protocol) if protocol > PEER_PROTOCOL && has_data => {
+            return Err(StartError::NewerData { file: file.clone(), protocol });
+        }
+        // Even a server without data would migrate the cluster's documents in Redis.
+        _ if !has_data && !uses_redis => return Ok(()),
+        _ => {}
     }
     // The caller's thread may already run a runtime.
     let probe = || {
@@ -40,33 +49,23 @@ pub(super) fn check(options: &ServerOptions) -> Result<(), StartError> {
     found.map_err(HostError::from)?.map_or(Ok(()), |reason| Err(StartError::OtherProtocol(reason)))
 }
 
-fn needs_check(options: &ServerOptions) -> bool {
-    let Some(file) = &options.protocol_file else { return false };
-    // Even a server without data would migrate the cluster's documents in Redis.
-    let has_data = match &options.control {
-        ControlOptions::Embedded { directory, .. } => {
-            [Some(directory), options.journal.as_ref(), Some(&options.store_path)]
-                .into_iter()
-                .flatten()
-                .any(|path| path.exists())
-        }
-        ControlOptions::Redis(_) => true,
+fn has_data(options: &ServerOptions) -> bool {
+    let control = match &options.control {
+        ControlOptions::Embedded { directory, .. } => Some(directory),
+        ControlOptions::Redis(_) => None,
     };
-    has_data && !is_recorded(file)
+    [control, options.journal.as_ref(), Some(&options.store_path)].into_iter().flatten().any(|path| path.exists())
 }
 
-fn is_recorded(file: &Path) -> bool {
-    fs::read_to_string(file).is_ok_and(|text| text == contents())
-}
-
-fn contents() -> String {
-    format!("{PEER_PROTOCOL}\n")
+fn recorded(file: &Path) -> Option<u16> {
+    fs::read_to_string(file).ok()?.strip_suffix('\n')?.parse().ok()
 }
 
 /// Records that the server's data belongs to this protocol. Without the record, the next start only probes again.
 pub(super) fn record(file: &Path) {
-    if !is_recorded(file)
-        && let Err(error) = fs::create_dir_all(file.parent().unwrap_or(file)).and_then(|()| fs::write(file, contents()))
+    if recorded(file) != Some(PEER_PROTOCOL)
+        && let Err(error) = fs::create_dir_all(file.parent().unwrap_or(file))
+            .and_then(|()| fs::write(file, format!("{PEER_PROTOCOL}\n")))
     {
         debug!(%error, file = %file.display(), "cannot record the protocol");
     }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use redb::{Database, Key, ReadableTable, TableDefinition, WriteTransaction};
+use star_core::message::PEER_PROTOCOL;
 use star_test_support::{Signal, wait_until};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -117,22 +118,29 @@ fn raise_documents<K: Key + 'static>(transaction: &WriteTransaction, table: &str
     count
 }
 
-fn with_a_document_from_the_future() -> Site {
-    let site = converted("journal");
+/// Raises the format of every cluster document in the Raft store, and returns their number.
+fn raise_all_documents(site: &Site) -> usize {
     let database = Database::open(site.cluster.path().join(CONTROL).join("test/a/control.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
     let count = raise_documents::<u64>(&transaction, "log") + raise_documents::<&str>(&transaction, "facts");
     assert!(count > 0, "the control plane has no cluster document");
     transaction.commit().unwrap();
-    site
+    count
 }
 
 #[test]
 fn a_cluster_document_from_the_future_is_refused() {
-    assert_refused(&mut with_a_document_from_the_future(), &[]);
+    let mut site = converted("journal");
+    let documents = raise_all_documents(&site);
+    assert_refused(&mut site, &[]);
+    assert_eq!(raise_all_documents(&site), documents, "a document was written or dropped");
 }
 
+/// A release that changes a format which servers share also raises the protocol's number.
 #[test]
-fn the_raft_store_of_a_cluster_document_from_the_future_stays_unchanged() {
-    assert_refused(&mut with_a_document_from_the_future(), &[CONTROL]);
+fn no_file_of_a_protocol_from_the_future_changes() {
+    let mut site = converted("journal");
+    raise_all_documents(&site);
+    fs::write(site.cluster.path().join(CONTROL).join("test/a.protocol"), format!("{}\n", PEER_PROTOCOL + 1)).unwrap();
+    assert_refused(&mut site, &[CONTROL, JOURNAL, STORES]);
 }
