@@ -41,7 +41,9 @@ computing_tests() { long_tests "$computing" --profile idle; }
 
 mutation_tests() { scripts/cargo-tool.sh cargo-nextest && build_tests && FUZZ_PERCENT=$((100 * scale)) nextest "$step" 'package(star-fuzz)' --profile idle; }
 
-server_tests() { long_tests "not ($computing)" --test-threads 2; }
+server_tests() { long_tests "not ($computing) and not test(survives_every_cut)" --test-threads 2; }
+
+migration_tests() { TEST_STAR_SECONDS=3500 long_tests 'test(survives_every_cut)' --test-threads 2; }
 
 program_docs() { RUSTDOCFLAGS="-D warnings" "$cargo" doc --workspace --no-deps --bins; }
 
@@ -167,6 +169,7 @@ steps() {
     local mode servers sync when
     echo "rust/computing computing_tests"
     echo "rust/servers server_tests"
+    echo "rust/migrations migration_tests"
     echo "rust/mutations mutation_tests"
     echo "docs program_docs"
     for mode in links turnover churn loss kills slow; do

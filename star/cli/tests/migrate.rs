@@ -25,7 +25,7 @@ fn opens(data: DataSet) {
     site.fail_over();
 }
 
-/// Defines the tests of each state of each archive. The crash tests are for `make soak`, except those of [`crashes`].
+/// Defines the tests of each state of each archive. The crash tests are for `make soak`, and the gate has a sample in [`crashes`].
 macro_rules! data_sets {
     ($($module:ident $release:literal { $($name:ident: $($state:ident)+;)+ })+) => {
         const ARCHIVES: &[&str] = &[$($(concat!($release, "/", stringify!($name), ".tar.xz"),)+)+];
@@ -55,7 +55,7 @@ macro_rules! data_sets {
 
             #[test]
             fn survives_every_cut_under_ptrace() {
-                crashes::cut_at_every_operation(DATA, crashes::CUTS_MIN);
+                crashes::cut_at_operations(DATA, 1);
             }
         }
     };

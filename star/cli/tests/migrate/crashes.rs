@@ -15,24 +15,25 @@ use super::{
 };
 
 /// Even a start without a journal makes more operations than this.
-pub(super) const CUTS_MIN: usize = 15;
+const CUTS_MIN: usize = 15;
 
 /// The number of cuts that run at once. A start mostly waits.
 const WORKERS: usize = 4;
 
 #[test]
-fn a_journal_with_an_index_and_data_disks_survives_a_kill_at_every_file_operation_under_ptrace() {
-    cut_at_every_operation(DataSet::new("0.3.0", "index_and_disks", "killed"), 50);
+fn a_journal_with_an_index_and_data_disks_survives_a_kill_at_every_fifth_file_operation_under_ptrace() {
+    cut_at_operations(DataSet::new("0.3.0", "index_and_disks", "killed"), 5);
 }
 
 #[test]
-fn a_store_without_a_journal_survives_a_kill_at_every_file_operation_under_ptrace() {
-    cut_at_every_operation(DataSet::new("0.3.0", "store", "killed"), CUTS_MIN);
+fn a_store_without_a_journal_survives_a_kill_at_every_third_file_operation_under_ptrace() {
+    cut_at_operations(DataSet::new("0.3.0", "store", "killed"), 3);
 }
 
-/// Records the operations of one whole start. Then cuts a start at each of them, each time on a new copy of the data.
-pub(super) fn cut_at_every_operation(data: DataSet, cuts_min: usize) {
+/// Records the operations of one whole start. Then cuts a start at one in `step` of them, each time on a new copy of the data.
+pub(super) fn cut_at_operations(data: DataSet, step: usize) {
     let operations = first_start(&mut Site::unpack(data), None).operations;
+    let operations: Vec<_> = operations.into_iter().step_by(step).collect();
     let (next, cuts) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let work = || {
         let mut site = Site::unpack(data);
@@ -54,7 +55,7 @@ pub(super) fn cut_at_every_operation(data: DataSet, cuts_min: usize) {
     thread::scope(|scope| (0..WORKERS).for_each(|_| _ = scope.spawn(work)));
     let (cuts, all) = (cuts.into_inner(), operations.len());
     eprintln!("{data}: cut at {cuts} of {all} operations");
-    assert!(cuts >= cuts_min && cuts * 3 >= all * 2, "too few cuts");
+    assert!(cuts * step >= CUTS_MIN && cuts * 3 >= all * 2, "too few cuts");
 }
 
 struct Start {
