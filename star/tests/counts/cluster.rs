@@ -242,7 +242,6 @@ fn state(stars: u16) -> ClusterState {
         id: ServerId(id),
         name: format!("n{id}"),
         incarnation: Incarnation(1),
-
         ..ServerRecord::default()
     };
     let view = |star: u16| View {

@@ -28,6 +28,8 @@ pub const LIST_LIMIT_DEFAULT: u32 = 1000;
 
 /// How long a `WATCH` without `wait_ms` waits for a change.
 const WAIT_MS_DEFAULT: u32 = 1000;
+/// The upper half of a watch's `limit` that asks for events about the server's stars.
+const WATCH_STARS_FLAG: u32 = 0x5354;
 
 /// What a client may ask for.
 const TYPES: &str = "SET, GET, DELETE, CAS, LIST, STATUS, CREATE, SEAL, ABORT, CAPACITY, WATCH, FAIL_LINK, FIX_LINK, \
@@ -219,12 +221,14 @@ impl Fields<'_> {
             position.ok_or_else(|| wrong("after", "the \"next\" of an earlier answer", raw))
         };
         let wait_ms = optional_number("wait_ms", self.wait_ms)?;
+        let limit = self.limit()?;
+        let wants_service = limit >> 16 == WATCH_STARS_FLAG;
         Ok(Local::Watch {
             prefix,
             after: self.after.map(position).transpose()?,
-            limit: self.limit()?,
+            limit: if wants_service { limit & 0xffff } else { limit },
             wait_ms: wait_ms.map_or(WAIT_MS_DEFAULT, |wait| u32::try_from(wait).unwrap_or(u32::MAX)),
-            wants_service: false,
+            wants_service,
         })
     }
 

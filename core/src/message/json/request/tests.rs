@@ -183,6 +183,10 @@ fn questions_about_a_store_are_understood() {
         (r#"{"type":"CAPACITY"}"#, Local::Capacity),
         (r#"{"type":"WATCH","prefix":"a/"}"#, watch(None, LIST_LIMIT_DEFAULT, WAIT_MS_DEFAULT)),
         (r#"{"type":"WATCH","prefix":"a/","after":"17-4","limit":2,"wait_ms":0}"#, watch(Some("17-4"), 2, 0)),
+        (
+            r#"{"type":"WATCH","limit":1398014052,"wait_ms":0}"#,
+            Local::Watch { prefix: "".into(), after: None, limit: 100, wait_ms: 0, wants_service: true },
+        ),
     ] {
         assert_eq!(asked(text.as_bytes()), Ok(Asked::Local(wanted)), "{text}");
     }
