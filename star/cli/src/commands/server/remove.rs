@@ -13,7 +13,8 @@ use super::{LOOK_EVERY, SHOW_EVERY, change, cluster_settings, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
-    output, status,
+    output,
+    status::{self, ServerLine},
 };
 
 /// How long a server that has just been told to stop may still look as if it were running.
@@ -55,7 +56,11 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, name: &str, loses:
 
 /// Removes a server. If it has stopped, waits until its lease has expired and its stars have continued without it.
 async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Result<Fates, CliError> {
-    let replicas = cluster_settings::replicas(plane, &state(plane).await?.1, config).await?;
+    let (_, before) = state(plane).await?;
+    if let Some(server) = before.server_named(name).filter(|server| server.standing != Standing::Removed) {
+        check_same_protocol(config, server).await?;
+    }
+    let replicas = cluster_settings::replicas(plane, &before, config).await?;
     let began = Clock.now();
     let mut ttl = Duration::from_millis(config.control.lease_ttl_ms);
     let (mut seen, mut has_waited) = (SeenRenewed::default(), false);
@@ -92,13 +97,25 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
     }
 }
 
+async fn status_of(config: &Config, server: &ServerRecord) -> Option<ServerLine> {
+    let servers = [(server.name.clone(), server.addr.clone())];
+    let found = status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await;
+    found.servers.into_iter().find(|line| line.addr == server.addr)
+}
+
+/// Refuses a server that runs another protocol, or waits for an upgrade. It holds no lease, but its data is intact.
+async fn check_same_protocol(config: &Config, server: &ServerRecord) -> Result<(), CliError> {
+    if !status_of(config, server).await.is_some_and(|line| line.cause.is_about_upgrade()) {
+        return Ok(());
+    }
+    let error = format!("server {} cannot be removed: it runs, and an upgrade is not finished", server.name);
+    Err(CliError::new(error).hint("run the same release on all servers; `star status` names those to upgrade"))
+}
+
 /// Returns whether a server runs, and is not stopping. It renews a long lease rarely, so its status is requested too.
 async fn is_running(config: &Config, server: &ServerRecord, seen: &SeenRenewed) -> bool {
-    let responds = async {
-        let servers = [(server.name.clone(), server.addr.clone())];
-        let found = status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await;
-        found.servers.iter().any(|one| one.own.as_ref().is_some_and(|own| own.name == server.name))
-    };
+    let responds =
+        async { status_of(config, server).await.and_then(|line| line.own).is_some_and(|own| own.name == server.name) };
     server.standing != Standing::Stopping && (seen.has_renewed(&server.name) || responds.await)
 }
 
