@@ -3,7 +3,13 @@
 //! A start migrates the data, and there is no way back. So a restart of one server after another, across a change of the protocol, changes
 //! no file until the last server of the other protocol has stopped.
 
-use std::{fs, io, net::TcpListener, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    net::TcpListener,
+    path::Path,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use star_core::{
@@ -15,6 +21,7 @@ use star_core::{
     server::stand_by,
 };
 use star_host::{ControlOptions, HostError};
+use star_raft::store::stored_members;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::{debug, info, warn};
 
@@ -26,7 +33,7 @@ const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Fails if this server's data is of a newer protocol. Unless it is known to be of this one, also fails if a configured server has another.
+/// Fails if this server's data is of a newer protocol. Unless it is known to be of this one, also fails if a peer has another.
 pub(super) fn check(options: &ServerOptions) -> Result<(), StartError> {
     let Some(file) = &options.protocol_file else { return Ok(()) };
     let (has_data, uses_redis) = (has_data(options), matches!(options.control, ControlOptions::Redis(_)));
@@ -43,7 +50,7 @@ pub(super) fn check(options: &ServerOptions) -> Result<(), StartError> {
     // The caller's thread may already run a runtime.
     let probe = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        io::Result::Ok(runtime.block_on(find_mismatch(options, FIRST_PROBE_TIMEOUT)))
+        io::Result::Ok(runtime.block_on(find_mismatch(options, &peers(options), FIRST_PROBE_TIMEOUT)))
     };
     let found = std::thread::scope(|scope| scope.spawn(probe).join()).expect("the probes do not panic");
     found.map_err(HostError::from)?.map_or(Ok(()), |reason| Err(StartError::OtherProtocol(reason)))
@@ -71,10 +78,11 @@ pub(super) fn record(file: &Path) {
     }
 }
 
-/// Waits after [`StartError::OtherProtocol`] until no configured server has another protocol. Meanwhile, every request at `listener`
+/// Waits after [`StartError::OtherProtocol`] until no peer has another protocol. Meanwhile, every request at `listener`
 /// gets the reason. No file changes.
 pub async fn wait_for_peers(listener: &TcpListener, options: &ServerOptions) -> Result<(), StartError> {
-    let Some(reason) = find_mismatch(options, PROBE_TIMEOUT).await else { return Ok(()) };
+    let peers = peers(options);
+    let Some(reason) = find_mismatch(options, &peers, PROBE_TIMEOUT).await else { return Ok(()) };
     warn!("{reason}");
     let folder = &options.key_folder;
     let certificates = folder.exists().then(|| Certificates::new(&folder.read()?, &super::security::hosts(options)));
@@ -85,7 +93,7 @@ pub async fn wait_for_peers(listener: &TcpListener, options: &ServerOptions) -> 
     });
     let (current, reason) = watch::channel(reason);
     let poll = async {
-        while let Some(reason) = find_mismatch(options, PROBE_TIMEOUT).await {
+        while let Some(reason) = find_mismatch(options, &peers, PROBE_TIMEOUT).await {
             if current.send_replace(reason.clone()) != reason {
                 warn!("{reason}");
             }
@@ -99,24 +107,37 @@ pub async fn wait_for_peers(listener: &TcpListener, options: &ServerOptions) -> 
     Ok(())
 }
 
-/// Probes all other configured servers. If some have another protocol, returns a message that says what to do.
-async fn find_mismatch(options: &ServerOptions, timeout: Duration) -> Option<String> {
+/// Returns the other configured servers, and the control plane's members, which may have joined since the configuration was written.
+fn peers(options: &ServerOptions) -> BTreeMap<String, String> {
+    let members = match &options.control {
+        // The start reports a store that cannot be read.
+        ControlOptions::Embedded { directory, .. } => stored_members(directory).unwrap_or_default(),
+        ControlOptions::Redis(_) => Vec::new(),
+    };
+    let configured = options.seeds.iter().map(|seed| (seed.name.clone(), seed.addr.clone()));
+    // A configured address replaces the stored one, which may be out of date.
+    let all = members.into_iter().map(|member| (member.name, member.addr)).chain(configured);
+    all.filter(|(name, addr)| *name != options.name && *addr != options.addr).collect()
+}
+
+/// Probes these names and addresses. If some have another protocol, returns a message that says what to do.
+async fn find_mismatch(options: &ServerOptions, peers: &BTreeMap<String, String>, timeout: Duration) -> Option<String> {
     let mut probes = JoinSet::new();
-    for peer in options.seeds.iter().filter(|peer| peer.name != options.name && peer.addr != options.addr) {
+    for (name, addr) in peers.clone() {
         // A frame's number is checked before its sender, so a probe needs no key.
         let credentials = Credentials::none();
         let settings =
             ClientOptions { pool_size: 1, request_timeout: timeout, credentials, ..ClientOptions::default() };
-        let (name, client) = (peer.name.clone(), TcpClient::new(peer.addr.clone(), settings));
+        let client = TcpClient::new(addr, settings);
         probes.spawn(async move {
             let error = client.exchange(FrameKind::Peer, &[], Bytes::new()).await.err();
             (name, error.map(|error| error.cause()))
         });
     }
-    let mut causes = probes.join_all().await;
-    causes.sort_by(|one, other| one.0.cmp(&other.0));
+    let causes = probes.join_all().await;
     let with = |wanted| {
-        let names: Vec<_> = causes.iter().filter(|(_, cause)| *cause == Some(wanted)).map(|(name, _)| name).collect();
+        let names: BTreeSet<_> =
+            causes.iter().filter(|(_, cause)| *cause == Some(wanted)).map(|(name, _)| name).collect();
         (!names.is_empty()).then(|| list(names))
     };
     let start = format!("server {} runs Star {VERSION}, and waits without changing a file", options.name);

@@ -88,6 +88,11 @@ impl Place {
         self.header(&database).map(drop)
     }
 
+    /// Opens the file in such a way that it does not change.
+    pub(super) fn open_read_only(&self) -> Result<Database, StartError> {
+        self.database(self.file().and_then(Backend::trial), true)
+    }
+
     /// Reads the facts that every store has, and refuses a format that this program does not know.
     pub(super) fn header(&self, database: &Database) -> Result<Header, StartError> {
         let missing = || self.damaged("it has no store id or group id");

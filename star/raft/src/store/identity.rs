@@ -1,20 +1,24 @@
 //! Opens a control-plane member's store, and finds out which plane it belongs to. The configuration decides that only for an empty
 //! store, so addresses and the lease may change later.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use openraft::EntryPayload;
 use redb::Database;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FACTS, Kept, LOG, Log, Opened, encoded, fact,
+    FACTS, Kept, LOG, Log, Opened, SlowDisk, encoded, fact,
     file::{Header, Place},
     read, read_log, store_fact,
 };
 use crate::{
     migrate,
-    options::{RaftOptions, StartError},
+    options::{Member, RaftOptions, StartError},
     types::{Group as _, Site, StoreId, Types, Vote},
 };
 
@@ -59,6 +63,15 @@ pub(crate) fn open_member(options: &RaftOptions, joins: Option<Identity>) -> Res
         write_facts(&database, &identity_facts(&identity)).map_err(|why| files.unusable(why))?;
     }
     Ok((read(files, database, identity.group)?, identity))
+}
+
+/// Returns the latest members according to the closed store in `directory`. It changes no file, and converts none.
+pub fn stored_members(directory: &Path) -> Result<Vec<Member>, StartError> {
+    let files = Place { path: directory.join(Types::FILE), disk: SlowDisk::default() };
+    let database = files.open_read_only()?;
+    let snapshot = fact::<Kept>(&database, "snapshot").map_err(|why| files.damaged(why))?;
+    let log = read_log::<Types>(&database, files.header(&database)?.store).map_err(|why| files.damaged(why))?;
+    Ok(sites(&log, snapshot.as_ref()).iter().map(|(_, site)| Member::new(&site.name, &site.addr)).collect())
 }
 
 /// Returns the latest members, in the order of their store ids.

@@ -27,8 +27,8 @@ use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, TableErro
 use serde::de::DeserializeOwned;
 use star_core::message::{from_postcard, to_postcard};
 
-pub use self::backend::SlowDisk;
 use self::file::Header;
+pub use self::{backend::SlowDisk, identity::stored_members};
 pub use self::{
     disk::Disk,
     durable::{Durable, Held},
