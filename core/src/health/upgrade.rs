@@ -1,35 +1,46 @@
 //! Detects servers that cannot work together, because their protocols differ.
 
-use super::{Level, Probe, Problem, ProblemKind, text::list};
+use super::{
+    Level, Probe, Problem, ProblemKind,
+    text::{list, plural},
+};
 use crate::{VERSION, network::Cause};
 
 /// Returns the problem of servers that have another protocol than this program, or wait for such servers.
 pub(super) fn find(probes: &[Probe<'_>]) -> Option<Problem> {
     let with = |cause| probes.iter().filter(|probe| probe.cause == cause).map(|probe| probe.name).collect::<Vec<_>>();
     let (older, newer, waiting) = (with(Cause::OlderRelease), with(Cause::NewerRelease), with(Cause::AwaitsUpgrade));
+    let run = |names: &[&str], release| {
+        let verb = plural(names.len(), "runs", "run");
+        format!("{} {verb} {release} release than this program (Star {VERSION})", list(names))
+    };
+    let has_begun = !waiting.is_empty() || probes.iter().any(|probe| probe.status.is_some());
     let (cause, action) = if !newer.is_empty() {
-        let cause = format!("a newer release than this program, Star {VERSION}, runs on {}", list(&newer));
-        (cause, "upgrade this program, and every server that has its release".to_owned())
-    } else if !older.is_empty() {
-        let cause = format!("an older release than this program, Star {VERSION}, runs on {}", list(&older));
-        (
-            cause,
-            format!("upgrade and restart {} now: servers with different protocols cannot work together", list(&older)),
-        )
-    } else {
+        (run(&newer, "a newer"), "upgrade this program, and every server that has its release".to_owned())
+    } else if older.is_empty() {
         let first = probes.iter().find(|probe| probe.cause == Cause::AwaitsUpgrade)?;
         ("an upgrade is not finished".to_owned(), first.refusal?.to_owned())
+    } else if has_begun {
+        let why = "servers with different protocols cannot work together";
+        (run(&older, "an older"), format!("upgrade and restart {} now: {why}", list(&older)))
+    } else {
+        let action = "use the servers' own program. To upgrade, back up with it, stop all servers at once, and start the new one";
+        (run(&older, "an older"), action.to_owned())
     };
     Some(Problem::new(ProblemKind::Upgrade, &[older, newer, waiting].concat(), cause, action))
 }
 
-/// Replaces the advice for an outage during an upgrade. Nothing needs a repair then.
+/// Replaces the explanation of an outage during an upgrade. The servers that seem to be down run, and nothing needs a repair.
 pub(super) fn explain_outage(problems: &mut [Problem]) {
     let Some(upgrade) = problems.iter().find(|problem| problem.kind == ProblemKind::Upgrade).map(ToString::to_string)
     else {
         return;
     };
     for outage in problems.iter_mut().filter(|problem| problem.kind.level() == Level::Unavailable) {
+        let is_total = outage.kind == ProblemKind::NoAnswer;
+        // Servers of another protocol may well serve their own clients.
+        let cause = if is_total { "this program can use no server" } else { "keys are not served" };
+        cause.clone_into(&mut outage.cause);
         outage.action.clone_from(&upgrade);
         outage.detail = None;
     }

@@ -132,7 +132,7 @@ fn a_server_refuses_other_numbers_and_says_what_to_upgrade() {
 #[test]
 fn a_client_says_which_side_to_upgrade() {
     for (protocol, advice, status) in [
-        (OLDER, "Upgrade the servers", "upgrade and restart a now"),
+        (OLDER, "Upgrade the servers", "back up with it, stop all servers at once"),
         (NEWER, "Upgrade this client", "upgrade this program"),
     ] {
         // The second server is down, which must not hide the first one's reason.
@@ -141,7 +141,8 @@ fn a_client_says_which_side_to_upgrade() {
         let error = place.run(&["get", "k"]).stderr;
         assert!(error.contains(advice), "{error}");
         let run = place.run(&["status"]);
-        assert!(format!("{}{}", run.stdout, run.stderr).contains(status), "{run:?}");
+        assert_eq!(run.stdout.matches(status).count(), 1, "{run:?}");
+        assert!(!run.stderr.contains("star up"), "{run:?}");
     }
 }
 
@@ -187,6 +188,30 @@ fn a_server_changes_no_file_until_the_last_older_one_has_stopped() {
         assert_eq!(place.run(&["get", "k"]).expect(0).stdout.trim(), "v");
         assert!(files_of_a(&place) != before, "the comparison must notice a start");
     }
+}
+
+#[test]
+fn a_server_also_waits_for_voters_that_its_configuration_omits() {
+    let place = Place::new(3);
+    let mut cluster = stopped_cluster(&place);
+    forget_protocol(&place);
+    let before = files_of_a(&place);
+    let _c = OtherServer::start(&place.addrs[2], OLDER);
+    cluster.start("a", &["--set", &format!(r#"cluster.servers=[{{name="a",addr="{}"}}]"#, place.addrs[0])]);
+    wait_until("a waits for c", || place.log("a").contains("runs on c: upgrade and restart"));
+    assert!(files_of_a(&place) == before);
+}
+
+#[test]
+fn a_server_that_runs_an_older_release_is_not_removed() {
+    let place = Place::new(3);
+    let mut cluster = Cluster::serve(&place);
+    cluster.stop("c", Signal::TERM);
+    let c = OtherServer::start(&place.addrs[2], OLDER);
+    let error = place.run(&["server", "remove", "c", "--lose-objects"]).expect(1).stderr;
+    assert!(error.contains("it runs, and an upgrade is not finished"), "{error}");
+    drop(c);
+    place.run(&["server", "remove", "c"]).expect(0);
 }
 
 #[test]

@@ -99,8 +99,9 @@ impl GatewayLine {
         };
         let (state, problem) = if silence >= MISSING_AFTER && is_cluster_available {
             let cause = format!("has sent no heartbeat for {}", format::uptime(silence));
-            let action =
-                format!("restart `star s3` there, or check its network. If it is gone, run `star s3 forget {name}`");
+            let action = format!(
+                "restart `star s3` there, with the servers' release, or check its network. If it is gone, run `star s3 forget {name}`"
+            );
             (MISSING, degraded(cause, &action))
         } else if silence >= MISSING_AFTER || entry.is_loaded {
             (UNKNOWN, None)

@@ -15,7 +15,7 @@ use star_admin::{
 use star_core::{
     Clock,
     config::Config,
-    health::{Assessment, Level},
+    health::{Assessment, Level, ProblemKind},
     status::ServerStatus,
     storage::SettingsStatus,
     store::{JournalUsage, ReaderIo, ReadersUsage},
@@ -48,7 +48,8 @@ Server states:
   demoted     has left its stars because it delayed writes; returns once it has recovered
   no lease    cannot serve reads until it renews its lease
   no answer   the status request timed out, or the server runs behind a blocked port
-  refused     it refused this command's key, or its certificate is not trusted
+  waiting     waits until no server runs a release with another protocol
+  refused     it refused this command's key, its certificate is not trusted, or it has another protocol
   down        not reachable
 `on disk` is the size of the journal (write-ahead log, snapshots and value files). `sync` is its recent sync latency.
 Below the tables: catch-up progress, damaged journals, repairs, the last scrub pass, why a star is not served, the usable space,
@@ -126,9 +127,10 @@ fn attempt(
     let mut cluster = runtime.block_on(status::gather_with(&known, args.timeout, &credentials));
     loading::mark(&mut cluster);
     let is_loading = cluster.servers.iter().any(|server| server.state == LOADING);
+    let is_upgrade = cluster.servers.iter().any(|server| server.cause.is_about_upgrade());
     if cluster.servers.iter().all(|server| server.own.is_none())
         && !is_loading
-        && !cluster.servers.iter().any(|server| server.cause.is_about_upgrade())
+        && !is_upgrade
         && stopped::failures(&cluster, config).is_empty()
         && let Some((addr, why)) =
             cluster.servers.iter().find_map(|server| Some((&server.addr, server.error.as_ref()?)))
@@ -209,7 +211,7 @@ fn attempt(
             (true, _) => Exit::Error,
         }));
     }
-    if !is_loading {
+    if !is_loading && !is_upgrade {
         output::note(no_answer(global, config, &known));
     }
     Ok(Some(Exit::Error))
@@ -233,6 +235,9 @@ pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
     for (number, problem) in health.problems.iter().enumerate().skip(1) {
+        if problem.kind == ProblemKind::Upgrade && health.summary.contains(&problem.action) {
+            continue;
+        }
         let is_repeated = health.problems[..number].iter().any(|earlier| earlier.action == problem.action);
         let action =
             if is_repeated && problem.action.len() > REPEATED_BYTES_MAX { "as above" } else { &problem.action };

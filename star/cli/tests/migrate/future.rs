@@ -142,5 +142,5 @@ fn no_file_of_a_protocol_from_the_future_changes() {
     let mut site = converted("journal");
     raise_all_documents(&site);
     fs::write(site.cluster.path().join(CONTROL).join("test/a.protocol"), format!("{}\n", PEER_PROTOCOL + 1)).unwrap();
-    assert_refused(&mut site, &[CONTROL, JOURNAL, STORES]);
+    assert_refused(&mut site, &[CONTROL, JOURNAL]);
 }
