@@ -54,20 +54,23 @@ pub async fn stand_by(
 async fn refuse(socket: TcpStream, certificates: Option<Arc<Certificates>>, refusal: ResponseBody) -> io::Result<()> {
     let mut first = [0];
     socket.peek(&mut first).await?;
-    let mut session = None;
+    let (mut session, mut input) = (None, BytesMut::new());
     if let Some(certificates) = certificates.filter(|_| first == [HANDSHAKE_BYTE]) {
         let connection = ServerConnection::new(certificates.server_config.clone()).map_err(io::Error::other)?;
-        session = Some(Session::handshake(connection.into(), &socket).await?);
+        let session = session.insert(Session::handshake(connection.into(), &socket).await?);
+        // The request may have come with the end of the handshake.
+        session.decrypt(&[], &mut input)?;
     }
     let mut stream = Stream::new(socket, session);
     let (mut reader, mut writer) = stream.split();
-    let (mut decoder, mut input, mut output) = (Decoder::new(FRAME_BYTES_MAX), BytesMut::new(), Vec::new());
+    let (mut decoder, mut output) = (Decoder::new(FRAME_BYTES_MAX), Vec::new());
     while output.is_empty() {
-        if reader.read_buf(&mut input).await? == 0 {
-            return Ok(());
-        }
         match decoder.decode(&mut input) {
-            Ok(None) => {}
+            Ok(None) => {
+                if reader.read_buf(&mut input).await? == 0 {
+                    return Ok(());
+                }
+            }
             Ok(Some(Frame::Compact { id, .. } | Frame::TooLarge { id: Some(id), .. })) => {
                 frame::encode_with(FrameKind::Response, id, 0, &mut output, |out| to_postcard(&refusal, out));
             }

@@ -168,8 +168,12 @@ fn a_server_changes_no_file_until_the_last_older_one_has_stopped() {
         cluster.start("a", &[]);
         waits_for("b and c");
         assert_refuses_other_numbers(&place.addrs[0]);
-        let status = place.run(&["status", "--json"]).json();
-        assert_eq!(status["servers"][0]["state"], "waiting", "{status}");
+        // Only some requests arrive together with the end of their TLS handshake.
+        for _ in 0..10 {
+            let status = place.status();
+            assert_eq!(status["servers"][0]["state"], "waiting", "{status}");
+        }
+        let status = place.status();
         // The stand-ins have no TLS, so with keys only the waiting server can name them.
         let advice =
             if has_keys { "b and c: upgrade and restart all of them" } else { "upgrade and restart b and c now" };
