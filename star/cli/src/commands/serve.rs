@@ -137,8 +137,10 @@ pub(super) fn serve(
     // The port must close when the server stops.
     drop(listener);
     let server = started.map_err(|error| {
+        // The search for damage opens the control plane's file for writing.
+        let is_newer = matches!(error, StartError::NewerData { .. });
         let mut error = CliError::from(error);
-        if only_server::has_damaged_control_file(config, name) {
+        if !is_newer && only_server::has_damaged_control_file(config, name) {
             let star = restart::client_command(global);
             error = error
                 .hint(format!("if this is the only server, `{star} server recover --name {name}` keeps all objects"));
