@@ -295,7 +295,7 @@ impl Decoder {
         }
         buffer.advance(FIXED_BYTES);
         let mut header = buffer.split_to(body_bytes).freeze();
-        let tail = header.split_off(header_bytes);
+        let tail = if tail_bytes == 0 { Bytes::new() } else { header.split_off(header_bytes) };
         Ok(Some(Frame::Compact { kind, id, header, tail }))
     }
 

@@ -296,6 +296,7 @@ fn value_field<'a>(
     }
 }
 
+#[inline]
 fn text_field<'a>(name: &str, raw: Option<&'a RawValue>) -> Result<Cow<'a, str>, Failure> {
     let raw = raw.ok_or_else(|| missing(name))?;
     string(raw).ok_or_else(|| wrong(name, "a string of Unicode text", raw))
