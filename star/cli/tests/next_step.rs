@@ -169,9 +169,9 @@ fn a_value_file_whose_missing_end_nothing_needs_is_no_damage() {
 #[test]
 fn a_table_that_is_removed_while_the_server_runs_is_saved_by_a_backup() {
     let mut site = Site::with_gateway();
-    // The server keeps the tables open that it has read.
-    assert!(site.missing_keys().is_empty());
+    // The server keeps the tables open that it has read. A compaction after the reads would replace them.
     site.pause_compaction();
+    assert!(site.missing_keys().is_empty());
     fs::read_dir(site.index().join("tables"))
         .unwrap()
         .for_each(|table| fs::remove_file(table.unwrap().path()).unwrap());
