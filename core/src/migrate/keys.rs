@@ -5,16 +5,17 @@
 //! | 1 | 0.1.2 | a list of keys |
 //! | 2 | 0.2.0 | keys, also with rights by action, and deny rules |
 //! | 3 | 0.3.0 | the same, and a key may have an expiry, an old secret or policies |
+//! | 4 | 0.4.0 | the same, with the hashes of revoked secrets |
 //!
 //! Until 0.3.0, a program wrote the lowest format that could hold the keys.
 
 use crate::security::{DenyRule, KeyringContents};
 
-/// Decodes the decrypted part of a document of format 1 or 2. The fields that those lack default to no right and no expiry.
+/// Decodes the decrypted part of a document of format 1, 2 or 3. The fields that those lack default to no right and no expiry.
 pub(crate) fn decode(format: u32, text: &[u8]) -> Option<KeyringContents> {
     match format {
-        1 => Some(KeyringContents { keys: serde_json::from_slice(text).ok()?, deny_rules: Vec::new() }),
-        2 => serde_json::from_slice(text).ok(),
+        1 => Some(KeyringContents { keys: serde_json::from_slice(text).ok()?, ..KeyringContents::default() }),
+        2 | 3 => serde_json::from_slice(text).ok(),
         _ => None,
     }
 }
@@ -42,7 +43,7 @@ mod tests {
         assert!(document.starts_with(&format!("{{\"format\":{format},")));
         let keyring = Keyring::decrypt(document.as_bytes(), &secret()).unwrap();
         let rewritten = keyring.encrypt(&secret());
-        assert!(rewritten.starts_with(b"{\"format\":3,"));
+        assert!(rewritten.starts_with(b"{\"format\":4,"));
         assert_eq!(Keyring::decrypt(&rewritten, &secret()).as_ref(), Ok(&keyring));
         keyring
     }
@@ -71,7 +72,7 @@ mod tests {
         ];
         let mut rule = DenyRule::new("shop", Selection::Only(vec!["SHOP".into()]), vec![Verb::Delete], "shop/".into());
         rule.objects = Selection::Only(vec![Pattern::new("shop/*")]);
-        Keyring { is_required: Some(true), keys, deny_rules: vec![rule] }
+        Keyring { is_required: Some(true), keys, deny_rules: vec![rule], ..Keyring::default() }
     }
 
     const CREATED_BY_0_3_0: [u64; 3] = [1_799_129_904_687, 1_799_129_904_882, 1_799_129_905_069];
@@ -82,7 +83,7 @@ mod tests {
             key("root", "STAR2A832AAD0E48141B", "d97f5cb92efe10d7838600f0be855295a28aa801", 1_799_129_889_849, admin()),
             key("shop", "STAR79B58C0EEEBAE51C", "b9803feefad2f36dbf6087b11522bd6699eaa2ab", 1_799_129_889_918, shop()),
         ];
-        let expected = Keyring { is_required: Some(true), keys, deny_rules: Vec::new() };
+        let expected = Keyring { is_required: Some(true), keys, ..Keyring::default() };
         assert_eq!(open(include_str!("keys/0.1.2.json"), 1), expected);
     }
 

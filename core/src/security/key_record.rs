@@ -33,6 +33,9 @@ pub struct KeyRecord {
     /// S3 policies in JSON, which take the place of `rights`. Gateways serve a request only if each of them allows it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
+    /// Whether `star keys import-minio` has written it. A later import changes only such keys.
+    #[serde(default, rename = "minio", skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_minio: bool,
 }
 
 /// A secret that still works while clients change to the next one.
@@ -109,6 +112,7 @@ impl KeyRecord {
             expires_ms: None,
             old_secret: None,
             policies: Vec::new(),
+            is_from_minio: false,
         })
     }
 

@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterSecret, DenyRule, KeyError, KeyRecord};
+use super::{ClusterSecret, DenyRule, KeyError, KeyRecord, RevokedSecrets};
 use crate::migrate;
 
 /// The name of the document in the control plane.
 pub const KEYS_DOCUMENT: &str = "keys";
 
 /// The document's format. Raise it for every new field that restricts a key, because a program ignores the fields that it does not know.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 
 /// All client keys of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,14 +21,18 @@ pub struct Keyring {
     pub keys: Vec<KeyRecord>,
     /// What the policies of S3 buckets forbid these keys.
     pub deny_rules: Vec<DenyRule>,
+    /// The secrets that no key may get again.
+    pub revoked: RevokedSecrets,
 }
 
 /// The encrypted part of the document.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct KeyringContents {
     pub(crate) keys: Vec<KeyRecord>,
     pub(crate) deny_rules: Vec<DenyRule>,
+    #[serde(default)]
+    pub(crate) revoked: RevokedSecrets,
 }
 
 /// The document. `required` is readable, for servers without the secret, and is authenticated with the keys.
@@ -54,7 +58,7 @@ fn associated_data(format: u32, is_required: Option<bool>) -> [u8; 2] {
 impl Keyring {
     /// Returns the encrypted document.
     pub fn encrypt(&self, secret: &ClusterSecret) -> Vec<u8> {
-        let contents = KeyringContents { keys: self.keys.clone(), deny_rules: self.deny_rules.clone() };
+        let contents = KeyringContents { keys: self.keys.clone(), deny_rules: self.deny_rules.clone(), revoked: self.revoked.clone() };
         let text = serde_json::to_vec(&contents).expect("keys are valid JSON");
         let keys = secret.encrypt(text, &associated_data(FORMAT, self.is_required));
         serde_json::to_vec(&Document { format: FORMAT, required: self.is_required, keys })
@@ -73,9 +77,9 @@ impl Keyring {
             });
         let why = "cannot decrypt the client keys: they belong to another key folder, or are damaged. Copy the cluster's key folder here, \
                    or after replacing it on purpose, run `star keys revoke --all`";
-        let KeyringContents { keys, mut deny_rules } = contents.ok_or_else(|| KeyError(why.into()))?;
+        let KeyringContents { keys, mut deny_rules, revoked } = contents.ok_or_else(|| KeyError(why.into()))?;
         migrate::keys::remove_probes(&mut deny_rules);
-        Ok(Self { is_required: required, keys, deny_rules })
+        Ok(Self { is_required: required, keys, deny_rules, revoked })
     }
 
     /// Fails if a document has a format that this program does not know yet. Unlike a damaged one, it must not be replaced.
@@ -124,9 +128,9 @@ mod tests {
 
     #[test]
     fn a_future_format_is_refused_and_opens_no_cluster() {
-        let document = br#"{"format":4,"required":true,"keys":{"another":"shape"}}"#;
+        let document = br#"{"format":5,"required":true,"keys":{"another":"shape"}}"#;
         let error = Keyring::decrypt(document, &ClusterSecret::generate()).unwrap_err();
-        assert!(error.0.contains("has format 4") && error.0.contains("Upgrade"), "{error}");
+        assert!(error.0.contains("has format 5") && error.0.contains("Upgrade"), "{error}");
         assert_eq!(Keyring::check_format(document), Err(error));
         assert!(Keyring::claims_required(document));
         assert_eq!(Keyring::check_format(b"damaged"), Ok(()));

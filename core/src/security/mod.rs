@@ -26,6 +26,8 @@ mod key_use;
 mod keyring;
 pub(crate) mod login;
 mod pattern;
+#[cfg(feature = "server")]
+mod revoked;
 mod rights;
 #[cfg(feature = "server")]
 mod rules;
@@ -51,6 +53,7 @@ pub use self::{
     folder::{FolderContents, KeyFolder},
     key_record::{KeyRecord, OldSecret},
     keyring::{KEYS_DOCUMENT, Keyring},
+    revoked::RevokedSecrets,
     state::{Security, ServerMode},
     validity::{EXPIRY_WARNING, Validity},
 };

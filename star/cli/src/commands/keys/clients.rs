@@ -232,7 +232,8 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
         document.as_deref().map(Keyring::check_format).transpose()?;
         let old = document.as_ref().and_then(|bytes| Keyring::decrypt(bytes, &admin.contents.secret).ok());
         let is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
-        let empty = Keyring { is_required, keys: Vec::new(), deny_rules: old.unwrap_or_default().deny_rules };
+        let mut empty = Keyring { is_required, ..old.unwrap_or_default() };
+        empty.revoked.record(&std::mem::take(&mut empty.keys), &[]);
         if admin.write(revision, &empty).await? {
             let denies = Denies::find(admin, &empty, |_| true).await;
             denies.warn(None);

@@ -13,7 +13,7 @@ use crate::keys::cluster::KeysCluster;
 
 #[test]
 fn a_list_of_keys_in_a_future_format_is_refused_and_stays() {
-    const FUTURE: &[u8] = br#"{"format":4,"required":true,"keys":"unknown"}"#;
+    const FUTURE: &[u8] = br#"{"format":5,"required":true,"keys":"unknown"}"#;
     let cluster = KeysCluster::closed(1, "");
     let config =
         Config::locate(Some(&cluster.place.config()), std::iter::empty(), &[]).expect("a configuration").config;
@@ -22,7 +22,7 @@ fn a_list_of_keys_in_a_future_format_is_refused_and_stays() {
     let revision = read().map_or(Revision::ABSENT, |found| found.revision);
     block_on(async { plane().compare_and_set(KEYS_DOCUMENT, revision, FUTURE.into(), &[]).await }).expect("a write");
     for command in [&["list"][..], &["add", "app", "--admin"], &["revoke", "--all"]] {
-        assert_fails(&cluster.run(&[&["keys"], command].concat()), "has format 4");
+        assert_fails(&cluster.run(&[&["keys"], command].concat()), "has format 5");
     }
     assert_eq!(read().expect("a document").value, FUTURE);
     assert_closed(&cluster.place.addrs[0]);
