@@ -302,6 +302,7 @@ impl Access {
                     rights.is_some_and(|rights| !rights.may_read("")) || self.has_rule_on_reads();
                 if rights.is_some_and(|rights| !rights.admin) {
                     status.anonymous.clear();
+                    status.spanning_prefixes.clear();
                 }
                 let status = serde_json::to_string(&status).ok()?;
                 Some(ResponseBody::Status(format!("{},\"security\":{status}}}", text.strip_suffix('}')?)))

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Verb;
+use super::{KeyError, Verb};
+
+const SCHEME: &str = "star://";
 
 /// The rights of a client key. The empty prefix stands for all objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +25,9 @@ pub struct Rights {
     /// The prefixes under which it may delete objects.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub delete: Vec<String>,
+    /// The buckets that it may write, and also publish and lock. Each prefix covers whole buckets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub manage: Vec<String>,
 }
 
 impl Rights {
@@ -35,7 +40,13 @@ impl Rights {
     /// Returns whether this key may be written. For a prefix: whether all keys under it may.
     #[inline]
     pub fn may_write(&self, key: &str) -> bool {
-        self.admin || self.write.iter().any(|prefix| key.starts_with(prefix))
+        self.write.iter().any(|prefix| key.starts_with(prefix)) || self.may_manage(key)
+    }
+
+    /// Returns whether the bucket with this prefix, such as `photos/`, may be published and locked.
+    #[inline]
+    pub fn may_manage(&self, bucket: &str) -> bool {
+        self.admin || self.manage.iter().any(|prefix| bucket.starts_with(prefix))
     }
 
     /// Returns whether a verb is allowed on this key. For a prefix: whether it is on all keys under it.
@@ -58,7 +69,71 @@ impl Rights {
 
     /// Returns the prefixes of all its rights.
     pub fn prefixes(&self) -> impl Iterator<Item = &String> {
-        [&self.read, &self.write, &self.add, &self.put, &self.delete].into_iter().flatten()
+        self.by_name().into_iter().flat_map(|(_, prefixes)| prefixes)
+    }
+
+    /// Returns the name of each right, as flags and site files have it, with its prefixes.
+    pub fn by_name(&self) -> [(&'static str, &Vec<String>); 6] {
+        let Self { read, write, admin: _, add, put, delete, manage } = self;
+        [("manage", manage), ("write", write), ("read", read), ("add", add), ("put", put), ("delete", delete)]
+    }
+
+    /// Returns the prefixes of each right, in the order of [`Self::by_name`].
+    pub fn lists_mut(&mut self) -> [&mut Vec<String>; 6] {
+        let Self { read, write, admin: _, add, put, delete, manage } = self;
+        [manage, write, read, add, put, delete]
+    }
+
+    /// Converts rights as an operator has written them into prefixes. A text that the same right of `kept` has stays as it is.
+    ///
+    /// A name such as `photos` stands for `photos/`. `photos*` and `photos-` cover every bucket that begins so.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use star_core::security::Rights;
+    /// let written = Rights { read: vec!["photos".into(), "team*".into()], ..Rights::default() };
+    /// assert_eq!(written.parse(&Rights::default()).unwrap().read, ["photos/", "team"]);
+    /// ```
+    pub fn parse(mut self, kept: &Self) -> Result<Self, KeyError> {
+        for (texts, (right, kept)) in self.lists_mut().into_iter().zip(kept.by_name()) {
+            for text in texts.iter_mut().filter(|text| !kept.contains(text)) {
+                let invalid = |why: String| KeyError(format!("{text:?} is not valid for the right {right}: {why}"));
+                let prefix = parse_prefix(text).map_err(invalid)?;
+                if let Some((bucket, rest)) = prefix.split_once('/')
+                    && right == "manage"
+                    && !rest.is_empty()
+                {
+                    return Err(invalid(format!("that right is on whole buckets. Write \"{bucket}/\"")));
+                }
+                *text = prefix;
+            }
+        }
+        Ok(self)
+    }
+
+    /// Returns the rights as an operator would write them. The prefix `photos`, which covers several buckets, becomes `photos*`.
+    #[must_use]
+    pub fn spelled(&self) -> Self {
+        let mut spelled = self.clone();
+        for prefix in spelled.lists_mut().into_iter().flatten() {
+            let texts = [prefix.clone(), format!("{prefix}*"), format!("{SCHEME}{prefix}")];
+            if let Some(text) = texts.into_iter().find(|text| parse_prefix(text).as_ref() == Ok(&*prefix)) {
+                *prefix = text;
+            }
+        }
+        spelled
+    }
+
+    /// Returns whether a text looks like the whole name of a bucket or a top-level folder, without its final slash.
+    pub fn is_bare_name(text: &str) -> bool {
+        !text.contains('/') && text.ends_with(char::is_alphanumeric)
+    }
+
+    /// Returns the prefixes that cover every bucket whose name begins with them. The empty one is not among them.
+    pub fn spanning_prefixes(&self) -> impl Iterator<Item = &String> {
+        let is_in_name = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
+        self.prefixes().filter(move |prefix| !prefix.is_empty() && prefix.bytes().all(is_in_name))
     }
 
     /// Returns the readable parts of `prefix`: prefixes in ascending order, of which none contains another.
@@ -66,11 +141,40 @@ impl Rights {
         if self.may_read(prefix) {
             return vec![prefix];
         }
-        let all = self.read.iter().chain(&self.write).map(String::as_str);
+        let all = self.read.iter().chain(&self.write).chain(&self.manage).map(String::as_str);
         let mut parts: Vec<_> = all.filter(|part| part.starts_with(prefix)).collect();
         parts.sort_unstable();
         parts.dedup_by(|part, before| part.starts_with(*before));
         parts
+    }
+}
+
+/// Returns the prefix that a text stands for. The error says why the text would not match what it seems to, and what to write.
+fn parse_prefix(text: &str) -> Result<String, String> {
+    let refuse = |why: &str, right: &str| Err(format!("{why}. Write {right:?}"));
+    if text.trim() != text {
+        return match text.trim() {
+            "" => Err("it has only white space".to_owned()),
+            trimmed => refuse("it begins or ends with white space", trimmed),
+        };
+    }
+    if let Some(rest) = ["s3://", "arn:aws:s3:::"].into_iter().find_map(|scheme| text.strip_prefix(scheme)) {
+        return refuse("a right names a bucket without a scheme", rest.trim_end_matches('*'));
+    }
+    if let Some(rest) = text.strip_prefix('/') {
+        let native = format!("{SCHEME}{text}");
+        return Err(format!("no bucket begins with a slash. Write {rest:?}, or {native:?} for keys that do"));
+    }
+    let text = text.strip_prefix(SCHEME).unwrap_or(text);
+    if text.contains("/,") || text.split('/').next().is_some_and(|bucket| bucket.contains(',')) {
+        return Err("a right has one prefix, and no list. Give each prefix separately".to_owned());
+    }
+    match text.split_once('*') {
+        Some(("", _)) => refuse("a prefix is no pattern, and the empty one covers every object", ""),
+        Some((family, "")) if !family.contains('/') => Ok(family.to_owned()),
+        Some((start, _)) => refuse("a prefix is no pattern, and covers all that begins with it", start),
+        None if Rights::is_bare_name(text) => Ok(format!("{text}/")),
+        None => Ok(text.to_owned()),
     }
 }
 
@@ -82,6 +186,12 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_stored_prefix_without_a_pattern_survives_its_spelling(read in vec("[a/-]{0,4}", 0..4)) {
+            let rights = Rights { read, ..Rights::default() };
+            prop_assert_eq!(rights.spelled().parse(&Rights::default()), Ok(rights));
+        }
 
         #[test]
         fn a_key_is_under_one_readable_part_exactly_if_it_may_be_read(

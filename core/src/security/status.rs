@@ -1,6 +1,9 @@
 //! What a server reports about its keys and certificates.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +27,9 @@ pub struct SecurityStatus {
     pub refused: BTreeMap<String, u64>,
     /// The clients that connect without a key, or did in the last ten minutes. Only administrators see them.
     pub anonymous: Vec<AnonymousClient>,
+    /// Up to 100 prefixes of rights that cover several buckets, by the name of their key. Only administrators see them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub spanning_prefixes: BTreeMap<String, BTreeSet<String>>,
     /// Whether the key that asked may read only some prefixes. Such a client does not open the mapped store.
     pub is_caller_restricted: bool,
     /// What is wrong with its key folder, and what to do.

@@ -8,7 +8,7 @@ use super::{
     text,
 };
 
-const RIGHTS: [&str; 6] = ["read", "write", "add", "put", "delete", "admin"];
+const RIGHTS: [&str; 7] = ["read", "write", "add", "put", "delete", "manage", "admin"];
 const POLICY: [&str; 2] = ["policy", "policy_file"];
 const SECRET: [&str; 3] = ["secret_file", "secret_env", "key_file"];
 const OLD_SECRET: [&str; 3] = ["old_secret", "old_secret_file", "old_secret_env"];
@@ -44,7 +44,7 @@ impl Wanted<u64> {
 #[derive(Debug)]
 pub(super) struct WantedKey {
     pub(super) line: usize,
-    /// Its name, rights and policies. The id and the secret are random unless the file has them.
+    /// Its name, its rights as they are written, and its policies. The id and the secret are random unless the file has them.
     pub(super) record: KeyRecord,
     pub(super) has_id: bool,
     pub(super) has_secret: bool,
@@ -130,6 +130,7 @@ fn rights(table: &Table<'_>) -> Result<Rights> {
         add: prefixes("add")?,
         put: prefixes("put")?,
         delete: prefixes("delete")?,
+        manage: prefixes("manage")?,
         admin: table.get("admin").map_or(Ok(false), Node::flag)?,
     };
     Ok(rights)
