@@ -9,6 +9,7 @@ pub mod gather;
 pub mod graceful_leave;
 pub mod lists;
 pub mod log;
+mod request_id;
 pub mod requests;
 pub mod result_cache;
 pub mod retransmit;

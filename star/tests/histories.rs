@@ -132,7 +132,7 @@ fn a_learner_remembers_requests_over_a_change_of_epoch() {
     net.view(0, &[0, 1, 2], 2, &[], &[3]);
     net.tell_all();
     net.settle(20);
-    net.set(1, 9000, "k5", b"again".to_vec(), "r5");
+    net.set(1, 9000, "k5", vec![b'o'], "r5");
     net.settle(30);
     let first = net.answer(5).unwrap().0;
     let again = net.answer(9000).unwrap().0;
@@ -303,7 +303,7 @@ fn a_lost_write_is_sent_again_however_many_were_done_before_it() {
     net.view(0, &[0, 1], 0, &[], &[]);
     net.tell_all();
     net.run();
-    net.loses = Box::new(|_, _, m| matches!(&m.body, Body::Write(h) if h.request_id == RequestId::Text("r299".into())));
+    net.loses = Box::new(|_, _, m| matches!(&m.body, Body::Write(h) if h.key.as_str() == "k299"));
     for i in 0..300 {
         net.set(1, i, &format!("k{i}"), vec![1], &format!("r{i}"));
     }

@@ -7,6 +7,8 @@
 mod request;
 mod response;
 
+#[cfg(feature = "server")]
+pub(crate) use request::check_login;
 pub use request::{LIST_LIMIT_DEFAULT, asked};
 pub(crate) use response::pieces::Piece;
 #[cfg(feature = "server")]

@@ -15,6 +15,7 @@ use crate::{
     replication::{
         gather::{Gathers, OWNED_BYTES_MIN},
         lists::List,
+        request_id::bind_to_content,
     },
     store::StoredEncoding,
 };
@@ -153,7 +154,8 @@ pub trait Requests<M> {
     fn status(&self) -> String;
 
     /// A client's request.
-    fn on_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, request: Request) {
+    fn on_request<E: Effects<M>>(&mut self, effects: &mut E, token: Token, mut request: Request) {
+        bind_to_content(&mut request);
         let asker = Asker::Client(token);
         let (value, is_admitted) = (request.value, false);
         match request.body {

@@ -16,11 +16,21 @@ pub(crate) struct Login {
     kind: String,
     pub(crate) id: String,
     pub(crate) secret: Secret,
+    /// The refusal of a field that the received message should not have.
+    #[cfg(feature = "server")]
+    #[serde(skip)]
+    pub(crate) invalid: Option<Failure>,
 }
 
 impl Login {
     pub(crate) fn new(id: String, secret: Secret) -> Self {
-        Self { kind: TYPE.to_owned(), id, secret }
+        Self {
+            kind: TYPE.to_owned(),
+            id,
+            secret,
+            #[cfg(feature = "server")]
+            invalid: None,
+        }
     }
 
     /// Returns the message with its length.
@@ -35,7 +45,10 @@ impl Login {
         let message: serde_json::Value =
             serde_json::from_slice(text.get(..FRAME_BYTES_MAX as usize).unwrap_or(text)).ok()?;
         let field = |name: &str| message[name].as_str().unwrap_or_default().to_owned();
-        (message["type"] == TYPE).then(|| Self::new(field("id"), Secret::new(field("secret"))))
+        (message["type"] == TYPE).then(|| Self {
+            invalid: crate::message::json::check_login(text).err(),
+            ..Self::new(field("id"), Secret::new(field("secret")))
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! Requests in JSON.
 
+mod fields;
 mod object;
 
 use std::borrow::Cow;
@@ -11,7 +12,8 @@ use base64::{
 };
 use bytes::Bytes;
 use compact_str::CompactString;
-use serde::{Deserialize, Deserializer};
+use fields::Fields;
+use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::not_an_object;
@@ -45,60 +47,67 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// The fields of all requests, as they were written. A field that is `null` counts as absent, but for `value`.
-#[derive(Deserialize)]
-#[serde(bound = "'de: 'a")]
-struct Fields<'a> {
-    #[serde(rename = "type")]
-    kind: Option<&'a RawValue>,
-    key: Option<&'a RawValue>,
-    keys: Option<&'a RawValue>,
-    #[serde(default, deserialize_with = "even_null")]
-    value: Option<&'a RawValue>,
-    value_b64: Option<&'a RawValue>,
-    entries: Option<&'a RawValue>,
-    request_id: Option<&'a RawValue>,
-    if_version: Option<&'a RawValue>,
-    if_absent: Option<&'a RawValue>,
-    prefix: Option<&'a RawValue>,
-    after: Option<&'a RawValue>,
-    limit: Option<&'a RawValue>,
-    stars: Option<&'a RawValue>,
-    server: Option<&'a RawValue>,
-    size: Option<&'a RawValue>,
-    lock: Option<&'a RawValue>,
-    room: Option<&'a RawValue>,
-    wait_ms: Option<&'a RawValue>,
+/// Returns the fields that a request of this type applies, or `None` for an unknown type.
+///
+/// A read may have a `request_id`: repeating it changes nothing, which is all that an id promises.
+fn applied_fields(kind: &str) -> Option<&'static [&'static str]> {
+    Some(match kind {
+        "SET" => &["type", "key", "value", "request_id", "value_b64", "if_version", "if_absent", "entries"],
+        "CAS" => &["type", "key", "value", "request_id", "value_b64", "if_version", "if_absent"],
+        "GET" => &["type", "key", "keys", "request_id"],
+        "PUT" => &[
+            "type",
+            "key",
+            "value",
+            "request_id",
+            "value_b64",
+            "if_version",
+            "if_absent",
+            "content_type",
+            "metadata",
+            "ttl_ms",
+            "upload",
+            "size",
+            "chunk_size",
+        ],
+        "DELETE" => &["type", "key", "request_id", "if_version", "if_absent"],
+        "STAT" => &["type", "key", "if_version", "request_id"],
+        "READ" => &["type", "key", "if_version", "offset", "length", "last", "request_id"],
+        "LIST" => &["type", "prefix", "after", "limit", "stars", "request_id"],
+        "SCAN" => &["type", "prefix", "after", "limit", "stars", "delimiter", "request_id"],
+        "DELETE_PREFIX" => &["type", "prefix", "limit", "stars"],
+        "HOLD" => &["type", "key", "upload", "release", "request_id"],
+        "PUT_CHUNK" => &["type", "key", "upload", "index", "value", "value_b64", "request_id"],
+        "WATCH" => &["type", "prefix", "after", "limit", "wait_ms", "request_id"],
+        "STATUS" | "CAPACITY" => &["type", "request_id"],
+        "CREATE" => &["type", "key", "size", "lock"],
+        "SEAL" => &["type", "room", "if_version", "if_absent", "request_id"],
+        "ABORT" => &["type", "room"],
+        "FAIL_LINK" | "FIX_LINK" => &["type", "server"],
+        "FAIL_PROCESS" => &["type"],
+        _ => return None,
+    })
 }
 
-/// One of the `entries` of a `SET`.
-#[derive(Deserialize)]
-#[serde(bound = "'de: 'a")]
-struct Entry<'a> {
-    key: Option<&'a RawValue>,
-    #[serde(default, deserialize_with = "even_null")]
-    value: Option<&'a RawValue>,
-    value_b64: Option<&'a RawValue>,
-    /// Read only to refuse it, like `if_absent`: a write that ignored its condition would overwrite a newer object.
-    if_version: Option<&'a RawValue>,
-    if_absent: Option<&'a RawValue>,
-}
-
-fn even_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
-    <&RawValue>::deserialize(deserializer).map(Some)
+/// Refuses an `AUTH` with a field that it does not apply.
+#[cfg(feature = "server")]
+pub(crate) fn check_login(text: &[u8]) -> Result<(), Failure> {
+    let fields: Fields<'_> = serde_json::from_slice(text).map_err(|error| not_an_object(&error))?;
+    fields.check("AUTH", &["type", "id", "secret", "request_id"])
 }
 
 /// What a JSON message's text (without the length in front of it) asks for. A write without a
 /// `request_id` must not be sent twice.
 pub fn asked(text: &[u8]) -> Result<Asked, Failure> {
     let fields: Fields<'_> = serde_json::from_slice(text).map_err(|error| not_an_object(&error))?;
-    let kind = text_field("type", fields.kind)?;
+    let kind = text_field("type", fields.get("type"))?;
+    fields.check(&kind, applied_fields(&kind).ok_or_else(|| unknown_type(&kind))?)?;
     let fault = match &*kind {
         "FAIL_LINK" => Fault::FailLink { server: fields.server()? },
         "FIX_LINK" => Fault::FixLink { server: fields.server()? },
         "FAIL_PROCESS" => Fault::FailProcess,
         "CREATE" | "SEAL" | "ABORT" | "CAPACITY" | "WATCH" => return local(&kind, &fields).map(Asked::Local),
-        kind if object::TYPES.contains(&kind) => return object::request(kind, &fields, text).map(Asked::Request),
+        kind if object::TYPES.contains(&kind) => return object::request(kind, &fields).map(Asked::Request),
         kind => return request(kind, &fields).map(Asked::Request),
     };
     Ok(Asked::Fault(fault))
@@ -107,17 +116,17 @@ pub fn asked(text: &[u8]) -> Result<Asked, Failure> {
 fn local(kind: &str, fields: &Fields<'_>) -> Result<Local, Failure> {
     Ok(match kind {
         "CREATE" => Local::Create {
-            key: key_field("key", fields.key)?,
+            key: key_field("key", fields.get("key"))?,
             encoding: Encoding::Raw,
-            value_bytes: required_number("size", fields.size)?,
-            lock: u16::try_from(required_number("lock", fields.lock)?).unwrap_or(u16::MAX),
+            value_bytes: required_number("size", fields.get("size"))?,
+            lock: u16::try_from(required_number("lock", fields.get("lock"))?).unwrap_or(u16::MAX),
         },
         "SEAL" => Local::Seal {
-            room: required_number("room", fields.room)?,
+            room: required_number("room", fields.get("room"))?,
             condition: fields.condition()?,
             request_id: fields.request_id()?,
         },
-        "ABORT" => Local::Abort { room: required_number("room", fields.room)? },
+        "ABORT" => Local::Abort { room: required_number("room", fields.get("room"))? },
         "CAPACITY" => Local::Capacity,
         _ => fields.watch()?,
     })
@@ -125,8 +134,8 @@ fn local(kind: &str, fields: &Fields<'_>) -> Result<Local, Failure> {
 
 fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
     match kind {
-        "GET" => fields.get(),
-        "SET" if fields.entries.is_some() => fields.set_many(),
+        "GET" => fields.read(),
+        "SET" if fields.get("entries").is_some() => fields.set_many(),
         "SET" => fields.set(fields.condition()?),
         "CAS" => match fields.condition()? {
             Condition::Always => {
@@ -142,8 +151,8 @@ fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
 }
 
 impl Fields<'_> {
-    fn get(&self) -> Result<Request, Failure> {
-        match (self.key, self.keys) {
+    fn read(&self) -> Result<Request, Failure> {
+        match (self.get("key"), self.get("keys")) {
             (Some(_), Some(_)) => Err(bad(r#"a GET takes "key" or "keys", not both"#)),
             (None, Some(keys)) => {
                 let keys: Vec<&RawValue> = list_field("keys", keys)?;
@@ -155,8 +164,8 @@ impl Fields<'_> {
     }
 
     fn set(&self, condition: Condition) -> Result<Request, Failure> {
-        let key = key_field("key", self.key)?;
-        let (encoding, value) = value_field(self.value, self.value_b64)?;
+        let key = key_field("key", self.get("key"))?;
+        let (encoding, value) = value_field(self.get("value"), self.get("value_b64"))?;
         let request_id = self.request_id()?;
         Ok(Request {
             body: RequestBody::Set { key, encoding, condition, request_id },
@@ -165,22 +174,19 @@ impl Fields<'_> {
     }
 
     fn set_many(&self) -> Result<Request, Failure> {
-        if self.key.is_some() || self.value.is_some() || self.value_b64.is_some() {
+        if self.get("key").is_some() || self.get("value").is_some() || self.get("value_b64").is_some() {
             return Err(bad(r#"a SET takes "key" and a value, or "entries", not both"#));
         }
-        let Some(raw) = self.entries else { return Err(missing("entries")) };
-        let parts: Vec<Entry<'_>> = list_field("entries", raw)?;
-        let has_condition =
-            |part: &Entry<'_>| part.if_version.is_some() || part.if_absent.is_some_and(|raw| raw.get() != "false");
-        if self.condition()? != Condition::Always || parts.iter().any(has_condition) {
-            return Err(bad(r#"a SET of many "entries" takes no condition: send one CAS for each key"#));
-        }
+        let parts: Vec<Fields<'_>> = list_field("entries", self.get("entries").ok_or_else(|| missing("entries"))?)?;
         let mut entries = Vec::with_capacity(parts.len());
         let mut values = Vec::new();
+        self.refuse_condition()?;
         for (index, part) in parts.iter().enumerate() {
             let in_entry = |failure: Failure| bad(format!("entry {index}: {}", failure.message));
-            let key = key_field("key", part.key).map_err(in_entry)?;
-            let (encoding, value) = value_field(part.value, part.value_b64).map_err(in_entry)?;
+            part.refuse_condition().map_err(in_entry)?;
+            part.check("an entry", &["key", "value", "value_b64", "if_absent"]).map_err(in_entry)?;
+            let key = key_field("key", part.get("key")).map_err(in_entry)?;
+            let (encoding, value) = value_field(part.get("value"), part.get("value_b64")).map_err(in_entry)?;
             let value_bytes = u32::try_from(value.len()).map_err(|_| {
                 Failure::new(ErrorCode::TooLarge, format!("entry {index}: the value must be smaller than 4 GiB"))
             })?;
@@ -191,23 +197,28 @@ impl Fields<'_> {
         Ok(Request { body: RequestBody::SetMany { entries, request_id }, value: Bytes::from(values) })
     }
 
+    fn refuse_condition(&self) -> Result<(), Failure> {
+        let text = r#"a SET of "entries" takes no condition ("if_version", "if_absent"): send one CAS for each key"#;
+        if self.condition()? == Condition::Always { Ok(()) } else { Err(bad(text)) }
+    }
+
     fn delete(&self) -> Result<Request, Failure> {
         let condition = self.condition()?;
         if condition == Condition::IfAbsent {
             return Err(bad(r#"a DELETE takes "if_version", not "if_absent": there would be nothing to delete"#));
         }
-        let key = key_field("key", self.key)?;
+        let key = key_field("key", self.get("key"))?;
         Ok(RequestBody::Delete { key, condition, request_id: self.request_id()? }.into())
     }
 
     fn list(&self) -> Result<Request, Failure> {
-        let prefix = optional_text("prefix", self.prefix)?.unwrap_or_default();
-        let after = optional_text("after", self.after)?;
+        let prefix = optional_text("prefix", self.get("prefix"))?.unwrap_or_default();
+        let after = optional_text("after", self.get("after"))?;
         Ok(RequestBody::List { prefix, after, limit: self.limit()?, stars: self.stars()? }.into())
     }
 
     fn stars(&self) -> Result<Vec<StarId>, Failure> {
-        let Some(raw) = self.stars else { return Ok(Vec::new()) };
+        let Some(raw) = self.get("stars") else { return Ok(Vec::new()) };
         match serde_json::from_str::<Vec<u16>>(raw.get()) {
             Ok(stars) if !stars.is_empty() => Ok(stars.into_iter().map(StarId).collect()),
             _ => Err(wrong("stars", "a list of one or more numbers of stars", raw)),
@@ -215,17 +226,17 @@ impl Fields<'_> {
     }
 
     fn watch(&self) -> Result<Local, Failure> {
-        let prefix = optional_text("prefix", self.prefix)?.unwrap_or_default();
+        let prefix = optional_text("prefix", self.get("prefix"))?.unwrap_or_default();
         let position = |raw: &RawValue| {
             let position = text_field("after", Some(raw)).ok().and_then(|text| text.parse().ok());
             position.ok_or_else(|| wrong("after", "the \"next\" of an earlier answer", raw))
         };
-        let wait_ms = optional_number("wait_ms", self.wait_ms)?;
+        let wait_ms = optional_number("wait_ms", self.get("wait_ms"))?;
         let limit = self.limit()?;
         let wants_service = limit >> 16 == WATCH_STARS_FLAG;
         Ok(Local::Watch {
             prefix,
-            after: self.after.map(position).transpose()?,
+            after: self.get("after").map(position).transpose()?,
             limit: if wants_service { limit & 0xffff } else { limit },
             wait_ms: wait_ms.map_or(WAIT_MS_DEFAULT, |wait| u32::try_from(wait).unwrap_or(u32::MAX)),
             wants_service,
@@ -233,18 +244,18 @@ impl Fields<'_> {
     }
 
     fn limit(&self) -> Result<u32, Failure> {
-        match optional_number("limit", self.limit)? {
+        match optional_number("limit", self.get("limit"))? {
             Some(0) => Err(bad(r#"field "limit" must be 1 or more"#)),
             limit => Ok(limit.map_or(LIST_LIMIT_DEFAULT, |limit| u32::try_from(limit).unwrap_or(u32::MAX))),
         }
     }
 
     fn server(&self) -> Result<CompactString, Failure> {
-        text_field("server", self.server).map(CompactString::from)
+        text_field("server", self.get("server")).map(CompactString::from)
     }
 
     fn condition(&self) -> Result<Condition, Failure> {
-        match (flag("if_absent", self.if_absent)?, self.if_version) {
+        match (flag("if_absent", self.get("if_absent"))?, self.get("if_version")) {
             (true, Some(_)) => Err(bad(r#"a write takes "if_version" or "if_absent", not both"#)),
             (true, None) => Ok(Condition::IfAbsent),
             (false, Some(raw)) => Ok(Condition::IfVersion(Version(number_field("if_version", raw)?))),
@@ -253,7 +264,7 @@ impl Fields<'_> {
     }
 
     fn request_id(&self) -> Result<RequestId, Failure> {
-        let Some(raw) = self.request_id else { return Ok(RequestId::Unnamed) };
+        let Some(raw) = self.get("request_id") else { return Ok(RequestId::Unnamed) };
         let text = text_field("request_id", Some(raw))?;
         match text.len() {
             0 => Err(bad(r#"field "request_id" must not be empty; leave it out if the write is sent only once"#)),
@@ -302,12 +313,18 @@ fn text_field<'a>(name: &str, raw: Option<&'a RawValue>) -> Result<Cow<'a, str>,
     string(raw).ok_or_else(|| wrong(name, "a string of Unicode text", raw))
 }
 
-fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
-    /// Borrows where the string has no escapes; a bare `Cow` would always copy.
-    #[derive(Deserialize)]
-    struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+/// A string that borrows if it has no escapes. A bare `Cow` would always copy.
+#[derive(Deserialize)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-    serde_json::from_str::<Text<'_>>(raw.get()).ok().map(|Text(text)| text)
+fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
+    // The text is valid JSON already, so only escapes need the parser.
+    let inner = raw.get().strip_prefix('"')?.strip_suffix('"')?;
+    if inner.contains('\\') {
+        serde_json::from_str::<Text<'_>>(raw.get()).ok().map(|Text(text)| text)
+    } else {
+        Some(inner.into())
+    }
 }
 
 fn number_field(name: &str, raw: &RawValue) -> Result<u64, Failure> {

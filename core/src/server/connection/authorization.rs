@@ -108,6 +108,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     pub(super) fn on_login(&self, login: &Login) -> Next {
         self.begin_request();
+        if let Some(failure) = &login.invalid {
+            self.answer(JSON_REQUEST, &ResponseBody::Error(failure.clone()));
+            return Next::End;
+        }
         match self.with_access(|access| access.log_in(login)) {
             Some(Ok(())) => {
                 self.answer(JSON_REQUEST, &ResponseBody::Done);

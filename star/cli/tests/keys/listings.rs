@@ -78,6 +78,7 @@ fn check_requests(connection: &mut Connection, codec: Codec) {
     for prefix in ["", "b", "b/", "d/", "d/e", "k/"] {
         for (kind, delimiter) in [("LIST", ""), ("SCAN", ""), ("SCAN", "/"), ("SCAN", "e/")] {
             let mut page = |after: Option<&str>, limit: u32| {
+                let delimiter = (kind == "SCAN").then_some(delimiter);
                 let request =
                     json!({"type": kind, "prefix": prefix, "delimiter": delimiter, "after": after, "limit": limit});
                 entries(&connection.ask(codec, &request))

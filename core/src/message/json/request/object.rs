@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{
-    Fields, bad, flag, key_field, not_an_object, optional_number, optional_text, required_number, text_field,
-    value_field, wrong,
+    Fields, bad, flag, key_field, optional_number, optional_text, required_number, text_field, value_field, wrong,
 };
 use crate::{
     error::Failure,
@@ -21,100 +19,85 @@ use crate::{
 /// The types of these requests.
 pub(super) const TYPES: [&str; 7] = ["PUT", "STAT", "READ", "SCAN", "DELETE_PREFIX", "HOLD", "PUT_CHUNK"];
 
-/// The fields that only these requests have. Other requests ignore them.
-#[derive(Deserialize)]
-#[serde(bound = "'de: 'a")]
-struct ObjectFields<'a> {
-    content_type: Option<&'a RawValue>,
-    metadata: Option<&'a RawValue>,
-    ttl_ms: Option<&'a RawValue>,
-    offset: Option<&'a RawValue>,
-    length: Option<&'a RawValue>,
-    last: Option<&'a RawValue>,
-    delimiter: Option<&'a RawValue>,
-    upload: Option<&'a RawValue>,
-    index: Option<&'a RawValue>,
-    chunk_size: Option<&'a RawValue>,
-    release: Option<&'a RawValue>,
-}
-
-pub(super) fn request(kind: &str, common: &Fields<'_>, text: &[u8]) -> Result<Request, Failure> {
-    let fields: ObjectFields<'_> = serde_json::from_slice(text).map_err(|error| not_an_object(&error))?;
-    let key = || key_field("key", common.key);
+pub(super) fn request(kind: &str, fields: &Fields<'_>) -> Result<Request, Failure> {
+    let key = || key_field("key", fields.get("key"));
     let request = match kind {
-        "PUT" => return fields.put(common),
+        "PUT" => return fields.put(),
         "PUT_CHUNK" => {
-            let (Encoding::Raw, value) = value_field(common.value, common.value_b64)? else {
+            let (Encoding::Raw, value) = value_field(fields.get("value"), fields.get("value_b64"))? else {
                 return Err(bad(r#"a chunk needs "value_b64", or a string as "value""#));
             };
             let run = fields.upload()?;
-            let index = small_number("index", fields.index)?;
-            let request_id = common.request_id()?;
+            let index = small_number("index", fields.get("index"))?;
+            let request_id = fields.request_id()?;
             return Ok(
                 ObjectRequest::PutChunk { key: key()?, run, index, request_id }.with_value(value.into_owned().into())
             );
         }
         "HOLD" => {
             let hold = fields.upload()?;
-            let runs = if flag("release", fields.release)? { Vec::new() } else { vec![hold] };
-            ObjectRequest::Hold { key: key()?, hold, runs, uses_reserve: false, request_id: common.request_id()? }
+            let runs = if flag("release", fields.get("release"))? { Vec::new() } else { vec![hold] };
+            ObjectRequest::Hold { key: key()?, hold, runs, uses_reserve: false, request_id: fields.request_id()? }
         }
         "STAT" | "READ" => {
             let part = if kind == "STAT" { ReadPart::Info } else { ReadPart::Bytes(fields.range()?) };
-            let if_version = optional_number("if_version", common.if_version)?.map(Version);
+            let if_version = optional_number("if_version", fields.get("if_version"))?.map(Version);
             ObjectRequest::Read { key: key()?, part, if_version }
         }
         "SCAN" => ObjectRequest::Scan {
-            prefix: optional_text("prefix", common.prefix)?.unwrap_or_default(),
-            after: optional_text("after", common.after)?,
-            delimiter: optional_text("delimiter", fields.delimiter)?.unwrap_or_default(),
-            limit: common.limit()?,
-            stars: common.stars()?,
+            prefix: optional_text("prefix", fields.get("prefix"))?.unwrap_or_default(),
+            after: optional_text("after", fields.get("after"))?,
+            delimiter: optional_text("delimiter", fields.get("delimiter"))?.unwrap_or_default(),
+            limit: fields.limit()?,
+            stars: fields.stars()?,
         },
         _ => ObjectRequest::DeletePrefix {
-            prefix: text_field("prefix", common.prefix)?.into(),
-            limit: common.limit()?,
-            stars: common.stars()?,
+            prefix: text_field("prefix", fields.get("prefix"))?.into(),
+            limit: fields.limit()?,
+            stars: fields.stars()?,
         },
     };
     Ok(request.into())
 }
 
-impl ObjectFields<'_> {
-    fn put(&self, common: &Fields<'_>) -> Result<Request, Failure> {
+impl Fields<'_> {
+    fn put(&self) -> Result<Request, Failure> {
         let mut options = WriteOptions::default();
-        options.attributes.content_type = optional_text("content_type", self.content_type)?.map(String::from);
-        if let Some(raw) = self.metadata {
+        options.attributes.content_type = optional_text("content_type", self.get("content_type"))?.map(String::from);
+        if let Some(raw) = self.get("metadata") {
             options.attributes.metadata = serde_json::from_str::<BTreeMap<String, String>>(raw.get())
                 .map_err(|_| wrong("metadata", "an object whose values are strings", raw))?;
         }
-        options.expiry = match optional_number("ttl_ms", self.ttl_ms)? {
+        options.expiry = match optional_number("ttl_ms", self.get("ttl_ms"))? {
             Some(0) => {
                 return Err(bad(r#"field "ttl_ms" must be 1 or more; leave it out for an object that never expires"#));
             }
             ttl => ttl.map_or(Expiry::Never, Expiry::AfterMs),
         };
-        let (runs, value) = if self.upload.is_none() {
-            let (encoding, value) = value_field(common.value, common.value_b64)?;
+        let (runs, value) = if self.get("upload").is_none() {
+            if self.get("size").or(self.get("chunk_size")).is_some() {
+                return Err(bad(r#"a PUT takes "size" and "chunk_size" only with an "upload""#));
+            }
+            let (encoding, value) = value_field(self.get("value"), self.get("value_b64"))?;
             options.encoding = encoding;
             (Vec::new(), value.into_owned().into())
-        } else if common.value.is_some() || common.value_b64.is_some() {
+        } else if self.get("value").is_some() || self.get("value_b64").is_some() {
             return Err(bad(r#"a PUT takes a value or an "upload", not both"#));
         } else {
-            let size = required_number("size", common.size)?;
-            let chunk_size = small_number("chunk_size", self.chunk_size)?;
+            let size = required_number("size", self.get("size"))?;
+            let chunk_size = small_number("chunk_size", self.get("chunk_size"))?;
             (vec![Run::new(self.upload()?, size, chunk_size)], Bytes::new())
         };
-        let key = key_field("key", common.key)?;
-        let condition = common.condition()?;
-        let request_id = common.request_id()?;
+        let key = key_field("key", self.get("key"))?;
+        let condition = self.condition()?;
+        let request_id = self.request_id()?;
         Ok(ObjectRequest::Put { key, options, runs, condition, request_id }.with_value(value))
     }
 
     fn range(&self) -> Result<ByteRange, Failure> {
-        let offset = optional_number("offset", self.offset)?;
-        let length = optional_number("length", self.length)?;
-        match optional_number("last", self.last)? {
+        let offset = optional_number("offset", self.get("offset"))?;
+        let length = optional_number("length", self.get("length"))?;
+        match optional_number("last", self.get("last"))? {
             Some(_) if offset.or(length).is_some() => {
                 Err(bad(r#"a READ takes "last", or "offset" and "length", not both"#))
             }
@@ -124,7 +107,7 @@ impl ObjectFields<'_> {
     }
 
     fn upload(&self) -> Result<RunId, Failure> {
-        let digits = text_field("upload", self.upload)?.replace('-', "");
+        let digits = text_field("upload", self.get("upload"))?.replace('-', "");
         let is_uuid = digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         let id = u128::from_str_radix(&digits, 16).ok().filter(|_| is_uuid);
         id.map(RunId::from).ok_or_else(|| bad(r#"field "upload" must be a new random UUID, or 32 random hex digits"#))

@@ -34,7 +34,8 @@ fn every_form_of_a_request_is_understood() {
             set(Condition::IfVersion(Version(7)), fallback.clone()),
             b"v",
         ),
-        (r#"{"type":"GET","key":"k","unknown":[{}]}"#, RequestBody::Get { key: "k".into() }, b""),
+        (r#"{"type":"GET","key":"k","unknown":null,"value":null}"#, RequestBody::Get { key: "k".into() }, b""),
+        (r#"{"type":"GET","key":"k","request_id":"r"}"#, RequestBody::Get { key: "k".into() }, b""),
         (r#"{"type":"GET","keys":["a","b"]}"#, RequestBody::GetMany { keys: vec!["a".into(), "b".into()] }, b""),
         (r#"{"type":"GET","keys":[]}"#, RequestBody::GetMany { keys: vec![] }, b""),
         (
@@ -140,6 +141,30 @@ fn refusals_name_what_is_wrong() {
         let (got, message) = refusal(text);
         assert_eq!(got, code, "{text}: {message}");
         assert!(message.contains(part), "{text}: {message:?} does not say {part:?}");
+    }
+}
+
+#[test]
+fn a_field_that_a_request_would_not_apply_is_refused_by_name() {
+    for (text, name) in [
+        (r#"{"type":"SET","key":"k","value":1,"ttl_ms":5}"#, "ttl_ms"),
+        (r#"{"type":"CAS","key":"k","value":1,"ifVersion":5}"#, "ifVersion"),
+        (r#"{"type":"CAS","entries":[],"if_absent":true}"#, "entries"),
+        (r#"{"type":"SET","entries":[{"key":"k","value":1,"ttl_ms":5}]}"#, "ttl_ms"),
+        (r#"{"type":"SET","entries":[{"key":"k","value":1,"request_id":"r"}]}"#, "request_id"),
+        (r#"{"type":"PUT","key":"k","value":1,"size":1}"#, "size"),
+        (r#"{"type":"GET","key":"k","if_version":1}"#, "if_version"),
+        (r#"{"type":"STAT","key":"k","offset":1}"#, "offset"),
+        (r#"{"type":"LIST","delimiter":"/"}"#, "delimiter"),
+        (r#"{"type":"DELETE_PREFIX","prefix":"a","after":"ab"}"#, "after"),
+        (r#"{"type":"DELETE_PREFIX","prefix":"a","request_id":"r"}"#, "request_id"),
+    ] {
+        let (code, message) = refusal(text);
+        assert!(code == ErrorCode::BadRequest && message.contains(&format!("{name:?}")), "{text}: {message}");
+    }
+    for kind in TYPES.split(", ").filter(|kind| *kind != "AUTH") {
+        let (_, message) = refusal(&json!({"type": kind, "dry_run": true}).to_string());
+        assert!(message.starts_with(&format!(r#"field "dry_run" does not apply to {kind};"#)), "{message}");
     }
 }
 
