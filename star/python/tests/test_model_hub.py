@@ -107,10 +107,12 @@ def before_the_lock(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object
     """Runs `action` once, when the next push has chosen its source."""
     original = write._store
 
-    def interrupt(store: starstore.Client, name: str, files: Source, before: Manifest | None, keep: int | None) -> bool:
+    def interrupt(
+        store: starstore.Client, name: str, files: Source, before: Manifest | None, request: write.Request
+    ) -> str | None:
         monkeypatch.setattr(write, "_store", original)
         action()
-        return original(store, name, files, before, keep)
+        return original(store, name, files, before, request)
 
     monkeypatch.setattr(write, "_store", interrupt)
 

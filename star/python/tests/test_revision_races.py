@@ -153,6 +153,7 @@ def delete_after_reading(store: starstore.Client, name: str) -> None:
     change._delete_unused(store, name, list(store.keys(manifest.key_of(name, ""))), state)
 
 
+@pytest.mark.filterwarnings("ignore:.*was rolled back")
 @pytest.mark.parametrize(
     ("seeds", "has_planted_bug"),
     [(range(8), False), (range(200), True), pytest.param(range(8, 300), False, marks=LONG)],

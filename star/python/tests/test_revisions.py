@@ -164,6 +164,7 @@ def test_a_model_and_its_plain_form_are_two_revisions(store: starstore.Client, n
 PLAIN_FOLDERS = {
     "adapter": ["adapter_config.json", "adapter_model.safetensors", "checkpoint-1/optimizer.pt"],
     "diffusers": ["model_index.json", "text_encoder/config.json", "text_encoder/model.safetensors"],
+    "zarr": [".zgroup", ".zmetadata", "x/.zarray", "x/.zattrs", "x/0"],
     "export": ["config.json", "onnx/model.onnx"],
     "data": ["train/part 1 (ü).csv", "a/b/c/d", "logs/100%?#*.txt", "two\nlines", "back\\slash", "-", "x" * 255],
 }
@@ -174,7 +175,8 @@ def test_a_plain_folder_is_stored_whole(store: starstore.Client, name: str, tmp_
     files = {path: path.encode() for path in PLAIN_FOLDERS[kind]} | {"empty": b""}
     if kind == "export":
         files["config.json"] = b'{"model_type": "bert"}'
-    huggingface.push(store, name, add(tmp_path, files | {".git/config": b"", "a/.env": b""}))
+    with pytest.warns(RuntimeWarning, match=r"left out: 'a/\.env'\."):
+        huggingface.push(store, name, add(tmp_path, files | {".git/config": b"", "a/.env": b""}))
     revision = huggingface.get(store, name)
     folder = Path(revision.path)
     assert {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()} == files
@@ -237,9 +239,50 @@ def test_an_overwritten_file_is_not_cached_under_its_digest(server: Server, name
     folder = add(tmp_path / "folder", {"data": b"right"})
     huggingface.push(worker, name, folder)
     worker[next(key for key in worker.keys(name) if key.endswith("/data"))] = b"wrong"
-    assert huggingface.get(worker, name).files["data"].cached
+    with pytest.raises(starstore.ModelError, match="overwritten"):
+        huggingface.get(worker, name)
     huggingface.push(worker, name, folder)
-    assert bytes(huggingface.get(worker, name).files["data"]) == b"right"
+    found = huggingface.get(worker, name).files["data"]
+    assert found.cached and bytes(found) == b"right"
+
+
+@pytest.mark.parametrize(("size", "keeps_metadata"), [(5, False), (5, True), (2 * MIB, False)])
+def test_a_revision_never_has_other_bytes(
+    store: starstore.Client, name: str, tmp_path: Path, size: int, keeps_metadata: bool
+) -> None:
+    huggingface.push(store, name, add(tmp_path, {"data": bytes(size)}))
+    [entry] = [one for one in store.scan(name) if one.key.endswith("/data")]
+    store.put(entry.key, b"x" * size, metadata=entry.metadata if keeps_metadata else None)
+    with pytest.raises(starstore.ModelError, match="overwritten"):
+        huggingface.get(store, name)
+
+
+def test_all_files_includes_hidden_ones_but_no_credentials(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    files = {".gitignore": b"1", ".meta/index": b"2", "data": b"3"}
+    with pytest.warns(RuntimeWarning, match=r"credentials.*'\.env', '\.git'"):
+        huggingface.push(store, name, add(tmp_path, files | {".env": b"", ".git/config": b""}), all_files=True)
+    revision = huggingface.get(store, name)
+    assert dict(revision.files) == files and Path(revision.path, ".meta/index").read_bytes() == b"2"
+    huggingface.push(store, f"{name}-copy", revision)
+    assert dict(huggingface.get(store, f"{name}-copy").files) == files
+
+
+def test_a_repeated_push_does_not_undo_a_rollback(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    def push(number: int, **options: Any) -> str:  # noqa: ANN401
+        return huggingface.push(store, name, save(tmp_path, number), **options)
+
+    ids = [push(number, keep=3) for number in range(3)]
+    huggingface.rollback(store, name, ids[0])
+    for number in (1, 2):
+        with pytest.warns(RuntimeWarning, match=f"{ids[number]} was rolled back"):
+            assert push(number) == ids[0] == huggingface.get(store, name).id
+    assert huggingface.rollback(store, name, ids[1]) == push(1)
+    newest = push(3, keep=1)
+    with pytest.warns(RuntimeWarning, match="was rolled back"):
+        assert push(2) == newest and kept(store, name) == [3]
+    with pytest.raises(starstore.ModelError, match="check the source"):
+        push(2, reinstate=ids[1])
+    assert push(2, reinstate=ids[2][:8]) == ids[2] == push(2) and kept(store, name) == [2]
 
 
 def test_an_unchanged_large_file_is_hashed_once(

@@ -70,6 +70,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--keep", metavar="COUNT", type=int, help="how many revisions stay [default: as last stated, or 1]")
     add("--all-files", action="store_true", help="store the folder whole, also if it is or replaces a model")
     add("--revision", help="a branch, tag or commit on the hub")
+    add("--reinstate", metavar="ID", help="push this revision although it was rolled back")
     action("list", "list the kept revisions, the current one first")
     add = action("rollback", "make a kept revision current, and print its id").add_argument
     add("revision", metavar="REVISION", nargs="?", help="an id, or its beginning [default: the previous revision]")
@@ -88,9 +89,8 @@ def execute(store: Client, options: argparse.Namespace) -> None:
 
     name = options.name
     if options.action == "push":
-        pushed = push(
-            store, name, options.source, revision=options.revision, keep=options.keep, all_files=options.all_files
-        )
+        chosen = {key: getattr(options, key) for key in ("revision", "keep", "all_files", "reinstate")}
+        pushed = push(store, name, options.source, **chosen)
         show(pushed, {"id": pushed})
     elif options.action == "rollback":
         current = rollback(store, name, options.revision)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -30,13 +30,16 @@ def make_current(
     revision: Published,
     keep: int | None,
     write_files: Callable[[], None] | None = None,
+    rolled_back: Collection[str] = (),
 ) -> None:
     """Makes a revision current, and then keeps `keep` revisions, or all. Raises `ConflictError` if `state` is outdated.
 
-    The revision's files are those of revisions in `state`, and those that `write_files` writes.
+    The revision's files are those of revisions in `state`, and those that `write_files` writes. The ids in
+    `rolled_back` are added to those that a push does not make current again.
     """
     if write_files is None and all(one.upload != revision.upload for one in state.kept):
         raise conflict(name, state)
+    revision = revision._replace(rolled_back=sorted({*state.rolled_back, *rolled_back} - {revision.id}))
     # Two rollbacks can have the same upload, so each change has a name of its own.
     change = manifest.new_upload()
     announced = None

@@ -62,6 +62,11 @@ class State(NamedTuple):
         """The current revision, followed by the earlier ones."""
         return self.history.in_front(self.current) if self.current else ()
 
+    @property
+    def rolled_back(self) -> list[str]:
+        """The ids that only a call which names them makes current again."""
+        return self.current.rolled_back if self.current else []
+
     def find(self, name: str, revision: str) -> Published:
         """Returns the kept revision whose id begins with `revision`. Raises `KeyError`, or `ValueError` for several."""
         if not isinstance(revision, str) or not revision:

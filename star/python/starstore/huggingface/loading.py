@@ -38,6 +38,8 @@ def require(*libraries: str) -> None:
 
 def build(kind: str | type[Any], folder: Path, name: str, trust_remote_code: bool, options: dict[str, Any]) -> Any:  # noqa: ANN401
     """Calls `from_pretrained` of a class such as `AutoConfig`, and reports its errors with the model's name."""
+    if options.get("revision") is not None:
+        raise TypeError("revision has no effect here: choose a kept one with get(store, name, revision)")
     require("transformers")
     import transformers
 

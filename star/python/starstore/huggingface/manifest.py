@@ -52,6 +52,8 @@ class Published(NamedTuple):
     executables: list[str] = []
     #: The SHA-256 of the large local files that were pushed, by their fingerprints.
     fingerprints: dict[str, str] = {}
+    #: The ids that rollbacks have withdrawn. Only the current revision's list counts, so it changes with the commit.
+    rolled_back: list[str] = []
 
     def location(self, path: str) -> str:
         """Returns the key of a file, without `NAME/.revisions/`."""
@@ -135,6 +137,8 @@ def parse_revision(fields: Any) -> Published | None:  # noqa: ANN401
                 and all(isinstance(path, str) and path in sizes for path in weights)
                 and isinstance(found.executables, list)
                 and all(isinstance(path, str) and path in sizes for path in found.executables)
+                and isinstance(found.rolled_back, list)
+                and all(isinstance(one, str) for one in found.rolled_back)
                 and isinstance(found.repository, str | None)
                 and (found.time is None or (isinstance(found.time, int | float) and 0 <= found.time <= TIME_MAX))
                 and all(isinstance(one, dict) and all(isinstance(text, str) for text in one.values()) for one in texts)

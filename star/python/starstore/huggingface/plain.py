@@ -7,7 +7,8 @@ import re
 from collections.abc import Callable, Collection
 
 from ..errors import ModelError
-from .selection import ADAPTER_CONFIG, CONFIG, MODULES, Selection, is_safe_path, parse_json
+from .caller import warn
+from .selection import ADAPTER_CONFIG, CONFIG, MODULES, Selection, is_safe_path, list_paths, parse_json
 
 FILES_MAX = 10_000
 #: The list of a diffusers pipeline's parts.
@@ -19,6 +20,19 @@ MODEL_WEIGHTS = re.compile(
 ADAPTER_WEIGHTS_FILE = re.compile(r"adapter_model\.(safetensors|bin)")
 #: Weights for other runtimes, which come with the configuration of transformers.
 EXPORT = re.compile(r"\.(onnx|gguf|tflite|mlmodel|nemo)$|(^|/)openvino_\w+\.xml$")
+#: Hidden files that are a part of the data: the metadata of Zarr 2.
+DATA_FILE = re.compile(r"\.z(array|attrs|group|metadata)")
+#: What version control, editors and downloads leave in a folder.
+TOOL_FILE = re.compile(r"\.(git(attributes|ignore|keep|modules)?|hg|svn|cache|DS_Store|ipynb_checkpoints)")
+#: The usual places of credentials, which every reader of a revision would get.
+PRIVATE_FILE = re.compile(r"\.(git|hg|svn|cache|env(\..*|rc)?|ssh|aws|netrc|git-credentials)")
+
+
+def is_left_out(name: str, all_files: bool) -> bool:
+    """Returns whether a plain folder is stored without a file or subfolder of this name."""
+    if all_files:
+        return bool(PRIVATE_FILE.fullmatch(name))
+    return name.startswith(".") and not DATA_FILE.fullmatch(name)
 
 
 def has_model(paths: Collection[str]) -> bool:
@@ -44,14 +58,19 @@ def is_plain(origin: str, paths: Collection[str], read: Callable[[str], bytes]) 
     return not any(f"{folder}/{CONFIG}" in paths for folder in folders)
 
 
-def select_all(origin: str, paths: Collection[str]) -> Selection:
-    """Chooses all files that are not hidden. Raises `ModelError` if there are none, or too many."""
-    chosen = sorted(filter(is_safe_path, paths))
+def select_all(origin: str, paths: Collection[str], all_files: bool) -> Selection:
+    """Chooses the files of a plain folder, and warns of the others. Raises `ModelError` for none, or too many."""
+    left_out = {path for path in paths if any(is_left_out(part, all_files) for part in path.split("/"))}
+    chosen = sorted(filter(is_safe_path, set(paths) - left_out))
     if not chosen:
-        raise ModelError(f"{origin} has no files, or only hidden ones: name another folder")
+        raise ModelError(f"{origin} has no files, or only hidden ones: name another folder, or pass all_files=True")
     if len(chosen) > FILES_MAX:
         raise ModelError(
             f"{origin} has {len(chosen):,} files, and a revision has at most {FILES_MAX:,}: "
             "push its subfolders under several names, or pack small files into archives"
         )
+    if all_files and left_out:
+        warn(f"{origin} has files that may hold credentials, and are left out: {list_paths(left_out)}")
+    elif unexpected := {path for path in left_out if not any(map(TOOL_FILE.fullmatch, path.split("/")))}:
+        warn(f"{origin} has hidden files that are left out: {list_paths(unexpected)}. See all_files=True")
     return Selection([], chosen)

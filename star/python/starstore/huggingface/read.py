@@ -20,6 +20,7 @@ from .manifest import Contents, Poller, Published, checked_name, key_of
 from .progress import progress
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, CONFIG, WEIGHT_FILE, select
+from .upload import stored_files, verbatim_digest
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -165,15 +166,29 @@ def _fetch(
     return files
 
 
+def _is_as_pushed(revision: Published, path: str, file: Object, entry: ObjectInfo | None) -> bool:
+    """Returns whether a file has its revision's bytes. `entry` describes its key, if that has the right digest."""
+    if entry is None or entry.version != file.version:
+        return False
+    # An overwrite drops the digest, unless it copies the metadata. Hashing large files would delay every load.
+    if len(file) >= SMALL_FILE_BYTES or path in revision.weights or path not in revision.digests:
+        return True
+    return verbatim_digest(hashlib.sha256(memoryview(file)).hexdigest()) == revision.digests[path]
+
+
 def _read_published(store: Client, name: str, chosen: Published) -> Revision | None:
     """Returns `None` if the revision was deleted meanwhile."""
     keys = {path: key_of(name, chosen.location(path)) for path in chosen.sizes}
     files = _fetch(store, name, keys, chosen.sizes, chosen.digests, set(chosen.executables))
-    for path, size in chosen.sizes.items():
-        if path not in files or len(files[path]) != size:
+    stored = stored_files(store, name, chosen)
+    for path in chosen.sizes:
+        if path not in files or not _is_as_pushed(chosen, path, files[path], stored.get(path)):
             if all(one.upload != chosen.upload for one in history.read_state(store, name).kept):
                 return None
-            raise ModelError(f"{keys[path]!r} was deleted or overwritten, so {name!r} is incomplete: push it again")
+            raise ModelError(
+                f"{keys[path]!r} was deleted or overwritten, so {name!r} is incomplete: "
+                "delete that key if it exists, and push it again"
+            )
     if copied := weights_in_folder(store, name):
         warn(
             f"copied files such as {copied[0].key!r} are ignored, because {name!r} has a pushed revision: "

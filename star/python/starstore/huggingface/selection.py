@@ -61,8 +61,8 @@ class Selection(NamedTuple):
 
 
 def is_safe_path(path: str) -> bool:
-    """Returns whether a path stays inside its folder, and has no hidden part."""
-    return "\0" not in path and all(part and not part.startswith(".") for part in path.split("/"))
+    """Returns whether a path stays inside its folder."""
+    return "\0" not in path and all(part not in ("", ".", "..") for part in path.split("/"))
 
 
 def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) -> Selection:
@@ -70,7 +70,7 @@ def select(origin: str, sizes: Mapping[str, int], read: Callable[[str], bytes]) 
 
     Warns of each file that it leaves out, unless the model cannot need it.
     """
-    sizes = {path: size for path, size in sizes.items() if is_safe_path(path)}
+    sizes = {path: size for path, size in sizes.items() if is_safe_path(path) and "/." not in f"/{path}"}
     first, weights = select_weights(origin, sizes, read)
     required = {first, CONFIG} | ({ADAPTER_WEIGHTS} if ADAPTER_CONFIG in sizes else set())
     others = select_others(origin, sizes, required | set(weights), read_module_folders(origin, sizes, read))

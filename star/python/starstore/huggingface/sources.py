@@ -6,13 +6,13 @@ import errno
 import hashlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ..errors import ModelError
 from .caller import warn
 from .hashing import hash_file, in_parallel
-from .plain import is_plain, select_all
+from .plain import is_left_out, is_plain, select_all
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
 
@@ -27,6 +27,8 @@ class Source(ABC):
     #: The name on the hub, if the files came from there.
     repository: str | None = None
     sizes: dict[str, int]
+    #: The hidden files and folders that `sizes` lacks.
+    hidden: Sequence[str] = ()
     selection: Selection
     #: Whether the caller has asked for a plain folder.
     all_files: bool
@@ -57,7 +59,7 @@ class Source(ABC):
 
     def _select(self, as_plain: bool) -> Selection:
         if as_plain:
-            return select_all(self.origin, self.sizes)
+            return select_all(self.origin, [*self.sizes, *self.hidden], self.all_files)
         try:
             return select(self.origin, self.sizes, self.read_whole)
         except ModelError as error:
@@ -74,22 +76,26 @@ def read_file(path: Path, start: int, length: int) -> bytes:
         return file.read(length)
 
 
-def list_files(folder: Path, unreadable: list[Path], above: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yields the files and broken links below a folder, without hidden ones. It follows links, but no cycle.
+def list_files(
+    folder: Path, all_files: bool, hidden: list[Path], unreadable: list[Path], above: tuple[Path, ...] = ()
+) -> Iterator[Path]:
+    """Yields the files and broken links below a folder. It follows links, but no cycle.
 
-    It adds the subfolders that this user may not read to `unreadable`.
+    It adds the entries that are left out to `hidden`, and the subfolders that this user may not read to `unreadable`.
     """
     real = folder.resolve()
     try:
-        entries = [] if real in above else [path for path in folder.iterdir() if not path.name.startswith(".")]
+        entries = [] if real in above else list(folder.iterdir())
     except PermissionError:
         if not above:
             raise
         entries = []
         unreadable.append(folder)
     for path in entries:
-        if path.is_dir():
-            yield from list_files(path, unreadable, (*above, real))
+        if is_left_out(path.name, all_files):
+            hidden.append(path)
+        elif path.is_dir():
+            yield from list_files(path, all_files, hidden, unreadable, (*above, real))
         elif path.is_file() or not path.exists():
             yield path
         else:
@@ -111,9 +117,10 @@ class Folder(Source):
         self.all_files = all_files
         self.origin = f"the folder {str(folder)!r}"
         unreadable: list[Path] = []
-        self._states = {
-            path.relative_to(folder).as_posix(): self._state(path) for path in list_files(folder, unreadable)
-        }
+        hidden: list[Path] = []
+        found = list_files(folder, all_files, hidden, unreadable)
+        self._states = {path.relative_to(folder).as_posix(): self._state(path) for path in found}
+        self.hidden = [path.relative_to(folder).as_posix() for path in hidden]
         self.sizes = {path: state[0] if state else 0 for path, state in self._states.items()}
         self._check_links([path for path in self.sizes if "/" not in path and LOADED_FILE.search(path)])
         as_plain = self._is_plain()
@@ -181,7 +188,9 @@ class Stored(Source):
         self.repository = revision._repository
         self.executables = revision._executables
         self.sizes = {path: len(file) for path, file in self.files.items()}
-        self.selection = self._select(all_files or not revision._weights)
+        # The copy has the same id, so it has the hidden files too.
+        is_model = bool(revision._weights) and not all_files
+        self.selection = self._select(as_plain=False) if is_model else Selection([], sorted(self.sizes))
 
     def read(self, path: str, start: int, length: int) -> memoryview:
         """Returns a range of a file."""

@@ -119,6 +119,12 @@ def _choose_upload(store: Client, name: str, existing: dict[str, ObjectInfo]) ->
     return upload, {path: existing[path] for path in large[:count]}
 
 
+def verbatim_digest(sha256: str) -> str:
+    """Returns the digest of a file whose stored bytes have this SHA-256."""
+    # Without the second hash, a file that holds only another's checksum would get that file's digest.
+    return hashlib.sha256(sha256.encode()).hexdigest()
+
+
 def _digests(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
     """Returns a SHA-256 that determines each file as it is stored. It reads only files whose digests are not known."""
 
@@ -129,8 +135,7 @@ def _digests(files: Source, plans: dict[str, Plan]) -> dict[str, str]:
         state = hashlib.sha256()
         for block in _blocks(files, path, plans[path]):
             state.update(block)
-        # As above. Otherwise a file that holds only another's checksum would get that file's digest.
-        return hashlib.sha256(state.hexdigest().encode()).hexdigest()
+        return verbatim_digest(state.hexdigest())
 
     return in_parallel(digest, list(plans))
 

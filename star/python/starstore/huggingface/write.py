@@ -32,6 +32,7 @@ class Request(NamedTuple):
     revision: str | None
     keep: int | None
     all_files: bool
+    reinstate: str | None
 
 
 def push(
@@ -43,6 +44,7 @@ def push(
     token: str | bool | None = None,
     keep: int | None = None,
     all_files: bool = False,
+    reinstate: str | None = None,
 ) -> str:
     """Stores a model or another folder as the current revision of `name`, in one atomic step. Returns its id.
 
@@ -52,19 +54,23 @@ def push(
     `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 1.
     A folder that is no transformers model is stored whole. `all_files` forces that, and lets it replace a model.
 
+    A revision that was rolled back does not become current, unless `reinstate` is its id or the beginning of that.
+    The current revision stays, with a `RuntimeWarning`, and the result is its id.
+
     Without the hub, the stored revision stays, with a `RuntimeWarning`. The result is then its id. A `source` that
     names another model, or a missing folder, raises `ModelError` instead.
     """
     name = checked_name(store, name)
     if keep is not None and (type(keep) is not int or keep < 1):
         raise ValueError(f"keep counts the current revision too, so it must be an integer of at least 1, not {keep!r}")
+    if reinstate is not None and (not isinstance(reinstate, str) or not reinstate):
+        raise ValueError(f"reinstate must be the id of a revision, or its beginning, not {reinstate!r}")
     source = name if source is None else source
+    request = Request(revision, keep, all_files, reinstate)
     if (local := open_local(source, revision, all_files, lambda: _fingerprints(store, name))) is not None:
         if isinstance(local, Folder) and isinstance(source, str):
             _warn_if_shadowed(store, name, source)
-        _store(store, name, local, None, keep)
-        return local.id
-    request = Request(revision, keep, all_files)
+        return _store(store, name, local, None, request) or local.id
     while True:
         # The hub is asked after this read, so its answer is not older than this revision.
         before = manifest.read(store, name)
@@ -80,6 +86,7 @@ def rollback(store: Client, name: str | os.PathLike[str], revision: str | None =
     """Makes a kept revision current, by default the one that was current before. Returns its id.
 
     `revision` is an id from `revisions`, or its beginning. Raises `KeyError` if no such revision is kept.
+    A repeated push brings back neither the replaced revision, nor a kept one that is newer than the target.
     """
     name = checked_name(store, name)
     with locked(store, key_of(name, "lock")):
@@ -89,7 +96,8 @@ def rollback(store: Client, name: str | os.PathLike[str], revision: str | None =
         target = state.kept[1] if revision is None else state.find(name, revision)
         if not is_intact(store, name, target):
             raise ModelError(f"files of revision {target.id} of {name!r} were deleted or overwritten: push it again")
-        make_current(store, name, state, target, state.keep)
+        newer = [one.id for one in state.kept if (one.time or 0) > (target.time or 0)]
+        make_current(store, name, state, target, state.keep, rolled_back=[state.kept[0].id, *newer])
     return target.id
 
 
@@ -113,11 +121,11 @@ def _warn_if_shadowed(store: Client, name: str, folder: str) -> None:
 
 
 def _push_from_hub(store: Client, name: str, files: Hub, request: Request, before: Manifest) -> str | None:
-    """Returns the commit, or `None` if another push came first, which may have had a newer one."""
-    if not _store(store, name, files, before, request.keep):
-        return None
-    files.record_in_cache(request.revision or "main")
-    return files.id
+    """Returns the current id, or `None` if another push came first, which may have had a newer commit."""
+    stored_id = _store(store, name, files, before, request)
+    if stored_id == files.id:
+        files.record_in_cache(request.revision or "main")
+    return stored_id
 
 
 def _push_without_hub(
@@ -155,8 +163,8 @@ def _push_without_hub(
         raise ModelError(str(outage)) from outage.__cause__
     if current is not None and (missing := _needed_files(current) - files.sizes.keys()):
         raise ModelError(f"{name!r} was not replaced, because the hub's cache lacks its {min(missing)!r}. {outage}")
-    if not _store(store, name, files, before, request.keep):
-        return None
+    if (stored_id := _store(store, name, files, before, request)) != files.id:
+        return stored_id
     warn(f"{name!r} was stored from the hub's cache, which may be out of date or lack files, as {files.id}. {outage}")
     return files.id
 
@@ -178,28 +186,46 @@ def _needed_files(current: Published) -> set[str]:
     return {path for path in paths if "/" in path or path not in optional}
 
 
-def _store(store: Client, name: str, files: Source, before: Manifest | None, keep: int | None) -> bool:
-    """Makes `files` current. Returns `False` instead if another revision has replaced that of `before`."""
+def _store(store: Client, name: str, files: Source, before: Manifest | None, request: Request) -> str | None:
+    """Makes `files` current, and returns the current id. Returns `None` if another revision has replaced `before`."""
+    keep = request.keep
     state = read_state(store, name)
+    if _is_rolled_back(name, state, files, request.reinstate):
+        return state.kept[0].id
     _check_replacement(store, name, state, files)
     stored = _find_stored(store, name, state, files)
     if _is_done(state, stored, keep):
-        return True
+        return files.id
     # This also downloads the weights, which may take long, and needs no lock.
     plans = None if stored else plan_files(files)
     with locked(store, key_of(name, "lock")):
         state = read_state(store, name)
+        if _is_rolled_back(name, state, files, request.reinstate):
+            return state.kept[0].id
         stored = _find_stored(store, name, state, files)
         if _is_done(state, stored, keep):
-            return True
+            return files.id
         if before is not None and state.manifest.upload != before.upload:
-            return False
+            return None
         _check_replacement(store, name, state, files)
         keep = keep or state.keep
         if stored:
             make_current(store, name, state, stored, keep)
         else:
             _publish(store, name, state, files, plans or plan_files(files), keep)
+    return files.id
+
+
+def _is_rolled_back(name: str, state: State, files: Source, reinstate: str | None) -> bool:
+    """Returns whether a push of `files` would undo a rollback without naming it, and warns if so."""
+    if reinstate is not None and not files.id.startswith(reinstate):
+        raise ModelError(f"{files.origin} is revision {files.id}, and not {reinstate}: check the source")
+    if reinstate is not None or files.id not in state.rolled_back:
+        return False
+    warn(
+        f"{name!r} keeps its revision {state.kept[0].id}, because {files.id} was rolled back. "
+        "To undo the rollback, name that id with rollback, or with the option reinstate of push"
+    )
     return True
 
 
