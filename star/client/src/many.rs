@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Failure, Key, KeyRef, RequestId, Time, Version,
-    admission::PARTS_MAX,
-    message::{Condition, ManyEntry, Request, RequestBody, Response, ResponseBody, SetEntry},
+    admission::{PARTS_MAX, refuse_key},
+    message::{Condition, ManyEntry, ObjectRequest, Request, RequestBody, Response, ResponseBody, SetEntry},
     network::NetworkError,
     store::Encoding,
 };
@@ -19,6 +19,8 @@ use super::{
 
 /// [`StarClient::get_leading`] stops copying from a mapped store at this many bytes.
 const LEADING_BYTES: usize = 1 << 20;
+/// The default of `[limits] key_bytes_max`.
+const USUAL_KEY_BYTES_MAX: usize = 1 << 10;
 
 impl StarClient {
     /// Reads the first keys of a list: at least one, and as many more as fit into a bounded amount of memory.
@@ -86,10 +88,26 @@ impl StarClient {
         Ok(found)
     }
 
+    /// Fails if the servers would refuse one of `keys` as empty, internal or too long. It asks only about keys that the default limit refuses.
+    #[doc(hidden)]
+    pub async fn check_keys(&self, keys: &[&str]) -> Result<(), ClientError> {
+        let mut longest: Option<Key> = None;
+        for key in keys.iter().map(|key| Key::new(*key)).filter(|key| refuse_key(key, USUAL_KEY_BYTES_MAX).is_some()) {
+            if let Some(ResponseBody::Error(failure)) = refuse_key(&key, usize::MAX) {
+                return Err(ClientError::Refused(failure));
+            }
+            longest = longest.into_iter().chain([key]).max_by_key(|key| key.as_str().len());
+        }
+        let Some(key) = longest else { return Ok(()) };
+        self.call(ObjectRequest::CheckSpace { key, value_bytes: 0 }.into()).await.map(drop)
+    }
+
     /// Writes up to 1024 objects in one request, and returns their versions in the same order.
     ///
     /// This is not a transaction. Each write is applied on its own, and after an error some of them may have been applied.
+    /// An invalid key is refused before anything is written.
     pub async fn set_many(&self, objects: &[(&str, Bytes)]) -> Result<Vec<Version>, ClientError> {
+        self.check_keys(&objects.iter().map(|(key, _)| *key).collect::<Vec<_>>()).await?;
         let mut value = Vec::with_capacity(objects.iter().map(|(_, value)| value.len()).sum());
         let mut entries = Vec::with_capacity(objects.len());
         for (key, bytes) in objects {

@@ -327,8 +327,13 @@ impl Client {
         })
     }
 
-    /// Deletes the objects whose keys start with `prefix`, one by one, and returns their number.
-    fn delete_prefix(&self, py: Python<'_>, prefix: String) -> PyResult<Py<PyAny>> {
+    /// Deletes the objects whose keys start with `prefix`, one by one, and returns their number. An empty prefix needs `all=True`.
+    #[pyo3(signature = (prefix, *, all=false))]
+    fn delete_prefix(&self, py: Python<'_>, prefix: String, all: bool) -> PyResult<Py<PyAny>> {
+        if prefix.is_empty() && !all {
+            let text = "the prefix is empty, so it matches every key: to delete all objects, pass all=True";
+            return Err(PyValueError::new_err(text));
+        }
         self.run(py, async move |client| Ok(client.delete_prefix(&prefix).await?))
     }
 
@@ -341,7 +346,8 @@ impl Client {
         })
     }
 
-    /// Writes each object on its own, and returns the version of each key. After an exception some may have been written.
+    /// Writes each object on its own, and returns the version of each key. An invalid key is refused before any write.
+    /// After another exception some may have been written.
     fn set_many(&self, py: Python<'_>, objects: &Bound<'_, PyMapping>) -> PyResult<Py<PyAny>> {
         let items = objects.items()?.into_iter().map(|item| item.extract::<(String, Bound<'_, PyAny>)>());
         let convert = |(key, value): (String, Bound<'_, PyAny>)| Ok((key, Part::of(&value)?.into_bytes()));

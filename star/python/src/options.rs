@@ -1,6 +1,9 @@
 //! Converts the keyword arguments of writes, which `starstore.options.WriteOptions` lists.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use pyo3::{
     exceptions::{PyTypeError, PyValueError},
@@ -8,7 +11,7 @@ use pyo3::{
     types::{PyDict, PyMapping},
 };
 use star_client::WriteOptions;
-use star_core::{Version, message::Condition};
+use star_core::{Version, message::Condition, object::Expiry};
 
 /// Converts an argument that is given in seconds.
 pub(crate) fn duration(name: &str, seconds: f64) -> PyResult<Duration> {
@@ -36,17 +39,27 @@ pub(crate) fn write_options(arguments: Option<&Bound<'_, PyDict>>) -> PyResult<(
             "if_version" => if_version = value.extract()?,
             "if_absent" => if_absent = value.extract()?,
             "content_type" => options.attributes.content_type = value.extract()?,
-            "ttl" | "metadata" if value.is_none() => {}
+            "ttl" | "expires" | "metadata" if value.is_none() => {}
+            "ttl" | "expires" if options.expiry != Expiry::Never => {
+                return Err(PyValueError::new_err("give ttl or expires, not both"));
+            }
+            "expires" => options.expiry = expiry_at(&value)?,
             "ttl" => options = options.ttl(duration("ttl", value.extract()?)?),
             "metadata" => options.attributes.metadata = metadata(&value)?,
             other => {
                 return Err(PyTypeError::new_err(format!(
-                    "unexpected keyword argument {other:?}: a write takes if_version, if_absent, ttl, content_type and metadata"
+                    "unexpected keyword argument {other:?}: a write takes if_version, if_absent, ttl, expires, content_type and metadata"
                 )));
             }
         }
     }
     Ok((options, condition(if_version, if_absent)?))
+}
+
+fn expiry_at(value: &Bound<'_, PyAny>) -> PyResult<Expiry> {
+    let since_1970 = value.extract::<SystemTime>().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let at_ms = since_1970.and_then(|time| u64::try_from(time.as_millis()).ok());
+    at_ms.map(Expiry::AtMs).ok_or_else(|| PyTypeError::new_err("expires must be a datetime with a time zone"))
 }
 
 fn metadata(value: &Bound<'_, PyAny>) -> PyResult<BTreeMap<String, String>> {

@@ -37,8 +37,9 @@ impl<'py> IntoPyObject<'py> for Versions {
     }
 }
 
-/// Writes each object on its own. After an error some may have been written.
+/// Checks the keys, and then writes each object on its own. After a later error some may have been written.
 pub(crate) async fn set_many(client: StarClient, objects: Arc<[(String, Bytes)]>) -> Result<Versions, ClientError> {
+    client.check_keys(&objects.iter().map(|(key, _)| key.as_str()).collect::<Vec<_>>()).await?;
     let mut versions = vec![Version(0); objects.len()];
     let mut next = 0;
     let mut in_flight = JoinSet::new();

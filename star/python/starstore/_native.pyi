@@ -53,8 +53,8 @@ class Client:
         """Stores the concatenation of `parts` like `set`, without joining them in memory first."""
     def writer(self, key: str, **options: Unpack[WriteOptions]) -> Writer:
         """Starts a stream into `key`. The key does not change until the writer is committed."""
-    def delete_prefix(self, prefix: str) -> int:
-        """Deletes the objects whose keys start with `prefix`, one by one, and returns their number."""
+    def delete_prefix(self, prefix: str, *, all: bool = False) -> int:
+        """Deletes the objects below `prefix`, one by one, and returns their number. An empty one needs `all=True`."""
     def close(self) -> None:
         """Refuses further calls, and ends waits and watches. Objects stay valid, and begun writes can finish."""
     def delete(self, key: str, *, if_version: int | None = None) -> bool:

@@ -123,9 +123,9 @@ class AsyncClient:
         """Deletes the object of `key`, and returns whether there was one. See `starstore.Client.delete`."""
         return await self._start(lambda client: client.delete(key, if_version=if_version))
 
-    async def delete_prefix(self, prefix: str) -> int:
-        """Deletes the objects whose keys start with `prefix`, one by one, and returns their number."""
-        return await self._start(lambda client: client.delete_prefix(prefix))
+    async def delete_prefix(self, prefix: str, *, all: bool = False) -> int:
+        """Deletes the objects below `prefix`, one by one, and returns their number. An empty one needs `all=True`."""
+        return await self._start(lambda client: client.delete_prefix(prefix, all=all))
 
     async def keys(self, prefix: str = "") -> list[str]:
         """Returns the keys that start with `prefix`, in order."""

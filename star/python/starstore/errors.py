@@ -16,11 +16,11 @@ class AccessDeniedError(StarError, PermissionError):
 
 
 class StoreFullError(StarError):
-    """The servers have no space for the object. Nothing was written."""
+    """The servers have no space for the object, so it was not written."""
 
 
 class TooLargeError(StarError, ValueError):
-    """The key or the value exceeds the servers' size limit. Nothing was written."""
+    """The key or the value exceeds the servers' size limit. That object was not written."""
 
 
 class ConflictError(StarError):

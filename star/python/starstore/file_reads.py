@@ -7,6 +7,7 @@ import io
 import operator
 from typing import TYPE_CHECKING, Any
 
+from ._native import Cache
 from .errors import ReplacedError
 from .file_errors import StaleFileError
 
@@ -162,11 +163,11 @@ def open_object(client: Client, key: str, block_size: int) -> ReadFile | None:
             return None
         # Right after a write the local server may have been behind, and has often caught up during that request.
         known, found = client.try_get(key)
-        if not known and info.size > BUFFER_BYTES:
+        if not known and info.size > BUFFER_BYTES and not isinstance(client._cache, Cache):
             ranges = RangeFile(client, key, info.version, info.size, block_size)
             return ReadFile(ranges, client, key, info.version, block_size)
         if not known:
-            # The first read would fetch all of it anyway, and a copy stays readable if the key is written.
+            # The first read, or the cache, would fetch all of it. A copy stays readable if the key is written.
             found = client.get(key)
     return None if found is None else ReadFile(ObjectFile(memoryview(found)), client, key, found.version, block_size)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dis
 import io
 import logging
 import os
 import sys
 import tempfile
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, TYPE_CHECKING, Any, Unpack
@@ -139,7 +141,11 @@ class NewFile(io.BufferedIOBase):
         return len(view)
 
     def close(self) -> None:
-        """Stores the file, or leaves that to `commit` in a transaction. During a new exception it discards the file."""
+        """Stores the file, or leaves that to `commit` in a transaction.
+
+        During a new exception the file may be incomplete, so this discards it and raises `OSError`. A `with` block
+        that ends with an exception raises only that one.
+        """
         if self.closed:
             return
         # `fsspec.open`, text files and `finally` blocks only call `close`, so this is the only sign of their failure.
@@ -149,11 +155,10 @@ class NewFile(io.BufferedIOBase):
             self.discard()
         elif error is not None and error is not self._earlier_error:
             self.discard()
-            _log.warning(
-                "%r was not stored, because it was closed during %s. To store it anyway, call commit() instead",
-                self.key,
-                type(error).__name__,
-            )
+            message = f"{self.key!r} was not stored, because it was closed during {type(error).__name__}"
+            if not _is_leaving_with_block():
+                raise OSError(f"{message}. To store it anyway, call commit() on the binary file instead") from error
+            _log.warning("%s", message)
         elif self.autocommit:
             self.commit()
         else:
@@ -317,6 +322,15 @@ class FileTransaction(Transaction):  # type: ignore[misc]
         super().complete(commit=commit and not unclosed)
         if commit and unclosed:
             raise ValueError(f"the transaction stored nothing, because {unclosed[0]!r} was not closed: close it first")
+
+
+def _is_leaving_with_block() -> bool:
+    """Returns whether a caller is a `with` statement that passes an exception to `__exit__`.
+
+    The wrappers of `io`, fsspec and pandas only call `close` there, so the stack is the only sign of it.
+    """
+    instructions = (frame.f_code.co_code[frame.f_lasti] for frame, _ in traceback.walk_stack(sys._getframe()))
+    return dis.opmap["WITH_EXCEPT_START"] in instructions
 
 
 def _bytes_of(data: Any) -> memoryview:  # noqa: ANN401

@@ -14,6 +14,7 @@ import hashlib
 import os
 import pickle
 import shutil
+from collections.abc import Collection
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from glob import has_magic
@@ -25,7 +26,7 @@ from fsspec.core import get_compression
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
-from .client import Client, Transport, connect
+from .client import CacheOption, Client, Transport, connect
 from .file_errors import FileConflictError, FolderError, not_found
 from .file_reads import ObjectFile, ReadFile, open_object, read_range
 from .file_writes import BUFFER_BYTES, CompressedFile, FileTransaction, NewFile
@@ -39,6 +40,10 @@ __all__ = ["NewFile", "ObjectFile", "StarFileSystem"]
 
 # The client of a file system that is being unpickled. As an argument it would change fsspec's cache key.
 _pickled_client: ContextVar[bytes | None] = ContextVar("pickled_client", default=None)
+
+# Libraries pass these to any file system, and no result depends on them. pandas retries with `anon` after a refusal.
+_SYSTEM_HINTS = ("use_listings_cache", "listings_expiry_time", "max_paths", "asynchronous", "loop", "anon")
+_FILE_HINTS = ("block_size", "cache_type", "cache_options", "fill_cache", "size", "callback", "batch_size", "refresh")
 
 atexit.register(wait_for_pyarrow)
 
@@ -59,8 +64,10 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         timeout: float = 10.0,
         transport: Transport = "auto",
         key_file: str | os.PathLike[str] | None = None,
+        cache: CacheOption = None,
         **options: Any,  # noqa: ANN401
     ) -> None:
+        _refuse_others(options, _SYSTEM_HINTS, "the file system takes those of connect(), and its open() the others")
         super().__init__(address=address, timeout=timeout, **options)
         self._made: set[str] = set()  # Folders that `mkdir` has made, and that have had no file yet.
         pickled = _pickled_client.get()
@@ -68,7 +75,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.client: Client = (
             pickle.loads(pickled)
             if pickled
-            else connect(*given, timeout=timeout, transport=transport, key_file=key_file)
+            else connect(*given, timeout=timeout, transport=transport, key_file=key_file, cache=cache)
         )
         self.address = address or self.client._arguments[0][0]
 
@@ -192,6 +199,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **options: Any) -> bytes:  # noqa: ANN401
         """Returns the bytes of a file, or the range from `start` to `end`."""
+        _refuse_others(options, _FILE_HINTS, "a read takes none")
         key = self._strip_protocol(path)
         found = read_range(self.client, key, start, end) if key else None
         if found is None:
@@ -228,23 +236,26 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         else:
             self._copy(source, target, options)
 
-    def _copy(self, source: str, target: str, options: dict[str, Any]) -> int | None:
+    def _copy(self, source: str, target: str, options: dict[str, Any], *, is_move: bool = False) -> int | None:
         """Returns the version that was copied, or `None` for a folder."""
         try:
             old = self._read(source)
         except FolderError:
             return None
-        with old, self._open_stream(target, "overwrite", self._attributes(source) | options) as new:
+        options = self._inherit(source, options, keeps_expiry=is_move)
+        with old, self._open_stream(target, "overwrite", options) as new:
             shutil.copyfileobj(old, new, self.blocksize)
         return old.version
 
-    def _attributes(self, key: str) -> dict[str, Any]:
+    def _inherit(self, key: str, options: dict[str, Any], *, keeps_expiry: bool) -> dict[str, Any]:
+        """Completes the options of a write with the attributes of an existing object."""
         found = self._stat(key)
         if found is None:
-            return {}
+            return options
         # The S3 gateway's entry has the ETag, version id and lock of the old object.
         metadata = {name: value for name, value in found.metadata.items() if name != "s3:"}
-        return {"content_type": found.content_type, "metadata": metadata or None}
+        expires = found.expires if keeps_expiry and "ttl" not in options else None
+        return {"content_type": found.content_type, "metadata": metadata or None, "expires": expires} | options
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:  # noqa: ANN401
         """Moves files one by one, at once even in a transaction. Only the version that was copied is removed."""
@@ -266,7 +277,7 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if len(sources) > 1 and sum(map(self.isfile, sources)) > 1:
                 raise OSError(errno.EINVAL, "Nothing was moved, because several files have the same target", target)
         for source, target in pairs:
-            version = self._copy(source, target, options | {"autocommit": True})
+            version = self._copy(source, target, options | {"autocommit": True}, is_move=True)
             if version is not None:
                 self.client.delete(source, if_version=version)
 
@@ -279,6 +290,8 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         """Removes files, and with `recursive` also the contents of folders."""
         key = self._strip_protocol(path)
+        if recursive and "" in (key if isinstance(key, list) else [key]):
+            raise ValueError("the path is empty, so it names all objects: use client.delete_prefix('', all=True)")
         if recursive and maxdepth is None and key and isinstance(key, str) and not has_magic(key):
             if not self.client.delete_prefix(f"{key}/") + self.client.delete(key) and key not in self._made:
                 raise not_found(key)
@@ -349,9 +362,12 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         # fsspec also passes "default".
         size = block_size if isinstance(block_size, int) and block_size > 0 else None
         if mode == "rb":
+            _refuse_others(options, _FILE_HINTS, "a read takes none")
             return self._read(key, size)
         if mode not in ("wb", "xb", "ab"):
             raise ValueError(f"unsupported mode {mode!r}: objects are read or written whole; use rb, wb, xb or ab")
+        names = WriteOptions.__annotations__
+        _refuse_others(options, [*names, *_FILE_HINTS], f"a write takes {', '.join(names)}")
         if not key:
             raise self._no_file(key)
         self._made -= {key[:at] for at, letter in enumerate(key) if letter == "/"}
@@ -361,8 +377,8 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode == "ab":
             # The condition keeps two writers that append from losing each other's bytes.
             condition = {"if_absent": True} if old is None else {"if_version": old.version}
-            options = self._attributes(key) | condition | options
-        chosen = cast("WriteOptions", {name: options[name] for name in WriteOptions.__annotations__ if name in options})
+            options = self._inherit(key, condition | options, keeps_expiry=True)
+        chosen = cast("WriteOptions", {name: options[name] for name in names if name in options})
         file = NewFile(
             self.client, key, is_new=mode == "xb", autocommit=autocommit, block_size=size or BUFFER_BYTES, **chosen
         )
@@ -370,6 +386,13 @@ class StarFileSystem(AbstractFileSystem):  # type: ignore[misc]
             with old:
                 shutil.copyfileobj(old, file, self.blocksize)
         return file
+
+
+def _refuse_others(options: dict[str, Any], known: Collection[str], advice: str) -> None:
+    """Raises `TypeError` for an option that would be ignored."""
+    for name, value in options.items():
+        if name not in known and value is not None:
+            raise TypeError(f"unexpected option {name!r}: {advice}")
 
 
 def _folder(name: str) -> dict[str, Any]:

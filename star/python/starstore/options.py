@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime
 from typing import TypedDict
 
 
@@ -15,6 +16,8 @@ class WriteOptions(TypedDict, total=False):
     if_absent: bool
     #: Delete the object after this many seconds.
     ttl: float | None
+    #: Delete the object at this time, which needs a time zone. It replaces `ttl`.
+    expires: datetime | None
     #: The media type, such as `image/jpeg`.
     content_type: str | None
     #: Names and values of the user's choice; 8 KiB at most.

@@ -80,6 +80,8 @@ def test_scan_and_delete_prefix(store: starstore.Client) -> None:
     store.set_many(dict.fromkeys(keys, b"12"))
     assert [(one.key, one.size) for one in store.scan("scan/")] == [(key, 2) for key in keys]
     assert [(one.key, one.is_prefix) for one in store.scan("scan/", "/")] == [("scan/a/", True), ("scan/b", False)]
+    with pytest.raises(ValueError, match="all=True"):
+        store.delete_prefix("")
     assert store.delete_prefix("scan/a/") == 1001
     assert list(store.keys("scan/")) == ["scan/b"] == [key for key in store if key.startswith("scan/")]
 

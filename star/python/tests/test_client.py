@@ -80,6 +80,10 @@ def test_many_writes(store: starstore.Client) -> None:
         store.set_many({"mw/text": "text"})
     with pytest.raises(starstore.TooLargeError):
         store.set_many({"mw/0000": b"1", "k" * 100_000: b"2"})
+    for bad in ("", "k" * 2000):
+        with pytest.raises(starstore.StarError, match="key"):
+            store.set_many(dict.fromkeys([*objects, bad], b"changed"))
+    assert all(store[key].version == version for key, version in versions.items())
 
 
 def test_pages_of_keys(cluster: Cluster, store: starstore.Client) -> None:

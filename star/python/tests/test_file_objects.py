@@ -14,6 +14,8 @@ import time
 import tracemalloc
 import zipfile
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import fsspec
@@ -148,10 +150,56 @@ def test_commit_does_not_report_success_for_a_discarded_file(files: Files) -> No
     try:
         _ = 1 // 0
     except ZeroDivisionError:
-        file.close()
+        with pytest.raises(OSError, match="was not stored"):
+            file.close()
     with pytest.raises(ValueError, match="was discarded"):
         file.commit()
     assert not files.exists("discarded/k")
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("mode", ["wb", "w"])
+def test_a_close_that_discards_the_file_raises(files: Files, mode: str, compression: str | None) -> None:
+    files.pipe("finally/k", b"old")
+    file = files.open("finally/k", mode, compression=compression)
+    with pytest.raises(OSError, match="was not stored.*ZeroDivisionError"):
+        try:
+            file.write(b"new" if "b" in mode else "new")
+            _ = 1 // 0
+        finally:
+            file.close()
+    assert files.cat("finally/k") == b"old"
+
+
+def test_a_move_and_an_append_keep_the_expiry(files: Files) -> None:
+    files.pipe("expiring/a", b"1", ttl=3600)
+    expires = files.info("expiring/a")["expires"]
+    files.mv("expiring/a", "expiring/b")
+    with files.open("expiring/b", "ab") as file:
+        file.write(b"2")
+    assert (files.cat("expiring/b"), files.info("expiring/b")["expires"]) == (b"12", expires)
+    files.mv("expiring/b", "expiring/c", ttl=None)
+    assert "expires" not in files.info("expiring/c")
+
+
+def test_an_option_is_applied_or_refused(files: Files, tmp_path: Path) -> None:
+    files.pipe("options/k", bytes(100_000))
+    calls: list[Callable[..., object]] = [
+        partial(files.open, "options/k", "wb"),
+        partial(files.open, "options/k"),
+        partial(files.cat_file, "options/k"),
+        partial(files.pipe, "options/k", b""),
+        partial(files.mv, "options/k", "options/moved"),
+        partial(fsspec.open, files.unstrip_protocol("options/k"), "wb"),
+    ]
+    for call in calls:
+        with pytest.raises(TypeError, match="'ifVersion'"):
+            call(ifVersion=99)
+    with pytest.raises(ValueError, match="all=True"):
+        files.rm("", recursive=True)
+    cached = fsspec.filesystem("star", address=files.address, timeout=TIMEOUT, transport="tcp", cache=str(tmp_path))
+    with cached.open("options/k") as file:
+        assert file.read() == bytes(100_000) and starstore.Cache(tmp_path).usage()["files"] == 1
 
 
 def test_the_second_of_two_conditional_writers_fails(files: Files) -> None:
