@@ -199,6 +199,16 @@ fn the_inner_server_requires_keys_and_they_sign_requests() {
     let gateway =
         Gateway::start(&place, DURABLE, &[("AWS_ACCESS_KEY_ID", &app[0]), ("AWS_SECRET_ACCESS_KEY", &app[1])]);
     assert_eq!(gateway.put(&app, "/star/app/k"), 403, "a revoked key in the shell is not the admin key");
+
+    // An id that the operator has chosen does not show that it was a client key.
+    let chosen = key("aws");
+    fs::write(place.path().join("chosen"), chosen.join(":")).unwrap();
+    admin(&["keys", "add", "chosen", "--write", "star/app/", "--credentials", "chosen"]);
+    admin(&["keys", "revoke", "chosen"]);
+    drop(gateway);
+    assert_eq!(Gateway::start(&place, DURABLE, AWS).put(&chosen, "/star/app/k"), 403);
+    let explicit = [("STAR_S3_ACCESS_KEY", &*chosen[0]), ("STAR_S3_SECRET_KEY", &*chosen[1])];
+    assert_fails(&place, DURABLE, &explicit, "that of a revoked key");
 }
 
 #[test]

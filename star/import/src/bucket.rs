@@ -47,6 +47,10 @@ impl<'a> BucketImport<'a> {
     }
 
     pub(crate) async fn run(&self) -> Result<()> {
+        if !self.import.options.copy_deleted && self.target.is_deleted().await? {
+            self.report_deleted_in_star(None, None);
+            return Ok(());
+        }
         if !Box::pin(self.create()).await? {
             return Ok(());
         }
@@ -90,6 +94,16 @@ impl<'a> BucketImport<'a> {
     /// Reports a problem of an object, or else of the bucket.
     pub(crate) fn report(&self, key: Option<&str>, version_id: Option<&str>, kind: ProblemKind, message: String) {
         self.emit(&Problem { kind, bucket: self.name, key, version_id, setting: None, message });
+    }
+
+    /// Reports a version, or else the bucket, that was deleted in Star after its import. Returns `false` if that is accepted.
+    pub(crate) fn report_deleted_in_star(&self, key: Option<&str>, version_id: Option<&str>) -> bool {
+        if self.is_skipped(Setting::DeletedInStar) {
+            return false;
+        }
+        let message = "it was deleted in Star after an import. To copy it again, name its bucket and pass --copy-deleted";
+        self.report(key, version_id, ProblemKind::DeletedInStar, self.with_advice(Setting::DeletedInStar, message));
+        true
     }
 
     /// Reports a failure, unless it ends the run.

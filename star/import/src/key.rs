@@ -1,6 +1,6 @@
 //! Imports the versions of one key.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use star_s3::import::{Cursor, Description, Prepared, Refreshed, Slot, State, Version};
 
 use crate::{
@@ -153,6 +153,7 @@ impl BucketImport<'_> {
             }
         }
         self.target.add(&prepared).await?;
+        try_join_all(copied.iter().map(|version| self.target.record_copied(&job.key, version))).await?;
         copied.into_iter().for_each(|version| self.settle(job, version, &Outcome::Copied));
         Ok(is_changed)
     }
@@ -204,7 +205,13 @@ impl BucketImport<'_> {
                 self.report_kept(key, &version.id);
                 return Ok(Outcome::Reported);
             }
+            State::Missing if !options.copy_deleted && self.target.was_copied(key, version).await? => {
+                let is_listed = self.report_deleted_in_star(Some(key), Some(&version.id));
+                return Ok(if is_listed { Outcome::Reported } else { Outcome::Unchanged });
+            }
             State::Present => {
+                // An interrupted run or an earlier release has left no record.
+                self.target.record_copied(key, version).await?;
                 if let Some(outcome) = Box::pin(self.refresh(key, slot)).await? {
                     return Ok(outcome);
                 }

@@ -1,6 +1,6 @@
 //! Copies buckets from any S3 server into Star: versions with their ids and times, tags, locks and settings.
 //!
-//! `star s3 import` runs it. A run keeps no state of its own: it compares both sides, and copies what Star lacks.
+//! `star s3 import` runs it. A run compares both sides, and copies what Star has never had.
 //! `DESIGN/decisions/0052-an-import-compares-both-sides.md` has the reasons.
 
 mod acl;
@@ -45,6 +45,8 @@ pub struct Options {
     pub parallel: usize,
     /// Whether to remove imported versions and settings that the source no longer has.
     pub delete: bool,
+    /// Whether to copy versions and buckets again that were deleted in Star after an import.
+    pub copy_deleted: bool,
     /// Whether to compare only, and change nothing.
     pub dry_run: bool,
     /// Whether to trust the listing for imported versions, and not ask for their tags and locks again.
@@ -66,6 +68,7 @@ impl Default for Options {
             prefix: String::new(),
             parallel: 16,
             delete: false,
+            copy_deleted: false,
             dry_run: false,
             quick: false,
             opaque_etags: false,

@@ -18,7 +18,7 @@ pub struct Summary {
     pub copied_bytes: u64,
     /// All downloaded bytes, with repeated and unfinished downloads.
     pub received_bytes: u64,
-    /// Those that Star had already.
+    /// Those that Star had already, or whose deletion in Star is accepted.
     pub unchanged: u64,
     /// Those whose tags, lock or ACL were updated.
     pub updated: u64,
@@ -92,6 +92,8 @@ pub enum ProblemKind {
     Changed,
     /// The source no longer has it, and Star keeps it.
     DeletedAtSource,
+    /// It was deleted in Star after an import, and is not copied again.
+    DeletedInStar,
 }
 
 impl fmt::Display for Problem<'_> {
@@ -102,6 +104,7 @@ impl fmt::Display for Problem<'_> {
             ProblemKind::Conflict => "conflict",
             ProblemKind::Changed => "changed",
             ProblemKind::DeletedAtSource => "deleted-at-source",
+            ProblemKind::DeletedInStar => "deleted-in-star",
         };
         write!(f, "{kind}: {}", self.bucket)?;
         self.key.map_or(Ok(()), |key| write!(f, "/{key}"))?;

@@ -158,6 +158,29 @@ def test_deletes_need_the_flag_and_spare_what_clients_wrote(importer: Importer, 
     assert copy.read("stays") == b"of a client"
 
 
+def test_what_was_deleted_in_star_stays_deleted(importer: Importer, any_bucket: Bucket) -> None:
+    bucket, copy = any_bucket, importer.copy_of(any_bucket)
+    ids = {key: bucket.put(key).get("VersionId", "null") for key in ("erased", "rewritten")}
+    importer.exactly(bucket)
+    for key, version in ids.items():
+        copy.delete(key, VersionId=version)
+    done = importer(bucket)
+    assert (done.code, done.listed(), copy.keys()) == (1, [("deleted-in-star", key) for key in ids], [])
+
+    newer = bucket.put("rewritten", b"newer").get("VersionId", "null")
+    assert importer(bucket, "--skip", "deleted-in-star").code == 0
+    assert copy.keys() == ["rewritten"]
+    copy.delete("rewritten", VersionId=newer)
+    copy.delete_bucket()
+    assert importer(bucket).listed() == [("deleted-in-star", "")]
+    with refused(404):
+        copy.head_bucket()
+    copy.create_bucket()
+    assert importer(bucket).summary["copied"] == 0
+    assert finish(start_import(importer.target, importer.proxy.endpoint, "--copy-deleted")).code == 2
+    importer.exactly(bucket, "--copy-deleted")
+
+
 def test_a_bucket_that_the_source_has_deleted_is_listed_and_kept(target: Gateway, tmp_path: Path) -> None:
     with single(tmp_path) as source:
         bucket = Bucket.create(source.client())

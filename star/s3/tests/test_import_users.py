@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 from buckets import Bucket
 from gateway import S3, STAR, Gateway, Key, single, unique_name
-from minio_users import allow, deny, import_users, key_of
+from minio_users import Imported, allow, deny, import_users, key_of
 from policies import Json
 from raw_http import send
 from signer import Signer
-from times import TIMEOUT
+from times import TIMEOUT, wait_until
 
 #: From MinIO 2025-01-20: `ann` has `readwrite`, `jürgen` has nothing, and `s3x` belongs to `rootuser`.
 REAL_EXPORT = Path(__file__).parent / "data/minio-iam-info.zip"
@@ -91,7 +91,10 @@ def test_accounts_keep_their_rights(gateway: Gateway, versioned: Bucket, tmp_pat
         | service(role, "uid=x", claims={"sub": "x", "roleArn": "arn:minio:iam:::role/x"})
         | service(orphan, "former-root"),
     )
-    done = import_users(gateway, export)
+    refused = import_users(gateway, export)
+    assert [id for id, row in refused.keys.items() if row["outcome"] == "added"] == [ldap]
+    assert "--ldap-is-off" in refused.keys[boss]["problems"][0]
+    done = import_users(gateway, export, "--ldap-is-off")
     assert (done.code, done.listed()) == (1, {role: "skipped", orphan: "skipped"})
     assert [id for id, row in done.keys.items() if row.get("admin")] == [boss]
     own = f"/bob%40{name}/a"
@@ -144,7 +147,7 @@ def test_a_repeated_import_replaces_a_key_only_if_asked(gateway: Gateway, tmp_pa
     assert done.listed() == {user: "skipped"} and "still works" in done.keys[user]["problems"][1]
 
     # MinIO has deleted both accounts. The key of the disabled one has expired, and Star has generated the third.
-    command = gateway.star_command("keys", "import-minio", "--update", str(write_export(tmp_path / "none.zip", {})))
+    command = gateway.star_command("keys", "import-minio", str(write_export(tmp_path / "none.zip", {})))
     text, as_json = (
         subprocess.run([*command, *flags], capture_output=True, text=True, timeout=TIMEOUT)
         for flags in ([], ["--json"])
@@ -154,6 +157,33 @@ def test_a_repeated_import_replaces_a_key_only_if_asked(gateway: Gateway, tmp_pa
     assert (as_json.returncode, result["status"], result["not_in_export"]) == (1, "INCOMPLETE", [f"{taken}-2"])
     gateway.star("keys", "revoke", f"{taken}-2")
     assert import_users(gateway, tmp_path / "none.zip").code == 0
+
+
+def test_a_repeated_import_follows_removals_on_both_sides(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:
+    names = ["deleted", "revoked", "rotated", "own"]
+
+    def run(users: list[str], *flags: str, **files: Json) -> Imported:
+        policies = {name: [allow("PutObject", "*")] for name in users}
+        return import_users(gateway, write_export(tmp_path / "export.zip", policies, **files), *flags)
+
+    def working() -> list[str]:
+        return [name for name in names if allowed(gateway, key_of(name), bucket, "PUT /k")]
+
+    (gateway.directory / "own.txt").write_text("own:secret-of-the-site")
+    gateway.star("keys", "add", "own", "--write", f"{bucket.name}/", "--credentials", "own.txt")
+    assert run(names[:3]).code == 0 and working() == names[:3]
+    gateway.star("keys", "revoke", "revoked")
+    gateway.star("keys", "new-secret", "rotated")
+    gateway.star("keys", "revoke", "rotated", "--old-secret")
+    done = run(names[1:3], "--update")
+    assert (done.code, [row["outcome"] for row in done.keys.values()]) == (0, ["revoked", "unchanged"])
+    wait_until(lambda: working() == [])
+
+    assert run(names[1:], "--update", "--allow-revoked", "revoked").listed() == {"own": "conflict"}
+    assert working() == ["revoked"]
+    assert run(names[1:3], "--update", stsuser_mappings={"uid=x,dc=org": {"policy": "revoked"}}).code == 1
+    wait_until(lambda: working() == [])
+    assert allowed(gateway, Key("own", "secret-of-the-site"), bucket, "PUT /k")
 
 
 def test_a_blank_policy_with_an_expiry_allows_nothing(gateway: Gateway, bucket: Bucket, tmp_path: Path) -> None:

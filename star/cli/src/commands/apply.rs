@@ -55,7 +55,8 @@ pub(crate) struct ApplyArgs {
     /// Like --dry-run, but exit with code 4 if there is a difference
     #[arg(long)]
     check: bool,
-    /// Remove the settings, revoke the keys and delete the empty buckets that the file omits
+    /// Remove the settings, revoke the keys and delete the empty buckets that the file omits. Denies, public access blocks, default
+    /// retentions and expiries stay, unless the file sets them to false
     #[arg(long)]
     prune: bool,
     /// Prune even if the file has no bucket, or lacks most keys
@@ -141,8 +142,11 @@ fn print_difference(global: &GlobalArgs, plan: &Plan) -> std::io::Result<()> {
         }
     }
     for name in &plan.kept {
+        output::note(format!("warning: the file omits the bucket {name}. It stays: it is not empty, or has a Deny"));
+    }
+    for name in &plan.outdated {
         output::note(format!(
-            "warning: the file omits the bucket {name}. It stays: it is not empty, or denies listings"
+            "warning: the file has the old secret of the key {name}, so both secrets stay. `star keys file {name}` writes the new one"
         ));
     }
     Ok(())

@@ -32,7 +32,6 @@ use tracing::{info, warn};
 
 use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbeats::Heartbeats, report::Report};
 pub(crate) use self::{
-    admin_key::is_client_key,
     args::S3Args,
     cluster::check_admin,
     single::{SingleSite, is_single_directory},

@@ -20,9 +20,12 @@ const PARENT_BYTES_MAX: usize = 24;
 /// Bounds the time of one key's translation. Star would refuse the result of more anyway.
 const STATEMENTS_MAX: usize = 1000;
 const ENABLE: &str = "so its key has expired. `star keys edit NAME --expires never` enables it";
+const LDAP: &str = "the export shows LDAP, with which MinIO refuses its own users. If LDAP is off, pass --ldap-is-off";
 
 impl Export {
     /// Translates all accounts. `root` is the name of `MinIO`'s root user, which the export lacks. Disabled accounts expire at `now_ms`.
+    ///
+    /// With LDAP, `MinIO` refuses its own users and their service accounts, but still exports them. Those are skipped.
     pub fn translate(&self, root: Option<&str>, now_ms: u64) -> Vec<Account> {
         let mut directory =
             Directory { export: self, policies: BTreeMap::new(), groups: BTreeMap::new(), root, now_ms };
@@ -37,7 +40,38 @@ impl Export {
         let users = self.users.iter().map(|(id, user)| account(id, |remarks| directory.user_key(id, user, remarks)));
         let services = self.service_accounts.iter();
         let services = services.map(|(id, it)| account(id, |remarks| directory.service_key(id, it, remarks)));
-        users.chain(services).collect()
+        let mut accounts: Vec<_> = users.chain(services).collect();
+        if self.uses_ldap {
+            for account in accounts.iter_mut().filter(|account| self.is_local(&account.id)) {
+                account.key = None;
+                account.is_refused = true;
+                account.remarks = Remarks { problems: BTreeSet::from([LDAP.to_owned()]), warnings: BTreeSet::new() };
+            }
+        }
+        accounts
+    }
+
+    /// Returns whether an account is one of `MinIO`'s own users, or belongs to one.
+    fn is_local(&self, id: &str) -> bool {
+        let service = self.service_accounts.get(id).filter(|service| !has_claim(service, "ldapUser"));
+        self.users.contains_key(id) || service.is_some_and(|service| self.users.contains_key(&service.parent))
+    }
+
+    /// Returns whether the export has traces of LDAP: a service account of its users, or a policy for a distinguished name.
+    pub(super) fn shows_ldap(&self) -> bool {
+        // The name of an OpenID user is in base64, where `=` can only be the end.
+        let is_distinguished = |name: &String| {
+            let is_pair = |part: &str| part.split_once('=').is_some_and(|(_, it)| !it.trim_matches('=').is_empty());
+            name.split(',').any(is_pair) && !self.users.contains_key(name) && !self.groups.contains_key(name)
+        };
+        let mappings = [&self.external_mappings, &self.external_group_mappings, &self.group_mappings];
+        mappings.into_iter().flat_map(BTreeMap::keys).any(is_distinguished)
+            || self.service_accounts.values().any(|service| has_claim(service, "ldapUser"))
+    }
+
+    /// Treats the traces of LDAP as remains, which `MinIO` keeps after LDAP is turned off.
+    pub fn ignore_ldap(&mut self) {
+        self.uses_ldap = false;
     }
 
     /// Returns how many users of LDAP or `OpenID` have policies. They have no secret, so they get no key.
@@ -52,7 +86,7 @@ fn account(id: &str, translate: impl FnOnce(&mut Remarks) -> Result<KeyRecord, S
     if let Err(why) = &key {
         remarks = Remarks { problems: BTreeSet::from([why.clone()]), warnings: BTreeSet::new() };
     }
-    Account { id: id.to_owned(), key: key.ok(), remarks }
+    Account { id: id.to_owned(), key: key.ok(), is_refused: false, remarks }
 }
 
 struct Directory<'a> {

@@ -45,6 +45,7 @@ pub struct Export {
     pub(super) external_mappings: BTreeMap<String, Mapping>,
     /// For the groups of LDAP, in exports before April 2024.
     pub(super) external_group_mappings: BTreeMap<String, Mapping>,
+    pub(super) uses_ldap: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -147,7 +148,7 @@ impl Export {
     /// Parses the files. `read` gets a name such as `users.json`, and returns `None` if that file is missing.
     pub fn from_files(mut read: impl FnMut(&str) -> Result<Option<Vec<u8>>, ExportError>) -> Result<Self, ExportError> {
         // Without any of these, a key could lose a `Deny`.
-        let export = Self {
+        let mut export = Self {
             policies: required(&mut read, "policies.json")?,
             users: required(&mut read, USERS)?,
             groups: required(&mut read, "groups.json")?,
@@ -156,7 +157,9 @@ impl Export {
             group_mappings: required(&mut read, "group_mappings.json")?,
             external_mappings: required(&mut read, "stsuser_mappings.json")?,
             external_group_mappings: optional(&mut read, "stsgroup_mappings.json")?.unwrap_or_default(),
+            uses_ldap: false,
         };
+        export.uses_ldap = export.shows_ldap();
         if export.users.len() + export.service_accounts.len() > ACCOUNTS_MAX {
             return Err(ExportError(format!("it has more than {ACCOUNTS_MAX} users and service accounts")));
         }

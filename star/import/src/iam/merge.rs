@@ -19,11 +19,15 @@ pub enum Outcome {
     Unchanged,
     /// A key with its id has other contents, which stay.
     Conflict,
+    /// Star has revoked its secret, so it gets no key again.
+    Revoked,
     /// It cannot become a key.
     Skipped,
 }
 
 /// Returns an outcome for each account. A key named `reserved` is neither added nor changed.
+///
+/// It changes only keys that an import has written, or that have the account's secret.
 pub fn merge(
     keyring: &mut Keyring,
     accounts: &[Account],
@@ -38,6 +42,9 @@ pub fn merge(
     let add = |account: &Account| {
         let Some(key) = &account.key else { return Outcome::Skipped };
         let Some(&position) = positions.get(&key.id) else {
+            if keyring.revoked.contains(&key.secret) {
+                return Outcome::Revoked;
+            }
             let mut name = key.name.clone();
             let mut number = 1;
             while names.contains(&name) || name != key.id && ids.contains(&name) {
@@ -47,23 +54,51 @@ pub fn merge(
             names.insert(name.clone());
             let mut added = key.clone();
             added.name = name;
+            added.is_from_minio = true;
             keyring.keys.push(added);
             return Outcome::Added;
         };
         let present = &mut keyring.keys[position];
-        if is_equivalent(present, key, now_ms) {
-            return Outcome::Unchanged;
-        }
-        if !may_update || present.name == reserved {
+        if present.name == reserved || !present.is_from_minio && !present.has_secret(&key.secret) {
             return Outcome::Conflict;
         }
         let mut updated = key.clone();
+        updated.is_from_minio = true;
+        // A rotation in Star stays.
+        if present.has_secret(&key.secret) || keyring.revoked.contains(&key.secret) {
+            updated.secret = present.secret.clone();
+            updated.old_secret = present.old_secret.clone();
+        }
+        if is_equivalent(present, &updated, now_ms) {
+            present.is_from_minio = true;
+            return Outcome::Unchanged;
+        }
+        if !may_update {
+            return Outcome::Conflict;
+        }
         updated.name.clone_from(&present.name);
         updated.created_ms = present.created_ms;
         *present = updated;
         Outcome::Updated
     };
     accounts.iter().map(add).collect()
+}
+
+/// Finds the imported keys that still work, although `MinIO` has deleted or refuses their accounts. Returns their names.
+///
+/// With `may_update` they expire, which an operator can undo after importing a wrong file.
+pub fn disable_ended(keyring: &mut Keyring, accounts: &[Account], may_update: bool, now_ms: u64) -> Vec<String> {
+    let existing: BTreeSet<_> = accounts.iter().filter(|it| !it.is_refused).map(|account| &account.id).collect();
+    let mut names = Vec::new();
+    for key in keyring.keys.iter_mut().filter(|key| key.is_from_minio) {
+        if !existing.contains(&key.id) && key.accepts(&key.secret, now_ms) {
+            names.push(key.name.clone());
+            if may_update {
+                key.expires_ms = Some(now_ms);
+            }
+        }
+    }
+    names
 }
 
 fn is_equivalent(first: &KeyRecord, second: &KeyRecord, now_ms: u64) -> bool {

@@ -18,7 +18,7 @@ use star_core::security::KeyRecord;
 
 pub use self::{
     export::{Export, ExportError},
-    merge::{Outcome, merge},
+    merge::{Outcome, disable_ended, merge},
 };
 
 /// A user or a service account, with its translation.
@@ -28,6 +28,8 @@ pub struct Account {
     pub id: String,
     /// `None` if it cannot become a key. [`merge()`] makes the name unique.
     pub key: Option<KeyRecord>,
+    /// Whether `MinIO` refuses it for good, although it is in the export.
+    pub is_refused: bool,
     /// How the key differs from the account.
     pub remarks: Remarks,
 }

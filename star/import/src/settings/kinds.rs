@@ -41,6 +41,8 @@ pub enum Setting {
     UnlistedVersions,
     /// The deletion of versions at the source. If it is skipped, Star keeps them.
     DeletedVersions,
+    /// The deletion of imported versions and buckets in Star. If it is skipped, they are not listed.
+    DeletedInStar,
 }
 
 impl Setting {
@@ -63,6 +65,7 @@ impl Setting {
         Self::VersioningOptions,
         Self::UnlistedVersions,
         Self::DeletedVersions,
+        Self::DeletedInStar,
     ];
 
     /// Returns its name in flags, reports and the bucket's record.
@@ -111,6 +114,7 @@ impl Setting {
             Self::VersioningOptions => ("versioning-options", "", ""),
             Self::UnlistedVersions => ("unlisted-versions", "", ""),
             Self::DeletedVersions => ("deleted-versions", "", ""),
+            Self::DeletedInStar => ("deleted-in-star", "", ""),
         }
     }
 }

@@ -57,9 +57,9 @@ impl Field {
         self.row().1
     }
 
-    /// Returns whether a bucket can never lose it.
-    pub(super) fn is_permanent(self) -> bool {
-        matches!(self, Self::Region | Self::Versioning | Self::ObjectLock)
+    /// Returns whether pruning leaves it: a bucket can never lose it, or it protects the objects.
+    pub(super) fn outlasts_pruning(self) -> bool {
+        matches!(self, Self::Region | Self::Versioning | Self::ObjectLock | Self::Retention | Self::Block)
     }
 
     fn row(self) -> (&'static str, Option<Setting>) {

@@ -1,6 +1,6 @@
 //! Compares a file with a cluster, and orders the requests that remove the difference.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use serde_json::Value;
 use star_core::{
@@ -8,7 +8,12 @@ use star_core::{
     security::{DenyRule, KeyRecord},
 };
 
-use super::{Action, Change, FileError, Site, State, field::Field, plan_bucket, plan_keys};
+use super::{
+    Action, Change, FileError, Site, State,
+    field::{Field, Settings},
+    plan_bucket::{self, denies_key},
+    plan_keys,
+};
 
 /// One request about a bucket.
 #[derive(Debug)]
@@ -57,8 +62,10 @@ pub struct Denies {
 pub struct Plan {
     /// The difference.
     pub changes: Vec<Change>,
-    /// The buckets that pruning leaves, because they are not known to be empty.
+    /// The buckets that pruning leaves, because they are not known to be empty, or have a deny.
     pub kept: Vec<String>,
+    /// The keys that keep both secrets, because the file still has the old one.
+    pub outdated: Vec<String>,
     /// Why pruning by this file is probably a mistake.
     pub objection: Option<String>,
     /// All keys afterwards.
@@ -76,7 +83,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Compares. With `prunes`, what the file omits is removed. Fails if the cluster would refuse a change.
+    /// Compares. With `prunes`, what the file omits is removed, unless it restricts access. Fails if the cluster would refuse a change.
     pub fn new(site: &Site, state: &State, prunes: bool) -> Result<Self, FileError> {
         let prunes = prunes || is_planted("apply-always-prunes");
         let mut plan = Self::default();
@@ -87,14 +94,16 @@ impl Plan {
                 Change::of_setting("cluster", "", "the servers' copy of the denies", &Value::Null, &Value::Null);
             plan.denies_change = Some(plan.add(change));
         }
+        let mut buckets = state.buckets.clone();
         for (name, wanted) in &site.buckets {
             let context = plan_bucket::Context { name, wanted, prunes, changes_keys: !key_changes.is_empty() };
-            context.plan(&mut plan, state.buckets.get(name))?;
+            buckets.insert(name.clone(), context.plan(&mut plan, state.buckets.get(name))?);
         }
+        plan.check_new_ids(site, state, &buckets)?;
         plan.key_changes = plan.changes.len()..plan.changes.len() + key_changes.len();
         plan.changes.extend(key_changes);
         for name in state.buckets.keys().filter(|name| prunes && !site.has_bucket(name)) {
-            if !state.empty.contains(name) {
+            if !state.empty.contains(name) || plan_bucket::has_deny(&state.buckets[name]) {
                 plan.kept.push(name.clone());
                 continue;
             }
@@ -110,6 +119,25 @@ impl Plan {
             });
         }
         Ok(plan)
+    }
+
+    /// Fails if a key gets a new id, and a deny in the resulting `buckets` names only the old one.
+    fn check_new_ids(&self, site: &Site, state: &State, buckets: &BTreeMap<String, Settings>) -> Result<(), FileError> {
+        for wanted in site.keys.iter().filter(|wanted| wanted.has_id) {
+            let KeyRecord { name, id, .. } = &wanted.record;
+            let is_revoked = |old: &KeyRecord| self.keys.iter().all(|key| key.id != old.id);
+            let Some(old) = state.keys.iter().find(|old| old.name == *name && is_revoked(old)) else { continue };
+            for (bucket, settings) in buckets {
+                if denies_key(bucket, settings, &old.id) && !denies_key(bucket, settings, id) {
+                    let why = format!(
+                        "the bucket {bucket} has a Deny for the key {name}, which would not bind its new id. \
+                         Put that policy into the file, with the id {id}"
+                    );
+                    return Err(FileError::new(wanted.line, why));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Adds the key files that an interrupted run has not written. `is_pending` tells that by a file's path.

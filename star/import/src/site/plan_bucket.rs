@@ -34,6 +34,22 @@ fn has_acls(settings: &Settings) -> bool {
         && !has_flag(settings, IGNORES_ACLS)
 }
 
+/// Returns whether a bucket's policy has a deny.
+pub(super) fn has_deny(settings: &Settings) -> bool {
+    !policy::only_denies(get(settings, Field::Policy)).is_null()
+}
+
+/// Returns whether a deny in a bucket's policy names this key.
+pub(super) fn denies_key(bucket: &str, settings: &Settings, id: &str) -> bool {
+    let policy = policy_of(bucket, settings);
+    policy.is_some_and(|policy| policy.key_ids.iter().any(|(named, is_denied)| *is_denied && named == id))
+}
+
+fn policy_of(bucket: &str, settings: &Settings) -> Option<CheckedPolicy> {
+    let text = settings.get(&Field::Policy)?.to_string();
+    check_policy(bucket, &text, settings.contains_key(&Field::Versioning)).ok()
+}
+
 /// A bucket of the file, and what its plan depends on.
 pub(super) struct Context<'a> {
     pub(super) name: &'a str,
@@ -43,8 +59,8 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Adds the bucket's changes and steps to a plan that has its keys already.
-    pub(super) fn plan(&self, plan: &mut Plan, present: Option<&Settings>) -> Result<()> {
+    /// Adds the bucket's changes and steps to a plan that has its keys already. Returns the settings that the bucket will have.
+    pub(super) fn plan(&self, plan: &mut Plan, present: Option<&Settings>) -> Result<Settings> {
         let none = Settings::new();
         let before = present.unwrap_or(&none);
         let after = self.target(before, present.is_some())?;
@@ -62,7 +78,7 @@ impl Context<'_> {
             plan.before_keys.push(self.step(Operation::Create(get(&after, Field::Region).clone()), completes));
         }
         self.add_steps(plan, before, &after, &changes);
-        Ok(())
+        Ok(after)
     }
 
     fn error(&self, field: Field, why: &str) -> FileError {
@@ -72,7 +88,10 @@ impl Context<'_> {
     /// Returns the settings that the bucket will have.
     fn target(&self, before: &Settings, exists: bool) -> Result<Settings> {
         let mut after = before.clone();
-        after.retain(|field, _| !self.prunes || field.is_permanent());
+        after.retain(|field, _| !self.prunes || field.outlasts_pruning());
+        if self.prunes {
+            after.insert(Field::Policy, policy::only_denies(get(before, Field::Policy)));
+        }
         for (&field, (_, wanted)) in &self.wanted.settings {
             let present = get(before, field);
             let value = match field {
@@ -87,8 +106,8 @@ impl Context<'_> {
                 }
                 Field::Versioning if wanted.is_null() && !present.is_null() => SUSPENDED.into(),
                 Field::Policy => {
-                    let replaces = self.wanted.has_policy || self.prunes;
-                    let new = if replaces { wanted.clone() } else { policy::with_public(present, wanted) };
+                    let kept = get(&after, field);
+                    let new = if self.wanted.has_policy { wanted.clone() } else { policy::with_public(kept, wanted) };
                     if policy::is_same(&new, present) { present.clone() } else { new }
                 }
                 _ => wanted.clone(),
@@ -104,8 +123,7 @@ impl Context<'_> {
     }
 
     fn policy_of(&self, settings: &Settings) -> Option<CheckedPolicy> {
-        let text = settings.get(&Field::Policy)?.to_string();
-        check_policy(self.name, &text, settings.contains_key(&Field::Versioning)).ok()
+        policy_of(self.name, settings)
     }
 
     fn is_public(&self, settings: &Settings) -> bool {

@@ -65,6 +65,19 @@ pub(super) fn denies_missing_in(policy: &Value, other: &Value) -> Vec<Value> {
     denies.filter(|deny| !known.contains(&canonical_json(deny))).cloned().collect()
 }
 
+/// Returns a policy without its allows. It is null if no statement remains.
+pub(super) fn only_denies(policy: &Value) -> Value {
+    let denies = denies_missing_in(policy, &Value::Null);
+    if denies.is_empty() {
+        return Value::Null;
+    }
+    let mut policy = policy.clone();
+    if denies.len() < statements(&policy).len() {
+        policy["Statement"] = denies.into();
+    }
+    policy
+}
+
 /// Returns a policy, which may be null, with further statements.
 pub(super) fn with_statements(policy: &Value, more: Vec<Value>) -> Value {
     let all: Vec<_> = statements(policy).into_iter().cloned().chain(more).collect();

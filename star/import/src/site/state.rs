@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use star_client::StarClient;
-use star_core::security::{KeyRecord, Keyring};
+use star_core::security::{KeyRecord, Keyring, RevokedSecrets};
 use star_s3::{
     S3Error,
     bucket_settings::{self, Stored},
@@ -26,6 +26,7 @@ use crate::settings::Document;
 pub struct State {
     pub(super) buckets: BTreeMap<String, Settings>,
     pub(super) keys: Vec<KeyRecord>,
+    pub(super) revoked: RevokedSecrets,
     /// The buckets that [`Self::find_empty`] has found.
     pub(super) empty: BTreeSet<String>,
     /// Whether the servers enforce other denies than the policies have, as after an interrupted run.
@@ -38,8 +39,9 @@ impl State {
         let stored = Box::pin(bucket_settings::read_all(client)).await?;
         let buckets = stored.iter().map(|bucket| (bucket.name.clone(), settings(bucket))).collect();
         let mut state = Self { buckets, ..Self::default() };
-        if let Some(Keyring { keys, deny_rules, .. }) = keyring {
+        if let Some(Keyring { keys, deny_rules, revoked, .. }) = keyring {
             state.keys.clone_from(keys);
+            state.revoked.clone_from(revoked);
             state.has_outdated_denies = Box::pin(buckets::deny_rules(client, deny_rules)).await? != *deny_rules;
         }
         Ok(state)

@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
-use star_core::{Clock, Time, security::UseRecorder};
+use star_core::{
+    Clock, Time,
+    security::{RevokedSecrets, UseRecorder},
+};
 
 use super::{AccessKey, session};
 use crate::error::{Code, Result, S3Error, ensure};
@@ -54,6 +57,11 @@ impl Keys {
     /// Removes a key of [`Self::fixed`].
     pub fn remove_fixed(&self, id: &str) {
         self.0.write().fixed.remove(id);
+    }
+
+    /// Removes the keys of [`Self::fixed`] whose secrets the cluster has revoked, and returns their ids.
+    pub fn remove_revoked(&self, revoked: &RevokedSecrets) -> Vec<String> {
+        self.0.write().fixed.extract_if(.., |_, key| revoked.contains(&key.secret)).map(|(id, _)| id).collect()
     }
 
     /// Lets the cluster's keys be used until this time. Later requests get status 503, because their key may be revoked.

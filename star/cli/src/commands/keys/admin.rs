@@ -144,7 +144,7 @@ impl<'a> Admin<'a> {
 
     /// Changes the keyring, and waits until the servers enforce it. `change` may run several times, also on its own result.
     ///
-    /// It checks nothing. To add or change a key, use [`Self::change_keys`].
+    /// It records the secrets that the change revokes, and checks nothing. To add or change a key, use [`Self::change_keys`].
     pub(super) async fn update(
         &self,
         mut change: impl FnMut(&mut Keyring) -> Result<(), CliError>,
@@ -157,6 +157,7 @@ impl<'a> Admin<'a> {
             }
             let mut after = before.clone();
             change(&mut after)?;
+            after.revoked.record(&before.keys, &after.keys);
             if after == before {
                 self.await_servers(revision).await;
                 return Ok(after);

@@ -71,14 +71,20 @@ fn validate(before: &Keyring, after: &Keyring) -> Result<(), CliError> {
         if after.keys.iter().filter(|other| other.name == *name || other.id == *id).count() > 1 {
             return Err(CliError::new(format!("another key has the name {name:?} or the id {id} already")));
         }
+        // A change that allows a revoked secret forgets it. One that merges a saved record may list a secret that two keys have shared.
+        if [before, after].iter().all(|keyring| keyring.revoked.regained_by(key, *old).is_some()) {
+            return Err(CliError::new(format!("the secret for the key {name:?} was revoked or replaced earlier"))
+                .hint("nothing was changed. Use a new secret, or pass --allow-revoked if nobody else has this one"));
+        }
         // The restore of a site expects this key as a start creates it.
         if old.is_some_and(|old| old.name == SingleSite::KEY_NAME) {
             return Err(CliError::new(format!("the key {name:?} belongs to `star s3 --single`, and cannot change"))
                 .hint("revoke it, and the next start adds a new one"));
         }
     }
-    let bytes = serde_json::to_vec(&after.keys)?.len();
-    if bytes > KEYS_BYTES_MAX && bytes > serde_json::to_vec(&before.keys)?.len() {
+    let size = |keyring: &Keyring| serde_json::to_vec(&keyring.keys).map(|it| it.len() + keyring.revoked.json_bytes());
+    let bytes = size(after)?;
+    if bytes > KEYS_BYTES_MAX && bytes > size(before)? {
         let why = format!("the client keys would take {bytes} bytes, and the limit is {KEYS_BYTES_MAX}");
         return Err(CliError::new(why).hint("nothing was changed. Revoke unused keys, or shorten their policies"));
     }

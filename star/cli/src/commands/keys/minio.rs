@@ -1,10 +1,6 @@
 //! `star keys import-minio`: adds a key for each user and service account of a `MinIO`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, io, path::PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -22,7 +18,7 @@ use super::{
 };
 use crate::{
     args::GlobalArgs,
-    commands::s3::{SingleSite, is_client_key},
+    commands::s3::SingleSite,
     connection,
     error::{CliError, CliResult, Exit},
     output,
@@ -39,7 +35,10 @@ The other keys are imported.";
 
 const STILL_WORKS: &str = "it is disabled or expired in MinIO, but its key still works. --update ends that";
 const NOT_COMPARED: &str = "Star's key with this id still works, and may allow more than MinIO does now";
-const NOT_IN_EXPORT: &str = "its key still works. If MinIO has deleted the account, run `star keys revoke`";
+const NOT_IN_EXPORT: &str = "MinIO has deleted or refuses the account, but its key still works. --update ends that";
+const DISABLED: &str = "MinIO has deleted or refuses the account, so its key has expired";
+const REVOKED: &str = "Star has revoked its secret, so it gets no key. --allow-revoked ID adds it again";
+const OWN_KEY: &str = "Star has a key with this id and another secret, which no import has written. It stays";
 const CONFLICT: &str =
     "Star has a key with this id, but with another secret, expiry or rights. --update replaces those";
 
@@ -51,9 +50,15 @@ pub(super) struct MinioArgs {
     /// The name of the root user, which the export lacks. Without it, that user's service accounts are skipped
     #[arg(long, value_name = "NAME")]
     root_user: Option<String>,
-    /// Replace the secret, expiry and rights of keys that differ from the export
+    /// Replace the secret, expiry and rights of keys that differ from the export, and disable the keys of deleted accounts
     #[arg(long)]
     update: bool,
+    /// Add the account with this id although Star has revoked its secret; can be repeated
+    #[arg(long, value_name = "ID")]
+    allow_revoked: Vec<String>,
+    /// Import the source's own users although the export has traces of LDAP
+    #[arg(long)]
+    ldap_is_off: bool,
     /// Show the result, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -72,9 +77,16 @@ impl Row<'_> {
         self.key.map_or(&self.account.id, |key| &key.name)
     }
 
+    fn is_own_key(&self) -> bool {
+        let keys = self.key.zip(self.account.key.as_ref());
+        keys.is_some_and(|(key, imported)| !key.is_from_minio && !key.has_secret(&imported.secret))
+    }
+
     /// Returns the kind and the text of each difference that makes the command fail.
     fn problems(&self) -> Vec<(&'static str, &str)> {
         let kind = match self.outcome {
+            Outcome::Revoked => return Vec::new(),
+            Outcome::Conflict if self.is_own_key() => return vec![("conflict", OWN_KEY)],
             Outcome::Conflict => {
                 let has_ended = self.account.key.as_ref().is_some_and(is_expired) && !self.key.is_some_and(is_expired);
                 return vec![("conflict", if has_ended { STILL_WORKS } else { CONFLICT })];
@@ -91,7 +103,7 @@ impl Row<'_> {
 
     /// The warnings describe the translation, so they do not hold for a key with other contents.
     fn warnings(&self) -> impl Iterator<Item = &String> {
-        self.account.remarks.warnings.iter().filter(|_| self.outcome != Outcome::Conflict)
+        self.account.remarks.warnings.iter().filter(|_| !matches!(self.outcome, Outcome::Conflict | Outcome::Revoked))
     }
 
     fn json(&self) -> Value {
@@ -110,7 +122,7 @@ impl Row<'_> {
 }
 
 pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliResult {
-    let export = Export::read(&args.file).map_err(|error| {
+    let mut export = Export::read(&args.file).map_err(|error| {
         CliError::usage(output::printable(&format!("cannot import {}: {error}", args.file.display())))
             .hint("pass the archive that `mc admin cluster iam export ALIAS` writes")
     })?;
@@ -121,9 +133,15 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
              or create the cluster's first one with `star keys init`",
         ));
     }
+    if args.ldap_is_off {
+        export.ignore_ldap();
+    }
     let now_ms = Clock.unix_ms();
     let accounts = export.translate(args.root_user.as_deref(), now_ms);
-    let (keyring, outcomes) = connection::runtime()?.block_on(Box::pin(async {
+    if let Some(id) = args.allow_revoked.iter().find(|id| accounts.iter().all(|account| account.id != **id)) {
+        return Err(CliError::usage(format!("--allow-revoked names {id:?}, but the export has no such account")));
+    }
+    let (keyring, outcomes, ended) = connection::runtime()?.block_on(Box::pin(async {
         let admin = Admin::connect(global, config).await?;
         write(&admin, args, &accounts, now_ms).await
     }))?;
@@ -134,20 +152,19 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         .zip(outcomes)
         .map(|(account, outcome)| Row { account, outcome, key: by_id.get(&account.id).copied() })
         .collect();
-    // They may be those of accounts that were deleted since an earlier import.
-    let exported: BTreeSet<_> = accounts.iter().map(|account| &account.id).collect();
-    let is_absent = |key: &&KeyRecord| !exported.contains(&key.id) && !is_client_key(&key.id) && !is_expired(key);
-    let absent = keyring.keys.iter().filter(is_absent).filter(|key| key.name != SingleSite::KEY_NAME);
-    let absent: Vec<_> = absent.map(|key| key.name.as_str()).collect();
+    let absent = if args.update { &[] } else { &ended[..] };
+    let disabled = if args.update { &ended[..] } else { &[] };
     let differing = rows.iter().filter(|row| !row.problems().is_empty()).count() + absent.len();
     // A closed stdout must not hide that the import is incomplete.
     if global.json {
         let status = if differing == 0 { "OK" } else { "INCOMPLETE" };
         let keys: Vec<_> = rows.iter().map(Row::json).collect();
-        output::json_line(&json!({"status": status, "dry_run": args.dry_run, "keys": keys, "not_in_export": absent}))
-            .ok();
+        let fields = json!({
+            "status": status, "dry_run": args.dry_run, "keys": keys, "not_in_export": absent, "disabled": disabled,
+        });
+        output::json_line(&fields).ok();
     } else {
-        print(&rows, &absent, args.dry_run).ok();
+        print(&rows, absent, disabled, args.dry_run).ok();
     }
     if export.external_users() > 0 {
         let users = counted(export.external_users() as u64, "user");
@@ -164,19 +181,25 @@ pub(super) fn run(global: &GlobalArgs, config: Config, args: &MinioArgs) -> CliR
         .report(false))
 }
 
+/// Returns the resulting keys, the outcome of each account, and the names of the keys whose accounts have ended.
 async fn write(
     admin: &Admin<'_>,
     args: &MinioArgs,
     accounts: &[Account],
     now_ms: u64,
-) -> Result<(Keyring, Vec<Outcome>), CliError> {
-    let merge = |keyring: &mut Keyring| iam::merge(keyring, accounts, args.update, SingleSite::KEY_NAME, now_ms);
+) -> Result<(Keyring, Vec<Outcome>, Vec<String>), CliError> {
+    let merge = |keyring: &mut Keyring| {
+        let keys = accounts.iter().filter_map(|account| account.key.as_ref());
+        keys.filter(|key| args.allow_revoked.contains(&key.id)).for_each(|key| keyring.revoked.forget(&key.secret));
+        iam::merge(keyring, accounts, args.update, SingleSite::KEY_NAME, now_ms)
+    };
     let before = admin.read().await?.1;
     let mut planned = before.clone();
     let mut outcomes = merge(&mut planned);
+    let ended = iam::disable_ended(&mut planned, accounts, args.update, now_ms);
     if args.dry_run {
         Box::pin(admin.check_change(&before, &planned)).await?;
-        return Ok((planned, outcomes));
+        return Ok((planned, outcomes, ended));
     }
     let change = |keyring: &mut Keyring| {
         // After a lost response, this finds its own keys.
@@ -185,19 +208,23 @@ async fn write(
                 *outcome = latest;
             }
         }
+        iam::disable_ended(keyring, accounts, args.update, now_ms);
         Ok(())
     };
     let after = Box::pin(admin.change_keys(change)).await?;
-    Ok((after, outcomes))
+    Ok((after, outcomes, ended))
 }
 
-fn print(rows: &[Row<'_>], absent: &[&str], is_dry_run: bool) -> io::Result<()> {
+fn print(rows: &[Row<'_>], absent: &[String], disabled: &[String], is_dry_run: bool) -> io::Result<()> {
     let [add, update] = if is_dry_run { ["would add", "would update"] } else { ["added", "updated"] };
     let mut warnings: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
     for row in rows {
         if let (Outcome::Added | Outcome::Updated, Some(key)) = (row.outcome, row.key) {
             let verb = if row.outcome == Outcome::Added { add } else { update };
             output::line(output::printable(&format!("{verb} {} ({}): {}", key.name, key.id, describe_key(key))))?;
+        }
+        if row.outcome == Outcome::Revoked {
+            output::line(output::printable(&format!("revoked: {}: {REVOKED}", row.name())))?;
         }
         row.warnings().for_each(|text| warnings.entry(text).or_default().push(row.name()));
     }
@@ -212,12 +239,16 @@ fn print(rows: &[Row<'_>], absent: &[&str], is_dry_run: bool) -> io::Result<()> 
     for name in absent {
         output::line(format!("not-in-export: {name}: {NOT_IN_EXPORT}"))?;
     }
+    for name in disabled {
+        output::line(format!("{}: {name}: {DISABLED}", if is_dry_run { "would disable" } else { "disabled" }))?;
+    }
     let count = |outcome: Outcome| rows.iter().filter(|row| row.outcome == outcome).count() as u64;
     let mut parts = vec![format!("{add} {}", counted(count(Outcome::Added), "key"))];
     parts.extend(output::nonzero(&[
         (count(Outcome::Updated), if is_dry_run { "to update" } else { "updated" }),
         (count(Outcome::Unchanged), "unchanged"),
         (count(Outcome::Conflict), "in conflict"),
+        (count(Outcome::Revoked), "revoked"),
         (count(Outcome::Skipped), "skipped"),
     ]));
     output::line(parts.join(", "))

@@ -32,6 +32,9 @@ pub(super) struct NewSecretArgs {
     /// Take the key's id and the new secret from this file, or from stdin for `-`, instead of generating the secret
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
+    /// Accept the secret of --credentials although it was revoked or replaced
+    #[arg(long, requires = "credentials")]
+    allow_revoked: bool,
     /// The key file; `-` is stdout [default: NAME.key]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -58,6 +61,9 @@ pub(super) async fn add(admin: &Admin<'_>, args: &NewSecretArgs) -> Result<(), C
         |bytes: &[u8]| KeyFile::parse(bytes).is_ok_and(|file| file.id == before.id && before.has_secret(&file.secret));
     let file = PrivateOutput::open(&key_file_path(name, args.output.as_deref()), is_own)?;
     let add = |keyring: &mut Keyring| {
+        if args.allow_revoked {
+            keyring.revoked.forget(&planned.secret);
+        }
         let key = find_mut(keyring, &before)?;
         if key.secret != planned.secret {
             key.add_secret(Some(planned.secret.clone()), old_expires_ms, Clock.unix_ms())?;

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use star_core::{
     config::expand_home,
-    security::{KeyRecord, Rights, Secret},
+    security::{KeyRecord, RevokedSecrets, Rights, Secret},
 };
 use star_s3::AccessKey;
 use tracing::warn;
@@ -65,6 +65,19 @@ impl AdminKey {
         Self::from_pair((AWS_ID, id), (AWS_SECRET, secret))
     }
 
+    /// Returns `None` for a revoked key of the `AWS_` variables, which were probably set for an application. Fails for an explicit one.
+    pub(super) fn unless_revoked(self, revoked: &RevokedSecrets) -> Result<Option<Self>, CliError> {
+        if !revoked.contains(&self.secret) {
+            return Ok(Some(self));
+        }
+        if self.variable != Some(AWS_SECRET) {
+            return Err(CliError::usage(format!("the secret for {ID} is that of a revoked key"))
+                .hint("give the admin key a new secret, or unset its variables"));
+        }
+        warn!("{AWS_SECRET} is a revoked secret, so it does not become the admin key; {ID} sets that");
+        Ok(None)
+    }
+
     /// Returns a random key whose id differs in form from those of client keys.
     pub(super) fn generate() -> Result<Self, CliError> {
         let KeyRecord { id, secret, .. } = KeyRecord::generate("s3", all_rights())?;
@@ -105,7 +118,7 @@ pub(super) fn all_rights() -> Rights {
 }
 
 /// Returns whether an id has the form of a generated client key, or of a temporary one.
-pub(crate) fn is_client_key(id: &str) -> bool {
+fn is_client_key(id: &str) -> bool {
     id.strip_prefix("STAR")
         .or(id.strip_prefix("STMP"))
         .is_some_and(|rest| rest.len() == 16 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))

@@ -124,6 +124,9 @@ impl Poller {
                 warn!(id, "the cluster now requires keys, so the key from this gateway's start is no longer accepted");
                 self.keys.remove_fixed(&id);
             }
+            for id in self.keys.remove_revoked(&keyring.revoked) {
+                warn!(id, "the cluster has revoked the secret of this gateway's admin key. Start it with another one");
+            }
             self.deny_rules.send_replace(keyring.deny_rules);
             let records = keyring.keys;
             info!(count = records.len(), "loaded the client keys");

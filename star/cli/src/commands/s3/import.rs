@@ -39,7 +39,8 @@ Examples:
   star s3 import http://minio:9000 --skip logs:acl  accept that the ACLs of one bucket differ
 The source's key comes from --credentials, or from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
 The source is only read. Run the command again to resume, or to fetch what has changed.
-Nothing that clients have written to Star is replaced or removed. With `star s3 --single`, add --config DATA/config.toml.
+Nothing that clients have written to Star is replaced or removed, and nothing that they have deleted comes back.
+With `star s3 --single`, add --config DATA/config.toml.
 Exit code 1: the import failed, or has listed something that it did not carry over.";
 
 const REDRAW_EVERY: Duration = Duration::from_millis(200);
@@ -76,6 +77,9 @@ pub(super) struct ImportArgs {
     /// Remove imported versions and settings that the source no longer has
     #[arg(long)]
     delete: bool,
+    /// Copy again what was deleted in Star after an import, in the named buckets
+    #[arg(long, requires = "buckets")]
+    copy_deleted: bool,
     /// Compare both sides, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -120,6 +124,7 @@ impl ImportArgs {
         options.prefix.clone_from(&self.prefix);
         options.parallel = self.parallel.into();
         options.delete = self.delete;
+        options.copy_deleted = self.copy_deleted;
         options.dry_run = self.dry_run;
         options.quick = self.quick;
         options.opaque_etags = self.opaque_etags;

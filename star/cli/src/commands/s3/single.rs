@@ -83,6 +83,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         // In memory, the lease does not depend on the speed of a disk.
         config.control.directory = store.path().join("control");
     }
+    let given_key = given_key.map_or(Ok(None), |key| key.unless_revoked(&repair::revoked_secrets(&config)?))?;
     let key = given_key.map_or_else(|| data.generated_key(consent), Ok)?;
     let mut admin = admin_options(global, args, &config, Some(&key));
     admin.s3_endpoint = Some(endpoint.clone());

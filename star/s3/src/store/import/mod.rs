@@ -1,6 +1,7 @@
 //! The bucket that an import writes to.
 
 mod compare;
+mod copied;
 mod description;
 mod digest;
 mod origin;
@@ -79,7 +80,7 @@ impl Target {
         if self.recorded_setting(SOURCE).await? != Some(self.source.to_record()) {
             self.record_setting(SOURCE, self.source.to_record()).await?;
         }
-        Ok(())
+        self.record_bucket().await
     }
 
     /// Returns the names of the buckets that were last imported from the server at `address`.

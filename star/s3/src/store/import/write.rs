@@ -193,6 +193,11 @@ impl Target {
 
     /// Removes a version that [`Self::imported`] has returned, unless a client has changed it or it is locked.
     pub async fn remove(&self, key: &str, version: &Version) -> Result<()> {
+        self.remove_version(key, version).await?;
+        self.forget_copied(key, version).await
+    }
+
+    async fn remove_version(&self, key: &str, version: &Version) -> Result<()> {
         let name = Name::listed(&self.name, key);
         let bucket = self.bucket().await?;
         if bucket.is_versioned() {

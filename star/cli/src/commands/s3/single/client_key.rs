@@ -48,7 +48,7 @@ async fn find_or_add(
             return Ok((revision, key.clone()));
         }
         let mut key = KeyRecord::generate(NAME, all_rights())?;
-        if let Some(file) = restored {
+        if let Some(file) = restored.filter(|file| !keyring.revoked.contains(&file.secret)) {
             key = key.with_credentials(file.id.clone(), file.secret.clone())?;
         }
         keyring.keys.push(key.clone());

@@ -10,7 +10,12 @@ use star_control::{
     plan::{RecoveryRequest, plan_recovery},
     plane::Revision,
 };
-use star_core::{Clock, cluster::ServerInfo, config::Config, security::ServerMode};
+use star_core::{
+    Clock,
+    cluster::ServerInfo,
+    config::Config,
+    security::{Keyring, RevokedSecrets, ServerMode},
+};
 use star_journal::has_recoverable_data;
 use star_raft::{RaftOptions, StartError, recovery};
 use tracing::warn;
@@ -102,6 +107,15 @@ pub(super) fn check(config: &Config, data: &DataDirectory, consent: Consent) -> 
         rebuild_control(&options, data, document, client_keys.is_some() && !loses_client_keys)?;
     }
     key_damage.map_or(Ok(()), |damage| damage.repair(data))
+}
+
+/// Reads the revoked secrets before the server starts. [`check`] must have passed, so a missing or damaged file has no keys.
+pub(super) fn revoked_secrets(config: &Config) -> Result<RevokedSecrets, CliError> {
+    let options = raft_options(config, SERVER_NAME, &config.cluster.servers[0].addr);
+    let Some(found) = read_control(&options)?.unwrap_or_default().client_keys else {
+        return Ok(RevokedSecrets::default());
+    };
+    Ok(Keyring::decrypt(&found.value, &config.key_folder().read()?.secret)?.revoked)
 }
 
 /// Reads the control plane's file. The inner error says why it is damaged.
