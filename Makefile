@@ -162,17 +162,9 @@ measure-upgrade: ## Upgrade three servers of the program OLD with OBJECTS=100000
 sanitize: ## Run the tests of the mapped store under the address sanitizer
 	scripts/sanitize.sh address
 
-clean: ## Stop the services, and delete the build output and all stored objects, logs and Redis data in .star
-	@# The configuration may name journals outside .star, such as those of a real cluster.
-	if [ -x $(TARGET)/service_manager ]; then \
-		$(TARGET)/service_manager stop all && \
-		if [ -d .star ]; then \
-			STAR_SERVICE__DIRECTORY=.star STAR_JOURNAL__DIRECTORY=.star/journal \
-				$(TARGET)/service_manager stop all --lose-objects --config config.toml; \
-		fi; \
-	fi
+clean: ## Stop the services, and delete the build output. The objects in .star stay
+	if [ -x $(TARGET)/service_manager ]; then $(TARGET)/service_manager stop all; fi
 	$(CARGO) clean
-	rm -rf .star
 
 tools:
 	@scripts/need.sh cc

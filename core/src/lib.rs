@@ -17,6 +17,8 @@ pub mod durable_file;
 pub mod error;
 #[cfg(feature = "server")]
 pub mod gateways;
+#[cfg(feature = "server")]
+pub mod git_ignore;
 pub mod health;
 pub mod hex;
 pub mod ids;
@@ -49,6 +51,7 @@ pub mod space;
 pub mod status;
 pub mod storage;
 pub mod store;
+pub mod terminal;
 pub mod time;
 pub mod view;
 

@@ -18,9 +18,10 @@ pub use rotation::{FILE_BYTES_MAX, FILES_KEPT, open_file};
 
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{
+    field::RecordFields,
     fmt::{
         FmtContext, FormatEvent, FormatFields,
-        format::{Format, JsonFields, Writer},
+        format::{DefaultFields, Format, JsonFields, Writer},
     },
     layer::SubscriberExt,
     registry::LookupSpan,
@@ -28,7 +29,7 @@ use tracing_subscriber::{
 };
 
 use self::repeats::RepeatFilter;
-use crate::config::{LogConfig, LogFormat};
+use crate::{config::{LogConfig, LogFormat}, terminal};
 
 /// Libraries that speak of every step they take, also where nothing is wrong: silent unless they are asked for by name.
 const SILENT: &str = "openraft=off,lsm_tree=off,sfa=off,";
@@ -58,6 +59,7 @@ pub fn init(config: &LogConfig, server: &str) -> Result<(), LogError> {
     let set_up = match config.format {
         LogFormat::Text => builder
             .with_ansi(ansi)
+            .fmt_fields(EscapedFields)
             .event_format(Named { server, format: config.format, line: Format::default() })
             .finish()
             .with(RepeatFilter)
@@ -102,6 +104,17 @@ pub fn log_panics() {
     }));
 }
 
+/// Escapes control characters in an event's message and fields, which may hold keys and other text of clients.
+struct EscapedFields;
+
+impl<'a> FormatFields<'a> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'a>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&terminal::escape(&text))
+    }
+}
+
 /// Puts the server's name at the beginning of each line, or into the first field of each JSON object.
 struct Named<F> {
     server: String,
@@ -122,6 +135,7 @@ where
         }
         let mut line = String::new();
         self.line.format_event(context, Writer::new(&mut line), event)?;
+        let line = terminal::escape_json(&line);
         let name = serde_json::to_string(&self.server).map_err(|_| fmt::Error)?;
         match line.strip_prefix('{') {
             Some(rest) => write!(out, r#"{{"server":{name},{rest}"#),

@@ -128,7 +128,9 @@ impl Directory {
     /// Makes the directory, and those for logs in it.
     pub(crate) fn create(&self) -> Result<(), ServiceError> {
         let logs = self.0.join("logs");
-        fs::create_dir_all(&logs).map_err(ServiceError::io("create the directory", logs))
+        fs::create_dir_all(&logs).map_err(ServiceError::io("create the directory", logs))?;
+        star_core::git_ignore::add(&self.0, &star_core::git_ignore::SERVICE_ENTRIES);
+        Ok(())
     }
 
     /// Where the output of a process goes.

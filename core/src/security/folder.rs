@@ -15,7 +15,7 @@ use super::{
     key_file::{read_bounded, without_bom},
     tls,
 };
-use crate::durable_file::{self, sync_parent};
+use crate::{durable_file::{self, sync_parent}, git_ignore};
 
 /// Either of these two makes a directory a key folder. Another directory named `keys` is ignored.
 const SECRET: &str = "cluster.secret";
@@ -96,6 +96,10 @@ pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl KeyFolder {
+    /// The names of the files that a key folder may have.
+    pub const FILES: [&str; 8] =
+        [SECRET, SERVER_NAME, CA_CERTIFICATE, CA_KEY, NEXT_CA_KEY, SERVER_CERTIFICATE, SERVER_KEY, REQUIRED];
+
     /// Names the folder at `path`. The empty path stands for none.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
@@ -166,7 +170,15 @@ impl KeyFolder {
             sync_parent(&self.0)
         };
         create().map_err(|error| KeyError::io("create", &self.0, &error))?;
+        git_ignore::add(&self.0, &Self::FILES);
         files.iter().try_for_each(|(name, text)| self.write(name, text))
+    }
+
+    /// Makes Git ignore the folder's files, if it exists.
+    pub fn ignore_in_git(&self) {
+        if self.exists() {
+            git_ignore::add(&self.0, &Self::FILES);
+        }
     }
 
     /// Reads the folder. [`super::Certificates::new`] validates the result.

@@ -141,14 +141,14 @@ impl Drop for ManagedPlace {
     }
 }
 
-/// All files under a directory; none if it is not there.
+/// All files under a directory, except those for Git; none if it is not there.
 pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => panic!("{}: {error}", directory.display()),
     };
-    let paths = entries.map(|entry| entry.expect("an entry").path());
+    let paths = entries.map(|entry| entry.expect("an entry").path()).filter(|path| !path.ends_with(".gitignore"));
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 

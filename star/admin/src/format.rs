@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-/// Escapes all control characters, so that a key or a file name can neither break a line nor control a terminal.
+/// Escapes all control characters, including bidirectional ones, so that a name can neither break a line nor control a terminal.
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for one in text.chars() {
-        if one.is_control() { shown.extend(one.escape_default()) } else { shown.push(one) }
+        if star_core::terminal::is_control(one) { shown.extend(one.escape_default()) } else { shown.push(one) }
     }
     shown
 }

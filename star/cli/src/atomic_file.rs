@@ -11,7 +11,7 @@ use std::{
 
 use star_core::durable_file::{sync_directory, sync_parent};
 
-use crate::{file_access, syncing_file::SyncingFile};
+use crate::{file_access, private_files, syncing_file::SyncingFile};
 
 /// The kernel's limit on a chain of symbolic links.
 const LINKS_MAX: usize = 40;
@@ -23,6 +23,8 @@ pub(crate) struct AtomicFile {
     path: PathBuf,
     /// The temporary file. `None` for a device or a pipe, and after the rename.
     part: Option<PathBuf>,
+    /// Whether the file holds keys or a backup, which Git must neither add nor clean.
+    is_private: bool,
 }
 
 impl AtomicFile {
@@ -39,7 +41,8 @@ impl AtomicFile {
         let Some(existing) = fs::metadata(path).ok().filter(|found| is_shared && found.is_file()) else {
             return Self::open(path, mode);
         };
-        let new = Self::create(path)?;
+        let mut new = Self::create(path)?;
+        new.is_private = false;
         if new.is_regular() {
             file_access::inherit(new.file(), path, &existing)?;
         }
@@ -53,13 +56,13 @@ impl AtomicFile {
             } else {
                 SyncingFile::new(File::options().append(true).open(path)?)
             };
-            return Ok(Self { output, path: path.to_owned(), part: None });
+            return Ok(Self { output, path: path.to_owned(), part: None, is_private: false });
         };
         let mut name = path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.part", std::process::id()));
         let part = path.with_file_name(name);
         let file = File::options().write(true).create(true).truncate(true).mode(mode).open(&part)?;
-        Ok(Self { output: SyncingFile::new(file), path, part: Some(part) })
+        Ok(Self { output: SyncingFile::new(file), path, part: Some(part), is_private: mode & 0o044 == 0 })
     }
 
     /// Returns the open file.
@@ -112,6 +115,9 @@ impl AtomicFile {
         let Some(part) = &self.part else { return Ok(()) };
         fs::rename(part, &self.path)?;
         self.part = None;
+        if self.is_private {
+            private_files::exclude_from_git(&self.path);
+        }
         sync_parent(&self.path)
     }
 }

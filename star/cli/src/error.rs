@@ -2,12 +2,11 @@
 
 use std::{io, process::ExitCode};
 
-use clap::builder::styling::{AnsiColor, Style};
 use serde_json::json;
 use star::{ClientError, StartError};
-use star_core::{config::ConfigError, network::NetworkError};
+use star_core::{config::ConfigError, network::NetworkError, terminal};
 
-use crate::output;
+use crate::output::{self, BAD, HINT};
 
 /// The hint for a value that exceeds the limit in the command's own configuration.
 pub(crate) const RAISE_VALUE_LIMIT: &str =
@@ -158,19 +157,18 @@ impl CliError {
             // Nothing is left to do if even this cannot be written.
             let _ = output::json_line(&line);
         }
-        let red = Style::new().bold().fg_color(Some(AnsiColor::Red.into()));
-        let cyan = Style::new().bold().fg_color(Some(AnsiColor::Cyan.into()));
         // A server's last words come before its error.
         star_core::logger::flush();
         for (place, reason) in self.reasons().iter().enumerate() {
+            let reason = terminal::escape(reason);
             output::note(if place == 0 {
-                format!("{red}error{red:#}: {reason}")
+                format!("{BAD}error{BAD:#}: {reason}")
             } else {
                 format!("  because: {reason}")
             });
         }
         if let Some(hint) = &self.hint {
-            output::note(format!("{cyan}hint{cyan:#}: {hint}"));
+            output::note(format!("{HINT}hint{HINT:#}: {}", terminal::escape(hint)));
         }
         self.exit
     }

@@ -23,6 +23,7 @@ mod laboratory;
 mod memory;
 pub mod names;
 pub mod output;
+mod private_files;
 pub mod processes;
 mod restart;
 pub mod settings;

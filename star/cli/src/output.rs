@@ -11,6 +11,7 @@ use comfy_table::{CellAlignment, Table, TableComponent, presets};
 use serde::Serialize;
 pub use star_admin::format::{bytes, count, uptime};
 pub(crate) use star_admin::format::{objects, printable, time};
+use star_core::terminal;
 
 use crate::{
     args::GlobalArgs,
@@ -23,6 +24,8 @@ pub const GOOD: Style = Style::new().fg_color(Some(clap::builder::styling::Color
 pub const BAD: Style = Style::new().bold().fg_color(Some(clap::builder::styling::Color::Ansi(AnsiColor::Red)));
 /// What stands out.
 pub const STRONG: Style = Style::new().bold();
+/// The label of a hint.
+pub(crate) const HINT: Style = STRONG.fg_color(Some(clap::builder::styling::Color::Ansi(AnsiColor::Cyan)));
 
 static ENDS_WITH_READER: AtomicBool = AtomicBool::new(true);
 
@@ -50,15 +53,33 @@ fn end_line(out: &mut impl Write, written: io::Result<()>) -> io::Result<()> {
 /// Prints a value as JSON on one line.
 pub fn json_line(value: &impl Serialize) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let written = serde_json::to_writer(&mut out, value).map_err(io::Error::from);
+    let written = if out.is_terminal() {
+        out.write_all(terminal::escape_json(&serde_json::to_string(value)?).as_bytes())
+    } else {
+        serde_json::to_writer(&mut out, value).map_err(io::Error::from)
+    };
     end_line(&mut out, written)
 }
 
 /// Prints text on a line of its own. Unlike `println!` it does not panic if nobody reads any more.
 pub fn line(text: impl AsRef<str>) -> io::Result<()> {
     let mut out = anstream::stdout().lock();
-    let written = out.write_all(text.as_ref().as_bytes());
+    let text = text.as_ref();
+    let written = if stdout_is_terminal() { write_styled(&mut out, text) } else { out.write_all(text.as_bytes()) };
     end_line(&mut out, written)
+}
+
+/// Writes text with all control characters escaped, except those of this program's own styles.
+fn write_styled(out: &mut impl Write, mut text: &str) -> io::Result<()> {
+    let styles = [GOOD, BAD, STRONG, HINT].map(|style| style.to_string());
+    let reset = format!("{STRONG:#}");
+    while let Some(start) = text.find('\x1b') {
+        let (plain, rest) = text.split_at(start);
+        let style = styles.iter().chain([&reset]).filter(|style| rest.starts_with(*style)).max_by_key(|one| one.len());
+        write!(out, "{}{}", terminal::escape(plain), style.map_or("\\u{1b}", String::as_str))?;
+        text = &rest[style.map_or(1, String::len)..];
+    }
+    out.write_all(terminal::escape(text).as_bytes())
 }
 
 /// Prints the result of a command: `json` with `--json`, and otherwise `text`.
@@ -75,19 +96,17 @@ pub fn data_line(text: impl AsRef<str>) -> io::Result<()> {
 /// Like [`data_line`], for bytes that need not be UTF-8.
 pub(crate) fn bytes_line(bytes: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let written = if out.is_terminal() {
-        let shown = |one: char| {
-            if one.is_control() && !matches!(one, '\n' | '\t') {
-                one.escape_default().to_string()
-            } else {
-                one.to_string()
-            }
-        };
-        out.write_all(String::from_utf8_lossy(bytes).chars().map(shown).collect::<String>().as_bytes())
+    let written = write_data(&mut out, bytes);
+    end_line(&mut out, written)
+}
+
+/// Writes keys or values. A pipe or a file gets every byte; a terminal gets control characters escaped.
+pub(crate) fn write_data(out: &mut (impl Write + IsTerminal), bytes: &[u8]) -> io::Result<()> {
+    if out.is_terminal() {
+        out.write_all(terminal::escape(&String::from_utf8_lossy(bytes)).as_bytes())
     } else {
         out.write_all(bytes)
-    };
-    end_line(&mut out, written)
+    }
 }
 
 /// Returns a key as a field of a line: unchanged, or quoted if it contains a line break.
@@ -97,7 +116,7 @@ pub fn key_field(key: &str) -> String {
 
 /// Prints a note for people beside the output. The work goes on if nobody reads it.
 pub fn note(text: impl AsRef<str>) {
-    let _ = writeln!(anstream::stderr().lock(), "{}", text.as_ref());
+    let _ = write_styled(&mut anstream::stderr().lock(), &format!("{}\n", text.as_ref()));
 }
 
 /// Whether a person sees what is printed.
@@ -156,6 +175,14 @@ pub fn seconds(span: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_programs_own_styles_reach_a_terminal() {
+        let mut shown = Vec::new();
+        write_styled(&mut shown, &format!("{BAD}a{BAD:#}{}", "\x1b[8m\x1b]0;b\x07\u{202e}\r\n")).unwrap();
+        let escaped = r"\u{1b}[8m\u{1b}]0;b\u{7}\u{202e}\r";
+        assert_eq!(String::from_utf8(shown).unwrap(), format!("{BAD}a{BAD:#}{escaped}\n"));
+    }
 
     #[test]
     fn numbers_are_short_and_exact_enough() {

@@ -5,7 +5,7 @@
 
 use std::{
     fs::File,
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind, IsTerminal, Write},
     os::fd::AsFd,
 };
 
@@ -17,11 +17,13 @@ const UNSYNCED_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct SyncingFile {
     file: File,
     unsynced_bytes: usize,
+    /// A terminal gets control characters escaped.
+    is_terminal: bool,
 }
 
 impl SyncingFile {
     pub(crate) fn new(file: File) -> Self {
-        Self { file, unsynced_bytes: 0 }
+        Self { is_terminal: file.is_terminal(), file, unsynced_bytes: 0 }
     }
 
     /// Returns stdout without its lock and its line buffer.
@@ -44,6 +46,9 @@ impl SyncingFile {
 
 impl Write for SyncingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.is_terminal {
+            return crate::output::write_data(&mut self.file, bytes).map(|()| bytes.len());
+        }
         if self.unsynced_bytes == UNSYNCED_BYTES_MAX {
             self.sync()?;
             self.unsynced_bytes = 0;

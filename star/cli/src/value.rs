@@ -78,11 +78,11 @@ pub(crate) fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     file.finish().map_err(failed)
 }
 
-/// Writes a value to stdout as it is; text on a terminal gets an end of line.
+/// Writes a value to stdout as it is. A terminal gets control characters escaped, and an end of line.
 pub(crate) fn write_stdout(value: &[u8]) -> Result<(), CliError> {
     let mut out = io::stdout().lock();
-    out.write_all(value)?;
-    if io::stdout().is_terminal() && std::str::from_utf8(value).is_ok_and(|text| !text.ends_with('\n')) {
+    output::write_data(&mut out, value)?;
+    if io::stdout().is_terminal() && !value.ends_with(b"\n") {
         out.write_all(b"\n")?;
     }
     Ok(out.flush()?)

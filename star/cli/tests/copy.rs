@@ -54,6 +54,9 @@ fn a_tree_comes_back_and_only_changes_are_copied_again() {
     assert_eq!(counts(&place, "sync in star://p --dry-run", 0), [1016, 0, 0, 0]);
     assert_eq!(keys(&place), "");
     assert_eq!(counts(&place, "cp -r in star:p", 0), [1016, 0, 0, 0]);
+    for flags in [&[][..], &["-l"], &["-d", "/"]] {
+        assert_eq!(place.run(&[&["scan", "p/empty/"], flags].concat()).expect(0).stdout.lines().count(), 1010);
+    }
     assert_eq!(place.run(&["stat", "p/a b/ü 日本.JPG", "--json"]).expect(0).json()["content_type"], "image/jpeg");
     assert_eq!(counts(&place, "sync star://p out --dry-run --delete", 0), [1016, 0, 0, 0]);
     assert!(!place.path().join("out").exists());

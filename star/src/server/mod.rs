@@ -2,6 +2,7 @@
 
 mod confirmation;
 mod damaged_indexes;
+mod git_ignore;
 mod hosts;
 mod journal;
 mod key_index;
@@ -95,6 +96,7 @@ impl StarServer {
         let mut ports = Ports::read(&options);
         let protocol_file = options.protocol_file.clone();
         let mut writers = writers::plan(options)?;
+        let first_options = writers[0].options.clone();
         let mut listeners = ports.bind(&mut writers[1..], bound)?;
         let mut plane = plane::join(&writers[0].options, bound, &access, shared_settings)?;
         plane.is_shared = writers.len() > 1;
@@ -106,6 +108,7 @@ impl StarServer {
         // Only now is it certain that no other process runs as this server.
         ports.save();
         protocol_file.iter().for_each(|file| peer_protocol::record(file));
+        git_ignore::mark_directories(&first_options);
         let keys = keys.start(keys_plane, failure.clone()).map_err(HostError::from)?;
         Ok(Self { failure: failure.subscribe(), hosts: Hosts::start(launcher, prepared)?, _keys: keys })
     }

@@ -20,12 +20,12 @@ const PAGE_KEYS: usize = 1000;
 
 const EXAMPLES: &str = "\
 Examples:
-  star ls                     the first 1000 keys
-  star ls photos/ --all       every key that starts with photos/
+  star ls                     all keys
+  star ls photos/             every key that starts with photos/
   star ls --limit 10 --json   {\"keys\":[…],\"more\":true}
   star ls -l photos/          with times (UTC) and sizes
   star ls photos/ -d /        one level, like a directory: photos/2026/ stands for all keys below it
-  star ls tmp/ --all -z | xargs -0 -n 1 star stat
+  star ls tmp/ -z | xargs -0 -n 1 star stat
 Keys are fetched in pages, so a listing is not a point-in-time snapshot.";
 
 #[derive(Debug, Args)]
@@ -34,11 +34,11 @@ pub(crate) struct LsArgs {
     /// Only keys with this prefix
     #[arg(default_value = "", allow_negative_numbers = true)]
     prefix: String,
-    /// Maximum number of keys to print
-    #[arg(long, value_name = "COUNT", default_value_t = PAGE_KEYS, conflicts_with = "all")]
-    limit: usize,
-    /// Print all keys
-    #[arg(long)]
+    /// Maximum number of keys to print [default: all]
+    #[arg(long, value_name = "COUNT", conflicts_with = "all")]
+    limit: Option<usize>,
+    /// Print all keys, which is the default
+    #[arg(long, hide = true)]
     all: bool,
     /// End each key with a NUL byte instead of a line break, for `xargs -0`
     #[arg(short = 'z', long)]
@@ -59,7 +59,7 @@ pub(crate) struct LsArgs {
 pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
     connection::runtime()?.block_on(async {
         let client = connection::client(global, &args.connect).await?;
-        let limit = if args.all { usize::MAX } else { args.limit };
+        let limit = args.limit.filter(|_| !args.all).unwrap_or(usize::MAX);
         if args.long || args.delimiter.is_some() {
             return entries::print(global, args, &client, limit).await;
         }
@@ -80,7 +80,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &LsArgs) -> CliResult {
 }
 
 fn note_limit(limit: usize) {
-    output::note(format!("stopped after {limit} keys; use --all or a higher --limit to list more"));
+    output::note(format!("stopped after {limit} keys; omit --limit to list all"));
 }
 
 /// Prints one key a line. Fails in a pipe at a key with a line break, which the reader would take for two other keys.
@@ -101,7 +101,8 @@ fn print_with_nul(keys: &[String]) -> Result<(), CliError> {
         return Err(error.hint("use `star ls --json`"));
     }
     let mut out = io::stdout().lock();
-    keys.iter().try_for_each(|key| write!(out, "{key}\0"))?;
+    let page: Vec<u8> = keys.iter().flat_map(|key| key.bytes().chain([0])).collect();
+    output::write_data(&mut out, &page)?;
     Ok(out.flush()?)
 }
 

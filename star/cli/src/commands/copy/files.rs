@@ -13,7 +13,7 @@ use star::Expiry;
 use tokio::sync::mpsc;
 
 use super::exclude::Exclude;
-use crate::{error::CliError, output, transfer::blocking};
+use crate::{error::CliError, output, private_files::{PrivateEntries, is_private}, transfer::blocking};
 
 /// How many entries the walking thread may be ahead.
 const ENTRIES_AHEAD: usize = 1024;
@@ -47,6 +47,8 @@ pub(super) enum Kind {
     /// Something that cannot be an object, with the reason.
     Unsupported(&'static str),
     Unreadable(io::Error),
+    /// Star's own keys or data, which are neither copied nor deleted.
+    Private,
 }
 
 /// A cursor over the entries below a directory. It holds one directory's entries for each level.
@@ -175,6 +177,7 @@ impl Walk {
     /// Returns the sorted children of a folder, whose path is empty or ends with `/`.
     fn children(&self, folder: &str) -> io::Result<Vec<Child>> {
         let mut children = Vec::new();
+        let private = PrivateEntries::of(&self.root.join(folder));
         for entry in fs::read_dir(self.root.join(folder))? {
             let entry = entry?;
             let name = entry.file_name();
@@ -185,6 +188,8 @@ impl Walk {
             }
             let kind = match found {
                 _ if name.to_str().is_none() => Kind::Unsupported("its name is not valid UTF-8, so it cannot be a key"),
+                Ok(found) if private.contains(&entry.path(), &found) => Kind::Private,
+                Ok(_) if self.follow_symlinks && entry.path().is_symlink() && is_private(&entry.path()) => Kind::Private,
                 Ok(found) if found.is_file() => Kind::File(FileState::of(&found)),
                 Ok(found) if found.is_symlink() => Kind::Unsupported("it is a symbolic link"),
                 Ok(found) if !found.is_dir() => Kind::Unsupported("it is not a regular file"),

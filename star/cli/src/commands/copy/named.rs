@@ -15,6 +15,7 @@ use super::{
     job::Job,
     location::{Direction, folder_prefix},
     queue::Queue,
+    tree::refuse_private,
 };
 use crate::{
     error::{CliError, Exit},
@@ -67,6 +68,7 @@ fn upload(path: &Path, key: &str, is_folder: bool) -> Result<Job, CliError> {
             CliError::usage(format!("{name} is not a regular file")).hint("stream it with `star set KEY @FILE`")
         );
     }
+    refuse_private(path)?;
     let key = match path.file_name().and_then(|name| name.to_str()) {
         _ if !is_folder => key.to_owned(),
         Some(file_name) => folder_prefix(key) + file_name,
@@ -85,6 +87,7 @@ async fn download(client: &StarClient, key: &str, path: &Path, is_folder: bool) 
         let has_keys_below = !client.list(&folder_prefix(key), None, 1).await?.keys.is_empty();
         return Err(if has_keys_below { error.hint("add -r to copy the keys below it") } else { error });
     };
+    refuse_private(&if is_folder { path.join(last_name(key)) } else { path.to_owned() })?;
     Ok(if is_folder {
         Job::Download { key: key.to_owned(), info, target: Confined::new(path, last_name(key)) }
     } else {

@@ -1,6 +1,6 @@
 //! Plans the copies and deletes between a directory and a prefix. Both sides are read in key order, so neither is held in memory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{
     directory::{Confined, check_path},
@@ -14,7 +14,50 @@ use super::{
 use crate::{
     error::{CliError, Exit},
     output::{self, printable},
+    private_files::{PrivateEntries, REASON, is_private},
 };
+
+/// Fails for a source or a target that the user has named, if it belongs to a server or is a key file.
+pub(super) fn refuse_private(path: &Path) -> Result<(), CliError> {
+    if !is_private(path) {
+        return Ok(());
+    }
+    Err(CliError::usage(format!("cannot copy from or to {}: {REASON}", printable(&path.to_string_lossy())))
+        .hint("`star backup` saves a cluster. `star put KEY @FILE` and `star get KEY -o FILE` copy any single file"))
+}
+
+/// The folders above the latest target of a download, each with its private entries from before the download reached it.
+#[derive(Default)]
+struct PrivateTargets(Vec<Folder>);
+
+struct Folder {
+    path: PathBuf,
+    is_private: bool,
+    entries: PrivateEntries,
+}
+
+impl PrivateTargets {
+    fn contains(&mut self, root: &Path, relative: &str) -> bool {
+        let mut path = root.to_owned();
+        for (depth, name) in relative.split('/').enumerate() {
+            if self.0.get(depth).is_none_or(|folder| folder.path != path) {
+                self.0.truncate(depth);
+                let is_private = self.0.last().is_some_and(|parent| parent.holds_private(&path));
+                self.0.push(Folder { entries: PrivateEntries::of(&path), path: path.clone(), is_private });
+            }
+            path.push(name);
+        }
+        self.0[relative.matches('/').count()].holds_private(&path)
+    }
+}
+
+impl Folder {
+    fn holds_private(&self, path: &Path) -> bool {
+        self.is_private
+            || self.entries.has_name(path)
+            || path.symlink_metadata().is_ok_and(|found| self.entries.contains(path, &found))
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Tree {
@@ -40,6 +83,7 @@ impl Tree {
             let error = CliError::usage(format!("{} is not a directory", printable(&root.to_string_lossy())));
             return Err(error.hint("copy a single file with `star cp`, without -r"));
         }
+        refuse_private(root)?;
         Ok(Self { root: root.clone(), prefix: folder_prefix(key), is_upload, exclude })
     }
 
@@ -89,12 +133,15 @@ impl Tree {
 
     async fn download(&self, queue: &mut Queue) -> Result<(), CliError> {
         let mut objects = self.source_objects(queue).await?;
+        let mut targets = PrivateTargets::default();
         while let Some((path, info)) = objects.next().await? {
             if self.exclude.matches(&path, false) {
                 continue;
             }
             if let Err(reason) = check_path(&path) {
                 self.skip_key(queue, &path, reason);
+            } else if targets.contains(&self.root, &path) {
+                self.skip_key(queue, &path, "its place holds Star's own keys or data");
             } else if objects.is_folder(&path).await? {
                 self.skip_key(queue, &path, "other keys need its name for a directory");
             } else {
@@ -188,6 +235,10 @@ impl Tree {
         let path = self.root.join(&entry.path);
         match &entry.kind {
             Kind::File(_) => {}
+            Kind::Private => {
+                let name = printable(&path.to_string_lossy());
+                queue.context.progress.suspend(|| output::note(format!("excluded {name}: {REASON}")));
+            }
             Kind::Unsupported(reason) => queue.report.skipped(&path.to_string_lossy(), reason),
             Kind::Unreadable(error) => queue.report.failed(&path.to_string_lossy(), &error.to_string()),
         }

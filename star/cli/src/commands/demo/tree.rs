@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use star_core::config::LimitsConfig;
 
-use crate::{error::CliError, output};
+use crate::{error::CliError, output, private_files::PrivateEntries};
 
 /// Directories that are left out: histories and build products, which change while we look.
 const LEFT_OUT: [&str; 3] = [".git", "target", ".star"];
@@ -52,9 +52,11 @@ impl Tree {
                 }
             };
             entries.sort_by_key(fs::DirEntry::file_name);
+            let private = PrivateEntries::of(&directory);
             for entry in entries {
                 let path = entry.path();
                 match entry.file_type() {
+                    Ok(_) if entry.metadata().is_ok_and(|found| private.contains(&path, &found)) => {}
                     Ok(kind) if kind.is_dir() => {
                         if !LEFT_OUT.iter().any(|name| entry.file_name() == *name) {
                             directories.push(path);

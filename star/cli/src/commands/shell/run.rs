@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use star::{Options, Page, StarClient, Transport, WriteOptions};
+use star::{Options, StarClient, Transport, WriteOptions};
 use star_admin::status::{judge, storage::Storage};
 use star_core::{
     Clock, Version,
@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[(&str, &str, &str)] = &[
     ("put", "KEY VALUE", "alias of set"),
     ("cas", "KEY VERSION VALUE", "store an object only if the key has this version (0: does not exist)"),
     ("del", "KEY", "delete an object"),
-    ("ls", "[PREFIX]", "list keys, at most 1000"),
+    ("ls", "[PREFIX]", "list keys"),
     ("status", "", "show servers and stars"),
     ("servers", "", "show only the servers"),
     ("use", "[NAME]", "send all requests to one server; without NAME, to any server"),
@@ -47,8 +47,6 @@ pub(super) const COMMANDS: &[(&str, &str, &str)] = &[
     ("quit", "", "leave the shell (also exit, or Ctrl-D)"),
 ];
 
-/// The most keys of `ls`.
-const LIST_KEYS: u32 = 1000;
 /// How long a server may take to answer for its status.
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
 
@@ -186,15 +184,12 @@ impl Session {
     }
 
     async fn list(&self, prefix: &str) -> CliResult {
-        let Page { keys, more } = self.client().list(prefix, None, LIST_KEYS).await?;
+        let (keys, more) = ls::keys(self.client(), prefix, usize::MAX).await?;
         if self.json() {
             output::json_line(&json!({"keys": keys, "more": more}))?;
             return Ok(Exit::Done);
         }
         ls::print_lines(&keys)?;
-        if more {
-            output::note(format!("stopped after {LIST_KEYS} keys; `star ls --all` lists all of them"));
-        }
         Ok(Exit::Done)
     }
 

@@ -1,6 +1,6 @@
 //! Prints one object of `star store dump`.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{BufWriter, Write};
 
 use base64::{engine::general_purpose::STANDARD, write::EncoderWriter};
 use serde::Serialize;
@@ -36,7 +36,7 @@ pub(super) fn print_object(
         return Ok(output::data_line(format!("{}\t{}\t{}", info.version.0, info.size, output::key_field(key)))?);
     }
     if info.size > TEXT_BYTES_MAX {
-        return stream(&mut BufWriter::new(io::stdout().lock()), object, is_uncommitted);
+        return stream(&mut BufWriter::new(crate::syncing_file::SyncingFile::stdout()?), object, is_uncommitted);
     }
     let value = object.read_all().ok_or_else(|| unreadable(key))?;
     let fields = JsonObject::of_parts(key, &value, info.encoding, info.version);
