@@ -63,7 +63,7 @@ config="$(add_blob << END
   "os": "linux",
   "config": {
     "User": "$user:$user",
-    "Env": ["PATH=/usr/bin", "STAR_S3_LISTEN=0.0.0.0:9000"],
+    "Env": ["PATH=/usr/bin", "STAR_S3_LISTEN=0.0.0.0:9000", "STAR_S3_DEFAULT_DATA=/data"],
     "Entrypoint": ["star"],
     "Cmd": ["s3", "--single", "--data", "/data"],
     "WorkingDir": "/data",

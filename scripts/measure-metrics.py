@@ -38,7 +38,7 @@ def cluster(star: list[str], has_metrics: str) -> Iterator[str]:
     """Runs three servers, and yields the address of one."""
     servers = ", ".join(f'{{ name = "{name}", addr = "{free_address()}" }}' for name in "abc")
     settings = (f"cluster.servers=[{servers}]", "admin.listen=off", f"admin.request_metrics={has_metrics}")
-    command = ["taskset", "-c", SERVER_CORE, *star, "up", *(f"--set={setting}" for setting in settings)]
+    command = ["taskset", "-c", SERVER_CORE, *star, "up", "--temporary", *(f"--set={one}" for one in settings)]
     with tempfile.TemporaryDirectory() as home, subprocess.Popen(command, cwd=home, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout

@@ -53,6 +53,9 @@ pub struct ServerStatus {
     /// Its keys and certificates; `None` if it has no key folder, and is open to everybody.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub security: Option<SecurityStatus>,
+    /// Whether the server's objects are deleted when it stops.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_temporary: bool,
 }
 
 /// What a server did since it started.

@@ -166,9 +166,11 @@ impl Place {
     }
 
     /// Starts `star up --json` with further flags and with its output in files, and waits until it serves.
+    /// Without `--data`, the cluster is temporary.
     pub fn up(&self, flags: &[&str]) -> Process {
         let create = |name: &str| File::create(self.path().join(name)).expect("a file");
         let mut command = star(self.path(), &["up", "--json"]);
+        command.args((!flags.contains(&"--data")).then_some("--temporary"));
         let process = Process::spawn(command.args(flags).stdout(create("up.out")).stderr(create("up.log")));
         let output = self.path().join("up.out");
         wait_until("the cluster serves", || fs::read_to_string(&output).is_ok_and(|text| text.ends_with('\n')));

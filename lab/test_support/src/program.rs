@@ -39,7 +39,7 @@ pub fn star(directory: &Path, args: &[&str]) -> Command {
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("STAR_")) {
         command.env_remove(name);
     }
-    command.env("TEST_STAR_SYSTEM_CONFIG", "");
+    command.env("TEST_STAR_SYSTEM_CONFIG", "").env("STAR_S3_DEFAULT_DATA", directory.join("default-data"));
     command
 }
 

@@ -4,7 +4,7 @@ use std::{fs::File, path::PathBuf};
 
 use star_core::config::{Config, ConfigError, ENV_PREFIX, Located, chosen_file, system_file};
 
-use crate::args::GlobalArgs;
+use crate::{args::GlobalArgs, error::CliError};
 
 /// The file that the configuration comes from, if any.
 pub fn file(args: &GlobalArgs) -> Option<PathBuf> {
@@ -48,6 +48,16 @@ fn overrides(args: &GlobalArgs) -> impl Iterator<Item = (String, String)> {
         .iter()
         .cloned()
         .chain(args.key_file.iter().map(move |path| ("client.key_file".to_owned(), quoted(path))))
+}
+
+/// Returns this user's directory for data that no configuration places: `$XDG_STATE_HOME/star` or `~/.local/state/star`.
+pub(crate) fn state_directory() -> Result<PathBuf, CliError> {
+    let named = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = named.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".local/state")));
+    state.map(|state| state.join("star")).ok_or_else(|| {
+        CliError::usage("there is no default data directory, because this user has no home directory")
+            .hint("name one with --data DIR")
+    })
 }
 
 /// Returns the environment.

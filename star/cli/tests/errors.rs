@@ -84,7 +84,7 @@ fn a_server_that_cannot_start_says_why() {
     let _held = TcpListener::bind(&place.addrs[0]).expect("a free port");
     let busy = place.run(&["serve", "--name", "a"]).expect(1);
     assert!(busy.stderr.contains(&place.addrs[0]) && busy.stderr.contains("in use"), "{busy:#?}");
-    let busy = place.run(&["up"]).expect(1);
+    let busy = place.run(&["up", "--temporary"]).expect(1);
     assert!(busy.stderr.contains("server a exited") && busy.stderr.contains("in use"), "{busy:#?}");
     assert_eq!(place.left_behind(), Vec::<std::path::PathBuf>::new(), "a failed start leaves nothing behind");
 }

@@ -209,10 +209,10 @@ fn turning_the_journal_off_is_refused_while_it_holds_objects() {
 }
 
 #[test]
-fn star_up_keeps_objects_only_with_a_data_directory() {
+fn a_data_directory_of_star_up_is_apart_from_a_temporary_cluster() {
     let place = Place::new(3);
     let stop = |mut running: Process| assert_eq!(running.stop(Signal::TERM), Some(0));
-    assert!(place.run(&["up", "--set", "journal.directory=data"]).expect(2).stderr.contains("--data"));
+    assert!(place.run(&["up", "--temporary", "--set", "journal.directory=data"]).expect(2).stderr.contains("--data"));
     let running = place.up(&["--data", "data"]);
     set_all(&place, "kept");
     stop(running);

@@ -1,4 +1,4 @@
-//! `star up`: whatever ends it, no process and no file is left behind.
+//! `star up`: it keeps its objects. With `--temporary`, no process and no file is left behind, whatever ends it.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ fn pids(ready: &Value) -> Vec<u64> {
 
 /// The stores of servers that `star up` started.
 fn stores(place: &Place) -> Vec<PathBuf> {
-    let is_store = |path: &PathBuf| path.is_file() && path.parent().is_some_and(|one| one.ends_with("test"));
+    let is_store = |path: &PathBuf| path.is_file() && !path.ends_with(".gitignore") && path.parent().is_some_and(|one| one.ends_with("test"));
     place
         .left_behind()
         .into_iter()
@@ -83,7 +83,7 @@ fn two_clusters_of_one_configuration_do_each_other_no_harm() {
     place.run(&["set", "k", "first"]).expect(0);
 
     // At the same ports: the servers that answer there are not its own.
-    let refused = place.run(&["up", "--json"]).expect(1);
+    let refused = place.run(&["up", "--json", "--temporary"]).expect(1);
     // Both ports are taken, and either server may exit first.
     let first = ["a", "b"].iter().position(|name| refused.stderr.contains(&format!("server {name} exited")));
     let holder = first.map(|first| format!("is in use by process {}", pids(&place.up_output().0)[first]));
@@ -93,7 +93,7 @@ fn two_clusters_of_one_configuration_do_each_other_no_harm() {
     // At others.
     let port = star_test_support::free_port_range(2);
     let out = std::fs::File::create(place.path().join("second.out")).expect("a file");
-    let args = ["up", "--json", "--servers", "2", "--base-port", &port.to_string()];
+    let args = ["up", "--json", "--temporary", "--servers", "2", "--base-port", &port.to_string()];
     let mut second = Process::spawn(star(place.path(), &args).stdout(out));
     wait_until("the second cluster serves", || {
         std::fs::read_to_string(place.path().join("second.out")).is_ok_and(|text| text.contains("\"ready\":true"))
@@ -112,11 +112,50 @@ fn servers_of_the_same_configuration_keep_their_objects() {
     let mut servers = Cluster::serve(&place);
     place.run(&["set", "k", "precious"]).expect(0);
     assert_eq!(servers.stop_in_turn(Signal::TERM), [Some(0); 3]);
-    let mut up = place.up(&[]);
-    place.run(&["get", "k"]).expect(3);
+    let refused = place.run(&["up", "--temporary"]).expect(2);
+    assert!(refused.stderr.contains("is the address of server a"), "{refused:#?}");
+    assert!(place.run(&["up", "--servers", "1"]).expect(2).stderr.contains("also has the servers b c"));
+    let mut up = durable_up(&place, &[]);
+    assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "precious");
+    place.run(&["set", "k", "newer"]).expect(0);
+    assert!(!place.run(&["status"]).expect(0).stdout.contains("is temporary"));
     assert_eq!(up.stop(Signal::INT), Some(0));
     let _servers = Cluster::serve(&place);
-    assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "precious");
+    assert_eq!(place.run(&["get", "k"]).expect(0).stdout, "newer");
+}
+
+fn durable_up(place: &Place, flags: &[&str]) -> Process {
+    place.remove_log("durable");
+    let mut command = star(place.path(), &["up"]);
+    let up = Process::spawn(command.args(flags).stdout(place.open_log("durable")).stderr(place.open_log("durable")));
+    wait_until("the cluster serves", || place.log("durable").contains("the objects are kept in"));
+    up
+}
+
+#[test]
+fn objects_survive_a_restart_by_default_also_at_other_ports() {
+    let place = Place::new(1);
+    let port = star_test_support::free_port_range(1).to_string();
+    let other = format!("127.0.0.1:{port}");
+    let clusters = [(&[][..], place.addrs[0].as_str()), (&["--base-port", &port], &other)];
+    for is_first_start in [true, false] {
+        for (flags, addr) in clusters {
+            let mut up = durable_up(&place, flags);
+            if is_first_start {
+                place.run(&["set", "k", addr, "--if-absent", "--connect", addr]).expect(0);
+            }
+            assert_eq!(place.run(&["get", "k", "--connect", addr]).expect(0).stdout, addr);
+            assert_eq!(up.stop(Signal::TERM), Some(0));
+        }
+    }
+}
+
+#[test]
+fn a_temporary_cluster_says_so() {
+    let place = Place::new(1);
+    let _up = place.up(&[]);
+    assert_eq!(place.up_output().0["temporary"], true);
+    assert!(place.run(&["status"]).expect(0).stdout.contains("This cluster is temporary"));
 }
 
 /// Containers have 64 MiB of shared memory unless they are told otherwise, and some have none.

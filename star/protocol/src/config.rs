@@ -21,6 +21,7 @@ use super::{
 
 /// The settings of a [`super::StarNode`].
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct NodeConfig {
     /// This server.
     pub me: ServerId,
@@ -30,6 +31,8 @@ pub struct NodeConfig {
     pub incarnation: Incarnation,
     /// Where it listens, for its status.
     pub listens_at: Option<SocketAddr>,
+    /// Whether its objects are deleted when it stops, for its status.
+    pub is_temporary: bool,
     /// Stars in the cluster.
     pub stars: u16,
     /// The longest key, in bytes.
@@ -116,6 +119,7 @@ impl NodeConfig {
             name: name.into(),
             incarnation,
             listens_at: None,
+            is_temporary: false,
             stars,
             key_bytes_max: 1 << 10,
             value_bytes_max: 64 << 20,

@@ -134,6 +134,7 @@ impl<S: Store> StarNode<S> {
             id: self.config.me,
             incarnation: self.config.incarnation,
             listens_at: self.config.listens_at,
+            is_temporary: self.config.is_temporary,
             lease_ms: self.shared.lease_until.since(self.shared.now).as_millis() as u64,
             store: self.store.usage(),
             journal: self.store.journal_usage(),

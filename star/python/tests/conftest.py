@@ -29,6 +29,7 @@ class Cluster:
     def __init__(self, servers: int, settings: tuple[str, ...], directory: Path, *flags: str, port: int = 0) -> None:
         self.port = port = port or free_ports(servers)
         options = ["--servers", str(servers), "--base-port", str(port), *flags]
+        options += [] if "--data" in flags else ["--temporary"]
         settings = (f"store.directory={directory}/store", f"service.directory={directory}/service", *settings)
         changed = [word for setting in settings for word in ("--set", setting)]
         self.addresses = [f"127.0.0.1:{port + number}" for number in range(servers)]

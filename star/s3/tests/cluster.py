@@ -96,7 +96,11 @@ def closed_cluster(directory: Path, servers: int, variables: dict[str, str]) -> 
     run([*star, "keys", "init"], directory, environment)
     with log.open("w") as errors:
         process = subprocess.Popen(
-            [*star, "up", "--json"], cwd=directory, env=environment, stdout=subprocess.PIPE, stderr=errors
+            [*star, "up", "--json", "--temporary"],
+            cwd=directory,
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=errors,
         )
     try:
         assert process.stdout is not None

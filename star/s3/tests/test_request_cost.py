@@ -51,7 +51,7 @@ def test_the_cost_of_small_requests(tmp_path: Path) -> None:
         for name, program in {"this": STAR, "baseline": os.environ.get("STAR_BASELINE")}.items():
             if not program:
                 continue
-            command = [program, "s3", "--single", "--threads", "1", *FLAGS]
+            command = [program, "s3", "--single", "--data", name, "--threads", "1", *FLAGS]
             gateway = stack.enter_context(running(command, tmp_path, ADMIN.environment()))
             Bucket.create(gateway.client(), "private").put("k", data(KIB))
             rows[f"signed GET, {name}"] = gateway, Signer(gateway).request("GET", "/private/k")

@@ -234,6 +234,9 @@ fn no_answer(global: &GlobalArgs, config: &Config, known: &[(String, String)]) -
 pub(super) fn print(cluster: &ClusterStatus, health: &Assessment) -> io::Result<()> {
     let style = if health.level == Level::Ok { output::GOOD } else { output::BAD };
     output::line(format!("{style}{}{style:#}", health.summary))?;
+    if cluster.servers.iter().any(|server| server.own.as_ref().is_some_and(|own| own.is_temporary)) {
+        output::line("This cluster is temporary: its objects are discarded when it stops.")?;
+    }
     for (number, problem) in health.problems.iter().enumerate().skip(1) {
         if problem.kind == ProblemKind::Upgrade && health.summary.contains(&problem.action) {
             continue;

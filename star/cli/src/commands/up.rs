@@ -1,9 +1,10 @@
 //! `star up`: a whole cluster in the foreground.
 
+mod storage;
+
 use std::{
-    fs,
     io::{self, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -19,7 +20,7 @@ use crate::{
     connection,
     error::{CliError, CliResult, Exit},
     names, output,
-    processes::{Plan, ProcessState, Processes},
+    processes::{Plan, ProcessState, Processes, Storage},
     settings,
     signals::Signals,
     status::{self, ClusterStatus},
@@ -29,12 +30,15 @@ const EXAMPLES: &str = "\
 Examples:
   star up                               run the configured servers, by default a to e on ports 7000 to 7004
   star up --servers 3 --base-port 9000
-  star up --data star-data              keep the objects across restarts
+  star up --data star-data              keep the objects in this directory
+  star up --temporary                   discard the objects at exit
   star up --json | head -1              print one line of JSON when all servers are ready
 It prints the address of the web console, which also has /metrics for all servers.
-Ctrl-C or SIGTERM stops all servers. Without --data, objects are kept only in memory and are lost on exit.
+Ctrl-C or SIGTERM stops all servers. The objects stay where `star serve` keeps them: in .star beside the configuration file,
+or without one in ~/.local/state/star. With --base-port, they are in the folder up-PORT there.
 The table counts each write at its star's leader. It does not count reads from shared memory, which bypass the servers.";
 
+const BASE_PORT: u16 = 7000;
 /// How often the table is drawn anew.
 const DRAW_EVERY: Duration = Duration::from_secs(1);
 
@@ -47,37 +51,38 @@ pub(crate) struct UpArgs {
     /// Port of the first server on 127.0.0.1; the others use the following ports [default: 7000]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
-    /// Keep the data in this directory (created if missing). Writes are synced to disk before they are acknowledged
+    /// Keep the data in this directory (created if missing) [default: that of the configuration]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Keep the objects only in memory, and discard them at exit
+    #[arg(long, conflicts_with = "data")]
+    temporary: bool,
 }
 
 impl UpArgs {
     /// The servers that the flags ask for; `None` for those of the configuration.
-    fn servers(&self, global: &GlobalArgs) -> Result<Option<Vec<ServerInfo>>, CliError> {
+    fn servers(&self, configured: &[ServerInfo]) -> Result<Option<Vec<ServerInfo>>, CliError> {
         if self.servers.is_none() && self.base_port.is_none() {
             return Ok(None);
         }
-        let configured = settings::load(global)?.cluster.servers;
         let count = self.servers.map_or(configured.len(), usize::from);
         if self.base_port.is_none() && count <= configured.len() {
             return Ok(Some(configured[..count].to_vec()));
         }
-        names::from_base_port(count, self.base_port.unwrap_or(7000)).map(Some)
+        names::from_base_port(count, self.base_port.unwrap_or(BASE_PORT)).map(Some)
     }
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
-    if args.data.is_none() && global.overrides.iter().any(|(key, _)| key == "journal.directory") {
-        return Err(CliError::usage("`star up` does not use journal.directory, and would discard the objects at exit")
-            .hint("keep them with --data DIR instead"));
-    }
-    let data = args.data.as_deref().map(|data| {
-        fs::create_dir_all(data)
-            .and_then(|()| fs::canonicalize(data))
-            .map_err(|error| CliError::from(error).context(format!("cannot use the data directory {}", data.display())))
-    });
-    let plan = Plan::of_config(global, args.servers(global)?.as_deref(), data.transpose()?.as_deref())?;
+    let config = settings::load(global)?;
+    let servers = args.servers(&config.cluster.servers)?;
+    let storage = storage::choose(global, args, &config, servers.as_deref().unwrap_or(&config.cluster.servers))?;
+    let plan = Plan::of_config(global, servers.as_deref(), &storage)?;
+    let data = match storage {
+        Storage::Temporary => None,
+        Storage::Configured => Some(config.journal_directory()),
+        Storage::Directory(data) => Some(data),
+    };
     let admin = start_admin_port(global, &plan)?;
     connection::runtime()?.block_on(async {
         let mut signals = Signals::new()?;
@@ -85,7 +90,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &UpArgs) -> CliResult {
         let outcome = tokio::select! {
             // Ctrl-C is how this command ends, so it is no failure.
             () = signals.next() => Ok(Exit::Done),
-            failed = run_cluster(global, &mut processes, &admin) => failed,
+            failed = run_cluster(global, &mut processes, &admin, data.as_deref()) => failed,
         };
         if output::stderr_is_terminal() {
             output::note("stopping");
@@ -106,15 +111,23 @@ fn start_admin_port(global: &GlobalArgs, plan: &Plan) -> Result<AdminPort, CliEr
 }
 
 /// Ends only if something is wrong.
-async fn run_cluster(global: &GlobalArgs, processes: &mut Processes, admin: &AdminPort) -> CliResult {
+async fn run_cluster(global: &GlobalArgs, processes: &mut Processes, admin: &AdminPort, data: Option<&Path>) -> CliResult {
     let cluster = ready(processes).await?;
     admin.set_started();
+    if !global.json {
+        output::note(data.map_or_else(
+            || "this cluster is temporary: its objects are discarded at exit".to_owned(),
+            |data| format!("the objects are kept in {}", data.display()),
+        ));
+    }
     if global.json {
         output::json_line(&json!({
             "ready": true,
             "servers": cluster.servers,
             "stars": cluster.stars,
             "logs": processes.log_directory(),
+            "temporary": data.is_none(),
+            "data": data.map(Path::to_string_lossy),
             "console": admin.console_url,
         }))?;
     } else if !is_live() {

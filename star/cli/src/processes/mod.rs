@@ -11,7 +11,7 @@ use std::{path::PathBuf, time::Duration};
 use child::Child;
 pub use host::Host;
 pub use own::{OwnDirectory, of_runs};
-pub use plan::Plan;
+pub use plan::{Plan, Storage};
 pub(crate) use plan::place_for_stores;
 pub use program::Program;
 use rustix::process::Signal;

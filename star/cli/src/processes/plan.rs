@@ -9,6 +9,7 @@ use std::{
 use star_core::{
     cluster::ServerInfo,
     config::{Backend, Config, StoreConfig},
+    git_ignore,
     security::Credentials,
 };
 
@@ -21,8 +22,18 @@ use crate::{args::GlobalArgs, error::CliError, names, output, settings};
 /// The longest name of a cluster.
 const CLUSTER_NAME_MAX: usize = 64;
 
-/// What a set of servers is started with. Stores, logs and the control plane are in directories of this plan alone: they go
-/// away with it, and no other cluster is touched, whatever its configuration.
+/// Where the journals and the control plane of a plan's servers are.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Storage {
+    /// In directories that are removed with the plan.
+    Temporary,
+    /// Where the configuration has them, as under `star serve`.
+    Configured,
+    /// In this directory.
+    Directory(PathBuf),
+}
+
+/// What a set of servers is started with. Stores and logs are in directories of this plan alone, and are removed with it.
 #[derive(Debug)]
 pub struct Plan {
     pub(super) servers: Vec<ServerInfo>,
@@ -49,6 +60,8 @@ pub struct Plan {
     journals: Option<OwnDirectory>,
     /// Whether the logs stay when all else goes.
     pub(super) keeps_logs: bool,
+    /// Whether the objects are removed with the plan.
+    pub(super) is_temporary: bool,
     /// The user's `[admin]` section.
     pub(crate) admin: star_core::config::AdminConfig,
     /// Directories that others may use too, and that did not exist before.
@@ -56,16 +69,15 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The cluster of the configuration; with `servers`, these instead of the configuration's own. With `data` its objects stay in
-    /// that directory, and the next plan with it goes on with them.
-    pub fn of_config(args: &GlobalArgs, servers: Option<&[ServerInfo]>, data: Option<&Path>) -> Result<Self, CliError> {
+    /// The cluster of the configuration; with `servers`, these instead of the configuration's own.
+    pub fn of_config(args: &GlobalArgs, servers: Option<&[ServerInfo]>, storage: &Storage) -> Result<Self, CliError> {
         let own: Vec<_> = servers.into_iter().flat_map(servers_override).collect();
         let base = settings::load_with(args, &own)?;
         // The machine's configuration names a directory of the server's user. Only temporary files would go there.
         let existing = base.service.directory.ancestors().find(|path| path.exists());
         let is_writable = existing.is_none_or(|path| rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok());
         let records = if is_writable { base.service.directory.clone() } else { std::env::temp_dir() };
-        Self::new(args, "up", &base, &records, data, |_| own)
+        Self::new(args, "up", &base, &records, storage, |_| own)
     }
 
     /// A cluster that nobody else knows of: `count` servers on free ports, with the embedded control plane. `what` names it;
@@ -92,7 +104,7 @@ impl Plan {
         let servers: Vec<_> = servers
             .map(|(number, (host, port))| ServerInfo::new(names::server_name(number), host.addr(port)))
             .collect();
-        let mut plan = Self::new(args, what, &base, &std::env::temp_dir(), None, |records| {
+        let mut plan = Self::new(args, what, &base, &std::env::temp_dir(), &Storage::Temporary, |records| {
             let mut all = vec![
                 set("cluster.name", &format!("{what}-{}", std::process::id())),
                 ("cluster.replicas".to_owned(), "0".to_owned()),
@@ -143,7 +155,7 @@ impl Plan {
         what: &str,
         base: &Config,
         records: &Path,
-        data: Option<&Path>,
+        storage: &Storage,
         own: impl FnOnce(&OwnDirectory) -> Vec<(String, String)>,
     ) -> Result<Self, CliError> {
         let shared = [base.store.directory.as_path(), records];
@@ -155,30 +167,29 @@ impl Plan {
             })
         };
         let records = make(records)?;
+        git_ignore::add(records.path(), &[git_ignore::EVERYTHING]);
         // What goes away with this program needs no journal, unless somebody wants one.
-        let mut overrides = vec![set("journal.sync", "off")];
+        let mut overrides = Vec::from_iter((*storage == Storage::Temporary).then(|| set("journal.sync", "off")));
         overrides.extend(args.overrides.iter().cloned());
         // The servers cannot share one admin port. `star up` serves it for all of them.
         overrides.extend((!base.admin.listen.is_empty()).then(|| set("admin.listen", "off")));
-        overrides.push(set("journal.directory", &records.path().join("journal").to_string_lossy()));
-        overrides.push(set("control.directory", &records.path().join("control").to_string_lossy()));
+        let data = if let Storage::Directory(data) = storage { Some(data.as_path()) } else { None };
+        if *storage != Storage::Configured {
+            let inside = |name: &str| data.unwrap_or(records.path()).join(name).to_string_lossy().into_owned();
+            overrides.extend(data.map(|_| set("journal.sync", "always")));
+            overrides.push(set("journal.directory", &inside("journal")));
+            overrides.push(set("control.directory", &inside("control")));
+        }
         overrides.extend(own(&records));
         let stores = make(&place_for_stores(&settings::load_with(args, &overrides)?))?;
-        overrides.extend([
-            set("store.directory", &stores.path().to_string_lossy()),
-            // The objects go away with the servers, and so does what the control plane knows of them.
-            ("store.keep".to_owned(), "false".to_owned()),
-        ]);
-        if let Some(data) = data {
-            let inside = |name: &str| data.join(name).to_string_lossy().into_owned();
-            overrides.extend([
-                set("journal.sync", "always"),
-                set("journal.directory", &inside("journal")),
-                set("control.directory", &inside("control")),
-            ]);
+        // A store that `star serve` has left may have writes that its journal lacks.
+        let has_store = |server: &ServerInfo| base.store.directory.join(&base.cluster.name).join(&server.name).exists();
+        if *storage != Storage::Configured || !base.cluster.servers.iter().any(has_store) {
+            overrides.push(set("store.directory", &stores.path().to_string_lossy()));
+            overrides.push(("store.keep".to_owned(), "false".to_owned()));
         }
         let mut config = settings::load_with(args, &overrides)?;
-        if what == "up" && config.control.backend == Backend::Redis {
+        if what == "up" && *storage != Storage::Configured && config.control.backend == Backend::Redis {
             // A Redis has no directories: there the name keeps this cluster apart from that of the configuration.
             let name = own_name(&config.cluster.name, data);
             overrides.push(set("cluster.name", &name));
@@ -198,6 +209,7 @@ impl Plan {
             records,
             journals: None,
             keeps_logs: false,
+            is_temporary: *storage == Storage::Temporary,
             admin: base.admin.clone(),
             new_directories,
         })
