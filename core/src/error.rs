@@ -112,6 +112,8 @@ pub enum FailureKind {
     AssemblyRefused,
     /// The key index is damaged at the key, and not only its value.
     IndexDamaged,
+    /// The key is in a bucket with rules, which only the S3 gateway's library applies.
+    BucketHasRules,
 }
 
 /// A refusal: its kind, and a sentence for people (what happened, why, what to do next).

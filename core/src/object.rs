@@ -2,6 +2,7 @@
 
 mod catalog;
 mod chunks;
+mod guard;
 mod system;
 pub(crate) mod trailer;
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     catalog::Catalog,
     chunks::{CHUNK_BYTES, CHUNKS_MAX, ChunkRange, ChunkRanges, INTERNAL_PREFIX, Run, RunId, is_internal, salted},
+    guard::Guard,
     system::{SYSTEM_PREFIX, is_system},
     trailer::{NewTrailer, Trailer},
 };

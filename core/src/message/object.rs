@@ -115,6 +115,24 @@ pub enum ObjectRequest {
         /// The value's length.
         value_bytes: u32,
     },
+    /// A `Delete` that passes the guard of its bucket. It needs admin rights.
+    DeleteByRules {
+        /// The key.
+        key: Key,
+        /// When to do it.
+        condition: Condition,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
+    /// Sets or removes a bucket's [`Guard`](crate::object::Guard) in one shard. It needs admin rights.
+    SetGuard {
+        /// Any key of that bucket in that shard.
+        key: Key,
+        /// Whether the guard exists afterwards.
+        exists: bool,
+        /// Names the write, so that it takes effect once.
+        request_id: RequestId,
+    },
 }
 
 /// What a write stores beside an object's bytes.
@@ -135,6 +153,10 @@ pub struct WriteOptions {
     ///
     /// It has no effect without admin rights.
     pub uses_reserve: bool,
+    /// Whether the writer has applied the rules of the key's bucket, so that the write passes its guard.
+    ///
+    /// Only the S3 gateway's library sets it. It has no effect without admin rights.
+    pub follows_bucket_rules: bool,
 }
 
 impl WriteOptions {
@@ -187,6 +209,8 @@ impl ObjectRequest {
             | Self::PutChunk { key, .. }
             | Self::Hold { key, .. }
             | Self::CheckSpace { key, .. }
+            | Self::DeleteByRules { key, .. }
+            | Self::SetGuard { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
             Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } => None,
@@ -196,9 +220,8 @@ impl ObjectRequest {
     /// Returns the request id of a write.
     pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
         match self {
-            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. } => {
-                Some(request_id)
-            }
+            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. }
+            | Self::DeleteByRules { request_id, .. } | Self::SetGuard { request_id, .. } => Some(request_id),
             Self::Read { .. }
             | Self::CheckSpace { .. }
             | Self::ReadChunk { .. }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{RunId, Trailer, is_internal};
+use super::{Guard, RunId, Trailer, is_internal};
 use crate::key::Key;
 
 /// The number of released runs that a catalog remembers.
@@ -18,6 +18,8 @@ pub struct Catalog {
     releases: Releases,
     internal_keys: u64,
     trailers: u64,
+    /// The number of referenced runs that are those of guards.
+    guards: u64,
     /// The number of objects that expire, and whose keys are only on disk. They are not in `deadlines`.
     cold_deadlines: u64,
 }
@@ -103,6 +105,9 @@ impl Catalog {
         let counts = self.runs.entry(run).or_default();
         let was_referenced = counts.references > 0;
         change(counts);
+        if Guard::is_run(run) {
+            self.guards = self.guards + u64::from(counts.references > 0) - u64::from(was_referenced);
+        }
         if counts.chunks > 0 && counts.references == 0 {
             if was_referenced {
                 self.releases.latest.truncate(RELEASES_MAX - 1);
@@ -132,6 +137,12 @@ impl Catalog {
     #[inline]
     pub fn has_deadlines(&self) -> bool {
         !self.deadlines.is_empty() || self.cold_deadlines > 0
+    }
+
+    /// Returns whether any bucket has a [`Guard`].
+    #[inline]
+    pub fn has_guards(&self) -> bool {
+        self.guards > 0
     }
 
     /// Returns the keys that expire at or before `now_ms`, the earliest first.

@@ -35,6 +35,8 @@ pub(super) enum Forbidden {
     WriteSharedMemory,
     #[error("restore a backup, which needs an admin key")]
     Restore,
+    #[error("act as an S3 gateway, which needs an admin key")]
+    ActAsGateway,
     #[error("inject faults, which needs an admin key")]
     InjectFault,
     #[error("act as a server")]
@@ -138,6 +140,7 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
             if !rights.admin && !is_planted("forge-attribute") {
                 options.attributes.metadata.remove(Attributes::S3_ENTRY);
             }
+            options.follows_bucket_rules &= rights.admin;
             caller.check_put(key.as_str(), condition, request_id)?;
             let may_expire_existing = options.expiry != Expiry::Never && !is_creation(*condition);
             if may_expire_existing { caller.check(Verb::Delete, key.as_str()) } else { Ok(()) }
@@ -151,6 +154,10 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
         ObjectRequest::Hold { key, request_id, .. } => {
             caller.scope(request_id);
             caller.check_read_or_add(key.as_str())
+        }
+        ObjectRequest::DeleteByRules { request_id, .. } | ObjectRequest::SetGuard { request_id, .. } => {
+            caller.scope(request_id);
+            ensure(rights.admin, || Forbidden::ActAsGateway)
         }
         ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {

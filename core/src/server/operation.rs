@@ -40,11 +40,11 @@ impl Operation {
             RequestBody::Object(request) => match **request {
                 ObjectRequest::Put { .. } => Self::Set,
                 ObjectRequest::PutChunk { .. } => Self::SetChunk,
-                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } => Self::Other,
+                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } | ObjectRequest::SetGuard { .. } => Self::Other,
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,
-                ObjectRequest::DeletePrefix { .. } => Self::Delete,
+                ObjectRequest::DeletePrefix { .. } | ObjectRequest::DeleteByRules { .. } => Self::Delete,
             },
         }
     }

@@ -4,6 +4,7 @@
 //! that keep them.
 
 mod attributes;
+mod bucket_rules;
 mod download;
 mod input;
 mod upload;
@@ -12,7 +13,7 @@ use std::{io, time::Duration};
 
 use star::{Cache, StarClient};
 
-pub(crate) use self::{attributes::AttributeArgs, download::Download, input::Input, upload::Upload};
+pub(crate) use self::{attributes::AttributeArgs, bucket_rules::{delete, delete_many}, download::Download, input::Input, upload::Upload};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,

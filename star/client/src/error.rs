@@ -120,6 +120,11 @@ impl ClientError {
         matches!(self, Self::Refused(failure) if failure.kind == FailureKind::IndexDamaged)
     }
 
+    /// Returns whether a write was refused because its bucket has versioning, object lock, a quota or lifecycle rules.
+    pub fn is_bucket_rule(&self) -> bool {
+        matches!(self, Self::Refused(failure) if failure.kind == FailureKind::BucketHasRules)
+    }
+
     /// Returns whether the failure is transient, so that the same operation may succeed later or on another server.
     ///
     /// A full store (`NO_SPACE`) does not count as transient.

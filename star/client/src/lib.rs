@@ -67,7 +67,7 @@ pub use room::Room;
 use servers::Servers;
 use star_core::{
     Clock, Key, KeyRef, RequestId, Time,
-    message::{Request, RequestBody, Response, ResponseBody},
+    message::{ObjectRequest, Request, RequestBody, Response, ResponseBody},
 };
 pub use star_core::{
     ErrorCode, Failure, Version,
@@ -115,6 +115,8 @@ pub enum CasOutcome {
 #[derive(Clone, Debug)]
 pub struct StarClient {
     inner: Arc<Inner>,
+    /// See [`Self::following_bucket_rules`].
+    follows_bucket_rules: bool,
 }
 
 #[derive(Debug)]
@@ -192,7 +194,7 @@ impl StarClient {
         let no_space_in_reserve = objects::RetryQueue::default();
         let pacer = objects::Pacer::default();
         let inner = Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve, pacer };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self { inner: Arc::new(inner), follows_bucket_rules: false })
     }
 
     /// Returns the addresses of the servers that this client currently uses. Another client can connect with them.
@@ -364,8 +366,13 @@ impl StarClient {
     /// # Ok(()) }
     /// ```
     pub async fn delete(&self, key: &str, condition: Condition) -> Result<Option<CasOutcome>, ClientError> {
-        let body = RequestBody::Delete { key: Key::new(key), condition, request_id: RequestId::Unnamed };
-        match self.call(body.into()).await?.body {
+        let key = Key::new(key);
+        let request = if self.follows_bucket_rules {
+            ObjectRequest::DeleteByRules { key, condition, request_id: RequestId::Unnamed }.into()
+        } else {
+            RequestBody::Delete { key, condition, request_id: RequestId::Unnamed }.into()
+        };
+        match self.call(request).await?.body {
             ResponseBody::NotFound => Ok(None),
             other => outcome(other).map(Some),
         }

@@ -19,7 +19,8 @@ use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, Version,
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
-    object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run},
+    ids::StarId,
+    object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, salted},
     store::Encoding,
 };
 use tokio::task::JoinSet;
@@ -131,9 +132,10 @@ impl StarClient {
         &self,
         key: &Key,
         (value, runs): (Bytes, Vec<Run>),
-        options: WriteOptions,
+        mut options: WriteOptions,
         condition: Condition,
     ) -> Result<CasOutcome, ClientError> {
+        options.follows_bucket_rules |= self.follows_bucket_rules;
         let uses_reserve = options.uses_reserve;
         let request = ObjectRequest::Put { key: key.clone(), options, runs, condition, request_id: RequestId::Unnamed };
         let response = if uses_reserve {
@@ -248,6 +250,26 @@ impl StarClient {
             }
         }
         Ok(count)
+    }
+
+    /// Returns a clone whose puts and deletes pass the guards of buckets. The S3 gateway's library uses it, with admin rights.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn following_bucket_rules(self) -> Self {
+        Self { follows_bucket_rules: true, ..self }
+    }
+
+    /// Sets or removes the guard that refuses native writes in a bucket, in every shard. It needs admin rights.
+    #[doc(hidden)]
+    pub async fn set_guard(&self, bucket: &str, exists: bool) -> Result<(), ClientError> {
+        let stars = self.star_count()?;
+        let set = |star| {
+            let client = self.clone();
+            let key = salted(format!("{bucket}/"), StarId(star), stars);
+            let request = ObjectRequest::SetGuard { key, exists, request_id: RequestId::Unnamed };
+            async move { client.call(request.into()).await.map(drop) }
+        };
+        (0..stars).map(set).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
     }
 
     /// Returns the longest value that the servers accept in one request (`[limits] value_bytes_max`). Longer ones are stored in chunks.

@@ -139,6 +139,7 @@ impl Replica {
                 };
                 write.hint = hint;
                 dirty_keys::record(&mut self.dirty, seq, &head.key, head.operation, version);
+                self.guard_changes.record(seq, head);
             }
             if head.operation == Operation::Delete {
                 self.version_floor = self.version_floor.max(version);

@@ -299,6 +299,9 @@ impl<S: Store> Requests<Message> for StarNode<S> {
 
     fn begin<E: Effects<Message>>(&mut self, effects: &mut E, asker: Asker, write: NewWrite) {
         let (replica, mut cx) = self.parts(write.key.star(self.config.stars).0.into(), effects);
+        if let Some(refusal) = replica.refuse_native(&cx, &write.key, write.condition) {
+            return cx.answer(asker, &refusal, &[]);
+        }
         // A restore uses a SET for an object that had no time.
         let modified = matches!(write.condition, Condition::Restore { .. }).then_some(Modified::NONE);
         replica.begin(&mut cx, asker, write, Allowance::Ordinary, modified);

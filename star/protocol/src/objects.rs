@@ -7,6 +7,7 @@ mod chunks;
 mod clock_wait;
 mod early_collection;
 mod expiry;
+mod guards;
 mod requests;
 mod wall_clock;
 mod write_time;
@@ -15,15 +16,16 @@ use bytes::Bytes;
 use star_core::{
     ids::RequestId,
     key::Key,
-    message::Condition,
+    message::{Condition, ResponseBody},
     object::Trailer,
     replication::requests::{NewWrite, Operation},
     store::{Modified, Store, StoredEncoding},
 };
 
 pub use self::bug::ObjectBug;
+use self::guards::Guards;
 pub(crate) use self::{
-    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, wall_clock::WallClock,
+    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, guards::GuardChanges, wall_clock::WallClock,
     write_time::WriteClock,
 };
 use crate::{
@@ -42,6 +44,28 @@ pub(crate) fn trailer_of<'s>(store: &'s impl Store, write: &Buffered) -> Option<
 }
 
 impl Replica {
+    #[inline]
+    fn guards<'a>(&'a self, store: &'a impl Store, stars: u16) -> Guards<'a> {
+        let Self { guard_changes: changes, dirty, .. } = self;
+        Guards { catalog: store.catalog(self.star), changes, committed: self.committed, dirty, star: self.star, stars }
+    }
+
+    /// Returns the response to a native write that its bucket's guard forbids. A restore applies the bucket's rules itself.
+    #[inline]
+    pub(crate) fn refuse_native(
+        &self,
+        cx: &Context<'_, impl Io>,
+        key: &Key,
+        condition: Condition,
+    ) -> Option<ResponseBody> {
+        let guards = self.guards(cx.store, cx.config.stars);
+        if !guards.may_exist() || matches!(condition, Condition::Restore { .. }) {
+            return None;
+        }
+        // The guards of a server that does not serve the shard may be outdated.
+        guards.refuse(key).map(|refusal| self.refuse_service(cx).unwrap_or(refusal))
+    }
+
     /// Returns the last stamped write that changes a key, unless it is committed.
     fn latest_write(&self, key: &Key) -> Option<&Buffered> {
         self.buffer.get(&self.log.get(self.dirty.get(key)?.last)?.write)

@@ -27,7 +27,7 @@ use super::{
     invariants::Watermarks,
     message::{Body, Message, Stamp, WriteHead, WriteId},
     moved::DropProgress,
-    objects::{Collector, WriteClock},
+    objects::{Collector, GuardChanges, WriteClock},
     peer_batch::Section,
     read::Read,
     retransmit::Obstacle,
@@ -76,6 +76,7 @@ pub struct Replica {
     pub(crate) version_floor: Version,
     pub(crate) sessions: Sessions,
     pub(crate) collector: Collector,
+    pub(crate) guard_changes: GuardChanges,
     pub(crate) write_clock: WriteClock,
 
     /// At the leader: bytes of the values that it has stamped and not applied; part of the server's sum.

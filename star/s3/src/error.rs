@@ -93,6 +93,7 @@ impl Code {
             headers: Vec::new(),
             is_no_space: false,
             is_damaged: false,
+            is_forbidden: false,
             may_be_new_secret: false,
         }
     }
@@ -121,6 +122,8 @@ pub struct S3Error {
     pub(crate) is_no_space: bool,
     /// Whether a value is damaged at every server.
     pub(crate) is_damaged: bool,
+    /// Whether the key of the client behind the gateway's library lacks a right.
+    pub(crate) is_forbidden: bool,
     /// Whether a wrong signature names one of the cluster's keys, which may have got a secret since the last poll.
     pub(crate) may_be_new_secret: bool,
 }
@@ -138,6 +141,11 @@ impl S3Error {
     /// Returns whether the operation is known to have had no effect.
     pub fn is_refusal(&self) -> bool {
         self.code.status().is_client_error()
+    }
+
+    /// Returns whether the servers have refused a request because the client's key lacks a right.
+    pub fn is_forbidden_by_servers(&self) -> bool {
+        self.is_forbidden
     }
 
     /// Returns an error that is no [refusal](Self::is_refusal).
@@ -190,7 +198,8 @@ impl From<ClientError> for S3Error {
             _ if error.has_code(ErrorCode::TooLarge) => Code::InvalidRequest,
             _ => Code::InternalError,
         };
-        Self { is_no_space: error.has_code(ErrorCode::NoSpace), ..code.because(error.to_string()) }
+        let is_forbidden = error.has_code(ErrorCode::Forbidden);
+        Self { is_no_space: error.has_code(ErrorCode::NoSpace), is_forbidden, ..code.because(error.to_string()) }
     }
 }
 

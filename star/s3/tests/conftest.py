@@ -38,6 +38,12 @@ def second_s3(gateway: Gateway) -> Iterator[S3]:
 
 
 @pytest.fixture
+def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets native writes into the test's buckets, to make data that releases before 0.4.0 could store."""
+    monkeypatch.setenv("STAR_S3_UNGUARDED", "")
+
+
+@pytest.fixture
 def bucket(s3: S3) -> Bucket:
     return Bucket.create(s3)
 

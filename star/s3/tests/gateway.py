@@ -26,6 +26,9 @@ STAR = os.environ.get("STAR_PROGRAM", "star")
 #: A client of boto3, which has no type annotations.
 S3 = Any
 
+#: Buckets whose names begin with this accept native writes in spite of their rules, as before 0.4.0.
+UNGUARDED = "bare-"
+
 # No program may read the configuration of this user or machine, or look for a cloud.
 for variable in [name for name in os.environ if name.startswith(("AWS_", "STAR_S3_", "STAR_KEY_FILE"))]:
     del os.environ[variable]
@@ -37,6 +40,7 @@ os.environ.update(
     AWS_SHARED_CREDENTIALS_FILE=os.devnull,
     AWS_DEFAULT_REGION="us-east-1",
     no_proxy="127.0.0.1",
+    STAR_S3_UNGUARDED=UNGUARDED,
 )
 
 
@@ -59,7 +63,7 @@ FLAGS = ("--listen", "127.0.0.1:0", "--json", "--until-stdin-closes")
 
 def unique_name() -> str:
     """Returns a new name for a bucket or a key."""
-    return f"test-{uuid.uuid4().hex[:12]}"
+    return f"{'test-' if os.environ['STAR_S3_UNGUARDED'] else UNGUARDED}{uuid.uuid4().hex[:12]}"
 
 
 class Gateway:

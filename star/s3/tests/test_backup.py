@@ -59,6 +59,7 @@ def test_overwrite_replaces_the_first_bucket(backup: tuple[str, dict[str, object
         assert contents(gateway.client()) == expected
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
     with single(tmp_path) as gateway:
         s3 = gateway.client()
@@ -90,6 +91,7 @@ def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
             assert leave_newer(gateway, *flags).startswith("0 objects restored")
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_restore_keeps_the_versions_of_a_bucket_that_had_none(tmp_path: Path) -> None:
     with single(tmp_path) as gateway:
         bucket = Bucket.create(gateway.client())
@@ -170,6 +172,7 @@ def test_a_version_that_is_deleted_during_a_backup_fails_no_restore(tmp_path: Pa
         assert (bodies(bucket, "a"), bodies(bucket, "z")) == ([b"new", large], [b"new"])
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_lost_current_object_is_no_delete(tmp_path: Path) -> None:
     with single(tmp_path) as gateway:
         bucket = Bucket.create(gateway.client(), "docs").set_versioning()
@@ -217,6 +220,7 @@ def test_the_backup_of_an_empty_cluster_replaces_none_with_objects(tmp_path: Pat
 
 
 @pytest.mark.parametrize("flags", [[], ["--overwrite"]], ids=["add", "overwrite"])
+@pytest.mark.usefixtures("unguarded")
 def test_a_native_write_is_restored_below_newer_changes(tmp_path: Path, flags: list[str]) -> None:
     with single(tmp_path) as gateway:
         bucket, native = Bucket.create(gateway.client(), "docs").set_versioning(), gateway.native()

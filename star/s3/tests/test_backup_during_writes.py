@@ -20,7 +20,7 @@ Backup = tuple[str, dict[str, object], set[tuple[str, str, str]]]
 def backup(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Backup:
     """A backup file, and the current objects and the history of the bucket `docs` at the end of the run."""
     directory = tmp_path_factory.mktemp("backup")
-    with single(directory) as gateway:
+    with single(directory, STAR_S3_UNGUARDED="native") as gateway:
         bucket, native = (Bucket.create(gateway.client(), name).set_versioning() for name in ["docs", "native"])
         bucket.put("large", PAUSE + data(20 * MIB))
         for key in ["again", "undeleted"]:

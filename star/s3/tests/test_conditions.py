@@ -84,6 +84,7 @@ def test_conditions_of_size_and_time_hold_without_an_object(jobs: Bucket) -> Non
         jobs.delete("other", IfMatchSize=4, IfMatch="*")
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_conditional_delete_judges_only_the_current_version(gateway: Gateway, versioned: Bucket) -> None:
     old, new = (versioned.put("k", body)["ETag"] for body in (b"old", b"new"))
     with refused(412, "PreconditionFailed"):

@@ -409,6 +409,7 @@ def test_an_object_that_became_private_does_not_stay_public(importer: Importer, 
     assert importer(bucket, "--quick").summary["updated"] == 1
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_wrong_bytes_are_never_stored(importer: Importer, versioned: Bucket) -> None:
     def corrupt(exchange: Exchange) -> None:
         if any(map(exchange.downloads, ("single", "parts", "native"))):

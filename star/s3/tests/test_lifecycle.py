@@ -95,6 +95,7 @@ def test_versions_and_markers_expire(versioned: Bucket) -> None:
 
 
 @pytest.mark.parametrize("status", ["Enabled", "Suspended"])
+@pytest.mark.usefixtures("unguarded")
 def test_versions_behind_a_native_change_expire(lifecycle_gateway: Gateway, versioned: Bucket, status: str) -> None:
     bucket, store = versioned, lifecycle_gateway.native()
     for key in ("deleted", "expired", "written") * 2:
@@ -114,6 +115,7 @@ def test_versions_behind_a_native_change_expire(lifecycle_gateway: Gateway, vers
     assert times() == times()
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_native_change_starts_the_noncurrent_days(lifecycle_gateway: Gateway, versioned: Bucket) -> None:
     """A version's age counts from its successor's creation, and not from its own or from the file's time."""
     old, file = versioned.put("k")["VersionId"], lifecycle_gateway.directory / "old-file"

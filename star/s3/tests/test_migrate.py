@@ -166,11 +166,13 @@ def test_a_conversion_that_does_not_fit_is_given_up_and_repeated(tmp_path: Path)
         assert bucket.markers() == markers[:-3] and len(bucket.versions()) == 3
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_restore_undoes_every_kind_of_change(tmp_path: Path) -> None:
     with single(tmp_path) as gateway:
         check_all_changes(gateway, lambda: rewrite_as_lists(gateway.native()))
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_every_change_is_rolled_back(tmp_path: Path) -> None:
     with single(tmp_path) as gateway:
         check_changes(gateway, lambda: rewrite_as_lists(gateway.native()))

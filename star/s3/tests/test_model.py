@@ -42,7 +42,8 @@ def chosen_seeds() -> range | None:
 @contextmanager
 def runs(directory: Path, servers: int, variables: dict[str, str]) -> Iterator[Callable[[int, Collection[str]], Run]]:
     """Starts a cluster with two gateways. Yields a function that begins a run, given its seed and focus."""
-    with closed_cluster(directory, servers, variables) as cluster:
+    # The model has native writes in versioned buckets, which earlier releases have stored.
+    with closed_cluster(directory, servers, {**variables, "STAR_S3_UNGUARDED": ""}) as cluster:
         cluster.add_key(WRITER, "--write", "")
         with cluster.gateway(*GATEWAY_FLAGS) as first, cluster.gateway(*GATEWAY_FLAGS) as second:
             yield partial(Run, cluster, [first, second])

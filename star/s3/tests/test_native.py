@@ -12,6 +12,7 @@ from gateway import Gateway, single
 from times import wait_until
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_native_clients_read_s3_objects(gateway: Gateway, any_bucket: Bucket) -> None:
     any_bucket.put("k", b"hello", ContentType="text/plain", Metadata={"color": "red"})
     key, store = f"{any_bucket.name}/k", gateway.native()
@@ -24,6 +25,7 @@ def test_native_clients_read_s3_objects(gateway: Gateway, any_bucket: Bucket) ->
 
 
 @pytest.mark.parametrize("size", [0, 10, 9 * MIB])
+@pytest.mark.usefixtures("unguarded")
 def test_s3_clients_read_native_objects(gateway: Gateway, any_bucket: Bucket, size: int) -> None:
     bucket, store = any_bucket, gateway.native()
     store.set(f"{bucket.name}/k", data(size), content_type="a/b", metadata={"color": "red"})
@@ -38,6 +40,7 @@ def test_s3_clients_read_native_objects(gateway: Gateway, any_bucket: Bucket, si
     bucket.put("k", IfMatch=bucket.head("k")["ETag"])
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_native_write_has_its_own_time(gateway: Gateway, any_bucket: Bucket) -> None:
     key, store = f"{any_bucket.name}/k", gateway.native()
     store[key] = b"native"
@@ -78,6 +81,7 @@ def test_python_reads_in_place(gateway: Gateway, any_bucket: Bucket, sizes: list
     assert found.in_place
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_native_changes_destroy_no_s3_version(gateway: Gateway, versioned: Bucket) -> None:
     key, first = f"{versioned.name}/k", versioned.put("k", b"first")["VersionId"]
     gateway.star("set", key, "native")

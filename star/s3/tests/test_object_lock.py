@@ -109,6 +109,7 @@ def test_default_retention_covers_every_kind_of_write(gateway: Gateway, locking:
     assert "ObjectLockMode" not in locking.head("earlier")
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_native_clients_cannot_destroy_a_locked_version(gateway: Gateway, locking: Bucket) -> None:
     version, store = put_locked(locking, "COMPLIANCE"), gateway.native()
     store[f"{locking.name}/k"] = b"native"

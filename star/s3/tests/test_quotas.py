@@ -81,6 +81,7 @@ def test_the_count_agrees_with_a_scan(gateway: Gateway, bucket: Bucket) -> None:
         assert usage(gateway, bucket, "quota") == usage(gateway, bucket, "usage")
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_gateways_and_native_writes_count_together(gateway: Gateway, second_s3: S3, bucket: Bucket) -> None:
     quota(gateway, bucket, "--objects", "3")
     bucket.put("a")
@@ -111,6 +112,7 @@ def test_that_check_finds_a_planted_bug(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("unguarded")
 def test_a_periodic_scan_finds_native_writes(gateway: Gateway, bucket: Bucket) -> None:
     quota(gateway, bucket, "--objects", "1")
     with gateway.native() as native:

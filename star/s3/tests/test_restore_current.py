@@ -86,6 +86,7 @@ def check_all_changes(gateway: Gateway, before_backup: Callable[[], None] = lamb
     check_rollback(gateway, bucket, {**wanted, "later": current(bucket)["later"]}, changed)
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_every_kind_of_change_is_listed_and_undone(gateway: Gateway) -> None:
     check_all_changes(gateway)
 
@@ -168,6 +169,7 @@ def test_the_copy_is_locked_and_no_more_public_than_its_original(gateway: Gatewa
     assert restore(gateway, bucket, "--make-current").stdout.startswith("0 objects restored")
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_native_delete_is_made_current_after_its_marker_was_removed(gateway: Gateway, versioned: Bucket) -> None:
     versioned.put("k", b"saved")
     gateway.star("del", f"{versioned.name}/k")

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{File, Metadata},
-    io::{self, IsTerminal, Read},
+    io::{self, IsTerminal, Read, Seek},
     os::fd::AsFd,
     path::PathBuf,
     sync::Arc,
@@ -107,6 +107,17 @@ impl Input {
     /// Returns whether this is a regular file whose size is binding.
     pub(super) fn is_file(&self) -> bool {
         self.opened.is_some()
+    }
+
+    /// Returns a second reader of a regular file, for use after this one. It needs [`Self::rewind`].
+    pub(super) fn duplicate(&self) -> Self {
+        let file = self.file.clone();
+        Self { name: self.name.clone(), file, buffer: Vec::new(), size: self.size, opened: self.opened.clone() }
+    }
+
+    /// Returns to the beginning of a regular file.
+    pub(super) fn rewind(&self) -> Result<(), CliError> {
+        self.file.as_deref().map_or(Ok(()), |mut file| file.rewind()).map_err(|error| unreadable(&self.name, error))
     }
 
     /// Returns the next bytes, or `None` at the end.

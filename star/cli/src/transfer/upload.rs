@@ -1,9 +1,10 @@
 //! Stores an [`Input`] as one object.
 
+use bytes::Bytes;
 use indicatif::ProgressBar;
-use star::{CasOutcome, Condition, StarClient, Version, WriteOptions};
+use star::{CasOutcome, ClientError, Condition, StarClient, Version, WriteOptions};
 
-use super::input::{Input, SHORT_STREAM_BYTES};
+use super::{LONG_BYTES, bucket_rules, input::{Input, SHORT_STREAM_BYTES}};
 use crate::{error::CliError, interrupt::Interrupt};
 
 /// One write. An interrupt or a failing input ends it before the commit, so the key stays as it was.
@@ -32,7 +33,16 @@ impl Upload<'_> {
         let limit = self.client.value_bytes_max() as u64;
         let buffer_max = match input.size() {
             Some(size) if size > limit => None,
-            Some(size) if input.is_file() => return self.fill_room(input, size as usize).await,
+            Some(size) if input.is_file() => {
+                let second = input.duplicate();
+                match self.fill_room(input, size as usize).await {
+                    Err(error) if error.client_error().is_some_and(ClientError::is_bucket_rule) => second.rewind()?,
+                    outcome => return outcome,
+                }
+                input = second;
+                self.progress.set_position(0);
+                None
+            }
             None => Some(limit.min(SHORT_STREAM_BYTES)),
             Some(_) => Some(limit),
         };
@@ -40,14 +50,28 @@ impl Upload<'_> {
             && let Some(value) = self.interrupt.guard(input.read_all(bytes_max)).await?
         {
             self.progress.inc(value.len() as u64);
-            return Ok(self.client.write(self.key, value.into(), self.options.encoding, self.condition).await?);
+            let value = Bytes::from(value);
+            match self.client.write(self.key, value.clone(), self.options.encoding, self.condition).await {
+                Err(error) if error.is_bucket_rule() => return self.stage_and_commit(value).await,
+                outcome => return Ok(outcome?),
+            }
         }
         Ok(self.stream(input).await?.0)
     }
 
     /// Stores the input with its options, in chunks if it is long. Also returns its length.
     pub(crate) async fn stream(self, mut input: Input) -> Result<(CasOutcome, u64), CliError> {
-        let mut writer = self.client.writer(self.key, self.options);
+        if !input.is_long() && let Some(value) = self.interrupt.guard(input.read_all(LONG_BYTES)).await? {
+            let length = value.len() as u64;
+            self.progress.inc(length);
+            let value = Bytes::from(value);
+            let outcome = match self.client.put(self.key, value.clone(), self.options.clone(), self.condition).await {
+                Err(error) if error.is_bucket_rule() => self.stage_and_commit(value).await?,
+                outcome => outcome?,
+            };
+            return Ok((outcome, length));
+        }
+        let mut writer = self.client.writer(self.key, WriteOptions::default());
         let mut length = 0;
         let copied = self.interrupt.guard(async {
             while let Some(piece) = input.next().await? {
@@ -58,9 +82,12 @@ impl Upload<'_> {
             Ok(())
         });
         match copied.await {
-            Ok(()) => Ok((writer.commit(self.condition).await?, length)),
+            Ok(()) => {
+                let staged = writer.stage().await?;
+                Ok((bucket_rules::commit(self.client, self.key, staged, self.options, self.condition).await?, length))
+            }
             // An abort would wait as long again for servers that are gone.
-            Err(error) if error.client_error().is_some_and(star::ClientError::retry) => Err(error),
+            Err(error) if error.client_error().is_some_and(ClientError::retry) => Err(error),
             Err(error) => {
                 writer.abort().await;
                 Err(error)
@@ -68,8 +95,15 @@ impl Upload<'_> {
         }
     }
 
+    /// Stores a value in a bucket that has rules.
+    async fn stage_and_commit(self, value: Bytes) -> Result<CasOutcome, CliError> {
+        let mut writer = self.client.writer(self.key, WriteOptions::default());
+        writer.append_shared(value).await?;
+        bucket_rules::commit(self.client, self.key, writer.stage().await?, self.options, self.condition).await
+    }
+
     /// Reads a file into a room (write buffer), which lies in the store of a server on this machine if there is one.
-    async fn fill_room(self, mut input: Input, length: usize) -> Result<CasOutcome, CliError> {
+    async fn fill_room(&self, mut input: Input, length: usize) -> Result<CasOutcome, CliError> {
         let mut room = self.client.create(self.key, length).await?;
         let filled = self.interrupt.guard(async {
             let mut offset = 0;

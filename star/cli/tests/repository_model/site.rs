@@ -70,8 +70,9 @@ impl Site {
     }
 
     pub(super) fn clear(&self) {
+        let client = self.client.clone().following_bucket_rules();
         for prefix in ["", SYSTEM_PREFIX] {
-            self.runtime.block_on(self.client.delete_prefix(prefix)).unwrap();
+            self.runtime.block_on(client.delete_prefix(prefix)).unwrap();
         }
     }
 

@@ -29,12 +29,12 @@ pub struct Staged {
     /// If there are runs too, they have the same bytes, and nothing keeps them.
     value: Bytes,
     runs: Vec<Run>,
-    _hold: Option<Hold>,
+    hold: Option<Hold>,
 }
 
 impl Staged {
     pub(super) fn new(client: StarClient, value: Bytes, runs: Vec<Run>, hold: Option<Hold>) -> Self {
-        Self { client, value, runs, _hold: hold }
+        Self { client, value, runs, hold }
     }
 
     /// Stages at most one chunk. On a server's machine, a long one goes through shared memory.
@@ -47,6 +47,13 @@ impl Staged {
             Vec::new()
         };
         Self::new(client, value, runs, None)
+    }
+
+    /// Like dropping this, but waits until the servers know that.
+    pub async fn release(self) {
+        if let Some(hold) = self.hold {
+            hold.release().await;
+        }
     }
 
     /// Returns the number of bytes.

@@ -8,7 +8,7 @@ use star_core::{
     ids::{RequestId, StarId, Version},
     key::Key,
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, ResponseBody, WriteOptions},
-    object::{Attributes, CHUNKS_MAX, Expiry, NewTrailer, ObjectInfo, Run, RunId},
+    object::{Attributes, CHUNKS_MAX, Expiry, Guard, NewTrailer, ObjectInfo, Run, RunId},
     protocol::{Effects, Token},
     replication::{
         lists::{List, ListKind},
@@ -70,7 +70,7 @@ impl<S: Store> StarNode<S> {
         Arrived { at, token, request, value }: Arrived,
     ) {
         let asker = Asker::Client(token);
-        let allowance = Allowance::new(request.uses_reserve());
+        let allowance = Allowance::new(request.uses_reserve() || matches!(request, ObjectRequest::SetGuard { .. }));
         match self.validate(effects, token, request, value) {
             Ok(Step::Read(key, kind)) => {
                 let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
@@ -117,6 +117,11 @@ impl<S: Store> StarNode<S> {
         Ok(match request {
             ObjectRequest::Put { key, options, runs, condition, request_id } => {
                 check(refuse_condition(condition))?;
+                check_unreserved(runs.iter().map(|run| run.id))?;
+                if !options.follows_bucket_rules {
+                    let (replica, cx) = self.parts(star.0.into(), effects);
+                    check(replica.refuse_native(&cx, &key, condition))?;
+                }
                 if let Some(modified) = restored_plain_time(&options, &runs, condition) {
                     let operation = Operation::Set(options.encoding.into());
                     let write = NewWrite { key, operation, condition, request_id, value, is_admitted: false };
@@ -124,7 +129,13 @@ impl<S: Store> StarNode<S> {
                 }
                 write(key, extended, condition, request_id, extended_value(&value, options, runs, now_ms)?)
             }
+            ObjectRequest::DeleteByRules { key, condition, request_id } => {
+                check(refuse_condition(condition))?;
+                write(key, Operation::Delete, condition, request_id, Bytes::new())
+            }
+            ObjectRequest::SetGuard { key, exists, request_id } => self.set_guard(&key, exists, request_id)?,
             ObjectRequest::PutChunk { run, index, request_id, .. } => {
+                check_unreserved([run])?;
                 let raw = Operation::Set(StoredEncoding::Raw);
                 write(run.chunk_key(index, star, stars), raw, Condition::IfAbsent, request_id, value)
             }
@@ -168,8 +179,26 @@ impl<S: Store> StarNode<S> {
         })
     }
 
+    /// Returns the write that sets or removes a guard in the shard of `key`, unless nothing would change.
+    fn set_guard(&self, key: &Key, exists: bool, request_id: RequestId) -> Result<Step, ResponseBody> {
+        let guard = Guard::of(key.as_str());
+        let guard = guard.ok_or_else(|| ResponseBody::error(ErrorCode::BadRequest, "the key is in no bucket"))?;
+        let stars = self.config.stars;
+        let star = key.star(stars);
+        if self.replicas[usize::from(star.0)].guards(&self.store, stars).settled(guard) == Some(exists) {
+            return Ok(Step::Reply(ResponseBody::Done));
+        }
+        if !exists {
+            return Ok(write(guard.key(star, stars), Operation::Delete, Condition::Always, request_id, Bytes::new()));
+        }
+        let value = NewTrailer::new(ObjectInfo::default(), vec![Run::new(guard.run(), 0, 0)]).append_to(&[]);
+        let extended = Operation::Set(StoredEncoding::Extended);
+        Ok(write(guard.key(star, stars), extended, Condition::Always, request_id, value.into()))
+    }
+
     fn hold_value(&self, runs: &[RunId], now_ms: u64) -> Result<Bytes, ResponseBody> {
         check_run_count(runs.len())?;
+        check_unreserved(runs.iter().copied())?;
         let runs = if self.config.has_bug(ObjectBug::HoldKeepsNothing) { &[] } else { runs };
         let mut info = ObjectInfo::default();
         info.expires_ms = Expiry::AfterMs(self.config.hold_ttl.as_millis() as u64).deadline_ms(now_ms);
@@ -182,11 +211,18 @@ impl<S: Store> StarNode<S> {
         if keys.is_empty() {
             return effects.reply(list.token, &ObjectResponse::Deleted { count: 0, more }.into(), &[]);
         }
+        let keys: Vec<Key> = keys.into_iter().map(Key::new).collect();
+        for key in &keys {
+            let (replica, mut cx) = self.parts(key.star(self.config.stars).0.into(), effects);
+            if let Some(refusal) = replica.refuse_native(&cx, key, Condition::Always) {
+                return cx.answer(Asker::Client(list.token), &refusal, &[]);
+            }
+        }
         if let Some(refusal) = self.refuse_overload(0).or_else(|| self.shared.gathers.refuse(keys.len())) {
             return effects.reply(list.token, &refusal, &[]);
         }
         let gather = self.shared.gathers.open_deletes(list.token, keys.len(), more);
-        for (key, index) in keys.into_iter().map(Key::new).zip(0..) {
+        for (key, index) in keys.into_iter().zip(0..) {
             let operation = Operation::Delete;
             let condition = Condition::Always;
             let request_id = RequestId::Unnamed;
@@ -194,6 +230,11 @@ impl<S: Store> StarNode<S> {
             self.begin(effects, Asker::Part { gather, index }, write);
         }
     }
+}
+
+/// Keeps a client from setting a guard by a reference to its run.
+fn check_unreserved(runs: impl IntoIterator<Item = RunId>) -> Result<(), ResponseBody> {
+    ensure(!runs.into_iter().any(Guard::is_run), ErrorCode::BadRequest, || "a run's id is reserved; use a random one".into())
 }
 
 fn check_run_count(runs: usize) -> Result<(), ResponseBody> {

@@ -16,14 +16,16 @@ use std::{
     rc::Rc,
     sync::Arc,
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
-use star_client::{ClientError, Options, Spool};
+use star_client::{ClientError, Options, Spool, StarClient};
 use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{mpsc, watch},
+    sync::{Notify, mpsc, watch},
     task::{LocalSet, spawn_local},
+    time::timeout,
 };
 use tracing::error;
 
@@ -33,11 +35,13 @@ use self::{
     monitor::Monitor,
     tls::Certificate,
 };
-use crate::{Keys, Settings, access_log::audit, api::cors, http::xml::Element, lifecycle, store::Ledger};
+use crate::{Keys, Settings, access_log::audit, api::cors, guards, http::xml::Element, lifecycle, store::Ledger};
 
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
 const BLOCKING_THREADS_MAX: usize = 4;
+/// How long a start waits for the buckets' guards. The gateway must also serve a cluster that lacks some shards.
+const GUARDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -137,6 +141,9 @@ impl Gateway {
             let report = report.clone();
             gateway.spawn(format!("s3-{index}"), async move || {
                 let worker = Worker::connect(shared, &addrs, options).await;
+                if let (0, Ok(worker)) = (index, &worker) {
+                    start_guarding(worker.store.client.clone()).await;
+                }
                 report.send(worker.as_ref().err().cloned()).ok();
                 drop(report);
                 let Ok(worker) = worker else { return };
@@ -184,6 +191,15 @@ impl Gateway {
     pub fn stop(self) {
         drop(self);
     }
+}
+
+/// Starts to keep the buckets' guards repaired, and waits for the first attempt.
+async fn start_guarding(client: StarClient) {
+    let attempted = Rc::new(Notify::new());
+    let notifier = Rc::clone(&attempted);
+    spawn_local(async move { guards::keep_repaired(&client, || notifier.notify_one()).await });
+    // The task logs a failure.
+    timeout(GUARDS_WITHIN, attempted.notified()).await.ok();
 }
 
 impl Drop for Gateway {

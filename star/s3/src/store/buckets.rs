@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use star_client::Version;
-use star_core::{Clock, object::SYSTEM_PREFIX};
+use star_core::{Clock, object::SYSTEM_PREFIX, planted::test_variable};
 
 use super::{
     Access, Backoff, DefaultRetention, FormatTwo, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space,
@@ -86,6 +86,11 @@ impl Bucket {
         self.versioning != Versioning::Never
     }
 
+    /// Returns whether a native write would skip a rule. Object lock implies versioning.
+    pub(crate) fn has_rules(&self) -> bool {
+        self.is_versioned() || self.quota.is_some() || self.lifecycle.is_some()
+    }
+
     /// Returns the id that every new version gets, unless each gets its own.
     pub(super) fn fixed_version_id(&self) -> Option<&'static str> {
         (self.versioning != Versioning::Enabled).then_some(NULL_VERSION)
@@ -155,7 +160,6 @@ impl Store {
         has_object_lock: bool,
         is_admin: bool,
     ) -> Result<bool> {
-        let key = Records::Bucket.key(name, "");
         // A gateway must also start on a full cluster.
         if self.find_bucket(name).await?.is_some() {
             return Ok(false);
@@ -168,7 +172,7 @@ impl Store {
         if let Some(kept) = &kept {
             bucket.restrict(kept);
         }
-        let is_new = self.write_record(&key, &bucket, Version(0), Space::Ordinary).await?.is_some();
+        let is_new = self.write_bucket(None, &bucket, Space::Ordinary).await?.is_some();
         if is_new {
             Box::pin(self.take_over_restrictions(name, kept.map(|kept| kept.version))).await?;
         }
@@ -184,7 +188,8 @@ impl Store {
         let mut backoff = Backoff::default();
         loop {
             backoff.wait().await?;
-            let mut bucket = Rc::unwrap_or_clone(self.bucket(name).await?).reopened(name);
+            let old = self.bucket(name).await?;
+            let mut bucket = Bucket::clone(&old).reopened(name);
             change(&mut bucket)?;
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
@@ -192,11 +197,47 @@ impl Store {
                 "the bucket's settings exceed {RECORD_BYTES_MAX} bytes"
             );
             // A full cluster must accept lifecycle rules, and the delete of a bucket.
-            let key = Records::Bucket.key(name, "");
-            if let Some(version) = self.write_record(&key, &bucket, bucket.version, Space::Reserve).await? {
+            if let Some(version) = self.write_bucket(Some(&old), &bucket, Space::Reserve).await? {
                 return Ok(version);
             }
         }
+    }
+
+    /// Replaces a bucket's record, unless it has changed since `old`. A guard is set before its rules, and removed after them.
+    pub(super) async fn write_bucket(&self, old: Option<&Bucket>, new: &Bucket, space: Space) -> Result<Option<Version>> {
+        let key = Records::Bucket.key(&new.name, "");
+        let write = self.write_record(&key, new, old.map_or(Version(0), |old| old.version), space);
+        if old.is_some_and(Bucket::has_rules) == new.has_rules() {
+            return write.await;
+        }
+        let guard_and_write = async {
+            if new.has_rules() {
+                self.set_guard(&new.name, true).await?;
+            }
+            write.await
+        };
+        let written = Box::pin(guard_and_write).await;
+        // The write may have failed, or another gateway may have removed the guard meanwhile.
+        let aligned = Box::pin(self.align_guard(&new.name)).await;
+        written.and_then(|version| aligned.map(|()| version))
+    }
+
+    /// Sets a bucket's guard if it has rules, and otherwise removes it. Repeats that if the rules change meanwhile.
+    pub(crate) async fn align_guard(&self, name: &str) -> Result<()> {
+        let mut applied = None;
+        loop {
+            let has_rules = self.find_bucket(name).await?.is_some_and(|bucket| bucket.has_rules());
+            if applied.replace(has_rules) == Some(has_rules) {
+                return Ok(());
+            }
+            self.set_guard(name, has_rules).await?;
+        }
+    }
+
+    async fn set_guard(&self, name: &str, exists: bool) -> Result<()> {
+        // Tests need the data that native writes have left under earlier releases.
+        let is_exempt = test_variable("STAR_S3_UNGUARDED").is_some_and(|prefix| name.starts_with(&prefix));
+        Ok(self.client.set_guard(name, exists && !is_exempt).await?)
     }
 
     /// Like [`Self::update_bucket`], for a change that cannot fail.
@@ -231,8 +272,10 @@ impl Store {
             // Read first, so that a delayed delete cannot replace the restrictions of a later bucket.
             let expected = self.client.stat(&restrictions_key).await?.unwrap_or_default().version;
             let restrictions = Cell::new(None);
+            let has_rules = Cell::new(false);
             let close = |bucket: &mut Bucket| {
                 bucket.is_closing = true;
+                has_rules.set(bucket.has_rules());
                 restrictions.set(bucket.restrictions().filter(|_| !is_admin));
                 Ok(())
             };
@@ -260,6 +303,9 @@ impl Store {
             };
             if is_recorded && self.delete_version(&Records::Bucket.key(name, ""), version).await? {
                 self.forget_usage(name);
+                if has_rules.get() {
+                    Box::pin(self.align_guard(name)).await?;
+                }
                 let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
                 return self.delete_versions(&keys.collect::<Vec<_>>()).await;
             }

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use star_client::Version;
 use star_core::planted::is_planted;
 
 use super::{Acl, Backoff, Bucket, Ownership, Records, Space, Store, Versioning, encode, statements};
@@ -115,8 +114,7 @@ impl Store {
                 return Ok(merged);
             }
             merged.bucket = merged.bucket.reopened(name);
-            let expected = live.as_ref().map_or(Version(0), |live| live.version);
-            if self.write_record(&key, &merged.bucket, expected, Space::Ordinary).await?.is_none() {
+            if self.write_bucket(live.as_deref(), &merged.bucket, Space::Ordinary).await?.is_none() {
                 continue;
             }
             if live.is_none() {

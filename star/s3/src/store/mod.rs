@@ -98,7 +98,7 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(client: StarClient) -> Self {
-        Self { client, buckets: RefCell::default(), ledger: None }
+        Self { client: client.following_bucket_rules(), buckets: RefCell::default(), ledger: None }
     }
 
     /// Returns a store that enforces quotas. It must be used inside a `LocalSet`.

@@ -14,7 +14,7 @@ pub(crate) struct Found {
 }
 
 impl Store {
-    pub(super) async fn stat(&self, key: &str) -> Result<Option<Object>> {
+    pub(crate) async fn stat(&self, key: &str) -> Result<Option<Object>> {
         Ok(self.client.stat(key).await?.map(|info| Object::new(key, info)))
     }
 

@@ -126,6 +126,12 @@ impl Fixture {
         self.entries(marker).await.into_iter().map(|entry| entry.id).collect()
     }
 
+    /// Writes the key as a native client of an earlier release could.
+    pub(super) async fn write_natively(&self, value: &'static str) -> star_client::Version {
+        self.store.client.set_guard(self.name.bucket(), false).await.unwrap();
+        self.store.client.set(self.name.as_str(), value).await.unwrap()
+    }
+
     pub(super) async fn native(&self) -> Option<String> {
         let found = self.store.client.get(self.name.as_str()).await.unwrap();
         found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
@@ -318,7 +324,7 @@ async fn deleting_old_versions_leaves_a_native_object_as_it_is() {
         let fixture = Fixture::new(layout).await;
         let old = fixture.put("one").await;
         fixture.put("two").await;
-        let version = fixture.store.client.set(fixture.name.as_str(), "native").await.unwrap();
+        let version = fixture.write_natively("native").await;
         let before = fixture.ids(None).await;
         fixture.delete(Some(&old)).await.unwrap();
         assert_eq!(fixture.store.client.stat(fixture.name.as_str()).await.unwrap().unwrap().version, version);

@@ -88,7 +88,10 @@ impl Store {
                 conditions.check(old.as_ref().map(|old| old.meta.etag.as_str()))?;
                 condition = Condition::IfVersion(old.unwrap_or_default().info.version);
             }
-            if let Some(version) = written(staged.commit(name.as_str(), object.options(), condition).await?) {
+            // A native client may have staged the bytes.
+            let mut options = object.options();
+            options.follows_bucket_rules = true;
+            if let Some(version) = written(staged.commit(name.as_str(), options, condition).await?) {
                 break (version, removed);
             }
         };

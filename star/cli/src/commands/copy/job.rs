@@ -17,7 +17,7 @@ use crate::{
     error::CliError,
     interrupt::Interrupt,
     syncing_file::SyncingFile,
-    transfer::{Download, Input, Upload, blocking},
+    transfer::{self, Download, Input, Upload, blocking},
 };
 use star_core::object::Attributes;
 
@@ -164,7 +164,7 @@ impl Job {
             }
             Self::DeleteObject { .. } if context.dry_run => Ok(Outcome::Deleted),
             Self::DeleteObject { key, version } => {
-                match context.client.delete(key, Condition::IfVersion(*version)).await? {
+                match transfer::delete(&context.client, key, Condition::IfVersion(*version)).await? {
                     None | Some(CasOutcome::Conflict(Version(0))) => Ok(Outcome::Vanished),
                     Some(CasOutcome::Written(_)) => Ok(Outcome::Deleted),
                     Some(CasOutcome::Conflict(_)) => Err(CliError::new("another client has written it meanwhile")),
@@ -227,7 +227,8 @@ impl Context {
             return Ok(false);
         }
         if self.compare == Compare::Times && info.modified_ms.is_some() {
-            return Ok(info.modified_ms == state.modified_ms);
+            let is_recorded = state.modified_ms.is_some_and(|time_ms| star_s3::direct::has_file_time(info, time_ms));
+            return Ok(is_recorded || info.modified_ms == state.modified_ms);
         }
         let compared = self.interrupt.guard(async {
             let Some(download) = self.open(key).await? else { return Ok(false) };

@@ -171,7 +171,7 @@ async fn the_intent_of_a_list_is_completed_also_after_its_fence_has_ended() {
     // This one leaves a native object as it is.
     let intent = format!(r#"{{"expected":{},"fence":null,"garbage":[]}}"#, u64::MAX);
     fixture.replace_records(|entries| list(entries, &intent)).await;
-    store.client.set(name.as_str(), "native").await.unwrap();
+    fixture.write_natively("native").await;
     assert_eq!(fixture.ids(None).await.len(), 4);
     assert_eq!(fixture.native().await.as_deref(), Some("native"));
 }
@@ -179,7 +179,7 @@ async fn the_intent_of_a_list_is_completed_also_after_its_fence_has_ended() {
 #[tokio::test]
 async fn an_object_above_an_empty_list_keeps_the_id_null() {
     let fixture = Fixture::new(Layout::Index).await;
-    fixture.store.client.set(fixture.name.as_str(), "old").await.unwrap();
+    fixture.write_natively("old").await;
     fixture.replace_records(|_| list(Vec::new(), "null")).await;
     let id = fixture.put("new").await;
     assert_eq!(fixture.ids(None).await, [id.as_str(), NULL_VERSION]);

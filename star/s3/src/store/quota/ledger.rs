@@ -113,6 +113,14 @@ impl Store {
         tokio::time::timeout(REPORT_EVERY * 5, reported).await.ok();
     }
 
+    /// Adds the counted changes to the bucket's record. The task that reports them periodically must have ended.
+    pub(crate) async fn report_now(&self, bucket: &Bucket) {
+        if let Some(ledger) = self.ledger.as_ref().filter(|_| bucket.quota.is_some()) {
+            // The change has taken effect. After a failure, the next measurement finds it.
+            Box::pin(self.report(ledger, &bucket.name)).await.ok();
+        }
+    }
+
     /// Empties the account of a deleted bucket. Its unreported deletes would otherwise be subtracted from the next bucket's usage.
     pub(in crate::store) fn forget_usage(&self, bucket: &str) {
         if let Some(ledger) = &self.ledger {
