@@ -20,7 +20,8 @@ pub(crate) async fn add_client_key(processes: &Processes, prefixes: &[&str]) -> 
     let file = processes.log_directory().join("client.key");
     let output = file.to_string_lossy();
     let mut args = vec!["keys", "add", "client", "--output", &output];
-    args.extend(prefixes.iter().flat_map(|prefix| ["--write", prefix]));
+    let flags: Vec<_> = prefixes.iter().map(|prefix| format!("--write={prefix}*")).collect();
+    args.extend(flags.iter().map(String::as_str));
     processes.run(&args).await?;
     Ok(file)
 }

@@ -206,7 +206,7 @@ fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
     repository.assert_refuses(&new, &["--run=2"], "the client keys were not restored");
     assert_eq!(new.run(&["get", "k"]).expect(0).stdout.trim(), "v");
 
-    old.add_key("reader", &["--read=k"]);
+    old.add_key("reader", &["--read=k*"]);
     repository.run(&old, &[&WITHOUT_FOLDER[..], &["--key-file", "reader.key", "backup"]].concat()).expect(0);
     assert!(repository.run(&new, &["restore"]).expect(1).stderr.contains("no buckets or versions, unlike"));
 }

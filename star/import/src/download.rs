@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub(crate) const ACLS_DISABLED: &str = "the source has public ACLs, which take no effect while the bucket's ACLs are disabled. \
-    Enable them with PutBucketOwnershipControls";
+    Enable them with PutBucketOwnershipControls, and import again";
 const ACLS_IGNORED: &str = "objects have public ACLs, which SeaweedFS does not enforce. They stay private in Star";
 pub(crate) const NOT_ENCRYPTED: &str = "Star does not encrypt stored data. Encrypt its disks";
 
@@ -157,7 +157,7 @@ impl BucketImport<'_> {
                     self.report_setting(Setting::Acl, ProblemKind::Unsupported, ACLS_IGNORED);
                 }
                 Ok(Some(name)) => {
-                    description.set_acl(name);
+                    description.set_acl(&self.target, name).await?;
                     self.check_acls_enabled().await?;
                 }
                 Ok(None) => self.omit(object, &self.with_advice(Setting::Acl, acl::NOT_CANNED)),

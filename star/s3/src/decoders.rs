@@ -160,8 +160,9 @@ pub fn policy(input: &[u8]) -> bool {
     }
     let Ok(policy) = Policy::parse(&text, Subject::Bucket("b")) else { return is_of_session || of_key.is_some() };
     assert_eq!(policy.describe_public("b").is_empty(), !policy.is_public());
-    let head = hyper::Request::get("/b").header("x-forwarded-proto", "https").body(()).expect("a valid request");
-    let request = Request::new(head.into_parts().0, &Settings::default()).expect("a valid request");
+    let head = hyper::Request::get("/b").body(()).expect("a valid request");
+    let mut request = Request::new(head.into_parts().0, &Settings::default()).expect("a valid request");
+    request.is_secure = true;
     let rules = policy.deny_rules("b", false);
     for resource in ["b/k", "b/private/k", "b/*"] {
         for (action, verb) in [

@@ -20,14 +20,16 @@ from raw_http import Request, send
 from signer import Signer
 from times import wait_until
 
-#: `public` is an anonymous caller where a policy allows reads. `denied` may write, where a policy denies that.
-CALLERS = ["anonymous", "public", "read", "add", "put", "delete", "write", "denied", "temporary", "expired", "admin"]
+RIGHTS = ["read", "add", "put", "delete", "write", "manage"]
+#: `public` is an anonymous caller where a policy allows reads. `denied` may manage, where a policy denies it objects.
+CALLERS = ["anonymous", "public", *RIGHTS, "denied", "temporary", "expired", "admin"]
 #: All rights are on the buckets whose names begin with this.
 PREFIX = "table-"
 DENIED_ACTIONS = "GetObject PutObject DeleteObject ListBucket"
 
 READERS = "read write denied admin"
 WRITERS = "write denied admin"
+MANAGERS = "manage denied admin"
 #: For the requests that would lift or avoid a deny.
 NOT_DENIED = "write admin"
 ANY_RIGHT = "read add put delete write denied admin"
@@ -121,25 +123,24 @@ def bucket_rows(bucket: Bucket) -> Iterator[Row]:
         Row("GET", "?publicAccessBlock", READERS, result="NoSuchPublicAccessBlockConfiguration"),
         Row("GET", "?tagging", READERS, result="NoSuchTagSet"),
         Row("PUT", "-new", WRITERS),
+        Row("PUT", "-locked", MANAGERS, headers={"x-amz-bucket-object-lock-enabled": "true"}),
         Row("DELETE", "", WRITERS, result="BucketNotEmpty"),
-        Row("PUT", "?acl", WRITERS, headers={"x-amz-acl": "public-read"}),
+        Row("PUT", "?acl", MANAGERS, headers={"x-amz-acl": "public-read"}),
         Row("PUT", "?cors", WRITERS, CORS),
         Row("PUT", "?encryption", WRITERS, "<E/>", result="NotImplemented"),
         Row("PUT", "?lifecycle", NOT_DENIED, LIFECYCLE),
-        Row("PUT", "?object-lock", WRITERS, "<O><ObjectLockEnabled>Enabled</ObjectLockEnabled></O>"),
-        Row("PUT", "?ownershipControls", WRITERS, OWNERSHIP.format("BucketOwnerEnforced")),
+        Row("PUT", "?object-lock", MANAGERS, "<O><ObjectLockEnabled>Enabled</ObjectLockEnabled></O>"),
+        Row("PUT", "?ownershipControls", MANAGERS, OWNERSHIP.format("BucketOwnerEnforced")),
         Row("PUT", "?ownershipControls", "admin", OWNERSHIP.format("ObjectWriter")),
         Row("PUT", "?tagging", WRITERS, TAGS),
         Row("PUT", "?versioning", WRITERS, "<V><Status>Enabled</Status></V>"),
-        Row("PUT", "?policy", NOT_DENIED, own_policy),
-        Row("PUT", "?publicAccessBlock", WRITERS, "<P><BlockPublicAcls>true</BlockPublicAcls></P>"),
+        Row("PUT", "?policy", "manage admin", own_policy),
+        Row("PUT", "?publicAccessBlock", MANAGERS, "<P><BlockPublicAcls>true</BlockPublicAcls></P>"),
         Row("PUT", "?quota", "admin", "<Q><Objects>1000</Objects></Q>"),
         *(Row("DELETE", f"?{name}", "admin") for name in ("publicAccessBlock", "quota")),
-        *(
-            Row("DELETE", f"?{name}", WRITERS)
-            for name in ("cors", "encryption", "lifecycle", "ownershipControls", "tagging")
-        ),
-        Row("DELETE", "?policy", NOT_DENIED),
+        *(Row("DELETE", f"?{name}", WRITERS) for name in ("cors", "encryption", "lifecycle", "tagging")),
+        Row("DELETE", "?ownershipControls", MANAGERS),
+        Row("DELETE", "?policy", "manage admin"),
     ]
 
 
@@ -191,7 +192,12 @@ def key_of(gateway: Gateway, caller: str) -> Key | None:
         return key
     if caller in ("anonymous", "public"):
         return None
-    return gateway.add_key(*{"admin": ["--admin"], "denied": ["--write", PREFIX]}.get(caller, [f"--{caller}", PREFIX]))
+    return gateway.add_key(*{"admin": ["--admin"], "denied": ["--manage", PREFIX]}.get(caller, [f"--{caller}", PREFIX]))
+
+
+def is_among(caller: str, allowed: str) -> bool:
+    """The right to manage includes that to write."""
+    return caller in allowed.split() or (caller == "manage" and "write" in allowed.split())
 
 
 def restrict(bucket: Bucket, caller: str, key: Key | None) -> None:
@@ -220,7 +226,7 @@ def s3_mismatches(gateway: Gateway, caller: str) -> Iterator[str]:
         request = Request(row.method, target, {"host": gateway.host, **(row.headers or {})}, row.body.encode())
         if signer:
             request = signer.request(row.method, target, request.body, row.headers)
-        is_allowed = caller in row.allowed.split()
+        is_allowed = is_among(caller, row.allowed)
         before = None if is_allowed or row.method in ("GET", "HEAD") else state(bucket)
         answer = send(gateway, request)
         if is_allowed:
@@ -239,7 +245,7 @@ def native_mismatches(gateway: Gateway, caller: str) -> Iterator[str]:
     restrict(bucket, caller, key)
     connection = NativeConnection(gateway, key)
     for request, allowed in native_rows(bucket.name):
-        is_allowed = caller in allowed.split()
+        is_allowed = is_among(caller, allowed)
         before = None if is_allowed else bucket.listed("list_objects_v2", "Contents", "ETag")
         outcome = connection.ask(request)
         if outcome == "BAD_REQUEST" and "room" not in request and "lock" not in request and "server" not in request:
@@ -264,7 +270,7 @@ def test_forms(gateway: Gateway, caller: str) -> None:
     for name, allowed in [("new", ADD), ("k", OVERWRITE)]:
         fields = gateway.client(key).generate_presigned_post(bucket.name, name)["fields"] if key else {"key": name}
         answer = send(gateway, form(gateway, bucket, fields))
-        assert answer.error in ([(204, "")] if caller in allowed.split() else REFUSALS)
+        assert answer.error in ([(204, "")] if is_among(caller, allowed) else REFUSALS)
 
 
 def test_the_table_has_every_route(gateway: Gateway) -> None:
@@ -294,6 +300,7 @@ def test_the_table_has_every_route(gateway: Gateway) -> None:
         ("native-add-overwrites", "add"),
         ("native-ignores-deny", "denied"),
         ("token-never-expires", "expired"),
+        ("write-manages", "write"),
     ],
 )
 def test_the_table_finds_a_planted_bug(tmp_path: Path, bug: str, caller: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from buckets import Bucket
 from checks import outcome, refused
 from forms import form, signed_fields
@@ -16,21 +17,27 @@ def readable(gateway: Gateway, bucket: Bucket) -> list[str]:
     return [key for key in bucket.keys() if fetch(gateway, f"/{bucket.name}/{key}").status == 200]  # noqa: SIM118
 
 
-def test_public_read_takes_effect_once_an_admin_enables_acls(gateway: Gateway, any_bucket: Bucket) -> None:
-    bucket = any_bucket
+def put_public_objects(gateway: Gateway, bucket: Bucket) -> None:
     bucket.put("put", ACL="public-read")
     bucket.put_parts("parts", b"data", ACL="public-read")
     bucket.copy_object(Key="copy", CopySource=bucket.source("put"), ACL="public-read")
     assert send(gateway, form(gateway, bucket, signed_fields(bucket, "form", acl="public-read"))).status == 204
     bucket.put("later")
     bucket.put_object_acl(Key="later", ACL="public-read")
+
+
+def test_public_read_takes_effect_only_while_acls_are_enabled(gateway: Gateway, any_bucket: Bucket) -> None:
+    bucket = any_bucket
+    put_public_objects(gateway, bucket)
     public = bucket.keys()
+    assert readable(gateway, bucket) == [] and len(bucket.get_object_acl(Key="put")["Grants"]) == 1
+    set_ownership(bucket)
+    assert readable(gateway, bucket) == [] and len(bucket.get_object_acl(Key="put")["Grants"]) == 1
+
+    put_public_objects(gateway, bucket)
     bucket.put("private")
     bucket.put("signed", ACL="authenticated-read")
     bucket.copy_object(Key="plain-copy", CopySource=bucket.source("put"))
-    assert readable(gateway, bucket) == [] and len(bucket.get_object_acl(Key="put")["Grants"]) == 1
-
-    set_ownership(bucket)
     assert readable(gateway, bucket) == public
     assert fetch(gateway, f"/{bucket.name}/absent").error == fetch(gateway, f"/{bucket.name}/private").error
     assert fetch(gateway, f"/{bucket.name}").status == 403
@@ -42,6 +49,19 @@ def test_public_read_takes_effect_once_an_admin_enables_acls(gateway: Gateway, a
     bucket.delete_public_access_block()
     set_ownership(bucket, "BucketOwnerEnforced")
     assert readable(gateway, bucket) == []
+
+
+@pytest.mark.parametrize("bug", ["", "enabling-acls-publishes"])
+def test_enabling_acls_again_publishes_nothing(tmp_path: Path, bug: str) -> None:
+    with single(tmp_path, STAR_PLANTED_BUG=bug) as gateway:
+        bucket = Bucket.create(gateway.client(), ObjectOwnership="ObjectWriter", ACL="public-read")
+        for key in ("again", "k"):
+            bucket.put(key, ACL="public-read")
+        set_ownership(bucket, "BucketOwnerEnforced")
+        set_ownership(bucket)
+        bucket.put_object_acl(Key="again", ACL="public-read")
+        assert readable(gateway, bucket) == (["again", "k"] if bug else ["again"])
+        assert fetch(gateway, f"/{bucket.name}").status == 403
 
 
 def test_an_object_becomes_private_again(gateway: Gateway, versioned: Bucket) -> None:

@@ -170,8 +170,8 @@ def test_public_read_changes_only_what_is_public(site: Gateway) -> None:
         return [(one["Effect"], one["Resource"]) for one in found]
 
     both = policy(KEEP, statement("Allow", "GetObject", "photos/old/*"))
-    shown = apply(site, f"[buckets.photos]\npolicy = '{both}'\n{SHOP}read = ['photo', 'other/']", SECRET=SECRET).out
-    assert '"photo" has no final /' in shown and '"other/" is in no bucket' in shown and '"photos/" ' not in shown
+    shown = apply(site, f"[buckets.photos]\npolicy = '{both}'\n{SHOP}read = ['photo*', 'other/']", SECRET=SECRET).out
+    assert '"photo*" covers every bucket' in shown and '"other/" is in no bucket' in shown and '"photos/" ' not in shown
     deny = ("Deny", KEEP["Resource"])
     apply(site, "[buckets.photos]\npublic_read = ['new/']")
     assert statements() == [deny, ("Allow", ["arn:aws:s3:::photos/new/*"])]
@@ -310,6 +310,9 @@ def test_the_print_has_no_difference_and_recreates_the_site(site: Gateway, tmp_p
         ("quota = '500'", 1, "with a unit"),
         ("public_read = ['/a/']", 1, "inside the bucket"),
         ("public_read = ['first/a/']", 1, "inside the bucket"),
+        ("public_read = ['a/*']", 1, 'Write "a/"'),
+        ("public_read = ['a/ ']", 1, 'Write "a/"'),
+        ("[keys.k]\nread = ['first/*']", 1, 'Write "first/"'),
         ("lifecycle = [\n{ expire_days = 1 },\n{ expire_days = 0 }]", 3, "expire_days must be at least 1"),
         ("cors = [{ origins = ['*'] }]", 1, "lacks methods"),
         ("acl = 'public-read'", 1, "no effect without ownership"),

@@ -109,12 +109,18 @@ def test_a_policy_gives_another_key_access(gateway: Gateway, bucket: Bucket) -> 
     assert fetch(gateway, f"/{bucket.name}/in/k", "PUT").status == 403 and public_in(gateway, bucket) == []
 
 
-def test_secure_transport_follows_the_proxy(gateway: Gateway, bucket: Bucket) -> None:
+def test_secure_transport_follows_only_a_trusted_proxy(gateway: Gateway, bucket: Bucket) -> None:
     bucket.put("k")
     objects, insecure = f"{bucket.name}/*", {"Bool": {"aws:SecureTransport": "false"}}
     set_policy(bucket, statement("Allow", "GetObject", objects), statement("Deny", "*", objects, Condition=insecure))
     assert fetch(gateway, f"/{bucket.name}/k").status == 403 and outcome(lambda: bucket.read("k")) == "AccessDenied"
-    assert fetch(gateway, f"/{bucket.name}/k", headers={"x-forwarded-proto": "https"}).status == 200
+    claims = [{"x-forwarded-proto": "https"}, {"forwarded": "proto=https"}]
+    appended = [{"x-forwarded-proto": "https, http"}, {"x-forwarded-proto": "https", "forwarded": "proto=http"}, {}]
+    with gateway.another("--trusted-proxy", "127.0.0.1") as behind_proxy:
+        table = [(gateway, claims, 403), (behind_proxy, claims, 200), (behind_proxy, appended, 403)]
+        for through, cases, status in table:
+            for headers in cases:
+                assert fetch(through, f"/{bucket.name}/k", headers=headers).status == status, headers
 
 
 def test_a_deny_binds_native_clients(gateway: Gateway, second_s3: S3, versioned: Bucket) -> None:
@@ -214,7 +220,7 @@ def test_a_gateway_without_the_key_folder_refuses_a_deny(gateway: Gateway, bucke
 
 
 def test_an_admin_can_always_replace_a_policy(gateway: Gateway, bucket: Bucket) -> None:
-    writer = Bucket(gateway.client(gateway.add_key("--write", f"{bucket.name}/")), bucket.name)
+    writer = Bucket(gateway.client(gateway.add_key("--manage", f"{bucket.name}/")), bucket.name)
     set_policy(writer, statement("Deny", "*", bucket.name, f"{bucket.name}/*"))
     assert [outcome(writer.delete_bucket_policy), outcome(bucket.keys)] == ["AccessDenied"] * 2
     bucket.delete_bucket_policy()
@@ -242,3 +248,15 @@ def test_a_public_document_has_an_origin_of_its_own(gateway: Gateway, bucket: Bu
     publish(bucket)
     sandbox = fetch(gateway, f"/{bucket.name}/k").headers["content-security-policy"]
     assert sandbox.startswith("sandbox") and "allow-same-origin" not in sandbox
+
+
+def test_a_presigned_document_has_an_origin_of_its_own(gateway: Gateway, presigning: Bucket) -> None:
+    def is_isolated(key: str, **more: str) -> bool:
+        url = presigning.s3.generate_presigned_url("get_object", {"Bucket": presigning.name, "Key": key, **more})
+        answer = fetch(gateway, url.removeprefix(gateway.endpoint))
+        assert answer.status == 200
+        return answer.headers.get("content-security-policy", "").startswith("sandbox")
+
+    presigning.put("page", ContentType="text/html")
+    presigning.put("paper", ContentType="application/pdf")
+    assert is_isolated("page") and is_isolated("paper", ResponseContentType="text/html") and not is_isolated("paper")

@@ -29,7 +29,7 @@ def attempt(gateway: Gateway, *words: str, bug: str = "") -> subprocess.Complete
 
 
 def writer_of(gateway: Gateway, bucket: Bucket, prefix: str | None = None) -> tuple[Key, Bucket]:
-    key = gateway.add_key("--write", f"{bucket.name}/" if prefix is None else prefix)
+    key = gateway.add_key("--manage", f"{bucket.name}/" if prefix is None else prefix)
     return key, Bucket(gateway.client(key), bucket.name)
 
 

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from functools import partial
 
 import pytest
+from applying import apply, listed_keys
 from buckets import Bucket, Upload, tag_set
 from checks import outcome, refused
 from forms import form, signed_fields
 from gateway import Gateway, unique_name
+from policies import set_policy, statement
 from raw_http import fetch, send
 from signer import Signer
-from times import wait_until
+from times import TIMEOUT, wait_until
 
 KEYS = ["hidden/k", "read/k", "secret", "write/k"]
 
@@ -117,7 +120,6 @@ def test_bucket_settings_need_write_on_the_whole_bucket(gateway: Gateway, shop: 
     rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
     changes: dict[str, dict[str, object]] = {
         "put_bucket_versioning": {"VersioningConfiguration": {"Status": "Enabled"}},
-        "put_object_lock_configuration": {"ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled"}},
         "put_bucket_tagging": {"Tagging": tag_set(a="1")},
         "put_bucket_cors": {"CORSConfiguration": {"CORSRules": [{"AllowedMethods": ["GET"], "AllowedOrigins": ["*"]}]}},
         "put_bucket_lifecycle_configuration": {"LifecycleConfiguration": {"Rules": [rule]}},
@@ -150,3 +152,57 @@ def test_a_new_key_works_at_once(gateway: Gateway) -> None:
     for _ in range(5):
         key = gateway.add_key("--read", "")
         assert send(gateway, Signer(gateway, key).request("GET", "/")).error == (200, "")
+
+
+def refusal(gateway: Gateway, *words: str) -> str:
+    command = gateway.star_command(*words)
+    done = subprocess.run(command, cwd=gateway.directory, capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode == 2, done
+    return done.stderr
+
+
+def test_the_name_of_a_bucket_does_not_cover_its_neighbour(gateway: Gateway, bucket: Bucket) -> None:
+    neighbour = Bucket.create(bucket.s3, f"{bucket.name}-private")
+    for one in (bucket, neighbour):
+        one.put("k")
+    for right, expected in [(bucket.name, "AccessDenied"), (f"{bucket.name}*", "OK")]:
+        name = unique_name()
+        client = gateway.client(gateway.add_key("--write", right, name=name))
+        reads = [outcome(partial(Bucket(client, one.name).read, "k")) for one in (bucket, neighbour)]
+        assert reads == ["OK", expected]
+        assert (f"the key {name} has rights on every bucket" in gateway.star("status")) == (expected == "OK")
+    gateway.star("status", "--check")
+
+    assert f'write "{bucket.name}/"' in refusal(gateway, "delete", "--prefix", bucket.name)
+    assert bucket.keys() == neighbour.keys() == ["k"]
+    gateway.star("delete", "--prefix", bucket.name, "--all")
+    assert bucket.keys() == neighbour.keys() == []
+
+
+@pytest.mark.parametrize("text", ["photos/*", "photos/ ", " photos/", "/photos/", "s3://photos/", "photos/*.jpg"])
+def test_a_right_that_would_match_nothing_is_refused(gateway: Gateway, text: str) -> None:
+    assert 'Write "photos/"' in refusal(gateway, "keys", "add", unique_name(), "--read", text)
+
+
+def test_a_site_file_neither_widens_nor_narrows_a_stored_prefix(gateway: Gateway) -> None:
+    old, new = unique_name(), unique_name()
+    gateway.add_key("--write", "photos*", name=old)
+    apply(gateway, f"[keys.{old}]\nwrite = ['photos']", "--check")
+    for flags in ([], ["--check"]):
+        apply(gateway, f"[keys.{new}]\nwrite = ['photos']\nmanage = ['www']", *flags)
+    keys = listed_keys(gateway)
+    assert [keys[old]["write"], keys[new]["write"], keys[new]["manage"]] == [["photos"], ["photos/"], ["www/"]]
+    apply(gateway, f"[keys.{old}]\nwrite = ['photos/']")
+    assert listed_keys(gateway)[old]["write"] == ["photos/"]
+
+
+def test_a_writer_lifts_nothing_that_a_manager_has_set(gateway: Gateway, versioned: Bucket) -> None:
+    name = versioned.name
+    writer, manager = (Bucket(gateway.client(gateway.add_key(right, name)), name) for right in ("--write", "--manage"))
+    set_policy(manager, statement("Deny", "DeleteObject", f"{name}/*"))
+    suspend = partial(writer.put_bucket_versioning, VersioningConfiguration={"Status": "Suspended"})
+    for attempt in (suspend, writer.delete_bucket_policy, writer.delete_bucket):
+        assert outcome(attempt) == "AccessDenied"
+    manager.put_bucket_versioning(VersioningConfiguration={"Status": "Suspended"})
+    manager.delete_bucket()
+    assert "whole buckets" in refusal(gateway, "keys", "add", unique_name(), "--manage", f"{name}/folder/")

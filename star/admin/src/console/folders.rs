@@ -8,8 +8,8 @@ use star_core::security::Rights;
 use super::{Error, buckets, gateway::Session};
 
 pub(super) async fn get(session: &Session) -> Result<Value, Error> {
-    let Rights { write, add, put, .. } = &session.rights;
-    let writable: BTreeSet<_> = [write, add, put].into_iter().flatten().collect();
+    let Rights { write, add, put, manage, .. } = &session.rights;
+    let writable: BTreeSet<_> = [write, add, put, manage].into_iter().flatten().collect();
     let summaries = match buckets::visible(session).await {
         // A key's policies may refuse the list, and still let it write.
         Err(error) if error.is_forbidden() => Vec::new(),

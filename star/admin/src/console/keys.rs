@@ -53,7 +53,12 @@ impl Form {
                 .map_err(|error| Error::bad_request(format!("policy {}: {}", index + 1, error.message())))
         };
         key.policies = policies.iter().enumerate().map(normalize).collect::<Result<_, _>>()?;
-        key.rights = rights;
+        // The form sends back the present rights too. One that would be refused today stays, unless it was shown in another spelling.
+        let mut kept = key.rights.clone();
+        for (prefixes, (_, shown)) in kept.lists_mut().into_iter().zip(key.rights.spelled().by_name()) {
+            prefixes.retain(|prefix| shown.contains(prefix));
+        }
+        key.rights = rights.parse(&kept).map_err(|error| Error::bad_request(error.to_string()))?;
         key.expires_ms = expires_ms;
         key.check().map_err(|error| Error::bad_request(error.to_string()))?;
         Ok(key)
@@ -92,7 +97,7 @@ fn describe(state: &State, caller: &Caller, key: &KeyRecord, uses: &LastUses) ->
         "name": key.name,
         "id": key.id,
         "version": state.console.key_versions.of(key),
-        "rights": key.rights,
+        "rights": key.rights.spelled(),
         "policies": key.policies.iter().map(describe_policy).collect::<Value>(),
         "created_ms": key.created_ms,
         "expires_ms": key.expires_ms,

@@ -109,6 +109,11 @@ impl<'a> Summary<'a> {
                 rotating.join(" ")
             ));
         }
+        let spanning: BTreeMap<_, _> = self.servers.values().flat_map(|status| &status.spanning_prefixes).collect();
+        sentences.extend(spanning.into_iter().map(|(key, prefixes)| {
+            let names = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect::<Vec<_>>().join(" or ");
+            format!("the key {} has rights on every bucket whose name begins with {names}", format::printable(key))
+        }));
         let AnonymousClients { connected, recent } = anonymous_clients(self.lines);
         sentences.extend(connected.map(|ips| format!("connected without a key: {ips}")));
         sentences.extend(recent.map(|ips| format!("connected without a key in the last ten minutes: {ips}")));

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use star::{CasOutcome, StarClient};
-use star_core::{Version, message::Condition};
+use star_core::{Version, message::Condition, security::Rights};
 
 use super::{get, ls::Pages, set};
 use crate::{
@@ -31,7 +31,7 @@ pub(crate) struct DelArgs {
     /// Delete all objects whose keys start with this
     #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with_all = ["key", "if_version"])]
     prefix: Option<String>,
-    /// Confirm an empty prefix, which matches every key
+    /// Confirm an empty prefix, or a name without its final / that matches other buckets or folders
     #[arg(long, conflicts_with = "key")]
     all: bool,
     /// With --prefix, print the keys and delete nothing
@@ -54,6 +54,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
     connection::runtime()?.block_on(async {
         let client = connection::client(global, &args.connect).await?;
         if let Some(prefix) = &args.prefix {
+            if Rights::is_bare_name(prefix) && !args.all {
+                check_no_other_folder(&client, prefix).await?;
+            }
             return delete_prefix(global, &client, prefix, args.dry_run).await;
         }
         let key = args.key.as_deref().unwrap_or_default();
@@ -69,6 +72,23 @@ pub(super) async fn delete(global: &GlobalArgs, client: &StarClient, key: &str, 
             output::result(global, &json!({"status": "OK", "key": key, "version": version}), "deleted")
         }
         Some(conflict) => set::report(global, key, conflict),
+    }
+}
+
+/// Fails if a name such as `photos` also matches the objects of another bucket or top-level folder, such as `photos-private`.
+async fn check_no_other_folder(client: &StarClient, name: &str) -> Result<(), CliError> {
+    let own = format!("{name}/");
+    let mut after = None;
+    loop {
+        let mut page = client.scan(name, "/", after.as_deref(), 1000).await?;
+        if let Some(other) = page.entries.iter().find(|entry| entry.object.is_none() && entry.key != own) {
+            let why = format!("the prefix {name:?} also matches the objects in {:?}", other.key);
+            return Err(CliError::usage(why).hint(format!("write {own:?}, or add --all to delete every match")));
+        }
+        if !page.more {
+            return Ok(());
+        }
+        after = page.entries.pop().map(|entry| entry.key);
     }
 }
 

@@ -81,6 +81,9 @@ def test_a_bucket_is_created_configured_and_deleted(site: Site, page: Page) -> N
     page.get_by_label("Policy in JSON").fill(json.dumps({"Version": "2012-10-17", "Statement": [deny]}))
     save(page, "Policy")
     page.get_by_label("Readable without a key").select_option("some")
+    for wrong in ("/album/", "album/*", "album/ ", "photos/album/"):
+        page.get_by_label("Prefixes, one per line").fill(wrong)
+        save(page, "Public access", outcome="Write “album/”")
     page.get_by_label("Prefixes, one per line").fill("a*/")
     save(page, "Public access", confirm="Make public")
     assert [site.fetch(f"/photos/{key}")[0] for key in ("a*/x", "ab/x")] == [200, 403]

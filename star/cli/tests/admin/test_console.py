@@ -111,7 +111,8 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     page.get_by_label("Key file").set_input_files(star.directory / "root.key")
     click(page, "Add a key")
     page.get_by_label("Name").fill("viewer")
-    page.get_by_label("Prefixes to read").fill(f"img/\n\n{NAME}\n")
+    markup = NAME.replace("*", "+")
+    page.get_by_label("Prefixes to read").fill(f"img/\n\n{markup}\n")
     page.get_by_text("Rights by action").click()
     for label, prefix in (("Add:", "new/"), ("Put:", "cache/"), ("Delete objects", "old/")):
         page.get_by_label(label).fill(prefix)
@@ -121,7 +122,7 @@ def test_keys_sign_in_and_are_added_and_revoked(star: Deployment, closed_server:
     click(page, "Close")
     viewer = f"--key-file={download.value.path()}"
     assert star.run("ls", viewer) == b"img/logo\n"
-    expect(page.locator("#keys-page")).to_contain_text(NAME)
+    expect(page.locator("#keys-page")).to_contain_text(markup)
     expect(page.locator("tr:has-text('viewer')")).to_contain_text("add “new/”put “cache/”delete “old/”")
     for key, second_code in (("new/k", 1), ("cache/k", 0)):
         star.run("set", key, "first", viewer)

@@ -53,7 +53,7 @@ def admin_of(site: Site) -> tuple[str, Key]:
 @pytest.mark.long
 def test_an_admin_edits_and_rotates_a_key(star: Deployment, closed_server: str, page: Page) -> None:
     root = json.loads((star.directory / "root.key").read_text())
-    rights = {"read": ["img/", "two\nlines", " "], "write": ["shop/"], "admin": False, "add": [""]}
+    rights = {"read": ["img/", "two\nlines/", "team*"], "write": ["shop/"], "admin": False, "add": [""]}
     page.goto(f"http://{closed_server}/#keys")
     page.get_by_label("Key file").set_input_files(star.directory / "root.key")
     shop = "tr:has(b bdi:text-is('shop'))"
@@ -200,3 +200,14 @@ def test_a_client_key_with_its_id_ends_the_admin_key_of_the_gateway(site: Site) 
     eventually(lambda: call(addr, admin, "GET keys")[0], 403)
     site.run("keys", "revoke", "former")
     assert call(addr, admin, "GET keys")[0] == 401
+
+
+def test_a_right_is_what_it_looks_like(site: Site) -> None:
+    addr, admin = admin_of(site)
+    status, text = call(addr, admin, "POST keys", {"name": "app", "rights": {"read": ["photos/*"]}})
+    assert status == 400 and "Write" in text
+    result(addr, admin, "POST keys", {"name": "app", "rights": {"read": ["photos", "team*"], "manage": ["www"]}})
+    rights = listed(addr, admin, "app")["rights"]
+    assert (rights["read"], rights["manage"]) == (["photos/", "team*"], ["www/"])
+    result(addr, admin, "PUT keys", {"rights": {"read": ["team"]}}, **version_of(addr, admin, "app"))
+    assert listed(addr, admin, "app")["rights"]["read"] == ["team/"]

@@ -176,13 +176,13 @@ fn bucket_policy(bucket: &str, table: &Table<'_>, inputs: &dyn Inputs) -> Result
     }
     if let Some(node) = public.filter(|node| !node.is_false()) {
         let prefixes = node.texts().map_err(|_| node.expected("a list of prefixes; [\"\"] is the whole bucket"))?;
-        if prefixes.iter().any(|prefix| prefix.ends_with('*')) {
-            return Err(node.expected("a list of prefixes, without a final *. Patterns need a policy"));
-        }
-        if prefixes.iter().any(|prefix| prefix.starts_with('/') || prefix.starts_with(&format!("{bucket}/"))) {
-            return Err(
-                node.expected("prefixes inside the bucket, without its name or a leading /. Others need a policy")
-            );
+        for prefix in &prefixes {
+            let inside = prefix.trim().trim_start_matches('/');
+            let plain = inside.strip_prefix(&format!("{bucket}/")).unwrap_or(inside).trim_end_matches('*');
+            if plain != prefix {
+                let rule = "a prefix inside the bucket, without its name, a leading /, a final * or outer spaces";
+                return Err(node.invalid(format!("{prefix:?} is not {rule}. Write {plain:?}, or use a policy")));
+            }
         }
         if !prefixes.is_empty() {
             value = policy::with_statements(&value, vec![policy::public_read(bucket, &prefixes)]);

@@ -19,11 +19,11 @@ pub(super) fn describe(key: &KeyRecord) -> Value {
     let mut fields = Map::new();
     let mut add = |name: &str, value: Option<Value>| fields.extend(value.map(|value| (name.to_owned(), value)));
     add("id", Some(key.id.as_str().into()));
-    let Rights { read, write, add: create, put, delete, admin, .. } = &key.rights;
+    let rights = key.rights.spelled();
     // The file needs some right or a policy, even if that is none.
     let has_nothing = key.rights == Rights::default() && key.policies.is_empty();
-    add("admin", (*admin || has_nothing).then_some(Value::Bool(*admin)));
-    for (name, prefixes) in [("read", read), ("write", write), ("add", create), ("put", put), ("delete", delete)] {
+    add("admin", (rights.admin || has_nothing).then_some(Value::Bool(rights.admin)));
+    for (name, prefixes) in rights.by_name() {
         let sorted: BTreeSet<_> = prefixes.iter().map(String::as_str).collect();
         add(name, (!sorted.is_empty()).then(|| sorted.into_iter().collect()));
     }
@@ -47,7 +47,10 @@ pub(super) fn plan(plan: &mut Plan, site: &Site, state: &State, prunes: bool) ->
         let is_it =
             |key: &KeyRecord| if wanted.has_id { key.id == wanted.record.id } else { key.name == wanted.record.name };
         let present = state.keys.iter().find(|key| is_it(key));
-        let merged = merge(wanted, present, prunes);
+        let mut merged = merge(wanted, present, prunes);
+        // A text that the key has as a prefix keeps its reach, so that a file does not differ from what it has stored.
+        let rights = merged.rights.parse(present.map_or(&Rights::default(), |key| &key.rights));
+        merged.rights = rights.map_err(|why| FileError::new(wanted.line, why.to_string()))?;
         merged.check().map_err(|why| FileError::new(wanted.line, why.to_string()))?;
         let own = differences(wanted, present, &merged, &buckets, now_ms);
         if let Some(present) = present {
@@ -116,14 +119,11 @@ fn merge(wanted: &WantedKey, present: Option<&KeyRecord>, prunes: bool) -> KeyRe
 
 /// Returns why a prefix is probably a mistake. `buckets` has the prefix of each bucket.
 fn doubt_about(prefix: &str, buckets: &[String]) -> Option<String> {
-    if prefix.contains('*') {
-        return Some("a prefix is plain text, so * matches only itself".to_owned());
-    }
     if prefix.is_empty() || buckets.is_empty() || buckets.iter().any(|bucket| prefix.starts_with(bucket)) {
         return None;
     }
-    Some(if buckets.iter().any(|bucket| bucket.starts_with(prefix)) {
-        format!("{prefix:?} has no final /, so it covers every bucket whose name begins with it")
+    Some(if buckets.iter().any(|bucket| bucket.starts_with(prefix.trim_end_matches('*'))) {
+        format!("{prefix:?} covers every bucket whose name begins with it")
     } else {
         format!("{prefix:?} is in no bucket")
     })

@@ -23,8 +23,7 @@ pub(super) async fn request(
     uri: &str,
     document: Option<&Document>,
 ) -> Result<Option<Bytes>, Refusal> {
-    // A policy may deny plain HTTP. Only a cluster with TLS accepts denies, so this request is never unencrypted.
-    let head = Request::builder().method(method).uri(uri).header("x-forwarded-proto", "https");
+    let head = Request::builder().method(method).uri(uri);
     settings::send(service, CALLER, head, document).await
 }
 

@@ -125,17 +125,19 @@ pub(super) async fn set_on_bucket(call: &Call, bucket: &Bucket, source: &mut Sou
 
 pub(super) async fn of_object(call: &Call, target: &Target) -> Result<Response> {
     let meta = call.find(target).await?.object.meta;
-    Ok(describe(&target.bucket, meta.labels.acl).with_optional(VERSION_ID, meta.version_id))
+    let acl = target.bucket.access.acl_of(&meta.labels);
+    Ok(describe(&target.bucket, acl).with_optional(VERSION_ID, meta.version_id))
 }
 
 pub(super) async fn set_on_object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let acl = read(call, &target.bucket, source).await?;
+    let access = &target.bucket.access;
     let change = |labels: &mut Labels| {
-        labels.acl = acl;
+        access.set_acl_of(labels, acl);
         Ok(())
     };
     // A change rewrites the object.
-    if call.find(target).await?.object.meta.labels.acl != acl {
+    if access.acl_of(&call.find(target).await?.object.meta.labels) != acl {
         check_may_grant(call, &target.bucket, acl)?;
         call.change_labels(target, &Labels { acl, ..Labels::default() }, change).await?;
     }

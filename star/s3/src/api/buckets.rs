@@ -28,15 +28,13 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
         return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
     }
     let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
-    if call.has_key_policy() {
-        let settings = [
-            (has_object_lock, Action::PutBucketObjectLockConfiguration),
-            (has_object_lock, Action::PutBucketVersioning),
-            (acl != Acl::Private, Action::PutBucketAcl),
-        ];
-        for (_, action) in settings.into_iter().filter(|(is_asked, _)| *is_asked) {
-            call.authorize(found, action, name)?;
-        }
+    let settings = [
+        (has_object_lock, Action::PutBucketObjectLockConfiguration),
+        (has_object_lock, Action::PutBucketVersioning),
+        (acl != Acl::Private, Action::PutBucketAcl),
+    ];
+    for (_, action) in settings.into_iter().filter(|(is_asked, _)| *is_asked) {
+        call.authorize(found, action, name)?;
     }
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
@@ -62,6 +60,10 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
 }
 
 pub(super) async fn delete(call: &Call, bucket: &Bucket) -> Result<Response> {
+    // The key could otherwise create the bucket again without them.
+    if bucket.has_restrictions_of_manager() {
+        call.authorize_by(Right::Manage, Some(bucket), Action::DeleteBucket, &bucket.name)?;
+    }
     call.store().delete_bucket(&bucket.name, call.is_admin()).await?;
     if policy::may_have_deny(bucket) {
         policy::publish_denies(call).await?;
@@ -153,6 +155,9 @@ pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Resu
         );
         // Writes would then replace the version `null`, instead of keeping it.
         let stops = bucket.versioning == Versioning::Enabled && versioning == Versioning::Suspended;
+        if stops {
+            call.authorize_by(Right::Manage, Some(&*bucket), Action::PutBucketVersioning, &bucket.name)?;
+        }
         ensure!(
             !stops || call.is_admin() || !bucket.admin_denies_deletes(call.key_id(), "")?,
             AccessDenied,

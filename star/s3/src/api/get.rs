@@ -48,8 +48,9 @@ pub(super) async fn object(call: &Call, target: &Target) -> Result<Response> {
     call.hide_labels(target, &mut object.meta.labels);
     let mut response = headers::describe(headers::identify(bucket, &object), request, &object);
     response = response.with_optional("vary", cors::configuration(&call.worker, Some(bucket)).map(|_| "Origin"));
-    if is_anonymous {
-        response = headers::isolate(response, &object);
+    // A browser that follows a link sends no signature in a header, but a proxy may have asked it for a password.
+    if is_anonymous || !request.header("authorization").is_some_and(|value| value.starts_with("AWS")) {
+        response = headers::isolate(response);
     }
     if !is_modified(request, "", &object.meta.etag, object.info.modified_ms)? {
         return Ok(Response { status: StatusCode::NOT_MODIFIED, ..response });

@@ -42,7 +42,7 @@ pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
     }
     object.meta.labels = lock::from_headers(request, bucket)?;
     object.meta.labels.tags = tagging::from_header(request)?;
-    object.meta.labels.acl = acl::from_header(request, bucket)?;
+    bucket.access.set_acl_of(&mut object.meta.labels, acl::from_header(request, bucket)?);
     object.check_size().map(|()| object)
 }
 
@@ -79,15 +79,16 @@ pub(super) fn describe(mut response: Response, request: &Request, Object { info,
         .with_optional("x-amz-tagging-count", count(meta.labels.tags.len()))
 }
 
-/// Gives a public object an origin of its own, so that its script cannot reach a console that a proxy serves under the same one.
-pub(super) fn isolate(response: Response, object: &Object) -> Response {
+/// Gives an object an origin of its own, so that its script cannot reach a console that a proxy serves under the same one.
+pub(super) fn isolate(response: Response) -> Response {
     const SANDBOX: &str = "sandbox allow-scripts allow-forms allow-modals allow-popups allow-downloads";
     // Browsers do not show these inside a sandbox. They use the last type of a list.
     let is_media = |kind: &str| {
         let is_stream = kind.starts_with("video/") || kind.starts_with("audio/");
         kind == "application/pdf" || is_stream && !kind.contains([',', '+'])
     };
-    let needs_sandbox = !object.info.attributes.content_type.as_deref().is_some_and(is_media);
+    // The request may have replaced the stored type.
+    let needs_sandbox = !response.headers.get("content-type").is_some_and(|kind| kind.to_str().is_ok_and(is_media));
     response.with_optional("content-security-policy", needs_sandbox.then_some(SANDBOX))
 }
 

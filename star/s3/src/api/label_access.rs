@@ -76,7 +76,7 @@ impl Call {
         let without_version = if has_right || is_planted("missing-has-no-tags") { Fact::Absent } else { Fact::Unknown };
         let existing_tags = labels.map_or(without_version, |labels| Fact::Known(&labels.tags));
         let attempt = Attempt { existing_tags, ..attempt };
-        let is_readable = labels.is_some_and(|labels| labels.acl.lets_read(self.key_id().is_some()));
+        let is_readable = labels.is_some_and(|labels| bucket.access.acl_of(labels).lets_read(self.key_id().is_some()));
         let checked = if is_readable && may_allow_by_acl(bucket, action) {
             self.check_limits_of(Some(bucket), attempt)
         } else {

@@ -77,7 +77,7 @@ pub(super) async fn set_ownership(call: &Call, controls: &Element) -> Result<Res
         bucket.set_author(Restriction::DisabledAcls, call.is_admin() || bucket.has_acls_disabled_by_admin());
         bucket.access.ownership = Some(ownership);
     };
-    call.configure(set).await.map(|()| Response::default())
+    call.store().change_ownership(&call.request.bucket, set).await.map(|()| Response::default())
 }
 
 pub(super) async fn delete_ownership(call: &Call) -> Result<()> {

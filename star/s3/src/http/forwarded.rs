@@ -48,12 +48,17 @@ fn parse_entry(entry: &[u8]) -> Option<IpAddr> {
     text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|socket| socket.ip())).ok()
 }
 
-/// Returns whether the first proxy has received the request over HTTPS. A client that claims this exposes only its own requests.
-pub(super) fn is_https(headers: &HeaderMap) -> bool {
-    let first = |name| headers.get(name)?.to_str().ok()?.split(',').next();
-    let in_forwarded = || {
-        let mut pairs = first("forwarded")?.split(';').filter_map(|pair| pair.trim().split_once('='));
-        pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, value)| value.trim_matches('"'))
-    };
-    first("x-forwarded-proto").or_else(in_forwarded).is_some_and(|scheme| scheme.trim().eq_ignore_ascii_case("https"))
+/// Returns whether each proxy's report says HTTPS, in the order of the proxies. The client may have written the first ones.
+pub(super) fn https_reports(headers: &HeaderMap) -> impl Iterator<Item = bool> {
+    let items = |name| headers.get_all(name).into_iter().flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    let pairs = items("forwarded").flat_map(|item| item.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    let protos = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, value)| value.trim_matches('"'));
+    items("x-forwarded-proto").chain(protos).map(|scheme| scheme.trim().eq_ignore_ascii_case("https"))
+}
+
+/// Returns whether a trusted proxy has relayed the request, and all reports say HTTPS.
+pub(super) fn is_https(head: &Parts, trusted_proxies: &[Network]) -> bool {
+    let is_proxy = |peer: &PeerAddress| trusted_proxies.iter().any(|network| network.contains(peer.0.to_canonical()));
+    (head.extensions.get::<PeerAddress>().is_some_and(is_proxy) || is_planted("trust-any-proxy"))
+        && https_reports(&head.headers).reduce(|all, one| all && one) == Some(true)
 }

@@ -33,7 +33,7 @@ pub(crate) struct Request {
     pub(crate) key: String,
     /// Whether the host's name contains the bucket.
     pub(crate) is_virtual_host: bool,
-    /// Whether the client uses HTTPS, to the gateway or to a proxy that says so.
+    /// Whether the client uses HTTPS, to the gateway or to a trusted proxy that says so.
     pub(crate) is_secure: bool,
     /// The client's address in canonical form; `None` if it is unknown.
     pub(crate) client_ip: Option<IpAddr>,
@@ -45,6 +45,7 @@ impl Request {
     /// Finds the bucket in the host's name if that is below one of the gateway's domains, and otherwise in the path.
     pub(crate) fn new(head: Parts, settings: &Settings) -> Result<Self> {
         let client_ip = forwarded::client_ip(&head, &settings.trusted_proxies);
+        let is_secure = forwarded::is_https(&head, &settings.trusted_proxies);
         let Parts { method, uri, mut headers, .. } = head;
         let mut bytes = uri.path_and_query().map_or(0, |target| target.as_str().len());
         let mut latin1_headers = Vec::new();
@@ -83,7 +84,7 @@ impl Request {
         }
         Ok(Self {
             is_virtual_host: in_host.is_some(),
-            is_secure: forwarded::is_https(&headers),
+            is_secure,
             method,
             uri,
             headers,
@@ -103,7 +104,9 @@ impl Request {
 
     /// Returns its URL, without the query.
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.is_secure { "https" } else { "http" };
+        // The scheme grants nothing here, so any proxy may report it.
+        let is_https = self.is_secure || forwarded::https_reports(&self.headers).next() == Some(true);
+        let scheme = if is_https { "https" } else { "http" };
         format!("{scheme}://{}{}", self.header("host").unwrap_or_default(), self.uri.path())
     }
 

@@ -2,7 +2,10 @@
 
 use std::sync::LazyLock;
 
-use star_core::security::{Pattern, Rights, Verb};
+use star_core::{
+    planted::is_planted,
+    security::{Pattern, Rights, Verb},
+};
 
 /// What a client key needs for an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +20,8 @@ pub(crate) enum Right {
     ReadOrAdd,
     /// `--write` on the whole bucket.
     Configure,
+    /// `--manage`: the settings that publish or lock the bucket.
+    Manage,
     Admin,
 }
 
@@ -32,6 +37,7 @@ impl Right {
             Self::To(verb) => rights.allows(verb, name),
             Self::ReadOrAdd => rights.may_read(name) || rights.allows(Verb::Add, name),
             Self::Configure => rights.may_write(name),
+            Self::Manage => rights.may_manage(name) || is_planted("write-manages") && rights.may_write(name),
             Self::Admin => rights.admin,
         }
     }
@@ -99,7 +105,7 @@ actions! {
     buckets {
         CreateBucket: Right::Configure,
         DeleteBucket: Right::Configure,
-        DeleteBucketPolicy: Right::Configure,
+        DeleteBucketPolicy: Right::Manage,
         GetBucketAcl: READ,
         GetBucketCORS: READ,
         GetBucketLocation: Right::Any,
@@ -117,12 +123,12 @@ actions! {
         ListBucket: Right::List,
         ListBucketMultipartUploads: Right::List,
         ListBucketVersions: Right::List,
-        PutBucketAcl: Right::Configure,
+        PutBucketAcl: Right::Manage,
         PutBucketCORS: Right::Configure,
-        PutBucketObjectLockConfiguration: Right::Configure,
-        PutBucketOwnershipControls: Right::Configure,
-        PutBucketPolicy: Right::Configure,
-        PutBucketPublicAccessBlock: Right::Configure,
+        PutBucketObjectLockConfiguration: Right::Manage,
+        PutBucketOwnershipControls: Right::Manage,
+        PutBucketPolicy: Right::Manage,
+        PutBucketPublicAccessBlock: Right::Manage,
         PutBucketQuota: Right::Admin,
         PutBucketTagging: Right::Configure,
         PutBucketVersioning: Right::Configure,

@@ -144,7 +144,10 @@ impl Policy {
                 ),
                 (has(|action| action == Action::ListBucketMultipartUploads), "list unfinished uploads".to_owned()),
                 (has(|action| !action.is_on_object() && action.right() == Right::To(Verb::Read)), SETTINGS.to_owned()),
-                (has(|action| action.right() == Right::Configure), "configure the bucket".to_owned()),
+                (
+                    has(|action| matches!(action.right(), Right::Configure | Right::Manage)),
+                    "configure the bucket".to_owned(),
+                ),
             ];
             lines.extend(kinds.into_iter().filter(|(is_allowed, _)| *is_allowed).map(|(_, text)| text + suffix));
         }

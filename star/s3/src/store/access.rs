@@ -3,8 +3,9 @@
 use std::cell::OnceCell;
 
 use serde::{Deserialize, Serialize};
+use star_core::planted::is_planted;
 
-use super::{Bucket, object::is_default};
+use super::{Bucket, Labels, object::is_default};
 use crate::{
     error::{Code, Result},
     policy::{Policy, Subject},
@@ -83,13 +84,17 @@ pub(crate) struct Access {
     pub(crate) ownership: Option<Ownership>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) block: Option<PublicAccessBlock>,
+    /// Rises when ACLs are enabled for existing objects. An object's ACL counts only in the generation in which it was set.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) acl_generation: u16,
     #[serde(skip)]
     parsed: OnceCell<Result<Policy>>,
 }
 
 impl Access {
     pub(super) fn is_unset(&self) -> bool {
-        self.policy.is_none() && self.acl == Acl::Private && self.ownership.is_none() && self.block.is_none()
+        let has_no_acl = self.acl == Acl::Private && self.acl_generation == 0;
+        self.policy.is_none() && has_no_acl && self.ownership.is_none() && self.block.is_none()
     }
 
     pub(crate) fn policy_text(&self) -> Option<&str> {
@@ -105,9 +110,30 @@ impl Access {
         self.block.unwrap_or_default()
     }
 
+    /// Returns whether the ownership controls enable ACLs. The public access block may still ignore them.
+    pub(crate) fn enables_acls(&self) -> bool {
+        self.ownership.is_some_and(Ownership::enables_acls)
+    }
+
     /// Returns whether the ACLs of the bucket and its objects take effect.
     pub(crate) fn has_acls(&self) -> bool {
-        self.ownership.is_some_and(Ownership::enables_acls) && !self.blocks().ignore_public_acls
+        self.enables_acls() && !self.blocks().ignore_public_acls
+    }
+
+    /// Sets the ACL of an object. One that is set while ACLs have no effect belongs to a past generation, so it never gets any.
+    pub(crate) fn set_acl_of(&self, labels: &mut Labels, acl: Acl) {
+        labels.acl = acl;
+        labels.acl_generation = match acl {
+            Acl::Private => 0,
+            _ if self.has_acls() => self.acl_generation,
+            _ => self.acl_generation.wrapping_sub(1),
+        };
+    }
+
+    /// Returns the ACL of an object, which is private unless it was set in the present generation.
+    pub(crate) fn acl_of(&self, labels: &Labels) -> Acl {
+        let is_current = labels.acl_generation == self.acl_generation || is_planted("acls-always-on");
+        if is_current { labels.acl } else { Acl::Private }
     }
 
     /// Returns what a stored ACL amounts to.

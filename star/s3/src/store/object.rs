@@ -36,9 +36,12 @@ pub(crate) struct Labels {
     pub(crate) retention: Option<Retention>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) legal_hold: Option<bool>,
-    /// It is kept while the bucket's ACLs are disabled, too.
+    /// The ACL that was asked for. [`super::Access::acl_of`] returns the one that counts.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) acl: Acl,
+    /// The bucket's generation of ACLs in which `acl` counts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) acl_generation: u16,
     /// Set if an import has written the version.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) origin: Option<Origin>,

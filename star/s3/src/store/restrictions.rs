@@ -7,7 +7,7 @@ use star_client::Version;
 use star_core::{planted::is_planted, security::Verb};
 
 use super::{
-    Bucket, DefaultRetention, Mode, Ownership, PublicAccessBlock, Quota, Records, Store, Versioning,
+    Acl, Bucket, DefaultRetention, Mode, Ownership, PublicAccessBlock, Quota, Records, Store, Versioning,
     statements::{self, Statement},
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     policy::{Policy, Subject},
 };
 
-/// A restriction that any key with `--write` may set. It is an admin's unless it is in [`Bucket::not_by_admin`].
+/// A restriction that any key with `--manage` may set. It is an admin's unless it is in [`Bucket::not_by_admin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Restriction {
@@ -45,6 +45,11 @@ impl Bucket {
         } else {
             self.not_by_admin.insert(restriction);
         }
+    }
+
+    /// Returns whether a key without admin rights has set a lock or a deny. Those end with the bucket.
+    pub(crate) fn has_restrictions_of_manager(&self) -> bool {
+        self.not_by_admin.iter().any(|restriction| *restriction != Restriction::DisabledAcls)
     }
 
     fn admin_denies(&self) -> Vec<Statement> {
@@ -210,6 +215,26 @@ impl Bucket {
 }
 
 impl Store {
+    /// Sets a bucket's ownership controls with `change`. If that enables ACLs, the bucket and its objects stay private.
+    pub(crate) async fn change_ownership(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
+        // An empty bucket keeps its generation, so that the objects of a backup keep their ACLs in it.
+        let mut is_empty = true;
+        for prefix in [format!("{name}/"), Records::Histories.key(name, ""), Records::Uploads.key(name, "")] {
+            is_empty &= self.client.list(&prefix, None, 1).await?.keys.is_empty();
+        }
+        let change = |bucket: &mut Bucket| {
+            let had_acls = bucket.access.enables_acls();
+            change(bucket);
+            if bucket.access.enables_acls() && !had_acls {
+                bucket.access.acl = Acl::Private;
+                if !is_empty && !is_planted("enabling-acls-publishes") {
+                    bucket.access.acl_generation = bucket.access.acl_generation.wrapping_add(1);
+                }
+            }
+        };
+        self.configure_bucket(name, change).await
+    }
+
     /// Returns the restrictions that a deleted bucket has left under its name. They count only while the bucket does not exist.
     pub(super) async fn kept_restrictions(&self, name: &str) -> Result<Option<Bucket>> {
         let key = Records::Restrictions.key(name, "");

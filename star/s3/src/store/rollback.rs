@@ -187,7 +187,8 @@ impl Store {
         if has_acl && SavedVersion::unless_current(&old.describe(content), &old.id, content_id, history).is_none() {
             return Ok(Step::Keep);
         }
-        let labels = Labels { tags: old.labels.tags.clone(), acl, ..Labels::default() };
+        let acl_generation = old.labels.acl_generation;
+        let labels = Labels { tags: old.labels.tags.clone(), acl, acl_generation, ..Labels::default() };
         Ok(Step::Copy(Box::new(OldVersion { id: old.id.clone(), content_id: content_id.to_owned(), size, labels })))
     }
 

@@ -65,6 +65,12 @@ export async function publicForm(bucket) {
   const save = async () => {
     const prefixes = { all: [""], some: lines.value.split("\n").filter((line) => line.trim()) }[choice.value] ?? [];
     if (choice.value === "some" && !prefixes.length) throw new Error("no prefix is given. Enter one, or choose “Nothing”");
+    for (const prefix of prefixes.filter((one) => !old.includes(one))) {
+      const inside = prefix.trim().replace(/^\/+/, "");
+      const plain = (inside.startsWith(`${bucket}/`) ? inside.slice(bucket.length + 1) : inside).replace(/\*+$/, "");
+      const advice = plain ? `Write “${plain}”` : "Choose “All objects”";
+      if (plain !== prefix) throw new Error(`“${prefix}” is not a prefix inside the bucket, without its name, a leading /, a final * or outer spaces. ${advice}`);
+    }
     const what = html("ul", {}, ...prefixes.map((prefix) => html("li", {}, userText(`${bucket}/${prefix}…`))));
     const body = [html("p", {}, "Anybody who reaches a gateway can then read these objects without a key:"), what, note("You can make them private again, but copies stay with their readers.")];
     const opensMore = prefixes.some((prefix) => !old.some((open) => prefix.startsWith(open)));
@@ -104,6 +110,6 @@ export async function aclForm(bucket) {
   const ownership = s3.text(await s3.readXml({ bucket }, "ownershipControls"), "ObjectOwnership");
   const acls = checkbox("Enable ACLs", !["", "BucketOwnerEnforced"].includes(ownership));
   const rule = () => s3.xml("Rule", [s3.xml("ObjectOwnership", acls.input.checked ? "BucketOwnerPreferred" : "BucketOwnerEnforced")]);
-  const why = note("Objects that were uploaded with the ACL public-read are then public, including earlier ones. This needs an admin key.");
+  const why = note("Any key that writes objects can then make them public with the ACL public-read. Existing objects stay private. This needs an admin key.");
   return { body: [acls.element, why], save: () => s3.write({ bucket }, "ownershipControls", s3.xml("OwnershipControls", [rule()])) };
 }

@@ -5,7 +5,7 @@ import { localTime, printable } from "./format.js";
 import { checkbox, field, note } from "./forms.js";
 
 /**
- * @typedef {"read" | "write" | "add" | "put" | "delete"} Right
+ * @typedef {"read" | "write" | "add" | "put" | "delete" | "manage"} Right
  * @typedef {Partial<Record<Right, string[]>> & {admin?: boolean}} Rights
  * @typedef {{rights: Rights, policies: string[], expires_ms: number | null}} Values
  */
@@ -14,6 +14,7 @@ import { checkbox, field, note } from "./forms.js";
 export const RIGHTS = [
   { name: "read", label: "Prefixes to read, one per line", example: "images/", tone: "accent" },
   { name: "write", label: "Prefixes to write, delete and read", example: "orders/", tone: "second" },
+  { name: "manage", label: "Buckets to manage: write, and also publish and lock", example: "website/", tone: "bad" },
   { name: "add", label: "Add: create objects, but never replace one", example: "backups/", tone: "good" },
   { name: "put", label: "Put: create and replace objects", example: "uploads/", tone: "second" },
   { name: "delete", label: "Delete objects and versions", example: "backups/locks/", tone: "bad" },
@@ -63,11 +64,15 @@ function prefixFields(rights) {
     return { name, read, elements: [field(label, area), ...kept.map(({ element }) => element)] };
   });
   const admin = checkbox("Keep: admin", !!rights.admin);
-  const byAction = html("div", { class: "stack" }, ...parts.slice(2).flatMap(({ elements }) => elements));
+  const help = note(
+    "“photos” means “photos/”, and “team*” covers every bucket that begins so. A key that writes a whole bucket also creates and deletes it, " +
+      "enables versioning, and sets tags, CORS and lifecycle rules. Where an admin has enabled ACLs or object lock, writers use them on their objects.",
+  );
+  const byAction = html("div", { class: "stack" }, ...parts.slice(3).flatMap(({ elements }) => elements));
   const details = html("details", {}, html("summary", {}, "Rights by action, which include no reads"), byAction);
-  details.open = parts.slice(2).some(({ name }) => rights[name]?.length);
+  details.open = parts.slice(3).some(({ name }) => rights[name]?.length);
   return {
-    element: html("div", { class: "stack" }, !!rights.admin && admin.element, ...parts.slice(0, 2).flatMap(({ elements }) => elements), details),
+    element: html("div", { class: "stack" }, !!rights.admin && admin.element, ...parts.slice(0, 3).flatMap(({ elements }) => elements), help, details),
     /** @type {() => Rights} */
     read: () => ({ admin: admin.input.checked, ...Object.fromEntries(parts.map(({ name, read }) => [name, read()])) }),
   };

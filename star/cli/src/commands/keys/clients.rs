@@ -131,12 +131,8 @@ pub(super) fn warn_of_rights(admin: &Admin<'_>, keyring: &Keyring, key: &KeyReco
     if !key.policies.is_empty() {
         output::note("a key with a policy works only through S3 gateways");
     }
-    for prefix in key.rights.prefixes() {
-        if prefix.contains(['*', ',']) || prefix.starts_with("star://") {
-            output::note(format!(
-                "warning: {prefix:?} is one prefix of plain text, and not a pattern, a list or a URL"
-            ));
-        }
+    for prefix in key.rights.spanning_prefixes() {
+        output::note(format!("the key has a right on every bucket whose name begins with {prefix:?}"));
     }
     // An unset variable in a script looks the same.
     if key.rights.prefixes().any(String::is_empty) {
@@ -199,9 +195,8 @@ fn describe(rights: &Rights) -> String {
             if prefix.is_empty() { format!("{verb} everything") } else { format!("{verb} {prefix:?}") }
         }
     };
-    let Rights { read, write, add, put, delete, .. } = rights;
-    let verbs = [("write", write), ("read", read), ("add", add), ("put", put), ("delete", delete)];
-    let rules = verbs.into_iter().flat_map(|(verb, prefixes)| prefixes.iter().map(rule(verb)));
+    let rights = rights.spelled();
+    let rules = rights.by_name().into_iter().flat_map(|(verb, prefixes)| prefixes.iter().map(rule(verb)));
     rights.admin.then(|| "admin".to_owned()).into_iter().chain(rules).collect::<Vec<_>>().join(", ")
 }
 

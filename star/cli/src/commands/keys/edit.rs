@@ -75,15 +75,7 @@ fn add_rights(key: &mut KeyRecord, grant: &Grant) -> Result<(), CliError> {
         return Err(CliError::usage(format!("the key {:?} {kind}, so --keep cannot add prefixes to it", key.name))
             .hint("omit --keep to replace its rights. `star keys list --json` prints policies"));
     }
-    let own = &mut key.rights;
-    let given = &grant.rights;
-    for (prefixes, added) in [
-        (&mut own.read, &given.read),
-        (&mut own.write, &given.write),
-        (&mut own.add, &given.add),
-        (&mut own.put, &given.put),
-        (&mut own.delete, &given.delete),
-    ] {
+    for (prefixes, (_, added)) in key.rights.lists_mut().into_iter().zip(grant.rights.by_name()) {
         for prefix in added {
             if !prefixes.contains(prefix) {
                 prefixes.push(prefix.clone());

@@ -10,7 +10,7 @@ use crate::{error::CliError, output};
 
 #[derive(Debug, Args)]
 pub(super) struct RightsArgs {
-    /// Allow reads under this prefix; '' is everything. Can be repeated
+    /// Allow reads under this prefix. A name such as photos means photos/, 'team*' several buckets, and '' everything. Can be repeated
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
     /// Allow reads and writes under this prefix; '' is everything. Can be repeated
@@ -25,11 +25,14 @@ pub(super) struct RightsArgs {
     /// Allow deleting objects under this prefix. Can be repeated
     #[arg(long, value_name = "PREFIX")]
     delete: Vec<String>,
+    /// Allow --write on this bucket, and publishing and locking it: its policy, ACL, object lock, and suspending versioning. Can be repeated
+    #[arg(long, value_name = "BUCKET")]
+    manage: Vec<String>,
     /// Allow all reads and writes, restores, and faults
-    #[arg(long, conflicts_with_all = ["read", "write", "add", "put", "delete"])]
+    #[arg(long, conflicts_with_all = ["read", "write", "add", "put", "delete", "manage"])]
     admin: bool,
     /// Allow what this S3 policy allows, only through gateways. If it is repeated, each policy must allow a request
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["read", "write", "add", "put", "delete", "admin"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["read", "write", "add", "put", "delete", "manage", "admin"])]
     policy: Vec<PathBuf>,
 }
 
@@ -48,7 +51,14 @@ impl RightsArgs {
         rights.add.clone_from(&self.add);
         rights.put.clone_from(&self.put);
         rights.delete.clone_from(&self.delete);
+        rights.manage.clone_from(&self.manage);
         rights.admin = self.admin;
+        let names: Vec<_> = rights.prefixes().filter(|text| Rights::is_bare_name(text)).cloned().collect();
+        let rights = rights.parse(&Rights::default()).map_err(|error| CliError::usage(error.to_string()))?;
+        for name in names {
+            let name = output::printable(&name);
+            output::note(format!("{name} stands for {name}/. For every key that begins with it, write '{name}*'"));
+        }
         let policies = self.policy.iter().map(|path| read_policy(path)).collect::<Result<Vec<_>, _>>()?;
         Ok((rights != Rights::default() || !policies.is_empty()).then_some(Grant { rights, policies }))
     }

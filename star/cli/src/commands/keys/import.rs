@@ -84,7 +84,7 @@ pub(crate) fn line(key: &KeyRecord) -> String {
 /// Returns the fields of a key for `--json`, without its secret.
 pub(crate) fn json(key: &KeyRecord) -> Value {
     let KeyRecord { name, id, rights, created_ms, expires_ms, .. } = key;
-    let Rights { read, write, add, put, delete, admin, .. } = rights;
+    let Rights { read, write, add, put, delete, manage, admin, .. } = rights;
     let policies: Vec<Value> = key.policies.iter().map(|text| serde_json::from_str(text).unwrap_or_default()).collect();
     let old_secret = key
         .old_secret
@@ -92,7 +92,7 @@ pub(crate) fn json(key: &KeyRecord) -> Value {
         .map(|old| json!({"expires_ms": old.expires_ms, "expired": !key.accepts(&old.secret, Clock.unix_ms())}));
     json!({
         "name": name, "id": id, "read": read, "write": write, "admin": admin, "created_ms": created_ms,
-        "add": add, "put": put, "delete": delete, "policies": policies,
+        "add": add, "put": put, "delete": delete, "manage": manage, "policies": policies,
         "expires_ms": expires_ms, "expired": is_expired(key), "old_secret": old_secret,
     })
 }

@@ -72,7 +72,7 @@ pub(crate) struct S3Args {
     /// Enable ACLs such as public-read in the buckets of --bucket, and in those created through this gateway
     #[arg(long, env = "STAR_S3_ACLS", value_parser = BoolishValueParser::new())]
     pub(super) acls: bool,
-    /// Take the client's address from the X-Forwarded-For header of these proxies, such as 10.0.0.0/24; can be repeated
+    /// Believe the X-Forwarded-For and X-Forwarded-Proto headers of these proxies, such as 10.0.0.0/24; can be repeated
     #[arg(long = "trusted-proxy", env = "STAR_S3_TRUSTED_PROXY", value_name = "CIDR", value_delimiter = ',', value_parser = parse_network)]
     trusted_proxies: Vec<Network>,
     /// Remove the leading slashes of keys: store and serve /a.png as a.png

@@ -32,7 +32,7 @@ fn a_list_of_keys_in_a_future_format_is_refused_and_stays() {
 fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
     let cluster = KeysCluster::closed(1, "");
     let app = cluster.add_key("app", &["--write", ""]);
-    let reader = cluster.add_key("reader", &["--read", "k"]);
+    let reader = cluster.add_key("reader", &["--read", "k*"]);
     cluster.run(&["set", "k", "v"]).expect(0);
     let listed = cluster.keys(&["list", "--json"]).stdout;
     assert_eq!(cluster.keys(&["export", "saved", "--json"]).json()["keys"], 2);

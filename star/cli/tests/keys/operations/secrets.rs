@@ -51,7 +51,7 @@ fn assert_mode(path: &Path, mode: u32) {
 fn no_secret_is_printed_logged_or_stored_and_files_are_private() {
     let mut cluster = KeysCluster::closed(1, "[log]\nlevel = \"trace\"");
     let key = cluster.path().join("app.key");
-    let mut runs = vec![cluster.keys(&["add", "app", "--write", "k"]), cluster.keys(&["file", "app"])];
+    let mut runs = vec![cluster.keys(&["add", "app", "--write", "k*"]), cluster.keys(&["file", "app"])];
     let secrets = secrets(&cluster, &key);
 
     let text = fs::read_to_string(&key).expect("a file");

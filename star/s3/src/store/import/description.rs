@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::{HeaderMap, header::HeaderValue};
 
-use super::{Result, Slot, fingerprint};
+use super::{Result, Slot, Target, fingerprint};
 use crate::{
     body::checksum::{Algorithm, Checksum},
     error::Code,
@@ -55,14 +55,17 @@ impl Description {
         self.0.meta.labels.tags = tags;
     }
 
-    /// Sets a canned ACL, such as `public-read`. Any unknown name means `private`.
-    pub fn set_acl(&mut self, name: &str) {
-        self.0.meta.labels.acl = serde_json::from_value(name.into()).unwrap_or(Acl::Private);
+    /// Sets a canned ACL, such as `public-read`, for a version in `target`. Any unknown name means `private`.
+    pub async fn set_acl(&mut self, target: &Target, name: &str) -> Result<()> {
+        let acl = serde_json::from_value(name.into()).unwrap_or(Acl::Private);
+        target.bucket().await?.access.set_acl_of(&mut self.0.meta.labels, acl);
+        Ok(())
     }
 
     /// Sets the ACL that the version has in Star.
     pub fn keep_acl(&mut self, slot: &Slot) {
         self.0.meta.labels.acl = slot.existing.as_ref().map_or(Acl::Private, |entry| entry.labels.acl);
+        self.0.meta.labels.acl_generation = slot.existing.as_ref().map_or(0, |entry| entry.labels.acl_generation);
     }
 
     /// Leaves out the checksum.
