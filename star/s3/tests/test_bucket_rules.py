@@ -105,6 +105,22 @@ def test_guards_outlast_a_restart_and_follow_a_restore(tmp_path: Path) -> None:
         assert accepted(gateway.native(), "docs") == 0
 
 
+def test_guards_hold_while_their_keys_are_only_on_disk(tmp_path: Path) -> None:
+    flags = ("--data", "data", "--set=store.capacity_bytes=8MiB", "--set=limits.value_bytes_max=1MiB")
+    with single(tmp_path, *flags) as gateway:
+        Bucket.create(gateway.client(), "docs").set_versioning()
+        store = gateway.native()
+        for batch in range(24):
+            store.set_many({f"{batch}-{number:0500}": b"" for number in range(500)})
+        indexes = json.loads(attempt(gateway, "status", "--json").stdout)["storage"]["key_indexes"]
+        assert sum(index["cold_keys"] for index in indexes.values()) > 0
+        assert accepted(store, "docs") == 0
+    with single(tmp_path, *flags) as gateway:
+        assert accepted(gateway.native(), "docs") == 0
+        Bucket(gateway.client(), "docs").delete_bucket()
+        assert accepted(gateway.native(), "docs") == PROBES
+
+
 def test_the_buckets_of_an_earlier_release_get_guards(tmp_path: Path) -> None:
     unpack(tmp_path)
     with single(tmp_path, "--data", "data") as gateway:

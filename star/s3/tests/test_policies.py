@@ -123,6 +123,7 @@ def test_secure_transport_follows_only_a_trusted_proxy(gateway: Gateway, bucket:
                 assert fetch(through, f"/{bucket.name}/k", headers=headers).status == status, headers
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_a_deny_binds_native_clients(gateway: Gateway, second_s3: S3, versioned: Bucket) -> None:
     bucket, name = versioned, unique_name()
     version = bucket.put("private/k", data(5 * MIB))["VersionId"]

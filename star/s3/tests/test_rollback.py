@@ -13,6 +13,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
 from buckets import Bucket, current, history
 from checks import MIB, data, from_now
 from gateway import S3, STAR, Gateway, single, unique_name
@@ -55,8 +56,9 @@ def check_changes(gateway: Gateway, before_rollback: Callable[[], None] = lambda
     bucket.put("null", b"before versioning")
     bucket.set_versioning()
     described = {"Metadata": {"a": "1"}, "ContentType": "image/png", "CacheControl": "no-cache", "Tagging": "t=1"}
-    restored = ["deleted", "file", "many", "natively deleted", "natively replaced", "tags"]
-    for key in [*restored, "marker", "same", "undeleted", "untouched"]:
+    restored = ["deleted", "many", "tags"]
+    unknown = ["file", "natively deleted", "natively replaced"]
+    for key in [*restored, *unknown, "marker", "same", "undeleted", "untouched"]:
         bucket.put(key, key.encode(), **described)
     bucket.put_parts("large", data(5 * MIB), b"tail", **described)
     native.set(f"{bucket.name}/native", b"old")
@@ -83,24 +85,31 @@ def check_changes(gateway: Gateway, before_rollback: Callable[[], None] = lambda
 
     changes = dict.fromkeys([*restored, "large", "native", "null"], "RESTORED")
     changes |= dict.fromkeys(["created", "marker", "undeleted"], "DELETED")
-    assert roll_back(gateway, bucket.name, then, "--dry-run")[:2] == (0, changes)
+    # An earlier native change of these would have left no record, so they stay as they are.
+    left = dict.fromkeys(unknown, "UNKNOWN")
+    changes |= left
+    wanted = {key: found for key, found in wanted.items() if key not in left}
+    wanted |= {key: found for key, found in before.items() if key in left}
+    assert roll_back(gateway, bucket.name, then, "--dry-run")[:2] == (1, changes)
     assert attempt(gateway, f"{bucket.name}/mistyped", "--to", then).returncode == 1
     assert current(bucket) == before
     done = roll_back(gateway, f"s3://{bucket.name}", then)
-    assert (done.code, done.keys, done.last["status"]) == (0, changes, "OK")
+    assert (done.code, done.keys, done.last["status"]) == (1, changes, "INCOMPLETE")
     assert current(bucket) == wanted
     after = history(bucket)
     assert versions <= after
-    assert roll_back(gateway, bucket.name, then)[:2] == (0, {})
+    assert roll_back(gateway, bucket.name, then)[:2] == (1, left)
     assert history(bucket) == after
     subprocess.run([STAR, *shlex.split(done.last["undo"])[1:]], check=True, timeout=TIMEOUT)
     assert current(bucket) == before
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_every_change_is_rolled_back_once_and_can_be_undone(gateway: Gateway) -> None:
     check_changes(gateway)
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_keys_without_their_old_version_are_listed_also_after_a_restore(
     gateway: Gateway, bucket: Bucket, tmp_path: Path
 ) -> None:
@@ -167,6 +176,23 @@ def test_an_expired_version_is_listed_until_its_bucket_is_deleted(tmp_path: Path
         Bucket.create(gateway.client(), bucket.name).set_versioning()
         done = roll_back(gateway, bucket.name, then)
         assert done[:2] == (0, {}) and "created later" in done.last["warning"]
+
+
+def test_a_time_before_the_bucket_deletes_nothing(gateway: Gateway, versioned: Bucket) -> None:
+    versioned.put("k")
+    assert roll_back(gateway, versioned.name, "2020-01-01")[:2] == (1, {"k": "UNKNOWN"})
+    assert versioned.keys() == ["k"]
+
+
+@pytest.mark.usefixtures("unguarded")
+def test_a_version_below_native_writes_is_not_restored(gateway: Gateway, versioned: Bucket) -> None:
+    key, native = f"{versioned.name}/k", gateway.native()
+    versioned.put("k", b"outdated")
+    native.set(key, b"current")
+    then = now()
+    native.set(key, b"garbage")
+    assert roll_back(gateway, versioned.name, then)[:2] == (1, {"k": "UNKNOWN"})
+    assert versioned.read("k") == b"garbage"
 
 
 def test_a_version_that_differs_only_in_its_acl_is_rolled_back(gateway: Gateway, versioned: Bucket) -> None:
@@ -274,6 +300,7 @@ def test_times_and_refusals(gateway: Gateway, bucket: Bucket) -> None:
     assert bucket.read("k") == b"first"
 
 
+@pytest.mark.usefixtures("unguarded")
 def test_an_interrupted_rollback_continues_beside_a_writer(gateway: Gateway, versioned: Bucket) -> None:
     bucket, native = versioned, gateway.native()
     # The lines of the first of three pages fill the pipe, so the command cannot end before the signal.

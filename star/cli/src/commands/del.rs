@@ -10,7 +10,7 @@ use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,
     error::{CliError, CliResult},
-    output, value,
+    output, transfer, value,
 };
 
 const EXAMPLES: &str = "\
@@ -66,7 +66,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &DelArgs) -> CliResult {
 
 /// Deletes one key, and prints the outcome.
 pub(super) async fn delete(global: &GlobalArgs, client: &StarClient, key: &str, condition: Condition) -> CliResult {
-    match client.delete(key, condition).await? {
+    match transfer::delete(client, key, condition).await? {
         None => get::missing(global, key),
         Some(CasOutcome::Written(version)) => {
             output::result(global, &json!({"status": "OK", "key": key, "version": version}), "deleted")
@@ -104,9 +104,9 @@ async fn delete_prefix(global: &GlobalArgs, client: &StarClient, prefix: &str, d
         }
     } else {
         let progress = value::waiting("deleting");
-        let failed = |error| CliError::from(error).context("some objects with the prefix may be left");
-        while let Some(keys) = pages.next().await.map_err(failed)? {
-            count += client.delete_many(&keys).await.map_err(failed)?;
+        let failed = |error: CliError| error.context("some objects with the prefix may be left");
+        while let Some(keys) = pages.next().await.map_err(|error| failed(error.into()))? {
+            count += transfer::delete_many(client, &keys).await.map_err(failed)?;
             progress.set_message(format!("deleted {}", output::objects(count)));
         }
         progress.finish_and_clear();

@@ -25,7 +25,6 @@ use crate::{
 /// A caller can stop only between pages, so they are short.
 const PAGE_KEYS: usize = 256;
 const KEYS_IN_FLIGHT: usize = 32;
-const ASSUMED: &str = "a native client changed it next, and an earlier native change would have left no record";
 
 /// A rollback with its caller.
 struct Run<'a> {
@@ -168,19 +167,18 @@ impl Run<'_> {
             version_id: None,
             reason: reason.map(str::to_owned),
         };
-        let assumed = plan.is_assumed.then_some(ASSUMED);
         Ok(match &plan.step {
             Step::Keep => None,
             Step::Lost(reason) => Some(outcome(KeyStatus::Lost, Some(reason))),
             Step::Unknown(reason) => Some(outcome(KeyStatus::Unknown, Some(reason))),
             Step::Delete => {
                 self.change(&self.call(Method::DELETE), &name, None, plan.has_object).await?;
-                Some(outcome(KeyStatus::Deleted, assumed))
+                Some(outcome(KeyStatus::Deleted, None))
             }
             Step::Copy(old) => {
                 let call = self.copy_call(&name, old).await?;
                 self.change(&call, &name, Some(old), plan.has_object).await?;
-                Some(KeyOutcome { version_id: Some(old.id.clone()), ..outcome(KeyStatus::Restored, assumed) })
+                Some(KeyOutcome { version_id: Some(old.id.clone()), ..outcome(KeyStatus::Restored, None) })
             }
         })
     }

@@ -18,7 +18,8 @@ const CONTENT_MISSING: &str = "the content of its version of that time is missin
 const REPLACED_NATIVELY: &str = "a native client wrote its object of that time, and has replaced it";
 const SEVERAL_DELETED: &str = "several of its versions from around that time were deleted, or have expired";
 const UNDATED: &str = "a native client wrote it with the time of a file, so the time of the write is unknown";
-const WRITTEN_NATIVELY: &str = "a native client wrote it later, which keeps no earlier object";
+const CHANGED_NATIVELY: &str = "a native client changed it next, and an earlier native change would have left no record";
+const BEFORE_BUCKET: &str = "the bucket was created later, and has no version that old";
 const UNVERSIONED: &str = "it was written later without versioning, which keeps no earlier object";
 const MAY_HAVE_EXPIRED: &str = "it has no version that old, and a lifecycle rule may have removed one";
 const TOO_OLD: &str = "it has no version that old, and deleted keys are not remembered for so long";
@@ -51,8 +52,6 @@ pub(crate) struct RollbackPlan {
     pub(crate) has_object: bool,
     /// Whether a native client has deleted it, and no marker says when.
     pub(crate) has_undated_delete: bool,
-    /// Whether the next change after that time is a native client's. An earlier native change would have left no record.
-    pub(crate) is_assumed: bool,
 }
 
 /// A key's entries on both sides of a time.
@@ -128,8 +127,8 @@ fn doubt_absence(
     let oldest = oldest?;
     // A key may lack the record of what the rules have removed.
     let may_have_expired = || bucket.rules().iter().any(|rule| rule.may_have_removed(name.key(), oldest.added_ms));
-    if is_native(oldest) {
-        Some(WRITTEN_NATIVELY)
+    if time_ms < bucket.created_ms {
+        Some(BEFORE_BUCKET)
     } else if oldest.id == NULL_VERSION {
         Some(UNVERSIONED)
     } else if may_have_expired() {
@@ -162,6 +161,7 @@ impl Store {
             (Some(Removed::Several), _) => Step::Unknown(SEVERAL_DELETED),
             // A lifecycle scan had seen a native object by then.
             _ if native_next.is_some_and(|next| next.added_ms <= time_ms) => Step::Lost(REPLACED_NATIVELY),
+            _ if native_next.is_some() => Step::Unknown(CHANGED_NATIVELY),
             (Some(Removed::Marker), _) => absent,
             (None, None) => {
                 doubt_absence(bucket, name, next.as_ref(), &removals, time_ms).map_or(absent, Step::Unknown)
@@ -172,7 +172,7 @@ impl Store {
             (None, Some(old)) => self.plan_copy(bucket, &history, old).await?,
         };
         let has_undated_delete = !has_object && history.unrecorded.is_some();
-        Ok(RollbackPlan { step, has_object, has_undated_delete, is_assumed: native_next.is_some() })
+        Ok(RollbackPlan { step, has_object, has_undated_delete })
     }
 
     async fn plan_copy(&self, bucket: &Bucket, history: &History<'_>, old: &Entry) -> Result<Step> {
