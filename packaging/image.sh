@@ -27,7 +27,9 @@ for licence in /usr/share/{doc/{libc6,libgcc-s1}/copyright,common-licenses/{LGPL
     [ ! -f "$licence" ] || install -D -m 644 "$licence" "$root$licence"
 done
 mkdir -p "$root"/{dev,proc,sys,etc/star}
-mkdir -m 1777 "$root/tmp"
+# A server records its disk in /var/tmp, because its home is the volume.
+mkdir "$root/var"
+mkdir -m 1777 "$root/tmp" "$root/var/tmp"
 printf '%s\n' root:x:0:0::/:/sbin/nologin "star:x:$user:$user::/data:/sbin/nologin" > "$root/etc/passwd"
 printf '%s\n' root:x:0: "star:x:$user:" > "$root/etc/group"
 echo 'hosts: files dns' > "$root/etc/nsswitch.conf"

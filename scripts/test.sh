@@ -17,6 +17,9 @@ case "$*" in
         ;;
 esac
 
+# Servers refuse a default journal directory in memory.
+[ "$(stat --file-system --format=%T "${TMPDIR:-/tmp}")" != tmpfs ] || export TMPDIR=/var/tmp
+
 cargo="${CARGO:-cargo}"
 command -v "$cargo" > /dev/null || {
     echo "error: $cargo is not installed" >&2
