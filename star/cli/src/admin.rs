@@ -59,7 +59,7 @@ impl Program for ThisProgram {
     fn add_key<'a>(&'a self, key: &'a KeyRecord) -> KeyOperation<'a, KeyFile> {
         self.with_admin(async move |admin| {
             let file = admin.key_file(key).await?;
-            Box::pin(admin.insert(key)).await?;
+            Box::pin(admin.insert(key, false)).await?;
             Ok(file)
         })
     }

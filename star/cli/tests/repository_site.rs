@@ -166,11 +166,8 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
     cluster.add_key("other", &["--admin"]);
     repository.assert_refuses(&place, &[], "has other client keys: other");
     run_as("app", &["get", "photos/cat"]).expect(1);
-    let imported = cluster.keys(&["import", "site/client-keys.bak"]);
-    assert!(
-        imported.stderr.contains("even if they were revoked") && imported.stderr.contains(&app[0]),
-        "{imported:#?}"
-    );
+    let imported = cluster.run(&["keys", "import", "site/client-keys.bak", "--allow-revoked=app"]).expect(1);
+    assert!(imported.stderr.contains("root: it was revoked") && imported.stderr.contains(&app[0]), "{imported:#?}");
 }
 
 #[test]

@@ -149,10 +149,12 @@ def test_nothing_is_removed_unless_asked(site: Gateway) -> None:
         assert faulty == "no difference\n", faulty
 
     done = apply(site, smaller, "--prune")
-    assert "! a Deny is removed or changed" in done.out and "omits the bucket full" in done.err
+    assert "omits the bucket full" in done.err
     assert bucket_names(site) == ["full", "marked", "photos", "uploading"]
-    assert {name: key["expires_ms"] for name, key in listed_keys(site).items()} == {"shop": None}
+    assert {name: key["expires_ms"] for name, key in listed_keys(site).items()} == {"shop": 4_073_540_400_000}
     photos = Bucket(s3, "photos")
+    assert json.loads(photos.get_bucket_policy()["Policy"])["Statement"] == [KEEP]
+    assert "! a Deny is removed or changed" in apply(site, "[buckets.photos]\npolicy = false").out
     assert photos.get_bucket_versioning()["Status"] == "Enabled"
     for read in [photos.get_bucket_policy, photos.get_bucket_lifecycle_configuration, photos.get_bucket_cors]:
         with refused(404):

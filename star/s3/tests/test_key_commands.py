@@ -111,7 +111,7 @@ def test_an_import_undoes_no_change_and_names_what_comes_back(site: Gateway) -> 
     assert listed(site, name) == narrowed
 
     site.star("keys", "revoke", name)
-    done = attempt(site, "import", "saved")
+    done = attempt(site, "import", "saved", "--allow-revoked", name)
     assert done.returncode == 0 and "its old secret works too" in done.stderr, done
     assert listed(site, name) == saved
 

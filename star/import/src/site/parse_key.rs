@@ -31,10 +31,10 @@ impl Wanted<u64> {
         }
     }
 
-    pub(super) fn resolve(self, present: Option<u64>, prunes: bool) -> Option<u64> {
+    pub(super) fn resolve(self, present: Option<u64>) -> Option<u64> {
         match self {
-            Self::Omitted if !prunes => present,
-            Self::Omitted | Self::Removed => None,
+            Self::Omitted => present,
+            Self::Removed => None,
             Self::Set(ms) => Some(ms),
         }
     }

@@ -52,6 +52,18 @@ pub(super) fn plan(plan: &mut Plan, site: &Site, state: &State, prunes: bool) ->
         let rights = merged.rights.parse(present.map_or(&Rights::default(), |key| &key.rights));
         merged.rights = rights.map_err(|why| FileError::new(wanted.line, why.to_string()))?;
         merged.check().map_err(|why| FileError::new(wanted.line, why.to_string()))?;
+        let name = &merged.name;
+        let is_outdated = wanted.has_secret && merged.secret != wanted.record.secret;
+        let has_ended = |old: &OldSecret| old.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms);
+        if state.revoked.regained_by(&merged, present).is_some()
+            || is_outdated && merged.old_secret.as_ref().is_some_and(has_ended)
+        {
+            let why = format!(
+                "the key {name} has a secret here that was revoked or replaced. Give it a new secret, or remove the key from the file"
+            );
+            return Err(FileError::new(wanted.line, why));
+        }
+        plan.outdated.extend(is_outdated.then(|| name.clone()));
         let own = differences(wanted, present, &merged, &buckets, now_ms);
         if let Some(present) = present {
             let kept = if own.is_empty() { present.clone() } else { merged };
@@ -97,12 +109,22 @@ fn merge(wanted: &WantedKey, present: Option<&KeyRecord>, prunes: bool) -> KeyRe
     if let Some(present) = present {
         key.id.clone_from(&present.id);
         key.created_ms = present.created_ms;
+        key.is_from_minio = present.is_from_minio;
         if !wanted.has_secret {
             key.secret = present.secret.clone();
         }
     }
-    key.expires_ms = wanted.expires.resolve(present.and_then(|key| key.expires_ms), prunes);
+    key.expires_ms = wanted.expires.resolve(present.and_then(|key| key.expires_ms));
     let present_old = present.and_then(|key| key.old_secret.as_ref());
+    // The file predates a rotation, unless it names both secrets to reverse that.
+    if let Some(present) = present
+        && present_old.is_some_and(|old| old.secret == key.secret)
+        && !matches!(&wanted.old_secret, Wanted::Set(Some(secret)) if *secret == present.secret)
+    {
+        key.secret = present.secret.clone();
+        key.old_secret = present_old.cloned();
+        return key;
+    }
     let kept = present_old.map(|old| &old.secret).filter(|old| **old != key.secret);
     let old = match &wanted.old_secret {
         Wanted::Omitted if !prunes => kept,
@@ -112,7 +134,7 @@ fn merge(wanted: &WantedKey, present: Option<&KeyRecord>, prunes: bool) -> KeyRe
     };
     key.old_secret = old.map(|secret| {
         let expires_ms = present_old.filter(|old| old.secret == *secret).and_then(|old| old.expires_ms);
-        OldSecret::new(secret.clone(), wanted.old_secret_expires.resolve(expires_ms, prunes))
+        OldSecret::new(secret.clone(), wanted.old_secret_expires.resolve(expires_ms))
     });
     key
 }

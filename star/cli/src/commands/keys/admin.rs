@@ -100,10 +100,13 @@ impl<'a> Admin<'a> {
         Ok(document.and_then(|bytes| LastUses::decrypt(&bytes, &self.contents.secret)).unwrap_or_default())
     }
 
-    /// Adds a key, unless its name is taken.
-    pub(crate) async fn insert(&self, key: &KeyRecord) -> Result<Keyring, CliError> {
+    /// Adds a key, unless its name is taken. A revoked secret needs `allows_revoked`.
+    pub(crate) async fn insert(&self, key: &KeyRecord, allows_revoked: bool) -> Result<Keyring, CliError> {
         let insert = |keyring: &mut Keyring| {
             check_name(keyring, key)?;
+            if allows_revoked {
+                keyring.revoked.forget(&key.secret);
+            }
             keyring.keys.extend((!keyring.keys.contains(key)).then(|| key.clone()));
             Ok(())
         };

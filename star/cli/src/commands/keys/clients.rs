@@ -34,6 +34,9 @@ pub(super) struct AddArgs {
     /// Take the id and the secret from this file, or from stdin for `-`, instead of generating them
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
+    /// Accept the secret of --credentials although it was revoked or replaced
+    #[arg(long, requires = "credentials")]
+    allow_revoked: bool,
     /// The key file; `-` is stdout [default: NAME.key]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -116,7 +119,7 @@ pub(super) async fn add(admin: &Admin<'_>, args: &AddArgs) -> Result<(), CliErro
     key.expires_ms = args.expires.and_then(|expires| expires.0);
     check_name(&admin.read().await?.1, &key)?;
     let file = PrivateOutput::open(&key_file_path(name, args.output.as_deref()), |_| false)?;
-    let keyring = admin.insert(&key).await?;
+    let keyring = admin.insert(&key, args.allow_revoked).await?;
     let again = format!("the key exists. `star keys file {name}` writes its file");
     write_key_file(admin, &key, file, "added the key, and wrote").await.map_err(|error| error.hint(again))?;
     if let Some(expires_ms) = key.expires_ms {

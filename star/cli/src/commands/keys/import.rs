@@ -10,16 +10,23 @@ use star_core::{
 
 use super::{
     admin::{Admin, read_small},
-    clients::{describe_key, is_expired},
+    clients::{describe_key, find, is_expired},
     report,
 };
 use crate::{error::CliError, output};
 
-pub(super) async fn run(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
+pub(super) async fn run(admin: &Admin<'_>, path: &Path, allowed: &[String]) -> Result<(), CliError> {
     let saved = Keyring::decrypt(&read_small(path)?, &admin.contents.secret);
     let saved = saved.map_err(|error| CliError::from(error).context(format!("cannot import {}", path.display())))?;
+    let allowed: Result<Vec<_>, _> = allowed.iter().map(|name| find(&saved, name)).collect();
+    let allowed = allowed.map_err(|error| error.hint("--allow-revoked takes the name of a key in the export"))?;
     let before = admin.read().await?.1;
     let merge = |keyring: &mut Keyring| {
+        for key in &allowed {
+            if is_free(keyring, key) {
+                key.secrets().for_each(|(secret, _)| keyring.revoked.forget(secret));
+            }
+        }
         add_missing(keyring, &saved);
         Ok(())
     };
@@ -29,22 +36,27 @@ pub(super) async fn run(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> 
     for key in saved.keys.iter().filter(|key| !has_key(&after, key)) {
         // The cluster's form of an edited key stays, because the export may have wider rights or a revoked secret.
         let is_edited = after.keys.iter().any(|other| other.id == key.id && other.created_ms == key.created_ms);
-        if is_edited { changed.push(&*key.name) } else { skipped.push(&*key.name) }
+        let name = &*key.name;
+        if is_edited {
+            changed.push(name);
+            continue;
+        }
+        skipped.push(name);
+        output::note(if is_free(&after, key) {
+            format!("skipped {name}: it was revoked. If nobody else has its secret, pass --allow-revoked {name}")
+        } else {
+            format!("skipped {name}: the cluster has another key of that name or id. Revoke that one to import it")
+        });
     }
     for name in &changed {
         output::note(format!(
             "kept {name} as the cluster has it: the export has other rights, secrets or another expiry"
         ));
     }
-    for name in &skipped {
-        output::note(format!("skipped {name}: the cluster has another key of that name or id"));
-    }
     let added: Vec<_> =
         saved.keys.iter().filter(|key| after.keys.contains(key) && !before.keys.contains(key)).collect();
     if !added.is_empty() {
-        output::note(
-            "warning: these keys have the export's rights and secrets again, even if they were revoked after it:",
-        );
+        output::note("these keys have the export's rights and secrets:");
         added.iter().for_each(|key| output::note(line(key)));
     }
     let added: Vec<_> = added.into_iter().map(|key| &*key.name).collect();
@@ -54,14 +66,19 @@ pub(super) async fn run(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> 
         return report(admin.global, json!({"added": added, "kept": changed}), &text);
     }
     let error = CliError::new(format!("{text}; skipped {}: {}", counted(skipped.len()), skipped.join(" ")));
-    Err(error.hint("clients with the skipped keys are refused. To use those, revoke the cluster's keys of these names, and import again"))
+    Err(error.hint("clients with the skipped keys are refused"))
 }
 
-/// Adds the saved keys whose names and ids are free.
+fn is_free(keyring: &Keyring, key: &KeyRecord) -> bool {
+    keyring.keys.iter().all(|other| other.name != key.name && other.id != key.id)
+}
+
+/// Adds the saved revocations, and the saved keys that are not revoked and whose names and ids are free.
 pub(crate) fn add_missing(keyring: &mut Keyring, saved: &Keyring) {
-    let is_free = |key: &&KeyRecord| keyring.keys.iter().all(|other| other.name != key.name && other.id != key.id);
-    let missing: Vec<_> = saved.keys.iter().filter(is_free).cloned().collect();
+    let is_missing = |key: &&KeyRecord| is_free(keyring, key) && keyring.revoked.regained_by(key, None).is_none();
+    let missing: Vec<_> = saved.keys.iter().filter(is_missing).cloned().collect();
     keyring.keys.extend(missing);
+    keyring.revoked.merge(&saved.revoked);
 }
 
 /// Returns whether the keyring has this key, with the same secrets, rights, policies and expiry.

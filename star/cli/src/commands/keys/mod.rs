@@ -103,10 +103,13 @@ enum What {
         /// Where to save them; `-` is stdout
         file: PathBuf,
     },
-    /// Add the client keys of an export that the cluster lacks, also those that were revoked since
+    /// Add the client keys of an export that the cluster lacks, and has not revoked
     Import {
         /// The export
         file: PathBuf,
+        /// Add this key although it was revoked; can be repeated
+        #[arg(long, value_name = "NAME")]
+        allow_revoked: Vec<String>,
     },
     /// Add a key for each user and service account in an export of `mc admin cluster iam export`
     ImportMinio(minio::MinioArgs),
@@ -147,7 +150,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &KeysArgs) -> CliResult {
             What::Revoke { name: None, .. } => clients::revoke_all(&admin).await,
             What::File { name, output } => clients::write_again(&admin, name, output.as_deref()).await,
             What::Export { file } => clients::export(&admin, file).await,
-            What::Import { file } => import::run(&admin, file).await,
+            What::Import { file, allow_revoked } => import::run(&admin, file, allow_revoked).await,
             What::Require { undo: true, .. } => require::undo(&admin).await,
             What::Require { force, .. } => require::run(&admin, *force).await,
             What::Rotate { step } => rotate::run(&admin, *step).await,

@@ -29,7 +29,7 @@ fn a_list_of_keys_in_a_future_format_is_refused_and_stays() {
 }
 
 #[test]
-fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
+fn an_export_brings_back_only_named_revoked_keys_and_needs_the_same_folder() {
     let cluster = KeysCluster::closed(1, "");
     let app = cluster.add_key("app", &["--write", ""]);
     let reader = cluster.add_key("reader", &["--read", "k*"]);
@@ -45,7 +45,9 @@ fn an_export_brings_back_revoked_keys_and_needs_the_same_folder() {
     }
     assert_fails(&cluster.run(&["keys", "export", "saved"]), "saved exists");
 
-    assert_eq!(cluster.keys(&["import", "saved", "--json"]).json()["added"], json!(["app", "reader"]));
+    assert_fails(&cluster.run(&["keys", "import", "saved"]), "skipped 2 keys");
+    let named = ["import", "saved", "--json", "--allow-revoked=app", "--allow-revoked=reader"];
+    assert_eq!(cluster.keys(&named).json()["added"], json!(["app", "reader"]));
     assert_eq!(cluster.keys(&["import", "saved", "--json"]).json()["added"], json!([]));
     assert_eq!(cluster.keys(&["list", "--json"]).stdout, listed);
     assert_reads(&cluster, &app, "v");
