@@ -6,6 +6,8 @@ x-environment: &environment
     [{ name = "a", addr = "star-a:7000" }, { name = "b", addr = "star-b:7000" }, { name = "c", addr = "star-c:7000" }]
   STAR_CLUSTER__LISTEN: 0.0.0.0
   STAR_CLUSTER__KEYS_DIRECTORY: /keys
+  # The servers need `docker compose run --rm star-a keys init` first, unless this is true in your environment.
+  STAR_CLUSTER__OPEN:
   STAR_SERVICE__DIRECTORY: /data
   STAR_ADMIN__LISTEN: 0.0.0.0:9700
 

@@ -63,6 +63,7 @@ class Servers:
         for number, name in enumerate(NAMES):
             own = [
                 f"cluster.servers=[{listed}]",
+                "cluster.open=true",
                 "faults.allow=true",
                 f'store.directory="{directory}/stores"',
                 f'control.directory="{directory}/control"',

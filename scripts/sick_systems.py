@@ -154,7 +154,8 @@ class Star(Cluster):
         self.stores = tempfile.mkdtemp(prefix="star-sick-", dir="/dev/shm")
         self.stack.callback(shutil.rmtree, self.stores)
         servers = ", ".join(f'{{ name = "{NAMES[number]}", addr = "{addr(number)}:{PORT}" }}' for number in SERVERS)
-        lines = [f"cluster.servers = [{servers}]", f'store.directory = "{self.stores}"', *self.settings]
+        lines = [f"cluster.servers = [{servers}]", "cluster.open = true", f'store.directory = "{self.stores}"']
+        lines += self.settings
         (self.directory / "config.toml").write_text("\n".join(lines) + "\n")
         super().start()
 

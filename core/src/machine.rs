@@ -7,6 +7,16 @@ use std::{
     path::Path,
 };
 
+/// The id under which a user namespace shows the users that it has no id for, the machine's root among them.
+pub const UNMAPPED_USER: u32 = 65534;
+
+/// Returns whether this process is in a user namespace that shows some users under other ids, or under none.
+pub fn has_unmapped_users() -> bool {
+    // A kernel without user namespaces has no such file.
+    let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    !map.is_empty() && !map.split_whitespace().eq(["0", "0", "4294967295"])
+}
+
 /// The process that has a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {

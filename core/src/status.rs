@@ -50,7 +50,10 @@ pub struct ServerStatus {
     pub plane: Option<PlaneStatus>,
     /// The cluster as it knows it.
     pub cluster: Option<ClusterState>,
-    /// Its keys and certificates; `None` if it has no key folder, and is open to everybody.
+    /// Whether it admits anyone without a key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_open: bool,
+    /// Its keys and certificates; `None` if it has no key folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub security: Option<SecurityStatus>,
     /// Whether the server's objects are deleted when it stops.

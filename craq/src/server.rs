@@ -7,6 +7,7 @@ use star_core::{
     config::GroupAccess,
     server::{BindError, Limits},
 };
+use star_core::security::Security;
 use star_host::{Companions, Company, ControlOptions, ControlPlane, Host, HostError, HostOptions, new_incarnation};
 use star_objstore::{MappedStore, OpenError};
 
@@ -79,6 +80,7 @@ impl CraqServer {
         })?;
         let (name, claims) = (node.name.clone(), Vec::new());
         let store_facts = StoreFacts { is_temporary: true, ..StoreFacts::default() };
+        let security = Security::without_keys(listener.local_addr().map_err(HostError::from)?).into();
         let host = HostOptions {
             name,
             addr: None,
@@ -98,7 +100,7 @@ impl CraqServer {
             placement: star_host::PlacementOptions::default(),
             lease,
             allows_faults,
-            company: Company::default(),
+            company: Company { security, ..Company::default() },
         };
         let protocol = move || CraqNode::new(node, store);
         Ok(Self { host: Host::start(listener, host, protocol, |_| Companions::none())? })

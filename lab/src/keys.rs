@@ -3,15 +3,9 @@
 use std::path::PathBuf;
 
 use star_cli::{
-    args::GlobalArgs,
     error::CliError,
-    processes::{Plan, Processes},
+    processes::Processes,
 };
-
-/// Creates the key folder of a plan from `Plan::own_cluster`. A new cluster that starts with one requires keys.
-pub(crate) fn create_folder(plan: &Plan, global: &GlobalArgs) -> Result<(), CliError> {
-    Ok(plan.config(global)?.key_folder().create("lab.star.internal", None)?)
-}
 
 /// Adds a key that may read and write only under these prefixes, so that servers check the rights of every request.
 ///

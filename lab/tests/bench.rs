@@ -112,7 +112,7 @@ fn a_running_cluster_with_tls_takes_a_load_only_with_the_right_to_write_its_keys
     }
     let forbidden = bench(&place, &["--key-file", "other.key"]).expect(1);
     assert!(forbidden.stderr.contains("may write under \"key-\""), "{forbidden:#?}");
-    let without_key = bench(&place, &["--set", "cluster.keys_directory=\"missing\""]).expect(1);
+    let without_key = bench(&place, &["--set", "cluster.keys_directory=/dev/null"]).expect(1);
     assert!(without_key.stderr.contains("--key-file"), "{without_key:#?}");
 }
 

@@ -39,7 +39,8 @@ def test_compose(podman: Engine, has_keys: bool) -> None:
     site = podman.directory / "site.toml"
 
     def compose(command: str) -> str:
-        variables = [f"DOCKER_HOST={podman.url}", f"STAR_SITE_FILE={site}", *([] if has_keys else KEY)]
+        variables = [f"DOCKER_HOST={podman.url}", f"STAR_SITE_FILE={site}"]
+        variables += [] if has_keys else ["STAR_CLUSTER__OPEN=true", *KEY]
         return podman.host("env", *variables, "docker-compose", "--file", package("compose.yaml"), *command.split())
 
     def up() -> str:

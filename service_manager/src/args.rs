@@ -100,6 +100,15 @@ pub(crate) enum Command {
         /// Redis configuration file
         configuration: PathBuf,
     },
+    /// Run Triton behind a proxy that admits only trusted users; used by `start triton`
+    #[command(hide = true)]
+    ProxyTriton {
+        /// Triton's program
+        program: std::ffi::OsString,
+        /// Its arguments
+        #[arg(last = true)]
+        args: Vec<std::ffi::OsString>,
+    },
 }
 
 /// How to start.

@@ -26,17 +26,17 @@ pub(crate) async fn keep_redis(settings: &Settings, configuration: &Path) -> Res
     let (mut tries, mut has_served, mut pause) = (0, false, PAUSES[0]);
     loop {
         tries += 1;
-        let mut redis = spawn(configuration).map_err(ServiceError::io("start", redis::PROGRAM))?;
+        let mut redis = spawn(Command::new(redis::PROGRAM).arg(configuration)).map_err(ServiceError::io("start", redis::PROGRAM))?;
         let status = tokio::select! {
             status = redis.wait() => status,
             () = serves(settings) => {
                 (has_served, pause) = (true, PAUSES[0]);
                 tokio::select! {
                     status = redis.wait() => status,
-                    () = signals.next() => return stop(redis).await,
+                    () = signals.next() => return stop(redis).await.map_err(ServiceError::io("stop", redis::PROGRAM)),
                 }
             }
-            () = signals.next() => return stop(redis).await,
+            () = signals.next() => return stop(redis).await.map_err(ServiceError::io("stop", redis::PROGRAM)),
         };
         let status = status.map_err(ServiceError::io("wait for", redis::PROGRAM))?;
         // One that was told to end has no error, and one that was killed no exit code.
@@ -51,10 +51,9 @@ pub(crate) async fn keep_redis(settings: &Settings, configuration: &Path) -> Res
     }
 }
 
+/// Starts a child that the kernel kills when this process ends.
 #[allow(unsafe_code, reason = "nothing else has the kernel end a program with the one that started it")]
-fn spawn(configuration: &Path) -> io::Result<Child> {
-    let mut command = Command::new(redis::PROGRAM);
-    command.arg(configuration);
+pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     // SAFETY: between fork and exec only one system call is made.
     unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
     command.spawn()
@@ -67,18 +66,16 @@ async fn serves(settings: &Settings) {
     }
 }
 
-async fn stop(mut redis: Child) -> Result<u8, ServiceError> {
-    let ended = async {
-        if let Some(redis) = redis.id().and_then(Identity::of) {
-            redis.signal(Signal::TERM)?;
-        }
-        redis.wait().await
-    };
-    ended.await.map(code).map_err(ServiceError::io("stop", redis::PROGRAM))
+/// Sends SIGTERM to a child, and returns its exit code.
+pub(crate) async fn stop(mut child: Child) -> io::Result<u8> {
+    if let Some(process) = child.id().and_then(Identity::of) {
+        process.signal(Signal::TERM)?;
+    }
+    child.wait().await.map(code)
 }
 
 /// Of one that was killed it is that of a shell.
-fn code(status: ExitStatus) -> u8 {
+pub(crate) fn code(status: ExitStatus) -> u8 {
     let signal = || 128 + status.signal().unwrap_or_default();
     u8::try_from(status.code().unwrap_or_else(signal)).unwrap_or(u8::MAX)
 }

@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     fs::{self, File, OpenOptions},
-    io::{self, Write},
+    io,
     net::SocketAddr,
     os::{
         fd::BorrowedFd,
@@ -16,7 +16,7 @@ use std::{
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use star_core::{
-    logger,
+    durable_file, logger,
     machine::{holder, is_free},
 };
 
@@ -192,10 +192,12 @@ pub(crate) fn remove_unused_directory(path: &Path) -> Result<(), ServiceError> {
 }
 
 /// Writes a file that may hold a password.
-fn write_private(path: &Path, text: &str) -> io::Result<()> {
+pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-    file.write_all(text.as_bytes())
+    let temporary = path.with_added_extension("new");
+    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    durable_file::write(file, text.as_bytes())?;
+    durable_file::rename(&temporary, path)
 }
 
 /// Whether another process holds the file: a store is locked by the server that writes it.

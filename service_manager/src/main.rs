@@ -16,6 +16,7 @@ mod redis;
 mod report;
 mod settings;
 mod triton;
+mod triton_proxy;
 
 use std::process::ExitCode;
 
@@ -49,11 +50,14 @@ fn main() -> ExitCode {
 async fn run(cli: &Cli) -> Result<u8, ServiceError> {
     let file = cli.global.config.as_deref();
     let settings = match &cli.command {
-        Command::Start { .. } | Command::KeepRedis { .. } | Command::TritonDirectory => Settings::load(file),
+        Command::Start { .. } | Command::KeepRedis { .. } | Command::ProxyTriton { .. } | Command::TritonDirectory => Settings::load(file),
         Command::Stop { .. } | Command::Restart { .. } | Command::Status { .. } => Settings::load_running(file),
     }?;
     if let Command::KeepRedis { configuration } = &cli.command {
         return keeper::keep_redis(&settings, configuration).await;
+    }
+    if let Command::ProxyTriton { program, args } = &cli.command {
+        return triton_proxy::run(&settings, program, args).await;
     }
     settings.notes.iter().for_each(report::say);
     if let Command::TritonDirectory = &cli.command {
@@ -82,7 +86,7 @@ async fn run(cli: &Cli) -> Result<u8, ServiceError> {
             let degraded = statuses.iter().any(|status| status.state == State::Degraded);
             return Ok(if degraded { UNHEALTHY } else { 0 });
         }
-        Command::KeepRedis { .. } | Command::TritonDirectory => return Ok(0),
+        Command::KeepRedis { .. } | Command::ProxyTriton { .. } | Command::TritonDirectory => return Ok(0),
     };
     // With an error in JSON there is one object, the error; people also want to know what was done before it.
     if done.is_ok() || !json {

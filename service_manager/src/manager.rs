@@ -162,7 +162,7 @@ impl Manager {
             }
             Service::Triton => {
                 let launch = triton::launch(&self.settings)?;
-                triton::warning(&self.settings.config.triton).iter().for_each(say);
+                triton::warning(&self.settings.config).iter().for_each(say);
                 Ok(vec![launch])
             }
         }
@@ -381,7 +381,7 @@ impl Manager {
             if processes.is_empty() && triton::elsewhere(config).is_some() {
                 processes.push(ProcessStatus::elsewhere("triton", &config.http, triton_health(&config.http).await));
             } else if let Some(running) = processes.iter_mut().find(|process| process.pid.is_some()) {
-                running.warning = triton::warning(config);
+                running.warning = triton::warning(&self.settings.config);
             }
         }
         let state = match processes.iter().all(|process| process.health == Health::Healthy) {

@@ -11,8 +11,9 @@ use std::{
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use star_control::{ControlPlane, RedisFiles, RedisOptions, RedisPlane, document::CLUSTER_KEY};
+use star_core::security::ClusterSecret;
 
-use crate::{error::ServiceError, launch::Launch, settings::Settings};
+use crate::{error::ServiceError, launch::{Launch, write_private}, settings::Settings};
 
 pub(crate) const PROGRAM: &str = "redis-server";
 
@@ -27,8 +28,6 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         return Err(ServiceError::RedisUrl { reason });
     }
     let info = connection(url)?;
-    let login = RedisFiles::of(&settings.config.control).login(info.redis_settings());
-    let info = info.set_redis_settings(login.map_err(|reason| ServiceError::RedisUrl { reason })?);
     let addr = loopback(&info)?;
     let directory = settings.directory.redis();
     let path = directory.join("redis.conf");
@@ -36,6 +35,13 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if !env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(installed) {
         return Err(ServiceError::NotInstalled { program: PROGRAM.to_owned() });
     }
+    let files = RedisFiles::of(&settings.config);
+    // Without a password, every user of this machine could change the cluster's membership.
+    if let Some(file) = files.generated_password.as_ref().filter(|file| !file.exists()) {
+        write_private(file, &ClusterSecret::generate().to_text()).map_err(ServiceError::io("write", file))?;
+    }
+    let login = files.login(info.redis_settings()).map_err(|reason| ServiceError::RedisUrl { reason })?;
+    let info = info.set_redis_settings(login);
     let mut args: Vec<OsString> = vec!["keep-redis".into(), path.clone().into()];
     if let Some(file) = &settings.file {
         args.extend(["--config".into(), file.into()]);
@@ -53,7 +59,7 @@ pub(crate) fn has_data(settings: &Settings) -> bool {
 /// Whether the Redis of the configuration answers; the error is a sentence for people.
 pub(crate) async fn health(settings: &Settings) -> Result<String, String> {
     let url = settings.config.control.redis_url.as_str();
-    let files = RedisFiles::of(&settings.config.control);
+    let files = RedisFiles::of(&settings.config);
     if url.starts_with(SENTINELS) {
         let options = RedisOptions { files, ..RedisOptions::new(url, &settings.config.cluster.name) };
         let plane = RedisPlane::new(options).map_err(|error| error.to_string())?;

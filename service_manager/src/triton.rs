@@ -9,7 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use star_core::config::TritonConfig;
+use star_core::config::{Config, TritonConfig};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -21,6 +21,7 @@ use crate::{
     ports::is_local,
     record::{Directory, Service},
     settings::Settings,
+    triton_proxy,
 };
 
 /// How long Triton waits for answers under way when it is told to end, in seconds. Less than its [grace](mod@crate::manager).
@@ -38,6 +39,12 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         return Err(ServiceError::TritonElsewhere { reason });
     }
     let grpc = resolve(&config.grpc)?;
+    let is_open = settings.config.cluster.open;
+    if let Some(addr) = [http, grpc].into_iter().find(|addr| !is_open && !addr.ip().is_loopback()) {
+        let reason = "it is beyond loopback, and whoever reaches Triton can run code on this machine. Use 127.0.0.1, or set \
+                      [cluster] open = true";
+        return Err(ServiceError::Address { name: "triton".to_owned(), addr: addr.to_string(), reason: reason.to_owned() });
+    }
     let models = settings.directory.triton_models();
     let option = |name: &str, value: &Path| {
         let mut option = OsString::from(format!("--{name}="));
@@ -62,15 +69,19 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
         find(&config.program)?
     };
     fs::create_dir_all(&models).map_err(ServiceError::io("create the directory", &models))?;
-    let http_host = if http.is_ipv6() { format!("ipv6:{}", http.ip()) } else { http.ip().to_string() };
-    let grpc_host = if grpc.is_ipv6() { format!("[{}]", grpc.ip()) } else { grpc.ip().to_string() };
+    if is_open {
+        let http_host = if http.is_ipv6() { format!("ipv6:{}", http.ip()) } else { http.ip().to_string() };
+        let grpc_host = if grpc.is_ipv6() { format!("[{}]", grpc.ip()) } else { grpc.ip().to_string() };
+        args.push(format!("--http-address={http_host}").into());
+        args.push(format!("--http-port={}", http.port()).into());
+        args.push(format!("--grpc-address={grpc_host}").into());
+        args.push(format!("--grpc-port={}", grpc.port()).into());
+    } else {
+        args.extend(triton_proxy::SOCKET_OPTIONS.map(OsString::from));
+    }
     args.extend(
         [
             "--model-control-mode=explicit".to_owned(),
-            format!("--http-address={http_host}"),
-            format!("--http-port={}", http.port()),
-            format!("--grpc-address={grpc_host}"),
-            format!("--grpc-port={}", grpc.port()),
             "--allow-metrics=false".to_owned(),
             // Else Triton is not ready while it loads a model, and after one that cannot be loaded.
             "--strict-readiness=false".to_owned(),
@@ -82,7 +93,14 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if knows_option(&program, &variables, SIZE_OPTION) {
         args.push(format!("{SIZE_OPTION}={}", i32::MAX).into());
     }
-    Ok(Launch { also: vec![grpc], variables, ..Launch::new("triton", http, program, args) })
+    let mut launch = Launch { also: vec![grpc], variables, ..Launch::new("triton", http, program, args) };
+    if !is_open {
+        let program = std::path::absolute(&launch.program).map_err(ServiceError::io("find", &launch.program))?;
+        let config = settings.file.iter().flat_map(|file| ["--config".into(), file.into()]);
+        launch.args.splice(..0, ["proxy-triton".into(), program.into()].into_iter().chain(config).chain(["--".into()]));
+        launch.program = env::current_exe().map_err(ServiceError::io("find", "this program"))?;
+    }
+    Ok(launch)
 }
 
 /// Returns whether the program's help names the option.
@@ -133,16 +151,11 @@ pub(crate) async fn health(addr: &str) -> Result<String, String> {
     }
 }
 
-/// Warns of addresses that others can reach.
-pub(crate) fn warning(config: &TritonConfig) -> Option<String> {
-    let is_open = |addr: &&String| resolve(addr).is_ok_and(|addr| !addr.ip().is_loopback());
-    let open: Vec<_> = [&config.http, &config.grpc].into_iter().filter(is_open).map(String::as_str).collect();
-    (!open.is_empty()).then(|| {
-        format!(
-            "WARNING: Triton listens at {}. Anyone who can reach it can run code on this machine, because models can \
-             contain code. Set triton.http and triton.grpc to 127.0.0.1, or restrict access with a firewall",
-            open.join(" and ")
-        )
+/// Warns if Triton admits anyone.
+pub(crate) fn warning(config: &Config) -> Option<String> {
+    let TritonConfig { http, grpc, .. } = &config.triton;
+    config.cluster.open.then(|| {
+        format!("WARNING: Triton listens at {http} and {grpc}, and [cluster] open is set. Anyone who reaches it can run code here")
     })
 }
 
@@ -162,7 +175,7 @@ fn find(program: &str) -> Result<PathBuf, ServiceError> {
 }
 
 /// The address behind `host:port`; of a name with several, one that is not of IPv6.
-fn resolve(addr: &str) -> Result<SocketAddr, ServiceError> {
+pub(crate) fn resolve(addr: &str) -> Result<SocketAddr, ServiceError> {
     let unusable = |reason: String| ServiceError::Address { name: "triton".to_owned(), addr: addr.to_owned(), reason };
     let found = addr.to_socket_addrs().map_err(|error| unusable(error.to_string()))?;
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| unusable("the host name does not resolve".to_owned()))

@@ -1,9 +1,9 @@
 //! The redis service on a real Redis server.
 
-use std::{net::TcpListener, process::Command};
+use std::{fs, net::TcpListener, os::unix::fs::MetadataExt, process::Command};
 
 use serde_json::json;
-use star_test_support::{Signal, is_running, signal, wait_until};
+use star_test_support::{Signal, ask_redis, is_running, signal, wait_until};
 
 use crate::support::ManagedPlace;
 
@@ -33,6 +33,21 @@ fn a_service_on_redis_has_its_data_on_disk_and_stops_without_a_trace_but_that() 
 
     place.succeed(&["restart", "redis"]);
     assert!(redis(&place, "GET key").contains("$4\r\nkept"), "what was confirmed is still there");
+}
+
+#[test]
+fn a_service_without_a_password_gets_one_that_its_servers_find_on_redis() {
+    let mut place = ManagedPlace::new(1);
+    place.set("STAR_CONTROL__REDIS_URL", &format!("redis://127.0.0.1:{}", place.redis_port));
+    place.succeed(&["start", "redis"]);
+    assert!(ask_redis(place.redis_port, "FLUSHALL").expect("an answer").starts_with("-NOAUTH"));
+    place.succeed(&["start", "objstore"]);
+    let file = place.services().join("redis/password");
+    assert_eq!(fs::metadata(&file).expect("a password").mode() & 0o777, 0o600);
+    let login = format!("AUTH {}\r\nKEYS *", fs::read_to_string(&file).expect("a password").trim());
+    place.succeed(&["restart", "redis"]);
+    assert!(ask_redis(place.redis_port, &login).expect("an answer").contains("{star:"));
+    place.succeed(&["stop", "all"]);
 }
 
 #[test]

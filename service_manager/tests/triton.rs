@@ -123,8 +123,29 @@ fn a_port_that_is_in_use_and_an_open_one_are_named_on_triton() {
     place.set("STAR_TRITON__HTTP", &format!("0.0.0.0:{}", place.ports[0]));
     place.set("STAR_TRITON__PROGRAM", "/bin/false");
     let refused = place.call(&["start", "triton"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("beyond loopback"), "{refused:#?}");
+    place.set("STAR_CLUSTER__OPEN", "true");
+    let refused = place.call(&["start", "triton"]);
     assert!(refused.code == Some(1) && refused.stderr.contains("triton exited during startup"), "{refused:#?}");
     assert!(refused.stderr.contains("WARNING: Triton listens at 0.0.0.0:"), "{refused:#?}");
+}
+
+#[test]
+fn a_client_is_refused_as_another_user_on_triton() {
+    let (place, http) = place_with_triton();
+    place.succeed(&["start", "triton"]);
+    let ask = |user: &str| {
+        let url = format!("http://{http}/v2/health/ready");
+        let curl = ["curl", "--silent", "--noproxy", "*", "--write-out", "%{http_code}", &url];
+        let output = Command::new("setpriv").args(["--reuid", user, "--regid", user, "--clear-groups"]).args(curl).output();
+        String::from_utf8(output.expect("this test needs setpriv and curl").stdout).expect("text")
+    };
+    assert_eq!(ask("0"), "200");
+    let refusal = ask("1001");
+    assert!(refusal.ends_with("403") && refusal.contains("Unix user 1001"), "{refusal}");
+    let sockets = fs::metadata(place.services().join("triton-sockets")).expect("a directory");
+    assert_eq!(sockets.permissions().mode() & 0o777, 0o700);
+    place.succeed(&["stop", "triton"]);
 }
 
 #[test]

@@ -226,6 +226,7 @@ fn options(
         control: ControlOptions::embedded(servers, directory.join("control").join(&server.name)),
         seeds: servers.to_vec(),
         key_folder: star_core::security::KeyFolder::default(),
+        is_open: false,
         key_mode_file: None,
         redis_files: star_control::RedisFiles::default(),
         bootstrap_wait: std::time::Duration::from_millis(star_core::config::ControlConfig::default().bootstrap_wait_ms),

@@ -17,6 +17,7 @@ pub(super) struct ClusterSection {
     stars: Option<u16>,
     replicas: u16,
     keys_directory: PathBuf,
+    open: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -48,8 +49,12 @@ impl From<ClusterConfig> for ClusterSection {
             stars,
             replicas,
             keys_directory,
+            has_default_keys_directory,
+            open,
             stars_setting: _,
         } = config;
+        // Written out, a default that does not exist would be an error.
+        let is_unset = has_default_keys_directory && !keys_directory.exists();
         let entry = |ServerInfo { name, addr }| {
             let zone = zones.get(&name).cloned().unwrap_or_default();
             let witness = witnesses.contains(&name);
@@ -61,21 +66,22 @@ impl From<ClusterConfig> for ClusterSection {
             listen,
             stars: Some(stars),
             replicas,
-            keys_directory,
+            keys_directory: if is_unset { PathBuf::new() } else { keys_directory },
+            open,
         }
     }
 }
 
 impl From<ClusterSection> for ClusterConfig {
     fn from(section: ClusterSection) -> Self {
-        let ClusterSection { name, servers, listen, stars, replicas, keys_directory } = section;
+        let ClusterSection { name, servers, listen, stars, replicas, keys_directory, open } = section;
         let with_zone = servers.iter().filter(|entry| !entry.zone.is_empty());
         let zones = with_zone.map(|entry| (entry.name.clone(), entry.zone.clone())).collect();
         let witnesses = servers.iter().filter(|entry| entry.witness).map(|entry| entry.name.clone()).collect();
         let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
         let stars_setting = StarsSetting { is_unset: stars.is_none() };
         let stars = stars.unwrap_or(DEFAULT_STARS);
-        Self { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, stars_setting }
+        Self { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, has_default_keys_directory: false, open, stars_setting }
     }
 }
 

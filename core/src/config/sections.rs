@@ -37,8 +37,12 @@ pub struct ClusterConfig {
     pub stars: u16,
     /// Members of each star; 0 for all servers. With fewer servers, all are members.
     pub replicas: u16,
-    /// The key folder, which need not exist: see [`super::Config::key_folder`].
+    /// The key folder: see [`super::Config::key_folder`].
     pub keys_directory: PathBuf,
+    /// Whether `keys_directory` was filled in by default, so that the folder need not exist.
+    pub has_default_keys_directory: bool,
+    /// Whether anyone may connect without a key, until keys are required.
+    pub open: bool,
     /// Whether `stars` was left unset: see [`Self::fixed_stars`].
     pub stars_setting: StarsSetting,
 }
@@ -56,6 +60,8 @@ impl Default for ClusterConfig {
             stars: DEFAULT_STARS,
             replicas: 0,
             keys_directory: PathBuf::new(),
+            has_default_keys_directory: false,
+            open: false,
             stars_setting: StarsSetting::default(),
         }
     }

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use super::{Config, expand_home, layers::Layers, paths::directory_of};
-use crate::security::{Credentials, KeyFolder};
+use crate::security::{Credentials, KeyError, KeyFolder, Trust};
 
 pub(super) const FOLDER_NAME: &str = "keys";
+/// The value of `keys_directory` for no folder at all.
+const NO_FOLDER: &str = "/dev/null";
 
 impl Config {
     /// Returns the key folder, which need not exist: `[cluster] keys_directory`, or `keys` in the directory of `[service]`.
@@ -23,7 +25,30 @@ impl Config {
 
     /// Returns the credentials of the key folder, which have all rights. They are none while this user cannot read it.
     pub fn admin_credentials(&self) -> Credentials {
-        Credentials::folder(self.key_folder(), self.control_directory().join(&self.cluster.name))
+        let markers = self.control_directory().join(&self.cluster.name);
+        match self.check_key_folder() {
+            Ok(()) => Credentials::folder(self.key_folder(), markers, self.cluster.open),
+            Err(error) => Credentials::missing(error),
+        }
+    }
+
+    /// Fails if `[cluster] keys_directory` names a folder that does not exist, unless the cluster is explicitly open.
+    pub fn check_key_folder(&self) -> Result<(), KeyError> {
+        let path = &self.cluster.keys_directory;
+        let is_named = !self.cluster.has_default_keys_directory && !path.as_os_str().is_empty() && path != NO_FOLDER;
+        if !is_named || self.cluster.open || self.key_folder().exists() {
+            return Ok(());
+        }
+        Err(KeyError(format!(
+            "[cluster] keys_directory names {}, and there is no key folder. Correct the path, or copy the folder there. \
+             For a new cluster, `star keys init` creates it",
+            path.display()
+        )))
+    }
+
+    /// Returns the rule for connections without a key.
+    pub fn trust(&self) -> Trust {
+        Trust::new(self.cluster.open, self.store.group, &self.store.directory.join(&self.cluster.name))
     }
 
     /// Returns the configuration without the password in `[control] redis_url`.
@@ -63,6 +88,7 @@ pub(super) fn resolve_paths(config: &mut Config, file: Option<&Path>, layers: &L
     let default = KeyFolder::new(beside_file.as_ref().unwrap_or(&here).join(FOLDER_NAME));
     if config.cluster.keys_directory.as_os_str().is_empty() && (may_appear && file.is_some() || default.exists()) {
         default.path().clone_into(&mut config.cluster.keys_directory);
+        config.cluster.has_default_keys_directory = true;
     }
 }
 

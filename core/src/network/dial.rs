@@ -79,7 +79,7 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
     let setup =
         credentials.setup().map_err(|error| DialError::Refused(Failure::new(ErrorCode::Unauthenticated, error.0)))?;
     let mut socket = connect(addr, connect_timeout).await?;
-    let Some(setup) = setup else { return Ok(Stream::new(socket, None)) };
+    let Some(setup) = setup else { return plain(socket, credentials, false).await };
     let secure = async {
         let mut connection =
             ClientConnection::new(setup.config, setup.server_name.clone()).map_err(io::Error::other)?;
@@ -103,9 +103,17 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
     };
     match timeout(limit, secure).await.map_err(late)?? {
         Some(session) => Ok(Stream::new(socket, Some(session))),
-        None if setup.may_fall_back => Ok(Stream::new(connect(addr, connect_timeout).await?, None)),
+        None if setup.may_fall_back => plain(connect(addr, connect_timeout).await?, credentials, true).await,
         None => Err(DialError::Unreachable(Cause::Keys, "TLS failed: the server has no key folder".into())),
     }
+}
+
+/// Returns a stream without TLS, if the credentials allow one to that server.
+#[cfg_attr(not(feature = "server"), allow(unused_variables, clippy::unused_async, reason = "a client's key never falls back"))]
+async fn plain(socket: TcpStream, credentials: &Credentials, has_fallen_back: bool) -> Result<Stream, DialError> {
+    #[cfg(feature = "server")]
+    credentials.check_plain(&socket, has_fallen_back).await.map_err(|error| DialError::Unreachable(Cause::Keys, error.0))?;
+    Ok(Stream::new(socket, None))
 }
 
 async fn connect(addr: &str, limit: Duration) -> Result<TcpStream, DialError> {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use rustls::pki_types::CertificateDer;
 
 use super::{
-    DenyRule, KeyRecord, RECORD_USE_EVERY, Refusal, Rights, Secret, Security, Session, Verb,
+    DenyRule, KeyRecord, RECORD_USE_EVERY, Refusal, Rights, Secret, Security, Session, Stranger, Trust, Verb,
     login::Login,
     rules::{self, Caller},
     tls,
@@ -69,6 +69,8 @@ pub struct Access {
     limited_writes: BTreeSet<u64>,
     is_tls: bool,
     from: Option<IpAddr>,
+    /// Why it needs a key even where none is required.
+    stranger: Option<Box<Stranger>>,
     /// Whether the connection counts among the anonymous clients.
     is_listed: bool,
     /// When a request counts as a use of its key again.
@@ -78,12 +80,12 @@ pub struct Access {
 /// A connection to an open server.
 impl Default for Access {
     fn default() -> Self {
-        Self::new(&Arc::default(), None)
+        Self::new(&Arc::new(Security::new(Trust::open())), None)
     }
 }
 
 impl Access {
-    /// Returns the access of a connection without TLS.
+    /// Returns the access of a connection without TLS. Unless the server is open, it is refused until [`Self::set_stranger`].
     pub(crate) fn new(security: &Arc<Security>, from: Option<IpAddr>) -> Self {
         let mut access = Self {
             security: Arc::clone(security),
@@ -95,11 +97,18 @@ impl Access {
             limited_writes: BTreeSet::new(),
             is_tls: false,
             from: from.map(|ip| ip.to_canonical()),
+            stranger: (!security.trust().is_open()).then(|| Box::new(Stranger::Remote)),
             is_listed: false,
             next_use: Time::ZERO,
         };
         access.evaluate();
         access
+    }
+
+    /// Records what [`Trust`] has found about the other end.
+    pub(crate) fn set_stranger(&mut self, stranger: Option<Stranger>) {
+        self.stranger = stranger.map(Box::new);
+        self.evaluate();
     }
 
     /// Records a completed handshake.
@@ -297,7 +306,11 @@ impl Access {
                 Some(ResponseBody::Notices { notices: visible.cloned().collect(), missed: *missed, next: *next })
             }
             ResponseBody::Status(text) => {
-                let mut status = self.security.status()?;
+                let is_open = self.security.trust().is_open() && !self.security.policy().is_required;
+                let text = if is_open { &crate::status::with_field(text, "is_open", &true)? } else { text };
+                let Some(mut status) = self.security.status() else {
+                    return is_open.then(|| ResponseBody::Status(text.clone()));
+                };
                 status.is_caller_restricted =
                     rights.is_some_and(|rights| !rights.may_read("")) || self.has_rule_on_reads();
                 if rights.is_some_and(|rights| !rights.admin) {
@@ -327,7 +340,18 @@ impl Access {
     /// Counts a refusal that ends the connection, and returns the response.
     pub(crate) fn deny(&self, refusal: Refusal) -> Denial {
         self.count(refusal);
+        let for_stranger = self.stranger.as_ref().filter(|_| !self.security.policy().is_required).map(|stranger| {
+            format!(
+                "without a key, this server admits only its own Unix user, root and [store] group, over loopback. This client \
+                 {stranger}. Run it as one of those users, or give the cluster keys: see `star keys --help`"
+            )
+        });
         let (kind, text) = match refusal {
+            Refusal::NoKey | Refusal::ServerFrame
+                if matches!(self.principal, Principal::Anonymous) && let Some(text) = &for_stranger =>
+            {
+                (FailureKind::KeyRequired, text.as_str())
+            }
             Refusal::NoKey => (
                 FailureKind::KeyRequired,
                 "this cluster requires keys. Get a key file with `star keys add`, and set STAR_KEY_FILE to it",
@@ -379,7 +403,7 @@ impl Access {
         let policy = self.security.policy();
         self.generation = self.security.generation();
         self.refusal = match &mut self.principal {
-            Principal::Anonymous => policy.is_required.then_some(Refusal::NoKey),
+            Principal::Anonymous => (policy.is_required || self.stranger.is_some()).then_some(Refusal::NoKey),
             Principal::Key(key, secret) => match policy.keys.get(&key.id) {
                 Some(current)
                     if current.accepts(secret, Clock.unix_ms()) || is_planted("connection-keeps-old-secret") =>

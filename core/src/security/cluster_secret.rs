@@ -33,7 +33,8 @@ impl ClusterSecret {
         (text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| Self(Secret::new(text)))
     }
 
-    pub(super) fn to_text(&self) -> String {
+    /// Returns the content of its file.
+    pub fn to_text(&self) -> String {
         format!("{}\n", self.0.expose())
     }
 

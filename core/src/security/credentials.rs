@@ -35,7 +35,11 @@ enum Source {
     Folder {
         folder: KeyFolder,
         markers: PathBuf,
+        is_open: bool,
     },
+    /// The configuration names a key folder that does not exist.
+    #[cfg(feature = "server")]
+    Missing(KeyError),
     #[cfg(feature = "server")]
     Server(Arc<Security>),
 }
@@ -71,8 +75,14 @@ impl Credentials {
 
     /// Acts as a server of the cluster if this user can read the key folder, and otherwise like [`Self::none`].
     #[cfg(feature = "server")]
-    pub(crate) fn folder(folder: KeyFolder, markers: PathBuf) -> Self {
-        Self::of(Source::Folder { folder, markers })
+    pub(crate) fn folder(folder: KeyFolder, markers: PathBuf, is_open: bool) -> Self {
+        Self::of(Source::Folder { folder, markers, is_open })
+    }
+
+    /// Makes every connection fail with this error.
+    #[cfg(feature = "server")]
+    pub(crate) fn missing(error: KeyError) -> Self {
+        Self::of(Source::Missing(error))
     }
 
     /// Returns the credentials of a running server.
@@ -124,6 +134,22 @@ impl Credentials {
         }
     }
 
+    /// Checks a connection without TLS before anything is sent. `has_fallen_back`: these credentials would have used TLS.
+    #[cfg(feature = "server")]
+    pub(crate) async fn check_plain(&self, socket: &tokio::net::TcpStream, has_fallen_back: bool) -> Result<(), KeyError> {
+        let is_remote = || !socket.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback());
+        let checked = match &self.source {
+            Source::Server(security) => security.trust().check_server(socket).await,
+            Source::Folder { is_open: false, .. } if has_fallen_back && is_remote() => Err(super::Stranger::Remote),
+            _ => Ok(()),
+        };
+        checked.map_err(|stranger| {
+            KeyError(format!(
+                "the connection has no TLS, and the server {stranger}. Give all servers the key folder, or set [cluster] open"
+            ))
+        })
+    }
+
     /// Returns `None` for a connection without TLS.
     pub(crate) fn setup(&self) -> Result<Option<TlsSetup>, KeyError> {
         let with_key = |key: &KeyFile| {
@@ -144,7 +170,9 @@ impl Credentials {
             #[cfg(feature = "server")]
             Source::Folder { folder, .. } if !folder.is_readable() => Ok(None),
             #[cfg(feature = "server")]
-            Source::Folder { folder, markers } => {
+            Source::Missing(error) => Err(error.clone()),
+            #[cfg(feature = "server")]
+            Source::Folder { folder, markers, .. } => {
                 let is_required = folder.is_known_required() || super::ServerMode::is_any_required(markers);
                 Ok(Some(super::Certificates::new(&folder.read()?, &[])?.setup(self.purpose, !is_required)))
             }

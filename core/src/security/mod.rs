@@ -33,9 +33,13 @@ mod rights;
 mod rules;
 pub(crate) mod session;
 #[cfg(feature = "server")]
+mod socket_owner;
+#[cfg(feature = "server")]
 mod state;
 mod status;
 pub(crate) mod tls;
+#[cfg(feature = "server")]
+mod trust;
 #[cfg(feature = "server")]
 mod validity;
 
@@ -55,6 +59,7 @@ pub use self::{
     keyring::{KEYS_DOCUMENT, Keyring},
     revoked::RevokedSecrets,
     state::{Security, ServerMode},
+    trust::{Stranger, Trust},
     validity::{EXPIRY_WARNING, Validity},
 };
 pub use self::{

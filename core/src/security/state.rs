@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::{
-    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, UseRecorder,
+    Certificates, DenyRule, KeyError, KeyRecord, Purpose, Refusal, SecurityStatus, Trust, UseRecorder,
     anonymous::AnonymousClients, credentials::TlsSetup, folder::write_private,
 };
 use crate::{
@@ -36,7 +36,7 @@ const MARKER_EXTENSION: &str = "keys";
 /// Whether a server accepts connections without a key. It keeps that in a file, so that a restart does not open it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerMode {
-    /// It does.
+    /// It does, from those whom its [`Trust`] admits.
     #[default]
     Open,
     /// It does not, until the control plane says otherwise: it started with a key folder and without data.
@@ -85,9 +85,10 @@ impl ServerMode {
     }
 }
 
-/// What a server enforces. The default is an open server without TLS.
+/// What a server enforces. The default has no TLS, and admits only its own user and root.
 #[derive(Debug, Default)]
 pub struct Security {
+    trust: Trust,
     policy: RwLock<Policy>,
     /// Counts changes of the policy. A connection compares it once for each batch of frames.
     generation: AtomicU64,
@@ -138,6 +139,21 @@ impl PartialEq for Security {
 impl Eq for Security {}
 
 impl Security {
+    /// Creates the state of a server that does not require keys yet.
+    pub fn new(trust: Trust) -> Self {
+        Self { trust, ..Self::default() }
+    }
+
+    /// Creates the state of a server that cannot have keys, such as CRAQ's. Listening beyond loopback opens it.
+    pub fn without_keys(bound: SocketAddr) -> Self {
+        Self::new(if bound.ip().to_canonical().is_loopback() { Trust::default() } else { Trust::open() })
+    }
+
+    /// Returns who needs no key while keys are not required.
+    pub(crate) fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
     /// Sets whether connections without a key are refused. Open ones follow.
     pub fn set_mode(&self, mode: ServerMode) {
         self.change(|policy| {

@@ -87,6 +87,8 @@ pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: Stre
     let (stream, tls) = stream.into_parts();
     let from = stream.peer_addr().ok();
     let mut access = Access::new(&shared.security, from.map(|from| from.ip()));
+    // The dial has checked a server without TLS.
+    access.set_stranger(None);
     tls.iter().for_each(|session| access.set_tls(session));
     let (reader, writer) = stream.into_split();
     let id = shared.with_io(|io| io.add(writer, tls, access));

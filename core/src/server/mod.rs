@@ -195,13 +195,14 @@ impl<P: Protocol + 'static> Server<P> {
     /// system allows fewer files.
     pub fn new(listener: std::net::TcpListener, mut limits: Limits) -> std::io::Result<Self> {
         limits.connections_max = files::make_room(limits.connections_max);
+        let security = Arc::new(Security::without_keys(listener.local_addr()?));
         let listener = TcpListener::from_std(listener)?;
         let (sender, queue) = mpsc::unbounded_channel();
         let handle = Handle { queue: sender };
         Ok(Self {
             listener,
             limits,
-            security: Arc::default(),
+            security,
             control_door: None,
             reader_handoff: None,
             observer: None,
@@ -239,7 +240,7 @@ impl<P: Protocol + 'static> Server<P> {
         self.control_door = Some(handoff);
     }
 
-    /// Has the server enforce these certificates and keys. Without them it is open to everybody.
+    /// Has the server enforce these certificates and keys. Otherwise it follows [`Security::without_keys`].
     pub fn enforce(&mut self, security: Arc<Security>) {
         self.security = security;
     }

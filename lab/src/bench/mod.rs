@@ -339,9 +339,9 @@ fn own_plan(global: &GlobalArgs, args: &BenchArgs, has_tls: bool) -> Result<Plan
     let has_journal = args.system == SystemArg::StarJournal;
     let mut own = vec![("store.capacity_bytes".to_owned(), capacity(global, args)?.to_string())];
     own.extend(has_journal.then(|| ("journal.sync".to_owned(), "always".to_owned())));
-    let plan = Plan::own_cluster(global, "bench", usize::from(args.servers), &own)?;
+    let mut plan = Plan::own_cluster(global, "bench", usize::from(args.servers), &own)?;
     if has_tls {
-        keys::create_folder(&plan, global)?;
+        plan.create_key_folder(global)?;
     }
     Ok(if has_journal { plan.with_journals_beside_stores() } else { plan })
 }

@@ -28,7 +28,6 @@ use super::{
     snapshots::Snapshots,
     status::Fault,
 };
-use crate::keys;
 
 /// How long healing may take, on a loaded machine.
 const WHOLE_WITHIN: Duration = Duration::from_secs(45);
@@ -152,7 +151,7 @@ impl Cluster {
             plan.preload(library.clone());
         }
         if args.tls {
-            keys::create_folder(&plan, global)?;
+            plan.create_key_folder(global)?;
         }
         let config = plan.config(global)?;
         let lease = Duration::from_millis(config.control.lease_ttl_ms);

@@ -20,7 +20,6 @@ use super::{
 use crate::{
     bench::{self, SystemArg, targets},
     cores::Cores,
-    keys,
     network::DelayMeter,
     peers::{CraqLayout, Group, Peer, Wanted},
 };
@@ -184,9 +183,9 @@ async fn start_star(global: &GlobalArgs, load: &Load<'_>, system: SystemArg) -> 
     if load.is_synced || has_journal_in_memory {
         own.push(("journal.sync".to_owned(), "always".to_owned()));
     }
-    let plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
+    let mut plan = Plan::own_cluster_on(global, "compare", load.hosts, &own)?;
     if has_tls {
-        keys::create_folder(&plan, global)?;
+        plan.create_key_folder(global)?;
     }
     let has_journal = plan.config(global)?.journal.sync != SyncMode::Off;
     let is_on_disk = load.is_synced && !has_journal_in_memory;

@@ -14,6 +14,7 @@ use hyper::{
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use star_client::{ClientError, ErrorCode};
+use star_core::security::Stranger;
 use tokio::time::timeout;
 
 /// How long a body may make no progress.
@@ -73,14 +74,21 @@ pub(super) fn json(value: &serde_json::Value) -> Response {
 pub(super) struct Request {
     pub(super) head: Parts,
     pub(super) peer: IpAddr,
+    /// Why the client needs a key, if it does.
+    pub(super) stranger: Option<Stranger>,
+    /// Whether the port listens only on loopback.
+    pub(super) is_port_local: bool,
     /// `None` once it has been passed on.
     body: Option<Incoming>,
 }
 
 impl Request {
-    pub(super) fn new(request: hyper::Request<Incoming>, peer: IpAddr) -> Self {
+    pub(super) fn new(request: hyper::Request<Incoming>, peer: IpAddr, stranger: Option<Stranger>, is_port_local: bool) -> Self {
         let (head, body) = request.into_parts();
-        Self { head, peer: peer.to_canonical(), body: Some(body) }
+        // The owner of a reverse proxy's socket says nothing about its clients.
+        let is_forwarded = ["forwarded", "x-forwarded-for", "x-real-ip", "via"].iter().any(|name| head.headers.contains_key(*name));
+        let stranger = stranger.or(is_forwarded.then_some(Stranger::Remote));
+        Self { head, peer: peer.to_canonical(), stranger, is_port_local, body: Some(body) }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {
@@ -146,6 +154,10 @@ impl Error {
 
     pub(super) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub(super) fn sign_in() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")
     }
 
     pub(super) fn wrong_key() -> Self {

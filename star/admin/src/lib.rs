@@ -2,6 +2,7 @@
 //!
 //! It is a client of the servers, like `star status`, and contacts them only when it gets a request.
 
+mod admission;
 pub mod backups;
 mod browser;
 mod console;
@@ -31,7 +32,7 @@ use star_core::{
     Clock,
     config::Config,
     planted::is_planted,
-    security::{Credentials, KeyRecord, Keyring, Secret},
+    security::{Credentials, KeyRecord, Keyring, Secret, Trust},
 };
 use tokio::{runtime::Builder, sync::oneshot, task::LocalSet};
 
@@ -165,6 +166,7 @@ impl AdminPort {
         let gateway = Arc::clone(&port.gateway);
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             let state = Rc::new(State {
+                trust: options.config.trust(),
                 options,
                 has_started,
                 gateway,
@@ -220,6 +222,7 @@ pub fn dial_address(bound: SocketAddr) -> SocketAddr {
 /// What the port's requests share.
 struct State {
     options: Options,
+    trust: Trust,
     has_started: Arc<AtomicBool>,
     gateway: Arc<OnceLock<OwnGateway>>,
     cluster: Cache<ClusterStatus>,
@@ -258,7 +261,7 @@ impl State {
         let settings = &self.options.config.admin;
         browser::check(&request.head, &settings.hosts)?;
         match (request.head.method.as_str(), request.head.uri.path()) {
-            ("GET" | "HEAD", "/metrics") => Ok(metrics::respond(self).await),
+            ("GET" | "HEAD", "/metrics") => Ok(metrics::respond(self, admission::check_metrics(self, request).await?).await),
             ("GET" | "HEAD", "/livez") => probes::liveness(self).await,
             ("GET" | "HEAD", "/readyz") => probes::readiness(self).await,
             _ if settings.console => Box::pin(console::route(self, request)).await,

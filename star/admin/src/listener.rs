@@ -71,12 +71,13 @@ impl Listener {
         }
         let Ok(listener) = socket else { return };
         listener.local_addr().iter().for_each(|addr| info!("the admin port is open at http://{addr}"));
+        let is_local = listener.local_addr().is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
         let acceptor = Acceptor::new(listener, CONNECTIONS_MAX, ACCEPT_RETRY_AFTER);
         loop {
             let Connection { socket, peer, slot, .. } = acceptor.accept().await;
             let state = Rc::clone(&state);
             spawn_local(async move {
-                if let Err(error) = serve_connection(&state, socket, peer).await {
+                if let Err(error) = serve_connection(&state, socket, peer, is_local).await {
                     debug!(%peer, %error, "a connection to the admin port failed");
                 }
                 drop(slot);
@@ -85,10 +86,11 @@ impl Listener {
     }
 }
 
-async fn serve_connection(state: &State, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
+async fn serve_connection(state: &State, socket: TcpStream, peer: SocketAddr, is_port_local: bool) -> io::Result<()> {
+    let stranger = state.trust.check_client(&socket).await.err();
     let stream = http_server::register(socket, IDLE_TIMEOUT)?;
     let respond = |request| async {
-        let mut request = Request::new(request, peer.ip());
+        let mut request = Request::new(request, peer.ip(), stranger.clone(), is_port_local);
         let response = state.route(&mut request).await.unwrap_or_else(Into::into);
         request.discard_body();
         response

@@ -77,8 +77,8 @@ pub async fn write<W: Write + Send + 'static>(
         Err(error) if !error.retry() => return Err(error.into()),
         listed => listed.err(),
     };
-    let before = cluster_state::current(client, options.timeout).await?;
-    let mut copier = Copier::new(client, Sink::new(out, name)?, on_event);
+    let (before, is_open) = cluster_state::current_with_access(client, options.timeout).await?;
+    let mut copier = Copier::new(client, Sink::new(out, name, is_open)?, on_event);
     let mut stars = None;
     if let Some(error) = unlisted {
         let (served, unserved) = listing::probe_stars(client, &options.prefix, before.stars.len()).await;

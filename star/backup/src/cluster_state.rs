@@ -19,13 +19,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the newest cluster state among the servers that hold a lease.
 pub(crate) async fn current(client: &StarClient, timeout: Duration) -> Result<ClusterState, Error> {
+    Ok(current_with_access(client, timeout).await?.0)
+}
+
+/// Returns the newest cluster state, and whether a server admits anyone without a key.
+pub(crate) async fn current_with_access(client: &StarClient, timeout: Duration) -> Result<(ClusterState, bool), Error> {
     let deadline = Clock.now() + timeout;
     loop {
         let statuses = join_all(client.addresses().into_iter().map(|addr| status(client, addr))).await;
+        let is_open = statuses.iter().flatten().any(|status| status.is_open);
         let leased = statuses.into_iter().flatten().filter(|status| status.lease_ms > 0);
         let epochs = |state: &ClusterState| state.stars.iter().map(|view| view.epoch.0).sum::<u64>();
         if let Some(state) = leased.filter_map(|status| status.cluster).max_by_key(epochs) {
-            return Ok(state);
+            return Ok((state, is_open));
         }
         if Clock.now() >= deadline {
             return Err(Error::NoClusterState);

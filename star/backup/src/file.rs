@@ -20,6 +20,7 @@ pub use self::{
     writer::Writer,
 };
 pub(crate) use self::{
+    frame::Origin,
     input::Window,
     value::{Block, Suffix, rest_of_block},
 };

@@ -2,12 +2,12 @@
 
 use std::process::{Command, Stdio};
 
-use star_test_support::{Cluster, Place, Process, star, wait_until};
+use star_test_support::{Cluster, Place, Process, Run, star, wait_until};
 
 /// Starts a cluster whose servers are configured at one address and listen on all.
 #[test]
 fn servers_that_listen_on_all_addresses_find_each_other_where_the_configuration_says() {
-    let place = Place::new(3).with_cluster("listen = \"0.0.0.0\"");
+    let place = Place::new(3).with_cluster("listen = \"0.0.0.0\"\nopen = true");
     place.edit_config("127.0.0.1", "127.0.0.2");
     let _running = Cluster::serve(&place);
     let status = place.run(&["status", "--json"]).expect(0).json();
@@ -36,12 +36,14 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     let probe = inside(&["--version"]).output().expect("this test needs unshare");
     assert!(probe.status.success(), "this test needs user namespaces and the program ip: {probe:?}");
     place.edit_config("127.0.0.1", "node1");
-    let running = Process::spawn(inside(&["serve", "--name", "a"]).stdin(Stdio::null()).stderr(place.open_log("a")));
+    let refused = Run::of(&inside(&["serve", "--name", "a"]).output().expect("a run")).expect(1).stderr;
+    assert!(refused.contains("beyond loopback") && refused.contains("star keys init"), "{refused}");
+    let running = Process::spawn(inside(&["serve", "--name", "a", "--set", "cluster.open=true"]).stdin(Stdio::null()).stderr(place.open_log("a")));
     let said = || place.log("a");
     wait_until("the server serves", || said().contains("serving"));
     let text = said();
     assert!(
-        text.contains("any client that reaches port") && text.contains("overwrite and delete every object"),
+        text.contains("any client that reaches") && text.contains("overwrite and delete every object"),
         "{text}"
     );
     assert!(text.contains("WARN") && text.contains("127.0.1.1") && text.contains("[cluster] listen"), "{text}");
@@ -52,4 +54,28 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     let on_all = [format!("{:032X}:{port:04X}", 0), format!("{:08X}:{port:04X}", 0)];
     let tables = table("tcp6") + &table("tcp");
     assert!(on_all.iter().any(|addr| tables.contains(addr)), "{tables}");
+}
+
+/// While its keys are not required yet, a server may listen beyond loopback.
+#[test]
+fn a_client_of_another_machine_needs_a_key_in_a_network_namespace() {
+    let place = Place::new(1).with_cluster("listen = \"127.0.0.1\"");
+    let port = place.addrs[0].rsplit(':').next().expect("a port");
+    let script = format!(
+        r#"ip link set lo up && ip address add 10.9.0.1/32 dev lo
+        serve() {{ "$0" serve --name a "$@" 2>> a.log & "$0" put k private --timeout 60s > /dev/null; }}
+        remote() {{ "$0" get k --transport tcp --connect 10.9.0.1:{port} --set cluster.keys_directory=/dev/null "$@" 2>&1 || true; echo; }}
+        serve; kill $!; wait
+        "$0" keys init > /dev/null 2>&1
+        serve --listen 0.0.0.0
+        trap "kill $!; wait" EXIT
+        "$0" keys add app --read '' > /dev/null 2>&1
+        remote; echo with a key; remote --key-file app.key"#
+    );
+    let mut command = Command::new("unshare");
+    command.args(["-Urn", "sh", "-ec", &script]).arg(star_test_support::star_program()).current_dir(place.path());
+    let said = Run::of(&command.output().expect("this test needs unshare")).expect(0).stdout;
+    let (without_key, with_key) = said.split_once("with a key").expect("both calls");
+    assert!(without_key.contains("is not connected over loopback") && !without_key.contains("private"), "{said}");
+    assert_eq!(with_key.trim(), "private");
 }

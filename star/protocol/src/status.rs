@@ -129,6 +129,7 @@ impl<S: Store> StarNode<S> {
         ServerStatus {
             version: star_core::VERSION.to_owned(),
             // The server loop adds it, because it depends on who asks.
+            is_open: false,
             security: None,
             name: self.config.name.clone(),
             id: self.config.me,

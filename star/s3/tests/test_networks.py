@@ -119,7 +119,7 @@ def test_the_first_start_names_a_server_that_lacks_the_keys(tmp_path: Path) -> N
     with NamedCluster(tmp_path, 3000) as cluster:
         cluster.succeed("keys", "init")
         cluster.start("a")
-        cluster.start("b", "serve", "--name", "b", f"--set=cluster.keys_directory={tmp_path / 'absent'}")
+        cluster.start("b", "serve", "--name", "b", "--set=cluster.keys_directory=/dev/null")
         wanted = "needs all of its members: start c; b runs, but cannot take part"
         wait_until(lambda: wanted in cluster.star("status").stdout, explain=lambda: cluster.star("status").stdout)
 

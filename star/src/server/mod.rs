@@ -75,23 +75,9 @@ impl StarServer {
         if options.journal.is_some() {
             journal::warn_of_file_size_limit();
         }
-        let keys = ServerKeys::load(&options)?;
+        let keys = ServerKeys::load(&options, bound)?;
         let security = Arc::clone(&keys.security);
         let access = PlaneAccess::new(Credentials::server(&security), options.redis_files.clone());
-        if !options.key_folder.exists() && !options.key_folder.path().as_os_str().is_empty() {
-            info!("there is no key folder at {}", options.key_folder.path().display());
-        }
-        if keys.is_open() && bound.ip().is_loopback() {
-            info!(
-                "the cluster is open: every user of this machine can read and change all objects. `star keys` closes it"
-            );
-        } else if keys.is_open() {
-            warn!(
-                "listening at {bound}, beyond this machine, without authentication: any client that reaches port {} can read, \
-                 overwrite and delete every object. Close the cluster with `star keys`, or restrict its ports with a firewall",
-                bound.port()
-            );
-        }
         let shared_settings = plane::shared_settings(&options);
         let mut ports = Ports::read(&options);
         let protocol_file = options.protocol_file.clone();

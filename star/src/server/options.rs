@@ -90,8 +90,10 @@ pub struct ServerOptions {
     pub control: ControlOptions,
     /// The files with the password and the CA of Redis.
     pub redis_files: RedisFiles,
-    /// The key folder. Until it exists, the server is open to everybody.
+    /// The key folder. Without one, the server admits only its own user, root and the store's group, over loopback.
     pub key_folder: KeyFolder,
+    /// Whether it admits anyone instead, until keys are required.
+    pub is_open: bool,
     /// The file in which the server remembers that keys are required; with `None`, it is open after a restart until it has reached the
     /// control plane.
     pub key_mode_file: Option<PathBuf>,
@@ -121,6 +123,7 @@ impl ServerOptions {
             let known: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
             return Err(StartError::UnknownServer { name: name.to_owned(), known: known.join(", ") });
         };
+        config.check_key_folder().map_err(|error| StartError::Keys(error.to_string()))?;
         let (cluster, limits, replication) = (&config.cluster, &config.limits, &config.replication);
         let journal = Some(config.journal_directory().join(&cluster.name).join(name));
         let stars = cluster.stars_of_new_cluster();
@@ -183,8 +186,9 @@ impl ServerOptions {
                 }
                 Backend::Redis => ControlOptions::Redis(config.control.redis_url.clone()),
             },
-            redis_files: RedisFiles::of(&config.control),
+            redis_files: RedisFiles::of(config),
             key_folder: config.key_folder(),
+            is_open: cluster.open,
             key_mode_file: Some(ServerMode::path(&config.control_directory().join(&cluster.name), name)),
             seeds: servers.clone(),
             plan: PlanConfig {
@@ -280,6 +284,18 @@ pub enum StartError {
     KeyFolderMissing {
         /// Where the folder should be.
         path: PathBuf,
+    },
+    /// The server would listen beyond loopback, where it can tell no client's user.
+    #[error(
+        "the server listens at {bound}, beyond loopback, and there is no key folder at {}. Create one with `star keys init`, and \
+         copy it to every server. Or set [cluster] open = true, which lets anyone who reaches the port read and delete all objects",
+        folder.display()
+    )]
+    NeedsKeys {
+        /// The address of its socket.
+        bound: SocketAddr,
+        /// Where the folder should be.
+        folder: PathBuf,
     },
     /// The server's threads or its control plane cannot start.
     #[error(transparent)]

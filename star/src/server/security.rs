@@ -1,6 +1,6 @@
 //! Keeps a server's [`Security`] current: reloads the key folder, and polls the client keys in the control plane.
 
-use std::{cell::RefCell, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
+use std::{cell::RefCell, net::SocketAddr, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
 
 use bytes::Bytes;
 use star_control::{
@@ -14,7 +14,7 @@ use star_core::{
     Clock, Time,
     security::{
         Certificates, ClusterSecret, EXPIRY_WARNING, FolderContents, KEYS_DOCUMENT, KeyError, KeyFolder, Keyring,
-        Security, ServerMode,
+        Security, ServerMode, Trust,
     },
 };
 use star_host::{ControlOptions, ServerFailure};
@@ -92,7 +92,7 @@ pub(super) fn hosts(options: &ServerOptions) -> Vec<String> {
 
 impl ServerKeys {
     /// Loads the key folder and the saved mode. Must run before the server creates any file.
-    pub(super) fn load(options: &ServerOptions) -> Result<Self, StartError> {
+    pub(super) fn load(options: &ServerOptions, bound: SocketAddr) -> Result<Self, StartError> {
         let folder = options.key_folder.clone();
         let saved_mode = options.key_mode_file.as_deref().map_or(Ok(ServerMode::Open), ServerMode::load);
         let saved_mode = saved_mode.map_err(|error| StartError::Keys(error.to_string()))?;
@@ -108,11 +108,20 @@ impl ServerKeys {
                 return Err(StartError::KeyFolderMissing { path: folder.path().to_owned() });
             }
             (ServerMode::Open, true) if has_lost_mode || !data.any(|path| path.exists()) => ServerMode::Undecided,
+            (_, false) if !options.is_open && !bound.ip().to_canonical().is_loopback() => {
+                return Err(StartError::NeedsKeys { bound, folder: folder.path().to_owned() });
+            }
             (_, false) => ServerMode::Open,
             (mode, true) => mode,
         };
+        if mode == ServerMode::Open && options.is_open {
+            warn!("[cluster] open is set: any client that reaches {bound} can read, overwrite and delete every object");
+        } else if !folder.exists() {
+            info!(folder = %folder.path().display(), "there is no key folder, so other users and machines are refused");
+        }
+        let stores = options.store_path.parent().unwrap_or(&options.store_path);
         let keys = Self {
-            security: Arc::default(),
+            security: Arc::new(Security::new(Trust::new(options.is_open, options.store_group, stores))),
             name: options.name.clone(),
             folder,
             hosts: hosts(options),
@@ -125,11 +134,6 @@ impl ServerKeys {
         keys.reload().map_err(|error| StartError::Keys(error.to_string()))?;
         keys.set_mode(mode).map_err(|error| StartError::Keys(error.to_string()))?;
         Ok(keys)
-    }
-
-    /// Returns whether the server accepts connections without a key.
-    pub(super) fn is_open(&self) -> bool {
-        self.state.borrow().mode == ServerMode::Open
     }
 
     fn secret(&self) -> Option<ClusterSecret> {
@@ -304,9 +308,9 @@ impl ServerKeys {
             self.security.set_mode(mode);
             match mode {
                 ServerMode::Required => info!("keys are required: connections without one are refused"),
-                ServerMode::Open => warn!("keys are not required: any client may connect until `star keys require`"),
+                ServerMode::Open => warn!("keys are not required, until `star keys require`"),
                 ServerMode::Undecided => {
-                    info!("connections without a key are refused, unless the cluster turns out to be open");
+                    info!("connections without a key are refused, unless the cluster turns out not to require one");
                 }
             }
         }

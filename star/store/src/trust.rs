@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::process::{getegid, geteuid, getgroups};
-use star_core::store::GroupAccess;
+use star_core::{machine::{UNMAPPED_USER, has_unmapped_users}, store::GroupAccess};
 
 use crate::{
     error::OpenError,
@@ -21,12 +21,6 @@ use crate::{
 mod way;
 
 const ROOT: u32 = 0;
-
-/// Whom a container sees as the owner of what belongs to users that it has no number for, the machine's root among them.
-const UNMAPPED: u32 = 65534;
-
-/// The map of a process that sees all users under their own numbers.
-const ALL_USERS: [&str; 3] = ["0", "0", "4294967295"];
 
 const PERMISSIONS: u32 = 0o777;
 const GROUP_WRITES: u32 = 0o020;
@@ -63,9 +57,7 @@ impl Process {
     fn current() -> Self {
         let mut groups: Vec<u32> = getgroups().unwrap_or_default().into_iter().map(|group| group.as_raw()).collect();
         groups.push(getegid().as_raw());
-        let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-        let is_mapped = !map.is_empty() && !map.split_whitespace().eq(ALL_USERS);
-        Self { user: geteuid().as_raw(), groups, is_mapped }
+        Self { user: geteuid().as_raw(), groups, is_mapped: has_unmapped_users() }
     }
 
     fn trusts(&self, owner: u32) -> bool {
@@ -74,7 +66,7 @@ impl Process {
 
     /// In a container the machine's own directories belong to nobody that it knows.
     fn trusts_with_directory(&self, owner: u32) -> bool {
-        self.trusts(owner) || self.is_mapped && owner == UNMAPPED
+        self.trusts(owner) || self.is_mapped && owner == UNMAPPED_USER
     }
 
     /// Whether the owner lets this process make files in a directory.

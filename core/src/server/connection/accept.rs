@@ -31,6 +31,8 @@ pub(in crate::server) const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(
 impl<P: Protocol + 'static> Connection<'_, P> {
     /// Returns what a new connection is for; `None` if it ends here. Without TLS, nothing is read.
     pub(super) async fn accept(&mut self, socket: &TcpStream) -> Option<Purpose> {
+        let stranger = self.shared.security.trust().check_client(socket).await.err();
+        self.with(|connection| connection.access.set_stranger(stranger));
         let mut start = [0; 2];
         socket
             .peek(&mut start)

@@ -39,14 +39,14 @@ app.kubernetes.io/component: apply
 {{/* config.toml. Values are written as JSON, because toToml can turn integers into floats. */}}
 {{- define "star.config" -}}
 {{- $name := include "star.name" . -}}
-{{- range list "cluster.servers" "cluster.listen" "cluster.keys_directory" "admin.listen" "service.directory" "journal.directory" "control.directory" -}}
+{{- range list "cluster.servers" "cluster.listen" "cluster.keys_directory" "cluster.open" "admin.listen" "service.directory" "journal.directory" "control.directory" -}}
 {{- $path := splitList "." . -}}
 {{- if hasKey (get $.Values.config (first $path) | default dict) (last $path) -}}
 {{- fail (printf "remove config.%s: the chart sets it" .) -}}
 {{- end -}}
 {{- end -}}
 {{- $fixed := dict
-  "cluster" (dict "listen" .Values.listen "keys_directory" "/keys")
+  "cluster" (dict "listen" .Values.listen "keys_directory" "/keys" "open" (not .Values.keys.enabled))
   "admin" (dict "listen" (printf "%s:9700" (include "star.host" .)))
   "service" (dict "directory" "/data") -}}
 {{- range $section, $settings := mergeOverwrite (deepCopy .Values.config) $fixed }}
@@ -151,7 +151,7 @@ readinessProbe:
   secret:
     secretName: {{ quote .Values.keys.secretName }}
     defaultMode: 0440
-    # Without this list, a Secret with other files would start an open cluster.
+    # Without this list, a Secret with other files would fail only in the pod.
     items:
       {{- range .Values.keys.files }}
       - {key: {{ quote . }}, path: {{ quote . }}}

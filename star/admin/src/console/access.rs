@@ -8,12 +8,12 @@ use star_client::StarClient;
 use star_core::security::{Credentials, KeyError, KeyFile, KeyRecord, Rights, Secret};
 
 use super::{Error, Request, State};
-use crate::Login;
+use crate::{Login, admission};
 
 pub(super) const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) enum Caller {
-    /// A user of this machine, where the cluster has no keys.
+    /// A trusted user of this machine, where the cluster has no keys.
     Anonymous,
     /// A client key. It has not been verified.
     Key(Login),
@@ -24,7 +24,7 @@ pub(super) enum Caller {
 impl Caller {
     pub(super) async fn identify(state: &State, request: &Request) -> Result<Self, Error> {
         if let Some(own) = gateway_key(state)
-            && presented_key(request).is_some_and(|login| login == *own)
+            && presented_key(request.header("x-star-key")).is_some_and(|login| login == *own)
             && let Ok(keyring) = Box::pin(state.console.gateway.keyring(state)).await
             && keyring.keys.iter().any(|key| key.id == own.id)
         {
@@ -36,12 +36,15 @@ impl Caller {
     fn of(state: &State, request: &Request) -> Result<Self, Error> {
         let has_folder = state.options.config.key_folder().exists();
         if !has_folder && state.options.s3_key.is_none() {
-            // An admin port that is opened for Prometheus must not bypass the firewall of the servers' ports.
+            if request.stranger.is_some() {
+                return Err(admission::refusal(request));
+            }
+            // An admin port that is opened for Prometheus must not bypass the firewall of an open cluster's ports.
             let why = "a cluster without keys shows its objects only on its own machine. Use an SSH tunnel, or see `star keys`";
             return request.peer.is_loopback().then_some(Self::Anonymous).ok_or(Error::new(StatusCode::FORBIDDEN, why));
         }
-        match presented_key(request) {
-            None => Err(Error::new(StatusCode::UNAUTHORIZED, "this cluster has keys: sign in")),
+        match presented_key(request.header("x-star-key")) {
+            None => Err(Error::sign_in()),
             key if key.as_ref() == gateway_key(state) => Ok(Self::GatewayAdmin),
             Some(login) if has_folder => Ok(Self::Key(login)),
             Some(_) => Err(Error::wrong_key()),
@@ -62,16 +65,16 @@ impl Caller {
 }
 
 /// Returns the admin key of the process's gateway, while that is valid.
-pub(super) fn gateway_key(state: &State) -> Option<&Login> {
+pub(crate) fn gateway_key(state: &State) -> Option<&Login> {
     let options = &state.options;
     let has_ended = state.console.is_gateway_key_replaced.get()
         || options.is_s3_key_provisional && options.config.key_folder().exists();
     options.s3_key.as_ref().filter(|_| !has_ended)
 }
 
-/// Decodes `ID:SECRET` in base64. It is not in `Authorization`, which a reverse proxy may use for its own login.
-fn presented_key(request: &Request) -> Option<Login> {
-    let text = String::from_utf8(STANDARD.decode(request.header("x-star-key")?).ok()?).ok()?;
+/// Decodes `ID:SECRET` in base64. The console does not send it in `Authorization`, which a reverse proxy may use for its own login.
+pub(crate) fn presented_key(header: Option<&str>) -> Option<Login> {
+    let text = String::from_utf8(STANDARD.decode(header?).ok()?).ok()?;
     text.split_once(':').map(|(id, secret)| Login { id: id.to_owned(), secret: Secret::new(secret) })
 }
 

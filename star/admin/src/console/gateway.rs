@@ -26,7 +26,7 @@ const KEYS_VALID_FOR: Duration = Duration::from_secs(60);
 const REPORT_USE_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(super) struct Gateway {
+pub(crate) struct Gateway {
     connected: Rc<Mutex<Option<Connected>>>,
     /// A revoked key works until this expires, as in any gateway.
     keyring: Cache<Result<Rc<Keyring>, Error>>,
@@ -96,7 +96,7 @@ impl Session {
 }
 
 impl Gateway {
-    pub(super) async fn keyring(&self, state: &State) -> Result<Rc<Keyring>, Error> {
+    pub(crate) async fn keyring(&self, state: &State) -> Result<Rc<Keyring>, Error> {
         self.keyring.get(read_keyring(state)).await.as_ref().clone()
     }
 

@@ -1,6 +1,6 @@
 //! The web console: its static files, and the private API that they call.
 
-mod access;
+pub(super) mod access;
 mod buckets;
 mod charts;
 mod downloads;
@@ -25,7 +25,7 @@ use self::{
     gateway::{Gateway, Session},
 };
 use super::{
-    State,
+    State, admission,
     http::{self, Error, Request, Response},
     snapshot::Cache,
 };
@@ -69,7 +69,7 @@ pub(super) struct Console {
     overview: Cache<serde_json::Value>,
     charts: Charts,
     tickets: Tickets,
-    gateway: Gateway,
+    pub(super) gateway: Gateway,
     key_versions: keys::Versions,
     /// Whether a client key has had the id of the gateway's admin key. That ends the admin key, as it does in the gateway.
     is_gateway_key_replaced: Cell<bool>,
@@ -83,7 +83,10 @@ pub(super) async fn route(state: &State, request: &mut Request) -> Result<Respon
             return Ok(http::content(kind, text));
         }
         ("GET", "/download") => return downloads::send(state, request).await,
-        ("GET", "/api/overview") => return Ok(http::json(&*state.console.overview.get(overview::get(state)).await)),
+        ("GET", "/api/overview") => {
+            admission::check_status(state, request).await?;
+            return Ok(http::json(&*state.console.overview.get(overview::get(state)).await));
+        }
         _ => {}
     }
     let caller = Caller::identify(state, request).await;

@@ -1,4 +1,4 @@
-//! The data of the console's first page. It needs no key, so it must name no object and no client.
+//! The data of the console's first page. Any key may read it, so it must name no object and no client.
 
 use serde_json::{Value, json};
 use star_core::view::{ServerRecord, Standing};

@@ -1,20 +1,21 @@
-//! The metrics of S3 buckets. They need no key, so they name no prefix, and no private bucket without a quota.
+//! The metrics of S3 buckets. They name no prefix, and no private bucket without a quota.
 
 use star_s3::buckets::Summary;
 
 use super::Exposition;
-use crate::status::buckets::Buckets;
+use crate::{admission::Detail, status::buckets::Buckets};
 
 /// The most buckets that have series of their own.
 const NAMED_MAX: usize = 200;
 
-pub(super) fn add(out: &mut Exposition, Buckets { count, listed }: &Buckets) {
+pub(super) fn add(out: &mut Exposition, Buckets { count, listed }: &Buckets, detail: Detail) {
+    let named = if detail == Detail::Complete { NAMED_MAX } else { 0 };
     out.add("star_buckets", "S3 buckets.", count);
     let public = listed.iter().filter(|bucket| !bucket.public.is_empty()).count();
     out.add("star_buckets_public", "Buckets that allow something without a key.", public);
-    let omitted = listed.len().saturating_sub(NAMED_MAX);
+    let omitted = listed.len().saturating_sub(named);
     out.add("star_buckets_omitted", "Buckets that are public or have a quota, but have no series.", omitted);
-    for Summary { name, public, quota, usage, .. } in listed.iter().take(NAMED_MAX) {
+    for Summary { name, public, quota, usage, .. } in listed.iter().take(named) {
         let quota = quota.unwrap_or_default();
         for (metric, help, value) in [
             (

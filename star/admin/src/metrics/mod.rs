@@ -19,6 +19,7 @@ use star_core::{
 use self::exposition::Exposition;
 use super::{
     Options, State,
+    admission::Detail,
     http::{self, Response},
 };
 use crate::status::{
@@ -29,7 +30,7 @@ use crate::status::{
 /// The unit of times in `/proc`, which Linux fixes.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-pub(super) async fn respond(state: &State) -> Response {
+pub(super) async fn respond(state: &State, detail: Detail) -> Response {
     let Options { config, own_servers, s3_metrics, s3_access_log, .. } = &state.options;
     let mut out = Exposition::default();
     out.common.push(("cluster", config.cluster.name.clone()));
@@ -54,7 +55,7 @@ pub(super) async fn respond(state: &State) -> Response {
         add_problems(&mut out, &cluster, &health, &storage);
         add_moves(&mut out, &storage.moves);
         if let Some(known) = &*known_buckets {
-            buckets::add(&mut out, known);
+            buckets::add(&mut out, known, detail);
         }
         if let Some(backups) = &*backups {
             let help = "When the last complete backup of the whole site into a repository began; 0 if there is none.";

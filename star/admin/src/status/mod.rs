@@ -322,8 +322,7 @@ async fn ask_all(
                     let record = own.cluster.as_ref().and_then(|cluster| cluster.server_named(&own.name));
                     let pid = record.map(|record| record.pid);
                     let note = note(&own, &addr, pid);
-                    let is_exposed = own.listens_at.is_some_and(|at| !at.ip().is_loopback())
-                        && !own.security.as_ref().is_some_and(|security| security.is_required);
+                    let is_exposed = own.is_open && own.listens_at.is_some_and(|at| !at.ip().is_loopback());
                     let line = ServerLine::new(own.name.clone(), addr, state(own.readiness_with(text)));
                     ServerLine {
                         pid,

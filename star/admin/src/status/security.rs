@@ -89,17 +89,19 @@ impl<'a> Summary<'a> {
     pub fn sentences(&self) -> Vec<String> {
         let without: Vec<_> =
             machines(self.lines).filter(|(_, status)| status.is_none()).map(|(name, _)| name).collect();
+        let is_open = self.lines.iter().filter_map(|line| line.own.as_ref()).any(|own| own.is_open);
+        let who = if is_open { "and [cluster] open admits anyone" } else { "so other users and machines are refused" };
         let mut sentences = vec![match (self.open, self.servers.is_empty()) {
             (false, true) => return Vec::new(),
             (false, false) => "keys: required, with TLS".to_owned(),
-            (true, true) => "keys: none, so the cluster is open. `star keys init` creates them".to_owned(),
+            (true, true) => format!("keys: none, {who}. `star keys init` creates them"),
             (true, false) if self.has_problem() => {
-                "keys: the cluster is still open, and a key folder is wrong".to_owned()
+                "keys: not required yet, and a key folder is wrong".to_owned()
             }
             (true, false) if without.is_empty() => {
-                "keys: the cluster is still open. `star keys require` closes it".to_owned()
+                "keys: not required yet. `star keys require` requires them".to_owned()
             }
-            (true, false) => format!("keys: the cluster is still open. Copy the key folder to {}", without.join(" ")),
+            (true, false) => format!("keys: not required yet. Copy the key folder to {}", without.join(" ")),
         }];
         let rotating: Vec<_> =
             self.servers.iter().filter(|(_, status)| status.trusted.len() > 1).map(|(name, _)| *name).collect();

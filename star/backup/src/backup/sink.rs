@@ -32,8 +32,9 @@ fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> Jo
 }
 
 impl<W: Write + Send + 'static> Sink<W> {
-    pub(super) fn new(out: W, name: &str) -> Result<Self, Error> {
-        let writer = Writer::with_start_time(Vec::new(), Clock.unix_ms()).map_err(|error| unwritable(name, error))?;
+    pub(super) fn new(out: W, name: &str, is_open: bool) -> Result<Self, Error> {
+        let origin = crate::file::Origin { started_ms: Clock.unix_ms(), is_open };
+        let writer = Writer::with_origin(Vec::new(), origin).map_err(|error| unwritable(name, error))?;
         Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
     }
 

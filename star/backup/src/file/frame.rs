@@ -29,10 +29,19 @@ pub(crate) struct Place {
     pub(super) records: u64,
 }
 
+/// What the start frame says about the running cluster that was saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// Its keys may change from this time on.
+    pub(crate) started_ms: u64,
+    /// Whether it admitted anyone without a key.
+    pub(crate) is_open: bool,
+}
+
 #[derive(Debug)]
 pub(super) enum Body {
     /// When the run began, if the file says that.
-    Start(Option<u64>),
+    Start(Option<Origin>),
     /// The value follows the frame.
     Object(ObjectHeader),
     Omitted {
@@ -84,8 +93,11 @@ impl Body {
     pub(super) fn encode(&self, place: Place) -> Vec<u8> {
         let mut body = Vec::new();
         let kind: u8 = match self {
-            Self::Start(started_ms) => {
-                body.extend(started_ms.iter().flat_map(|time| time.to_le_bytes()));
+            Self::Start(origin) => {
+                if let Some(Origin { started_ms, is_open }) = origin {
+                    body.extend(started_ms.to_le_bytes());
+                    body.extend(is_open.then_some(1));
+                }
                 1
             }
             Self::Object(ObjectHeader { key, info }) => {
@@ -118,7 +130,7 @@ impl Body {
 
     fn decode(kind: u8, mut body: &[u8]) -> Option<Self> {
         Some(match kind {
-            1 => Self::Start(body.try_get_u64_le().ok()),
+            1 => Self::Start(body.try_get_u64_le().ok().map(|started_ms| Origin { started_ms, is_open: body == [1] })),
             2 => {
                 let version = Version(body.try_get_u64_le().ok()?);
                 let key = take_text(&mut body)?;

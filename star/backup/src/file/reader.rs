@@ -75,11 +75,11 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns when the backup began, if the frames so far have said that.
-    pub(crate) fn started_ms(&self) -> Option<u64> {
+    /// Returns what the backup is of, if the frames so far have said that.
+    pub(crate) fn origin(&self) -> Option<super::Origin> {
         match &self.0 {
             Format::Old(_) => None,
-            Format::Frames(scanner) => scanner.started_ms,
+            Format::Frames(scanner) => scanner.origin,
         }
     }
 

@@ -14,7 +14,7 @@ pub(super) struct Scanner<'a> {
     window: Window<'a>,
     /// Where the next frame should begin.
     pub(super) position: u64,
-    pub(super) started_ms: Option<u64>,
+    pub(super) origin: Option<super::Origin>,
     /// The file's id, the least offset of the next frame, and the number of the next record.
     next: Place,
     /// Whether the last frame shows that bytes were inserted or removed. Otherwise a frame counts only at its own offset.
@@ -36,7 +36,7 @@ impl<'a> Scanner<'a> {
         Ok(Self {
             window,
             position: if has_magic { MAGIC.len() as u64 } else { 0 },
-            started_ms: None,
+            origin: None,
             next: Place { file_id, offset: 0, records: 0 },
             is_shifted: end.is_some_and(|end| end.place.file_id == file_id && end.place.offset != last),
             is_in_damage: false,
@@ -99,7 +99,7 @@ impl<'a> Scanner<'a> {
         self.next.offset = place.offset.saturating_add(length);
         self.next.records = place.records.saturating_add(body.is_record().into());
         match body {
-            Body::Start(started_ms) => self.started_ms = started_ms,
+            Body::Start(origin) => self.origin = origin,
             Body::Object(header) => self.read_value(start, place, header)?,
             Body::Omitted { key, reason } => self.report(Flaw::Omitted { key, reason }),
             Body::Gap(reason) => self.report(Flaw::Gap(reason)),

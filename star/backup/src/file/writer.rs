@@ -9,7 +9,7 @@ use star_core::{object::ObjectInfo, session::random_number};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    MAGIC, ObjectHeader,
+    MAGIC, ObjectHeader, Origin,
     frame::{Body, FRAME_BYTES_MAX, Place},
     value::{block_checksum, rest_of_block},
 };
@@ -43,9 +43,9 @@ impl<W: Write> Writer<W> {
         Self::with_id(out, random_number())
     }
 
-    /// Like [`Self::new`], for a backup of a running cluster, whose keys may change from `started_ms` on.
-    pub(crate) fn with_start_time(out: W, started_ms: u64) -> io::Result<Self> {
-        Self::start(out, random_number(), Some(started_ms))
+    /// Like [`Self::new`], for a backup of a running cluster.
+    pub(crate) fn with_origin(out: W, origin: Origin) -> io::Result<Self> {
+        Self::start(out, random_number(), Some(origin))
     }
 
     /// Like [`Self::new`], for tests that need the same bytes each time. No stored value may hold a backup with this id.
@@ -53,7 +53,7 @@ impl<W: Write> Writer<W> {
         Self::start(out, file_id, None)
     }
 
-    fn start(out: W, file_id: u64, started_ms: Option<u64>) -> io::Result<Self> {
+    fn start(out: W, file_id: u64, origin: Option<Origin>) -> io::Result<Self> {
         let next = Place { file_id, offset: 0, records: 0 };
         let mut writer = Self {
             out,
@@ -67,7 +67,7 @@ impl<W: Write> Writer<W> {
             key_lists: VecDeque::new(),
         };
         writer.write(&MAGIC)?;
-        writer.write_frame(&Body::Start(started_ms))?;
+        writer.write_frame(&Body::Start(origin))?;
         Ok(writer)
     }
 

@@ -23,7 +23,7 @@ pub struct CheckedFile<'a> {
     highest_version: Version,
     missing: MissingObjects,
     has_flaws: bool,
-    started_ms: Option<u64>,
+    origin: Option<crate::file::Origin>,
     /// When the last of its version records was written.
     last_record_ms: u64,
     has_matches: bool,
@@ -56,7 +56,7 @@ impl<'a> CheckedFile<'a> {
             highest_version: Version(0),
             missing: MissingObjects::default(),
             has_flaws: false,
-            started_ms: None,
+            origin: None,
             last_record_ms: 0,
             has_matches: false,
             parts: Default::default(),
@@ -86,7 +86,7 @@ impl<'a> CheckedFile<'a> {
                 }
             }
         }
-        file.started_ms = reader.started_ms();
+        file.origin = reader.origin();
         Ok(file)
     }
 
@@ -98,6 +98,11 @@ impl<'a> CheckedFile<'a> {
     /// Returns the highest version of its intact objects.
     pub fn highest_version(&self) -> Version {
         self.highest_version
+    }
+
+    /// Returns whether the file says that its cluster admitted anyone without a key.
+    pub fn is_of_open_cluster(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.is_open)
     }
 }
 
@@ -114,7 +119,7 @@ impl Part {
 impl Source for CheckedFile<'_> {
     async fn supply(&mut self, restorer: &mut Restorer<'_>) -> Result<(), Error> {
         restorer.set_missing(&self.missing);
-        restorer.describe_backup(self.started_ms, self.last_record_ms, !self.has_flaws);
+        restorer.describe_backup(self.origin.map(|origin| origin.started_ms), self.last_record_ms, !self.has_flaws);
         let part = &self.parts[restorer.pass as usize];
         let mut reader = Reader::new(self.input, self.name)?;
         let mut objects = 0;

@@ -26,7 +26,7 @@ use star_s3::restore::{Role, classify, is_match, is_selected};
 use self::{journal::JournalSource, report::Finished};
 use super::{
     backup::SelectionArgs,
-    repo::place::{PlaceArgs, refuse_as_file},
+    repo::{place::{PlaceArgs, refuse_as_file}, site},
     s3::deny_rules::DenyRules,
     store::journal::open_all,
 };
@@ -93,6 +93,9 @@ pub(crate) struct RestoreArgs {
     /// Restore only damaged objects. With --overwrite, also from an older version
     #[arg(long)]
     damaged: bool,
+    /// Restore into a cluster that is open to anyone, although the saved one was not open
+    #[arg(long)]
+    allow_open: bool,
     /// List what would change, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -145,6 +148,7 @@ fn from_file(global: &GlobalArgs, args: &RestoreArgs, path: &Path, options: &Opt
     let mut source = CheckedFile::check(&file, &name, options, &on_progress, &mut on_flaw).map_err(explain)?;
     progress.reset();
     require_match(options, source.has_matches(), &name).inspect_err(|_| progress.finish_and_clear())?;
+    check_access(global, args, source.is_of_open_cluster()).inspect_err(|_| progress.finish_and_clear())?;
     progress.set_message("restoring");
     let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress)? else {
         return Ok(Exit::Interrupted);
@@ -193,6 +197,7 @@ fn from_journals<'a>(
     // The operator can still interrupt a restore of stale objects.
     report.print_findings();
     require_match(options, has_matches, "the journals")?;
+    check_access(global, args, false)?;
     let progress = value::waiting("restoring");
     let mut source = JournalSource { report, progress: progress.clone() };
     let Some(finished) = restore(global, args, options, highest, &mut source, &progress)? else {
@@ -211,6 +216,15 @@ fn require_match(options: &Options, has_matches: bool, name: &str) -> Result<(),
     let error =
         CliError::new(format!("no intact key in {name} starts with {:?}, so nothing was restored", options.prefix));
     Err(error.hint("check --bucket or --prefix. Without them, --dry-run lists all that would be restored"))
+}
+
+/// Fails if the restore would publish objects that were private.
+fn check_access(global: &GlobalArgs, args: &RestoreArgs, was_open: bool) -> Result<(), CliError> {
+    if was_open || args.allow_open {
+        return Ok(());
+    }
+    let check = async { site::refuse_open_cluster(&connection::transfer_client(global, &args.connect).await?).await };
+    connection::runtime()?.block_on(check)
 }
 
 /// Writes the objects of `source`, whose versions are at most `highest`. Returns `None` after an interruption.

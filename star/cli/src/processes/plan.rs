@@ -110,7 +110,9 @@ impl Plan {
                 ("cluster.replicas".to_owned(), "0".to_owned()),
                 ("server.writer_port_step".to_owned(), "0".to_owned()),
                 set("control.backend", "embedded"),
-                set("cluster.keys_directory", &records.path().join("keys").to_string_lossy()),
+                set("cluster.keys_directory", "/dev/null"),
+                // Servers in network namespaces of their own do not meet on loopback.
+                ("cluster.open".to_owned(), hosts.iter().any(|host| !host.launcher.is_empty()).to_string()),
                 set("client.key_file", ""),
                 set("service.directory", &records.path().to_string_lossy()),
             ];
@@ -120,6 +122,15 @@ impl Plan {
         })?;
         plan.hosts = hosts.to_vec();
         Ok(plan)
+    }
+
+    /// Creates a key folder for a plan from [`Self::own_cluster`]. A new cluster that starts with one requires keys.
+    pub fn create_key_folder(&mut self, args: &GlobalArgs) -> Result<(), CliError> {
+        self.overrides.push(set("cluster.keys_directory", &self.records.path().join("keys").to_string_lossy()));
+        let config = self.config(args)?;
+        config.key_folder().create("lab.star.internal", None)?;
+        self.credentials = config.admin_credentials();
+        Ok(())
     }
 
     /// Has the journals lie beside the stores, in memory as a rule: so they cost what journals cost, but for the disk.

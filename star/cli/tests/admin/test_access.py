@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -106,6 +107,45 @@ print(connection.getresponse().status, end="")"""
     eventually(lambda: [status(addr, "/readyz") for addr in ("127.0.0.1:9700", "10.9.0.1:9701")], ["200", "200"])
     addrs = ("127.0.0.1:9701", "10.9.0.1:9701", "10.9.0.1:9700")
     assert [status(addr, "/api/objects") for addr in addrs] == ["200", "403", ""]
+    assert [status(addr, "/api/overview") for addr in addrs] == ["200", "403", ""]
+    assert [status(addr, "/metrics") for addr in addrs] == ["200", "200", ""]
+
+
+def as_stranger(addr: str, path: str, **headers: str) -> tuple[int, str]:
+    """Sends a request as another Unix user."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    script = f"""import http.client, encodings.idna, os
+os.setuid(1001)
+connection = http.client.HTTPConnection({addr!r})
+connection.request("GET", {path!r}, headers={headers | {"X-Star-Console": "1"}!r})
+response = connection.getresponse()
+print(response.status, response.read().decode())"""
+    status, text = subprocess.check_output([sys.executable, "-c", script], text=True).split(" ", 1)
+    return int(status), text
+
+
+def test_without_keys_another_user_gets_only_the_health_checks(open_server: str) -> None:
+    for path in ("/api/objects", "/api/buckets", "/api/overview", "/metrics"):
+        status, text = as_stranger(open_server, path)
+        assert status == 403 and "Unix user 1001" in text, (path, text)
+        assert request(open_server, path, headers={"X-Star-Console": "1"})[0] == 200
+        assert request(open_server, path, headers={"X-Star-Console": "1", "X-Forwarded-For": "192.0.2.1"})[0] == 403
+    assert [as_stranger(open_server, path)[0] for path in ("/livez", "/readyz")] == [200, 200]
+
+
+def test_another_user_needs_a_key_for_the_status_and_the_metrics(star: Deployment, closed_server: str) -> None:
+    (star.directory / "site.toml").write_text("[buckets.payroll]\n")
+    star.run("apply", "site.toml")
+    star.run("s3", "quota", "payroll", "--objects=10")
+    root, shop = (base64.b64encode(key_of(star, name).encode()).decode() for name in ("root", "shop"))
+    wrong = base64.b64encode(f"{key_of(star, 'root')}x".encode()).decode()
+    statuses = [as_stranger(closed_server, "/api/overview", **{"X-Star-Key": key})[0] for key in ("", wrong, shop)]
+    assert statuses == [401, 401, 200]
+    assert as_stranger(closed_server, "/metrics", Authorization=f"Basic {wrong}")[0] == 403
+    eventually(lambda: 'bucket="payroll"' in as_stranger(closed_server, "/metrics", Authorization=f"Basic {root}")[1])
+    status, metrics = as_stranger(closed_server, "/metrics", Authorization=f"Basic {shop}")
+    assert status == 200 and "star_buckets" in metrics and "payroll" not in metrics
 
 
 def test_a_server_that_lost_its_control_directory_stays_closed(star: Deployment, closed_server: str) -> None:
@@ -114,4 +154,4 @@ def test_a_server_that_lost_its_control_directory_stays_closed(star: Deployment,
     star.start("a", "--lose-objects")
     eventually(lambda: star.attempt("set", "k", "v").returncode, 0)
     assert metric(closed_server, "star_keys_required") == 1
-    star.run("get", "k", "--set=cluster.keys_directory=/nonexistent", code=1)
+    star.run("get", "k", "--set=cluster.keys_directory=/dev/null", code=1)

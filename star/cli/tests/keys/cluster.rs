@@ -13,7 +13,7 @@ use star_test_support::{Cluster, Place, Run};
 use crate::client::client_options;
 
 /// The arguments with which a command does not use the key folder.
-pub(crate) const WITHOUT_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=/nonexistent"];
+pub(crate) const WITHOUT_FOLDER: [&str; 2] = ["--set", "cluster.keys_directory=/dev/null"];
 
 /// All servers and commands share one directory, and so one key folder.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use crate::keys::{
 };
 
 fn start(cluster: &mut KeysCluster, name: &str) {
-    cluster.start(name, &["--set", &format!("cluster.keys_directory=keys-{name}")]);
+    cluster.start(name, &["--set", &format!("cluster.keys_directory=keys-{name}"), "--set", "cluster.open=true"]);
 }
 
 fn start_all(mut cluster: KeysCluster) -> KeysCluster {
@@ -51,12 +51,12 @@ fn a_cluster_is_closed_without_a_failed_request() {
     let mut cluster = start_all(KeysCluster::stopped(3, ""));
     let load = Load::start(&cluster.place.addrs, None);
     load.wait_for_progress();
-    assert_says(&cluster.log("a"), "the cluster is open");
-    assert_says(&cluster.run(&["status"]).stdout, "keys: none, so the cluster is open");
+    assert_says(&cluster.log("a"), "[cluster] open is set");
+    assert_says(&cluster.run(&["status"]).stdout, "keys: none, and [cluster] open admits anyone");
 
     cluster.keys(&["init"]);
     distribute(&cluster, &load, &["a"]);
-    assert_says(&cluster.run(&["status"]).stdout, "the cluster is still open. Copy the key folder to b c");
+    assert_says(&cluster.run(&["status"]).stdout, "keys: not required yet. Copy the key folder to b c");
     distribute(&cluster, &load, &["c"]);
     cluster.kill("c");
     load.wait_for_progress();
@@ -71,7 +71,7 @@ fn a_cluster_is_closed_without_a_failed_request() {
 
     let key = cluster.add_key("app", &["--write", "key-"]);
     let status = cluster.run(&["status"]).stdout;
-    assert_says(&status, "the cluster is still open. `star keys require` closes it");
+    assert_says(&status, "keys: not required yet. `star keys require` requires them");
     assert_says(&status, "connected without a key: 127.0.0.1");
     assert_fails(&cluster.run(&["keys", "require"]), "clients without a key are connected from 127.0.0.1");
     assert_eq!(cluster.status()["security"]["open"], true);

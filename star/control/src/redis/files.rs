@@ -1,15 +1,17 @@
 //! The files with the password and the CA of Redis, which keep both out of the configuration and the command line.
 
-use std::path::{Path, PathBuf};
+use std::{net::IpAddr, path::{Path, PathBuf}};
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, TlsCertificates};
-use star_core::config::ControlConfig;
+use redis::{Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo, RedisError, TlsCertificates};
+use star_core::config::Config;
 
 /// The files that are read for each new connection to Redis.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RedisFiles {
     /// Holds the password, which replaces the one in the URL. A line break at its end is ignored.
     pub password: Option<PathBuf>,
+    /// Holds the password that `service_manager` generates for its Redis, if the configuration has none. It need not exist.
+    pub generated_password: Option<PathBuf>,
     /// Holds the CA's certificate for `rediss://`, in PEM. Without it, the system's CAs are trusted.
     pub ca: Option<PathBuf>,
 }
@@ -56,15 +58,28 @@ fn read(path: &Path) -> Result<String, RedisFilesError> {
     }
 }
 
+fn is_local_without_login(info: &ConnectionInfo) -> bool {
+    let is_loopback = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    info.redis_settings().password().is_none() && matches!(info.addr(), ConnectionAddr::Tcp(host, _) if is_loopback(host))
+}
+
 impl RedisFiles {
     /// Returns the files that the configuration names.
-    pub fn of(config: &ControlConfig) -> Self {
+    pub fn of(config: &Config) -> Self {
         let named = |path: &PathBuf| (!path.as_os_str().is_empty()).then(|| path.clone());
-        Self { password: named(&config.redis_password_file), ca: named(&config.redis_ca_file) }
+        let password = named(&config.control.redis_password_file);
+        let url = config.control.redis_url.as_str();
+        let may_be_service = password.is_none() && url.into_connection_info().is_ok_and(|info| is_local_without_login(&info));
+        let generated_password = may_be_service.then(|| config.service.directory.join("redis/password"));
+        Self { password, generated_password, ca: named(&config.control.redis_ca_file) }
     }
 
     /// Returns `settings` with the file's password.
     pub fn try_login(&self, settings: &RedisConnectionInfo) -> Result<RedisConnectionInfo, RedisFilesError> {
+        if let Some(path) = self.generated_password.as_deref().filter(|path| path.exists()) {
+            // With a user's name, a Redis that has no password accepts any.
+            return Ok(settings.clone().set_username("default").set_password(read(path)?));
+        }
         let password = self.password.as_deref().map(read).transpose()?;
         Ok(password.into_iter().fold(settings.clone(), RedisConnectionInfo::set_password))
     }

@@ -175,12 +175,12 @@ export async function show() {
   if (!isLatestLoad()) return;
   const heading = html("div", { class: "heading" }, html("h2", {}, "Client keys"));
   if (!keyring) {
-    const why = "This process has no key folder. In a cluster without keys, anyone who reaches a server can read and change every object.";
+    const why = "This process has no key folder. Other users and machines need keys.";
     const steps = "star keys init    # then copy the folder to every server\nstar keys add admin --admin\nstar keys require";
     const help = html("div", { class: "card help" }, html("p", {}, `${why} To close it:`), html("pre", {}, steps));
     return update(byId("keys-page"), heading, help);
   }
-  const mode = keyring.is_required ? "Clients without a key are refused." : "The cluster is still open: `star keys require` closes it.";
+  const mode = keyring.is_required ? "Clients without a key are refused." : "Keys are not required until `star keys require`.";
   heading.append(html("span", { class: "muted" }, ...withCode(mode)), html("button", { class: "primary", onclick: add }, "Add a key"));
   const list = table(["Name", "Rights", "Expiry and use", ""], keyring.keys.map(row));
   const remark = html("p", { class: "muted small footnote" }, "The last use can be two minutes behind.");

@@ -7,13 +7,13 @@ import { attempt, byId, inputById } from "./dom.js";
 import * as keys from "./keys.js";
 import * as object from "./object.js";
 import * as objects from "./objects.js";
-import { poll } from "./overview.js";
+import { poll, refresh } from "./overview.js";
 import { cancelScans } from "./usage.js";
 
 const KEY_FILE_BYTES_MAX = 1 << 20;
 
 /** @type {Record<string, (query: URLSearchParams) => unknown>} */
-const pages = { overview: () => {}, buckets: buckets.show, bucket: bucket.show, objects: objects.show, object: object.show, keys: keys.show };
+const pages = { overview: refresh, buckets: buckets.show, bucket: bucket.show, objects: objects.show, object: object.show, keys: keys.show };
 
 /** Shows one page, or the form for signing in. @param {string | null} page */
 function reveal(page) {
@@ -65,6 +65,8 @@ byId("sign-out").onclick = () => {
   attempt(navigate);
 };
 byId("unencrypted").hidden = isSecureContext;
+// Each call sends the key's secret.
+for (const control of byId("sign-in").querySelectorAll("input, button")) control.toggleAttribute("disabled", !isSecureContext);
 
 const { style } = document.documentElement;
 style.colorScheme = localStorage.getItem("star-theme") ?? "";

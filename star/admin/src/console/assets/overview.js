@@ -1,6 +1,6 @@
 // The health banner, and the page with servers, charts and stars.
 
-import { call } from "./api.js";
+import { Forbidden, SignInNeeded, call } from "./api.js";
 import { Chart } from "./chart.js";
 import { byId, facts, html, inputById, tag, update, withCode } from "./dom.js";
 import { bytes, count, duration, rate } from "./format.js";
@@ -133,12 +133,23 @@ function show(overview) {
   draw();
 }
 
-/** Keeps the banner and the page current. */
-export async function poll() {
-  const overview = await call("GET", "overview", {}, { timeoutMs: 10_000 }).catch(() => null);
-  setTimeout(poll, POLL_MS);
-  byId("overview-page").classList.toggle("stale", !overview);
-  if (overview) return show(overview);
+/** Shows the banner and the page once. Throws if that needs a key. */
+export async function refresh() {
+  const overview = await call("GET", "overview", {}, { timeoutMs: 10_000 }).catch((/** @type {Error} */ error) => error);
+  byId("overview-page").classList.toggle("stale", overview instanceof Error);
+  if (!(overview instanceof Error)) return show(overview);
+  if (overview instanceof SignInNeeded) {
+    showHealth("busy", "Signed out: sign in to see the status.", []);
+    throw overview;
+  }
+  if (overview instanceof Forbidden) return showHealth("bad", `No access: ${overview.message}`, []);
   const sentence = `No connection: ${location.host} does not respond; restart its process, or open the console of another server.`;
   showHealth("bad", sentence, ["`star status` shows whether the cluster still serves. This page reconnects by itself."]);
+}
+
+/** Keeps the banner and the page current. */
+export async function poll() {
+  // The banner has said that a key is needed.
+  await refresh().catch((error) => error instanceof SignInNeeded || reportError(error));
+  setTimeout(poll, POLL_MS);
 }

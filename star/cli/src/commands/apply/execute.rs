@@ -139,7 +139,7 @@ impl<'a> Execution<'a> {
     /// Warns of what the change of the keys does not achieve.
     async fn warn(&self, admin: &Admin<'_>) {
         if self.before.is_required != Some(true) {
-            output::note("warning: the cluster is open to clients without a key. `star keys require` closes it");
+            output::note("warning: keys are not required until `star keys require`");
         }
         for revoked in self.before.keys.iter().filter(|old| self.plan.keys.iter().all(|key| key.id != old.id)) {
             Box::pin(warn_of_denies(admin, self.before, &revoked.id)).await;

@@ -147,7 +147,7 @@ pub(super) fn warn_of_rights(admin: &Admin<'_>, keyring: &Keyring, key: &KeyReco
         );
     }
     if keyring.is_required != Some(true) {
-        output::note("the cluster is still open to clients without a key: `star keys require` closes it");
+        output::note("keys are not required until `star keys require`");
     }
 }
 
@@ -208,7 +208,7 @@ pub(super) async fn revoke(admin: &Admin<'_>, name: &str) -> Result<(), CliError
     let keyring = admin.remove(&key.id).await?;
     if keyring.is_required != Some(true) {
         output::note(
-            "warning: the cluster is open, so that client can still connect without a key. `star keys require` closes it",
+            "warning: keys are not required until `star keys require`, so that client may still connect without one",
         );
     }
     let denies = Denies::find(admin, &keyring, |id| *id == key.id).await;

@@ -36,7 +36,7 @@ pub(super) async fn undo(admin: &Admin<'_>) -> Result<(), CliError> {
     report(
         admin.global,
         json!({"required": false}),
-        "keys are not required: anyone who can reach a server can read and change every object",
+        "keys are not required: servers admit their own Unix user and root without one, or anyone with [cluster] open",
     )
 }
 

@@ -17,7 +17,7 @@ use star_core::security::{ClusterSecret, Keyring, Secret};
 pub(crate) use self::{
     collect::collect,
     files::write_files,
-    restore::{restore, warn_if_open},
+    restore::{is_of_open_cluster, refuse_open_cluster, restore},
 };
 use crate::{commands::s3::SingleSite, error::CliError};
 
@@ -44,7 +44,11 @@ struct Site {
     key_index: Option<bool>,
     /// The configuration file of the command that made the run.
     config_file: Option<Secret>,
+    /// Whether the cluster required keys.
     is_closed: bool,
+    /// Whether `[cluster] open` admitted anyone.
+    #[serde(default)]
+    is_open: bool,
     keys: Option<Keys>,
     /// Whether the cluster had a key folder that the run could not read.
     #[serde(default)]

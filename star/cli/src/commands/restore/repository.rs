@@ -9,7 +9,7 @@ use star_backup::{
     restore::{Options, RunSource},
 };
 
-use super::{RestoreArgs, print_flaw, report, require_match, restore};
+use super::{RestoreArgs, check_access, print_flaw, report, require_match, restore};
 use crate::{
     args::GlobalArgs,
     backup_report::{FlawList, explain},
@@ -40,6 +40,7 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
         RunSource::open(&repository, (id, &record), options, &on_progress, &mut on_flaw).map_err(explain)?;
     total_bytes.set(source.total_bytes());
     require_match(options, source.has_matches(), &format!("run {id}"))?;
+    progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
     let site_error = progress.bar.suspend(|| restore_site(global, args, &record))?;
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
@@ -84,14 +85,13 @@ fn warn_of_narrow_run(id: RunId, record: &RunRecord, prefix: &str) {
     }
 }
 
-/// Restores the settings and the keys with --site. Without it, only warns of an open cluster.
+/// Restores the settings and the keys with --site.
 fn restore_site(global: &GlobalArgs, args: &RestoreArgs, record: &RunRecord) -> Result<Option<CliError>, CliError> {
+    if !args.site {
+        return Ok(None);
+    }
     connection::runtime()?.block_on(async {
         let client = connection::transfer_client(global, &args.connect).await?;
-        if !args.site {
-            Box::pin(site::warn_if_open(&client, record.site.as_deref())).await;
-            return Ok(None);
-        }
         Box::pin(site::restore(global, &client, &record.header, record.site.as_deref(), args.dry_run)).await
     })
 }

@@ -86,6 +86,18 @@ fn an_incomplete_or_misplaced_folder_stops_a_start() {
 }
 
 #[test]
+fn a_folder_that_is_named_and_missing_stops_servers_and_commands() {
+    let mut cluster = KeysCluster::stopped(1, "");
+    assert_says(&failed_start(&mut cluster, "a", &OWN_FOLDER), "keys-a, and there is no key folder");
+    // A volume that is not mounted leaves an empty directory.
+    fs::create_dir(cluster.path().join("keys-a")).expect("a directory");
+    assert_says(&failed_start(&mut cluster, "a", &OWN_FOLDER), "keys-a, and there is no key folder");
+    let cluster = cluster.started();
+    assert_fails(&cluster.run(&[&OWN_FOLDER[..], &["put", "k", "v"]].concat()), "keys-a, and there is no key folder");
+    cluster.run(&["get", "k"]).expect(3);
+}
+
+#[test]
 fn an_unrelated_directory_named_keys_is_ignored() {
     let cluster = KeysCluster::stopped(1, "");
     fs::create_dir(cluster.folder()).expect("a directory");
@@ -95,7 +107,7 @@ fn an_unrelated_directory_named_keys_is_ignored() {
     let cluster = cluster.started();
     cluster.run(&["set", "k", "v"]).expect(0);
     assert_eq!(cluster.run_as(None, &["get", "k"]).expect(0).stdout, "v");
-    assert_says(&cluster.run(&["status"]).stdout, "keys: none, so the cluster is open");
+    assert_says(&cluster.run(&["status"]).stdout, "keys: none, so other users and machines are refused");
     assert_fails(&cluster.run(&["keys", "list"]), "there is no key folder");
     assert_fails(&cluster.run(&["keys", "init"]), "ca.crt exists already");
     assert_eq!(fs::read_dir(cluster.folder()).expect("a directory").count(), 2);

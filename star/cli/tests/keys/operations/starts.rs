@@ -23,7 +23,7 @@ fn a_cluster_with_a_folder_is_closed_from_its_first_start_and_through_restarts()
     cluster.run_as(Some(&key), &["set", "k", "v"]).expect(0);
     for (name, addr) in ["a", "b", "c"].into_iter().zip(&addrs) {
         assert_closed(addr);
-        assert!(!cluster.log(name).contains("the cluster is open:"), "{}", cluster.log(name));
+        assert!(!cluster.log(name).contains("keys are not required"), "{}", cluster.log(name));
     }
 
     // One server of three has no control plane.

@@ -65,6 +65,7 @@ pub(crate) async fn collect(global: &GlobalArgs, client: &StarClient) -> Result<
         name: survey.state.name().to_owned(),
         servers: survey.state.present().filter(|record| record.machine.is_empty()).map(server).collect(),
         is_closed: survey.is_closed(),
+        is_open: survey.is_open,
         lacks_keys: keys.is_none() && survey.has_key_folder(),
         settings: survey.settings,
         key_index,

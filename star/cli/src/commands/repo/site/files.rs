@@ -43,7 +43,7 @@ pub(crate) fn write_files(global: &GlobalArgs, saved: Option<&[u8]>, directory: 
         output::note(format!("warning: this run did not save {}", output::printable(what)));
     }
     if site.is_closed && site.keys.is_none() {
-        output::note("warning: the cluster required keys. Without a key folder, the new one is open to everyone");
+        output::note("warning: the cluster required keys. Create a key folder for the new one with `star keys init`");
     }
     let steps = next_steps(&site, directory);
     let numbered: Vec<_> = steps.iter().enumerate().map(|(index, step)| format!("{}. {step}", index + 1)).collect();

@@ -116,15 +116,21 @@ pub(crate) async fn restore(
     }))
 }
 
-/// Warns if objects of a closed cluster are about to be restored into an open one, without the site.
-pub(crate) async fn warn_if_open(client: &StarClient, saved: Option<&[u8]>) {
-    let was_closed = Site::decode(saved).is_ok_and(|site| site.is_closed);
-    if was_closed && Box::pin(Survey::read(client)).await.is_ok_and(|survey| !survey.is_closed()) {
-        output::note("warning: the saved cluster required keys, and this one is open: anyone can read its objects");
-    }
+/// Returns whether a run's site record says that its cluster admitted anyone without a key.
+pub(crate) fn is_of_open_cluster(saved: Option<&[u8]>) -> bool {
+    Site::decode(saved).is_ok_and(|site| site.is_open)
 }
 
-/// Connects with the key folder, if the servers have one. Fails if they lack the saved one, or are open and should not be.
+/// Fails if the cluster admits anyone without a key, so that a restore would publish the objects.
+pub(crate) async fn refuse_open_cluster(client: &StarClient) -> Result<(), CliError> {
+    if !Box::pin(Survey::read(client)).await?.is_open {
+        return Ok(());
+    }
+    Err(CliError::new("this cluster is open to anyone, and the saved one is not known to have been")
+        .hint("nothing was changed. Remove [cluster] open, or run `star keys require`. --allow-open publishes the objects"))
+}
+
+/// Connects with the key folder, if the servers have one. Fails if they lack the saved one, or should require keys and do not.
 async fn connect_admin<'a>(
     global: &'a GlobalArgs,
     config: &Config,
@@ -133,11 +139,11 @@ async fn connect_admin<'a>(
 ) -> Result<Option<Admin<'a>>, CliError> {
     if site.keys.is_some() && !survey.has_key_folder() {
         return Err(
-            CliError::new("the saved cluster had a key folder, and this one is open and has none").hint(FOLDER_HINT)
+            CliError::new("the saved cluster had a key folder, and this one has none").hint(FOLDER_HINT)
         );
     }
     if site.is_closed && !survey.is_closed() {
-        return Err(CliError::new("the saved cluster required keys, and this one is open")
+        return Err(CliError::new("the saved cluster required keys, and this one does not")
             .hint("nothing was changed. Give all servers a key folder, and run `star keys require`"));
     }
     if !survey.has_key_folder() {

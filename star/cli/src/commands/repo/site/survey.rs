@@ -32,6 +32,8 @@ pub(super) struct Survey {
     pub(super) state: ClusterState,
     /// By their keys in the configuration.
     pub(super) settings: BTreeMap<String, u64>,
+    /// Whether a server admits anyone without a key.
+    pub(super) is_open: bool,
     /// One for each server that has a key folder.
     securities: Vec<SecurityStatus>,
 }
@@ -60,7 +62,8 @@ impl Survey {
         settings.insert(STARS.to_owned(), state.stars.len() as u64);
         let value_bytes_max = statuses.iter().map(|status| status.value_bytes_max).filter(|bytes| *bytes > 0).max();
         settings.extend(value_bytes_max.map(|bytes| ("limits.value_bytes_max".to_owned(), bytes)));
-        Some(Self { state, settings, securities: statuses.into_iter().filter_map(|status| status.security).collect() })
+        let is_open = statuses.iter().any(|status| status.is_open);
+        Some(Self { state, settings, is_open, securities: statuses.into_iter().filter_map(|status| status.security).collect() })
     }
 
     pub(super) fn has_key_folder(&self) -> bool {
