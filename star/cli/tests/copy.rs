@@ -243,17 +243,21 @@ fn sync_applies_its_lifetime_and_attributes_to_unchanged_files() {
         ("--ttl 1h", 0, true),
         ("--ttl 30d", 1, true),
         ("--ttl 1h", 1, true),
-        ("--checksum", 1, false),
-        ("--content-type text/css", 1, false),
-        ("--content-type text/css --attribute a=1", 1, false),
-        ("--attribute a=1", 0, false),
-        ("-v", 0, false),
+        ("--checksum", 0, true),
+        ("--content-type text/css", 1, true),
+        ("--content-type text/css --attribute a=1", 1, true),
+        ("--attribute a=1", 0, true),
+        ("-v", 0, true),
     ] {
         assert_eq!(counts(&place, &format!("sync in star://p {flags}"), 0)[0], copied, "{flags}");
         assert_eq!(stat()["expires_ms"].is_u64(), expires, "{flags}");
     }
     assert_eq!(stat()["content_type"], "text/css");
     assert_eq!(stat()["metadata"]["a"], "1");
+    let expiry = stat()["expires_ms"].clone();
+    write(&place, "in/x", "changed");
+    assert_eq!(counts(&place, "sync in star://p", 0)[0], 1);
+    assert_eq!(stat()["expires_ms"], expiry);
 }
 
 #[test]

@@ -153,7 +153,7 @@ impl Job {
                 {
                     return Ok(Outcome::Unchanged);
                 }
-                context.upload(path, open().await?, key).await
+                context.upload(path, open().await?, key, existing.as_ref().and_then(|info| info.expires_ms)).await
             }
             Self::Download { key, info, target } => context.download(key, info, target).await,
             Self::DownloadAs { info, .. } if context.dry_run => Ok(Outcome::Copied(info.size)),
@@ -201,10 +201,10 @@ impl Context {
         }
     }
 
-    /// Returns whether an object has the attributes that the flags name, and about the lifetime that a new copy would get.
+    /// Returns whether an object has the attributes that the flags name, and about the lifetime of `--ttl`, if that is given.
     fn has_requested_attributes(&self, info: &ObjectInfo) -> bool {
         let has_lifetime = match (self.options.expiry, info.expires_ms) {
-            (Expiry::Never, None) => true,
+            (Expiry::Never, _) => true,
             // Without a tolerance, each run would copy everything.
             (Expiry::AfterMs(ttl), Some(end)) => end.saturating_sub(Clock.unix_ms()).abs_diff(ttl) <= ttl / 2,
             _ => false,
@@ -241,7 +241,14 @@ impl Context {
         }
     }
 
-    async fn upload(&self, path: &Path, (file, opened): (File, Metadata), key: &str) -> Result<Outcome, CliError> {
+    /// `expires_ms` is the expiry of the object that the file replaces. A sync without `--ttl` keeps it.
+    async fn upload(
+        &self,
+        path: &Path,
+        (file, opened): (File, Metadata),
+        key: &str,
+        expires_ms: Option<u64>,
+    ) -> Result<Outcome, CliError> {
         let state = FileState::of(&opened);
         if self.dry_run {
             return Ok(Outcome::Copied(state.size));
@@ -251,6 +258,9 @@ impl Context {
         }
         let mut options = self.options.clone();
         options.modified_ms = Some(state.modified_ms.unwrap_or(0));
+        if options.expiry == Expiry::Never {
+            options.expiry = expires_ms.map_or(Expiry::Never, Expiry::AtMs);
+        }
         if options.attributes.content_type.is_none() {
             options.attributes.content_type = mime_guess::from_path(path).first_raw().map(str::to_owned);
         }
