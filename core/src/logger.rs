@@ -29,7 +29,10 @@ use tracing_subscriber::{
 };
 
 use self::repeats::RepeatFilter;
-use crate::{config::{LogConfig, LogFormat}, terminal};
+use crate::{
+    config::{LogConfig, LogFormat},
+    terminal,
+};
 
 /// Libraries that speak of every step they take, also where nothing is wrong: silent unless they are asked for by name.
 const SILENT: &str = "openraft=off,lsm_tree=off,sfa=off,";

@@ -21,17 +21,8 @@ use crate::output;
 /// Why a path is left alone.
 pub(crate) const REASON: &str = "it holds Star's own keys or data";
 /// The entries of a data directory of `star s3 --single`.
-pub(crate) const SINGLE_ENTRIES: [&str; 9] = [
-    "star-s3",
-    "journal",
-    "control",
-    "keys",
-    "keys.new",
-    "client.key",
-    "s3-key.json",
-    "config.toml",
-    "*.damaged-*",
-];
+pub(crate) const SINGLE_ENTRIES: [&str; 9] =
+    ["star-s3", "journal", "control", "keys", "keys.new", "client.key", "s3-key.json", "config.toml", "*.damaged-*"];
 const CONTROL_FILE: &str = "control.redb";
 /// The first bytes of a mapped store.
 const STORE_MAGIC: &[u8] = b"STARSTOR";

@@ -80,7 +80,9 @@ impl Gateway {
     }
 
     pub(crate) fn generated_key(&self) -> Key {
-        ["access_key", "secret_key"].map(|field| self.report()[field].as_str().unwrap().to_owned())
+        let file = read_json(Path::new(self.report()["secret_file"].as_str().unwrap()));
+        assert_eq!(file["id"], self.report()["access_key"]);
+        ["id", "secret"].map(|field| file[field].as_str().unwrap().to_owned())
     }
 
     pub(crate) fn request(&self, [id, secret]: &Key, method: &str, path: &str) -> (ureq::Agent, String) {
@@ -126,18 +128,41 @@ fn temporary_files(place: &Place) -> Vec<PathBuf> {
 #[test]
 fn a_temporary_store_ignores_the_configuration_and_leaves_no_files() {
     let place = Place::new(1).with("not TOML");
-    let mut first = Gateway::start(&place, &["--single"], &[("STAR_LOG__LEVEL", "debug")]);
+    let mut first = Gateway::start(&place, &["--single", "--temporary"], &[("STAR_LOG__LEVEL", "debug")]);
     let key = first.generated_key();
     assert_eq!(first.put(&key, "/star/k"), 200);
     assert!(!first.log().contains(&key[1]));
+    let config = first.report()["config"].as_str().unwrap().to_owned();
+    assert!(place.run(&["--config", &config, "status"]).stdout.contains("This cluster is temporary"));
     first.process.kill();
     assert!(!temporary_files(&place).is_empty());
 
-    let mut second = Gateway::start(&place, &[], &[("STAR_S3_SINGLE", "1"), ("STAR_S3_BUCKET", "one,two")]);
+    let mut second =
+        Gateway::start(&place, &["--temporary"], &[("STAR_S3_SINGLE", "1"), ("STAR_S3_BUCKET", "one,two")]);
     assert_eq!(second.put(&key, "/one/k"), 403);
     assert_eq!(["/one/k", "/two/k", "/star/k"].map(|path| second.put(&second.generated_key(), path)), [200, 200, 404]);
     assert_eq!(second.process.stop(Signal::INT), Some(0));
     assert_eq!(temporary_files(&place), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn objects_are_kept_by_default_and_no_log_has_the_secret() {
+    let place = Place::new(1);
+    let state = place.path().join("state");
+    let variables = [("STAR_S3_DEFAULT_DATA", ""), ("XDG_STATE_HOME", state.to_str().unwrap())];
+    let mut first = Gateway::start(&place, &["--single"], &variables);
+    let key = first.generated_key();
+    assert_eq!(first.put(&key, "/star/k"), 200);
+    assert_eq!(first.process.stop(Signal::TERM), Some(0));
+    // The container image names its volume like this.
+    let data = state.join("star/s3");
+    let variables = [("STAR_S3_DEFAULT_DATA", data.to_str().unwrap())];
+    let second = Gateway::spawn(&place, &["--single", "--bucket", "other"], &variables).ready();
+    assert_eq!(place.run(&["--config", "state/star/s3/config.toml", "get", "star/k"]).expect(0).stdout, "/star/k");
+    for gateway in [&first, &second] {
+        assert!(!(fs::read_to_string(&gateway.stdout).unwrap() + &gateway.log()).contains(&key[1]));
+    }
+    assert_eq!(Run::of(&command(&place, &["secret"], &variables).output().unwrap()).stdout.trim(), key[1]);
 }
 
 #[test]
@@ -173,7 +198,7 @@ fn a_data_directory_survives_a_kill_a_reboot_and_a_move() {
 
     let third = Gateway::start(&place, &args, AWS);
     assert_eq!(third.get(&self::key("aws"), "/star/k"), "/star/k");
-    assert_eq!((third.put(&key, "/star/k"), third.report().get("secret_key")), (403, None));
+    assert_eq!((third.put(&key, "/star/k"), third.report().get("secret_file")), (403, None));
 }
 
 #[test]
@@ -284,6 +309,7 @@ fn mistakes_are_explained() {
         (&["--data", "data", "--set", "journal.sync=off"], "syncs every write"),
         (&["--set", "journal.directory=x"], "chooses journal.directory"),
         (&["--bucket", "No_Bucket"], "--bucket"),
+        (&["--temporary", "--data", "data"], "excludes --data"),
         (&["--tls-cert", "chain.pem"], "--tls-key"),
         (&["--listen", &taken.local_addr().unwrap().to_string()], "cannot listen"),
     ] {

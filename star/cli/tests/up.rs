@@ -12,7 +12,9 @@ fn pids(ready: &Value) -> Vec<u64> {
 
 /// The stores of servers that `star up` started.
 fn stores(place: &Place) -> Vec<PathBuf> {
-    let is_store = |path: &PathBuf| path.is_file() && !path.ends_with(".gitignore") && path.parent().is_some_and(|one| one.ends_with("test"));
+    let is_store = |path: &PathBuf| {
+        path.is_file() && !path.ends_with(".gitignore") && path.parent().is_some_and(|one| one.ends_with("test"))
+    };
     place
         .left_behind()
         .into_iter()

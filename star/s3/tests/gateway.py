@@ -149,4 +149,5 @@ def running(command: list[str], directory: Path, environment: dict[str, str]) ->
 
 def single(directory: Path, *flags: str, **variables: str) -> AbstractContextManager[Gateway]:
     """Runs a gateway with a store of its own for the duration of a `with` block."""
+    flags = flags if "--data" in flags else (*flags, "--temporary")
     return running([STAR, "s3", "--single", *FLAGS, *flags], directory, {**ADMIN.environment(), **variables})

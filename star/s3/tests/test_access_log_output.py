@@ -136,7 +136,7 @@ def test_stdout_gets_the_lines_after_the_report(gateway: Gateway, tmp_path: Path
 
 
 def test_an_unwritable_path_ends_the_start(tmp_path: Path) -> None:
-    words = [STAR, "s3", "--single", *FLAGS, "--access-log", "missing/access"]
+    words = [STAR, "s3", "--single", "--temporary", *FLAGS, "--access-log", "missing/access"]
     done = subprocess.run(
         words, cwd=tmp_path, env=ENVIRONMENT, input="", capture_output=True, text=True, timeout=TIMEOUT
     )

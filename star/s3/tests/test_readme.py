@@ -31,7 +31,7 @@ def test_a_copied_file_is_read_in_place(tmp_path: Path) -> None:
     start = block("sh", START)
     with running(["bash", "-ec", star + start], tmp_path, dict(os.environ)) as gateway:
         copy = re.sub(r"https?://[\w.:-]+", gateway.endpoint, block("sh", "aws s3 cp model.bin s3://models/"))
-        key = Key(gateway.ready["access_key"], gateway.ready["secret_key"])
+        key = Key(gateway.ready["access_key"], run([STAR, "s3", "secret", "--data", "data"], tmp_path, {}).strip())
         run(["bash", "-ec", aws + copy], tmp_path, {**key.environment(), "AWS_ENDPOINT_URL": gateway.endpoint})
         read = block("python", 'model = store["models/model.bin"]')
         check = "assert model.in_place\nassert model == open('model.bin', 'rb').read()"

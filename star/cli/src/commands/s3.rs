@@ -12,6 +12,7 @@ mod import;
 mod listen;
 mod report;
 mod rollback;
+mod secret;
 pub(crate) mod service;
 mod single;
 
@@ -56,6 +57,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         Some(S3Command::Import(args)) => import::run(global, args),
         Some(S3Command::Rollback(args)) => rollback::run(global, args),
         Some(S3Command::Forget(args)) => forget::run(global, args),
+        Some(S3Command::Secret(args)) => secret::run(global, args),
         None => {
             args.check(global)?;
             if args.single { single::run(global, args) } else { cluster::run(global, args) }
@@ -193,7 +195,7 @@ impl Backend {
         let mut settings = args.settings();
         settings.metrics = metrics;
         settings.access_log = access_log;
-        settings.spool_directory.clone_from(&args.data);
+        settings.spool_directory = args.data_directory()?;
         settings.deny_store = Some(Arc::new(deny_rules.clone()));
         // It reads only the buckets' records, so it needs no mapped store.
         let client = StarClient::connect(&addrs, Options { transport: Transport::Tcp, ..options.clone() }).await?;

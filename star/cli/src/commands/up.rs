@@ -111,7 +111,12 @@ fn start_admin_port(global: &GlobalArgs, plan: &Plan) -> Result<AdminPort, CliEr
 }
 
 /// Ends only if something is wrong.
-async fn run_cluster(global: &GlobalArgs, processes: &mut Processes, admin: &AdminPort, data: Option<&Path>) -> CliResult {
+async fn run_cluster(
+    global: &GlobalArgs,
+    processes: &mut Processes,
+    admin: &AdminPort,
+    data: Option<&Path>,
+) -> CliResult {
     let cluster = ready(processes).await?;
     admin.set_started();
     if !global.json {

@@ -180,7 +180,7 @@ impl Plan {
         let records = make(records)?;
         git_ignore::add(records.path(), &[git_ignore::EVERYTHING]);
         // What goes away with this program needs no journal, unless somebody wants one.
-        let mut overrides = Vec::from_iter((*storage == Storage::Temporary).then(|| set("journal.sync", "off")));
+        let mut overrides = if *storage == Storage::Temporary { vec![set("journal.sync", "off")] } else { Vec::new() };
         overrides.extend(args.overrides.iter().cloned());
         // The servers cannot share one admin port. `star up` serves it for all of them.
         overrides.extend((!base.admin.listen.is_empty()).then(|| set("admin.listen", "off")));

@@ -93,12 +93,17 @@ class Deployment(contextlib.ExitStack):
         return process
 
     def launch(self, *arguments: str) -> dict[str, Any]:
-        """Starts `star up` or `star s3`, and returns what it prints when it is ready."""
-        process = self.spawn(STAR, *arguments, "--json")
+        """Starts `star up` or `star s3`, and returns what it prints when it is ready, with the generated secret."""
+        has_store = arguments[0] == "up" or "--single" in arguments
+        is_temporary = has_store and not any(word.startswith("--data") for word in arguments)
+        process = self.spawn(STAR, *arguments, "--json", *["--temporary"] * is_temporary)
         self.callback(process.wait, TIMEOUT)
         self.callback(process.terminate)
         assert process.stdout
-        return dict(json.loads(process.stdout.readline()))
+        ready = dict(json.loads(process.stdout.readline()))
+        if "secret_file" in ready:
+            ready["secret_key"] = json.loads((self.directory / ready["secret_file"]).read_text())["secret"]
+        return ready
 
     def start(self, names: str, *flags: str, wrapper: Sequence[str] = ()) -> None:
         for name in names:

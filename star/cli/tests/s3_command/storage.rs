@@ -135,7 +135,7 @@ fn fill_a_disk() {
 #[test]
 fn a_bucket_keeps_the_contract() {
     let place = Place::new(1);
-    let gateway = Gateway::start(&place, &["--single"], AWS);
+    let gateway = Gateway::start(&place, &["--single", "--temporary"], AWS);
     let address = address_of(&gateway);
     let storage = open(&address, "new/a b/", key("aws"));
     assert_error(storage.list_all(""), "NoSuchBucket");

@@ -13,7 +13,12 @@ use star::Expiry;
 use tokio::sync::mpsc;
 
 use super::exclude::Exclude;
-use crate::{error::CliError, output, private_files::{PrivateEntries, is_private}, transfer::blocking};
+use crate::{
+    error::CliError,
+    output,
+    private_files::{PrivateEntries, is_private},
+    transfer::blocking,
+};
 
 /// How many entries the walking thread may be ahead.
 const ENTRIES_AHEAD: usize = 1024;
@@ -189,7 +194,9 @@ impl Walk {
             let kind = match found {
                 _ if name.to_str().is_none() => Kind::Unsupported("its name is not valid UTF-8, so it cannot be a key"),
                 Ok(found) if private.contains(&entry.path(), &found) => Kind::Private,
-                Ok(_) if self.follow_symlinks && entry.path().is_symlink() && is_private(&entry.path()) => Kind::Private,
+                Ok(_) if self.follow_symlinks && entry.path().is_symlink() && is_private(&entry.path()) => {
+                    Kind::Private
+                }
                 Ok(found) if found.is_file() => Kind::File(FileState::of(&found)),
                 Ok(found) if found.is_symlink() => Kind::Unsupported("it is a symbolic link"),
                 Ok(found) if !found.is_dir() => Kind::Unsupported("it is not a regular file"),

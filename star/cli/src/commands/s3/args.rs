@@ -11,20 +11,22 @@ use super::{
     import::ImportArgs,
     listen,
     rollback::RollbackArgs,
+    secret::SecretArgs,
     single::Consent,
 };
-use crate::{args::GlobalArgs, error::CliError};
+use crate::{args::GlobalArgs, error::CliError, settings};
 
 const EXAMPLES: &str = "\
 Examples:
-  star s3 --single                            a temporary store, with a generated key and the bucket `star`
-  star s3 --single --data ./s3 --bucket m     a durable store: every write is synced
+  star s3 --single                            a durable store, with a generated key and the bucket `star`
+  star s3 --single --data ./s3 --bucket m     the same in this directory, with the bucket `m`
+  star s3 --single --temporary                a store that is deleted at exit
   star s3                                     a gateway to the configured cluster
   star s3 --listen :443 --tls-cert chain.pem --tls-key key.pem --domain s3.example.com
 The admin key is the first of:
   1. STAR_S3_ACCESS_KEY, with STAR_S3_SECRET_KEY or STAR_S3_SECRET_KEY_FILE
   2. AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY
-  3. a generated key, which is printed
+  3. a generated key, whose secret is printed only to a terminal, and by `star s3 secret`
 Beside a cluster whose key folder is readable, only 1 applies. There, and with --single, the keys of `star keys add` sign requests too.
 The log goes to stderr. Ctrl-C or SIGTERM stops the gateway gracefully.";
 
@@ -39,13 +41,16 @@ pub(crate) struct S3Args {
     /// Run a server in this process, without a cluster or a configuration file
     #[arg(long, env = "STAR_S3_SINGLE", value_parser = BoolishValueParser::new())]
     pub(super) single: bool,
-    /// With --single: keep the objects and keys in this directory [default: delete them at exit]
+    /// With --single: keep the objects and keys in this directory [default: ~/.local/state/star/s3]
     #[arg(long, env = "STAR_S3_DATA", value_name = "DIR")]
-    pub(super) data: Option<PathBuf>,
-    /// With --data: replace damaged keys and control files. All objects and the damaged files are kept
+    data: Option<PathBuf>,
+    /// With --single: delete the objects and keys at exit
+    #[arg(long)]
+    temporary: bool,
+    /// With --single: replace damaged keys and control files. All objects and the damaged files are kept
     #[arg(long)]
     repair: bool,
-    /// With --data: accept data loss, and continue with the readable objects of a damaged journal. Includes --repair
+    /// With --single: accept data loss, and continue with the readable objects of a damaged journal. Includes --repair
     #[arg(long)]
     lose_objects: bool,
     /// Address to bind: HOST:PORT, HOST, PORT (loopback) or :PORT (all interfaces). Port 0 picks a free port
@@ -110,6 +115,8 @@ pub(super) enum S3Command {
     Rollback(RollbackArgs),
     /// Remove a gateway that will not return from `star status`
     Forget(ForgetArgs),
+    /// Print the secret of the admin key that a gateway has generated
+    Secret(SecretArgs),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -133,11 +140,19 @@ impl S3Args {
             return Err(CliError::usage("--data needs --single, because a gateway to a cluster stores nothing")
                 .hint("add --single, or omit --data"));
         }
-        if self.data.is_none() && self.consent() > Consent::None {
-            return Err(CliError::usage("--repair and --lose-objects need --single and --data")
+        if self.temporary && (!self.single || self.data.is_some()) {
+            return Err(CliError::usage("--temporary needs --single, and excludes --data").hint("omit --temporary"));
+        }
+        if (!self.single || self.temporary) && self.consent() > Consent::None {
+            return Err(CliError::usage("--repair and --lose-objects need --single, and exclude --temporary")
                 .hint("name the damaged directory with --data; for a cluster, see `star serve --help`"));
         }
         Ok(())
+    }
+
+    /// Returns the data directory of a durable `--single`.
+    pub(super) fn data_directory(&self) -> Result<Option<PathBuf>, CliError> {
+        (self.single && !self.temporary).then(|| self.data.clone().map_or_else(default_data, Ok)).transpose()
     }
 
     pub(super) fn consent(&self) -> Consent {
@@ -165,6 +180,12 @@ impl S3Args {
         settings.trims_leading_slashes = self.trim_leading_slashes;
         settings
     }
+}
+
+/// Returns the data directory of `--single` without `--data`. The container image names its volume in the variable.
+pub(super) fn default_data() -> Result<PathBuf, CliError> {
+    let named = std::env::var_os("STAR_S3_DEFAULT_DATA").filter(|path| !path.is_empty());
+    named.map_or_else(|| Ok(settings::state_directory()?.join("s3")), |path| Ok(path.into()))
 }
 
 pub(super) fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {

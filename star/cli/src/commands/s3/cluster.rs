@@ -11,6 +11,8 @@ use super::{
     AdminKey, AdminPort, Backend, DAMAGE_AFTER, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
     listen,
+    report::may_print_secret,
+    single::{Consent, DataDirectory},
 };
 use crate::{
     args::GlobalArgs,
@@ -38,6 +40,8 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     let mut process = Process::new(&located, args)?;
     let access_log = process.open_access_log(args)?;
     let mut config = located.config;
+    // It has a generated key that must not be printed.
+    let mut temporary = None;
     let has_folder = config.key_folder().is_readable();
     let key = if has_folder {
         // The shell's key file, like its AWS key, may have limited rights.
@@ -46,7 +50,11 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
     } else {
         // A missing or damaged key file would otherwise look like a cluster that has not started.
         config.client_credentials().addresses()?;
-        Some(AdminKey::from_environment()?.map_or_else(AdminKey::generate, Ok)?)
+        Some(match AdminKey::from_environment()? {
+            Some(key) => key,
+            None if may_print_secret() => AdminKey::generate()?,
+            None => temporary.insert(DataDirectory::temporary()?).generated_key(Consent::None)?,
+        })
     };
     let (listener, endpoint) = listen::bind(args)?;
     let starting = StartingGateway::start(&listener, &args.settings(), "it is waiting for its cluster")?;
@@ -77,7 +85,20 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
         let buckets = args.buckets.clone();
         let backend = Backend { addrs, options, keys, metrics, access_log, deny_rules, stored_rules };
         let gateway = backend.start_gateway(listener, starting, args, &buckets).await?;
-        Ok((gateway, Report { endpoint, region, key, buckets, directory: None, is_temporary: false, is_ready: true }))
+        let secret_directory = temporary.as_ref().map(|directory| directory.path().to_owned());
+        Ok((
+            gateway,
+            Report {
+                endpoint,
+                region,
+                key,
+                secret_directory,
+                buckets,
+                directory: None,
+                is_temporary: false,
+                is_ready: true,
+            },
+        ))
     };
     let background = async {
         if let Some(later) = later {

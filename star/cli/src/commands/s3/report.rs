@@ -6,12 +6,19 @@ use serde_json::json;
 use star_core::damage::shell_quoted;
 
 use super::{AdminKey, single};
-use crate::output;
+use crate::{output, restart::path_word};
+
+/// Returns whether stdout is certainly no log. A container engine also records the terminal of its first process.
+pub(super) fn may_print_secret() -> bool {
+    output::stdout_is_terminal() && std::process::id() != 1
+}
 
 pub(super) struct Report {
     pub(super) endpoint: String,
     pub(super) region: String,
     pub(super) key: Option<AdminKey>,
+    /// The directory with the generated key, if its secret must not be printed.
+    pub(super) secret_directory: Option<PathBuf>,
     /// The buckets that this start has created, or has found to exist already.
     pub(super) buckets: Vec<String>,
     /// The data directory of `--single`.
@@ -30,7 +37,13 @@ impl Report {
         let id = self.key.as_ref().map(|key| &key.id);
         let mut line = json!({"endpoint": self.endpoint, "access_key": id, "buckets": self.buckets});
         if let Some(AdminKey { secret, variable: None, .. }) = &self.key {
-            line["secret_key"] = secret.expose().into();
+            match &self.secret_directory {
+                Some(directory) => line["secret_file"] = directory.join(single::GENERATED_KEY).to_string_lossy().into(),
+                None => line["secret_key"] = secret.expose().into(),
+            }
+        }
+        if self.is_temporary {
+            line["temporary"] = true.into();
         }
         if let Some(directory) = &self.directory {
             line["key_file"] = directory.join(single::KEY_FILE).to_string_lossy().into();
@@ -60,19 +73,33 @@ impl Report {
             lines.push(format!("# Buckets: {}", self.buckets.join(", ")));
         }
         if self.is_temporary {
-            lines.push("# The objects are deleted at exit. Add --data DIR to keep them.".to_owned());
+            lines.push("# This store is temporary: its objects are deleted at exit.".to_owned());
+        } else if let Some(directory) = &self.directory {
+            lines.push(format!("# The objects are kept in {}", output::printable(&directory.to_string_lossy())));
         }
         let mut variables = vec![("AWS_ENDPOINT_URL", self.endpoint.as_str())];
         variables.extend(["AWS_REGION", "AWS_DEFAULT_REGION"].map(|name| (name, self.region.as_str())));
         variables.extend(self.key.iter().map(|key| ("AWS_ACCESS_KEY_ID", key.id.as_str())));
+        let mut secret_word = None;
         match &self.key {
-            Some(AdminKey { secret, variable: None, .. }) => variables.push(("AWS_SECRET_ACCESS_KEY", secret.expose())),
+            Some(AdminKey { secret, variable: None, .. }) => {
+                let command =
+                    |directory: &PathBuf| format!("\"$({} s3 secret --data {})\"", program(), path_word(directory));
+                secret_word =
+                    Some(self.secret_directory.as_ref().map_or_else(|| shell_quoted(secret.expose()), command));
+            }
             Some(AdminKey { variable: Some(name), .. }) => lines.push(format!("# The secret comes from {name}.")),
             None => lines.push("# Sign requests with the id and secret in a key file of: star keys add".to_owned()),
         }
         let key_file = self.directory.as_ref().map(|directory| directory.join(single::KEY_FILE).display().to_string());
         variables.extend(key_file.iter().map(|path| ("STAR_KEY_FILE", path.as_str())));
         lines.extend(variables.iter().map(|(name, value)| format!("export {name}={}", shell_quoted(value))));
+        lines.extend(secret_word.map(|word| format!("export AWS_SECRET_ACCESS_KEY={word}")));
         lines
     }
+}
+
+/// Returns this program as a word for a shell, whose `PATH` may lack it.
+fn program() -> String {
+    std::env::current_exe().map_or_else(|_| "star".to_owned(), |path| path_word(&path))
 }

@@ -24,16 +24,18 @@ use star_core::{
 use star_s3::{Keys, StartingGateway};
 use tracing::warn;
 
-use self::{directory::DataDirectory, readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
+pub(super) use self::directory::DataDirectory;
 pub(crate) use self::{directory::is_single_directory, site::SingleSite};
 pub(super) use self::{
-    directory::{CONFIG_FILE, KEY_FILE},
+    directory::{CONFIG_FILE, GENERATED_KEY, KEY_FILE},
     repair::Consent,
 };
+use self::{readiness::wait_for, repair::LOSE_OBJECTS_HINT, temporary::TemporaryDirectory};
 use super::{
     AdminKey, AdminPort, Backend, DenyRules, Process, Report, S3Args, admin_options,
     cluster_keys::{self, Followers},
     listen,
+    report::may_print_secret,
 };
 use crate::{
     args::GlobalArgs,
@@ -49,7 +51,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_mins(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
-    let Some(data) = &args.data else { return serve(global, args, None) };
+    let Some(data) = &args.data_directory()? else { return serve(global, args, None) };
     restart::remember(&format!("--single --data {}", restart::path_word(data)));
     let failure = FailureFile::new(data, config::CLUSTER_NAME, config::SERVER_NAME);
     // Nothing is written to another program's directory.
@@ -58,8 +60,9 @@ pub(super) fn run(global: &GlobalArgs, args: &S3Args) -> CliResult {
 }
 
 fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFile>) -> CliResult {
-    let is_temporary = args.data.is_none();
-    let server_listener = bind_server(args.data.as_deref())?;
+    let path = args.data_directory()?;
+    let is_temporary = path.is_none();
+    let server_listener = bind_server(path.as_deref())?;
     let addr = server_listener.local_addr()?.to_string();
     let located = config::load(global, &addr, is_temporary)?;
     let mut process = Process::new(&located, args)?;
@@ -70,7 +73,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     // The directories are declared before the server, so that they are dropped after it has stopped.
     let mut config = located.config;
     let consent = args.consent();
-    let data = args.data.as_deref().map_or_else(DataDirectory::temporary, |path| DataDirectory::open(path, consent))?;
+    let data = path.as_deref().map_or_else(DataDirectory::temporary, |path| DataDirectory::open(path, consent))?;
     earlier_failure.into_iter().for_each(FailureFile::remove);
     // The file may be in the data directory, which exists only now.
     let access_log = process.open_access_log(args)?;
@@ -93,6 +96,7 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
     let admin = AdminPort::start(admin)?;
     let lose_objects = consent == Consent::LoseObjects;
     let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, config::SERVER_NAME)? };
+    options.node.is_temporary = is_temporary;
     options.set_stars(config::stars(&config));
     let server = StarServer::start_on(server_listener, options).map_err(|error| with_settings_hint(error.into()))?;
 
@@ -129,7 +133,9 @@ fn serve(global: &GlobalArgs, args: &S3Args, earlier_failure: Option<&FailureFil
         }
         let region = args.region.clone();
         let directory = Some(data.path().to_owned());
-        Ok((gateway, Report { endpoint, region, key: Some(key), buckets, directory, is_temporary, is_ready }))
+        let secret_directory = directory.clone().filter(|_| !may_print_secret());
+        let key = Some(key);
+        Ok((gateway, Report { endpoint, region, key, secret_directory, buckets, directory, is_temporary, is_ready }))
     };
     process.serve(global.json, admin, start, failure(&server, data.path()))
 }

@@ -54,7 +54,8 @@ impl Complete for Completer {
             _ => Vec::new(),
         };
         // Keys with blanks would need quotes, and control characters would reach the terminal.
-        let is_plain = |text: &str| !text.contains(|one: char| one.is_whitespace() || star_core::terminal::is_control(one));
+        let is_plain =
+            |text: &str| !text.contains(|one: char| one.is_whitespace() || star_core::terminal::is_control(one));
         let fits = |text: &String| text.starts_with(word) && is_plain(text);
         let pair = |text: String| Pair { replacement: format!("{text} "), display: text };
         Ok((start, candidates.into_iter().filter(fits).map(pair).collect()))

@@ -12,9 +12,7 @@ use star_core::{
 };
 
 use super::UpArgs;
-use crate::{
-    args::GlobalArgs, error::CliError, processes::Storage, settings,
-};
+use crate::{args::GlobalArgs, error::CliError, processes::Storage, settings};
 
 const OTHER_PORTS_HINT: &str = "choose other ports with --base-port, or start that server as usual";
 
@@ -68,7 +66,8 @@ fn create(data: &Path) -> Result<PathBuf, CliError> {
 /// Fails if the journals in a directory belong to further servers, without which the cluster may never serve.
 fn check_complete(journals: &Path, servers: &[ServerInfo]) -> Result<(), CliError> {
     // The servers report a directory that they cannot read.
-    let names = fs::read_dir(journals).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok());
+    let names =
+        fs::read_dir(journals).into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok());
     let mut omitted: Vec<String> =
         names.filter(|name| !name.contains('.') && servers.iter().all(|server| server.name != *name)).collect();
     if omitted.is_empty() {

@@ -56,8 +56,8 @@ pub(super) fn load(global: &GlobalArgs, addr: &str, is_temporary: bool) -> Resul
     with_stars.cluster.stars = stars(&with_stars);
     with_stars.validate()?;
     if !is_temporary && located.config.journal.sync != SyncMode::Always {
-        return Err(CliError::usage("--data syncs every write, but journal.sync is not \"always\"")
-            .hint("omit `--set journal.sync`, and unset STAR_JOURNAL__SYNC"));
+        return Err(CliError::usage("a durable store syncs every write, but journal.sync is not \"always\"")
+            .hint("omit `--set journal.sync` and unset STAR_JOURNAL__SYNC, or add --temporary"));
     }
     Ok(located)
 }

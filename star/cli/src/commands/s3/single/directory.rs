@@ -8,20 +8,21 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, durable_file, security::KeyFolder};
+use star_core::{Clock, durable_file, git_ignore, security::KeyFolder};
 use tracing::warn;
 
 use super::{AdminKey, Consent, TemporaryDirectory};
 use crate::{
     atomic_file::{AtomicFile, create_private_directory},
     error::CliError,
+    private_files::SINGLE_ENTRIES,
 };
 
 pub(in crate::commands::s3) const KEY_FILE: &str = "client.key";
 pub(in crate::commands::s3) const CONFIG_FILE: &str = "config.toml";
 pub(super) const KEY_FOLDER: &str = "keys";
 const NEW_KEY_FOLDER: &str = "keys.new";
-pub(super) const GENERATED_KEY: &str = "s3-key.json";
+pub(in crate::commands::s3) const GENERATED_KEY: &str = "s3-key.json";
 const JOURNAL: &str = "journal";
 const CONTROL: &str = "control";
 /// Marks the directory as one of `--single`, and carries the lock. It is empty until a start has created the first bucket.
@@ -32,14 +33,14 @@ pub(super) const FROM_REPOSITORY: &str = "from-repository";
 /// A process that was just killed keeps its lock until the kernel has freed its memory.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 
-pub(super) struct DataDirectory {
+pub(in crate::commands::s3) struct DataDirectory {
     path: PathBuf,
     marker: File,
     _temporary: Option<TemporaryDirectory>,
 }
 
 impl DataDirectory {
-    pub(super) fn temporary() -> Result<Self, CliError> {
+    pub(in crate::commands::s3) fn temporary() -> Result<Self, CliError> {
         let temporary = TemporaryDirectory::create(&std::env::temp_dir())?;
         fs::set_permissions(temporary.path(), Permissions::from_mode(0o700))?;
         let opened = Self::open(temporary.path(), Consent::None)?;
@@ -68,13 +69,14 @@ impl DataDirectory {
         let marker = File::options().append(true).create(true).open(path.join(MARKER)).map_err(failed)?;
         if !lock(&marker).map_err(failed)? {
             return Err(CliError::new(format!("{} is in use by another `star s3 --single`", path.display()))
-                .hint("stop that process, or choose another directory"));
+                .hint("stop that process, choose another directory with --data, or add --temporary"));
         }
+        git_ignore::add(&path, &SINGLE_ENTRIES);
         create_private_directory(&path.join(JOURNAL)).map_err(failed)?;
         Ok(Self { path, marker, _temporary: None })
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(in crate::commands::s3) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -134,7 +136,7 @@ impl DataDirectory {
     }
 
     /// Returns the S3 key that an earlier start has generated, or generates and saves one.
-    pub(super) fn generated_key(&self, consent: Consent) -> Result<AdminKey, CliError> {
+    pub(in crate::commands::s3) fn generated_key(&self, consent: Consent) -> Result<AdminKey, CliError> {
         let path = self.path.join(GENERATED_KEY);
         match fs::read(&path) {
             Ok(bytes) => {
