@@ -1,6 +1,6 @@
 //! The section `[journal]`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +14,9 @@ pub struct JournalConfig {
     pub sync: SyncMode,
     /// The journals are in `<directory>/<cluster>/<server>`. Empty: in `journal` in the directory of `[service]`.
     pub directory: PathBuf,
+    /// Whether the journals are where they would be without any setting. [`super::Config::locate`] sets it.
+    #[serde(skip)]
+    pub has_default_directory: bool,
     /// Directories on further disks for large values. A start adds those that the journal has never had.
     pub data_directories: Vec<PathBuf>,
     /// The size by which the server gets its share of the stars. 0 is the size of the disks that take its values.
@@ -32,12 +35,21 @@ impl Default for JournalConfig {
         Self {
             sync: SyncMode::default(),
             directory: PathBuf::new(),
+            has_default_directory: false,
             data_directories: Vec::new(),
             capacity_bytes: 0,
             scrub_bytes_per_second: 8 << 20,
             scrub_period_ms: 30 * 86_400_000,
         }
     }
+}
+
+/// Returns whether a path is on a memory file system, or would be created on one.
+pub fn is_in_memory(path: &Path) -> bool {
+    const TMPFS: u32 = 0x0102_1994;
+    const RAMFS: u32 = 0x8584_58f6;
+    let found = path.ancestors().find_map(|known| rustix::fs::statfs(known).ok());
+    found.is_some_and(|found| matches!(found.f_type as u32, TMPFS | RAMFS))
 }
 
 /// When a write comes to the disks of the members.

@@ -58,6 +58,13 @@ impl Surroundings<'_> {
         }
         let mut notes: Vec<String> = of_this_user(&mut config.store.directory).into_iter().collect();
         let of_user = self.of_user().filter(|_| self.file.is_none() && config.service == ServiceConfig::default());
+        let base = self.of_file().unwrap_or_else(|| self.working_directory.to_owned());
+        let is_default = config.service.directory == ServiceConfig::default().directory;
+        // `service_manager` passes the default directory to its servers by its absolute path.
+        let default = self.of_user().filter(|_| self.file.is_none());
+        let default = default.unwrap_or_else(|| base.join(ServiceConfig::default().directory));
+        config.journal.has_default_directory =
+            config.journal.directory.as_os_str().is_empty() && (is_default || config.service.directory == default);
         let paths = [
             ("store.directory", &mut config.store.directory, None),
             ("journal.directory", &mut config.journal.directory, None),
@@ -74,8 +81,7 @@ impl Surroundings<'_> {
                 *path = here;
                 continue;
             }
-            let base = || self.of_file().unwrap_or_else(|| self.working_directory.to_owned());
-            let place = default.unwrap_or_else(|| base().join(&*path));
+            let place = default.unwrap_or_else(|| base.join(&*path));
             *path = DirectorySetting { key, cluster: &config.cluster.name }.choose(place, here, &mut notes);
         }
         Located { config, notes }

@@ -1,6 +1,6 @@
 //! Finds what an operator should change although no request suffers. Most remedies are a rolling restart, which waits for a healthy cluster.
 
-use super::{Problem, ProblemKind, cluster::Cluster};
+use super::{Problem, ProblemKind, cluster::Cluster, text::list};
 use crate::status::{ServerStatus, Warning, WarningKind};
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
@@ -13,7 +13,26 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
             Some(Problem::new(kind, &[name], format!("{name} reports that {cause}"), action))
         }));
     }
+    advice.extend(journals_in_memory(cluster));
     advice
+}
+
+fn journals_in_memory(cluster: &Cluster<'_>) -> Option<Problem> {
+    let servers = cluster.answers.iter().filter(|(name, _)| cluster.machine(name) == **name);
+    let names: Vec<&str> = servers.filter(|(_, own)| own.has_journal_in_memory()).map(|(name, _)| *name).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let cause = format!("the journal is in memory on {}, so a reboot loses it", list(&names));
+    let action = "to keep the objects, move it from that memory file system to a disk";
+    Some(Problem::new(ProblemKind::JournalInMemory, &names, cause, action))
+}
+
+impl ServerStatus {
+    /// Returns whether the server has registered with a journal on a memory file system.
+    pub fn has_journal_in_memory(&self) -> bool {
+        self.journal.is_some() && self.record().is_some_and(|record| record.journals && !record.durable)
+    }
 }
 
 /// Returns the removed store files of the chosen servers. Without a journal, that file is the only thing that outlasts a stop.

@@ -79,6 +79,8 @@ pub enum ProblemKind {
     Overloaded,
     /// Servers have another protocol than this program, or wait for servers that have.
     Upgrade,
+    /// Advice: journals are on a memory file system.
+    JournalInMemory,
 }
 
 /// What ends a problem.
@@ -116,9 +118,12 @@ impl ProblemKind {
             | Self::Gateway
             | Self::Overloaded
             | Self::Upgrade => (Level::Degraded, Remedy::Operator),
-            Self::Certificate | Self::Maintenance | Self::FewServers | Self::ShortLease | Self::Clock => {
-                (Level::Ok, Remedy::Operator)
-            }
+            Self::Certificate
+            | Self::Maintenance
+            | Self::FewServers
+            | Self::ShortLease
+            | Self::Clock
+            | Self::JournalInMemory => (Level::Ok, Remedy::Operator),
         }
     }
 

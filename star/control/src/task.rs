@@ -25,8 +25,8 @@ use tokio::{
 
 use crate::{
     agent::{
-        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, Found, Input, JournalFacts,
-        PlacementPolicy, ServerReport, StoreFacts,
+        Agent, AgentConfig, AgentError, Answer, Call, ControlEvent, Effect, ExpectedCluster, Found, Input,
+        JournalFacts, PlacementPolicy, ServerReport, StoreFacts,
     },
     clock::PlaneClock,
     document::CLUSTER_KEY,
@@ -158,6 +158,13 @@ impl<P: ControlPlane> AgentTask<P> {
     #[must_use]
     pub fn with_journal(mut self, journal: JournalFacts) -> Self {
         self.agent.know_journal(journal);
+        self
+    }
+
+    /// Restricts the registration to one cluster: [`Agent::expect_cluster`].
+    #[must_use]
+    pub fn with_expected_cluster(mut self, expected: ExpectedCluster) -> Self {
+        self.agent.expect_cluster(expected);
         self
     }
 

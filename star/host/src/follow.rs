@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::Hosted;
+use crate::disk_record::DiskRecord;
 
 /// What follows the control plane's word, on the server's thread.
 pub(crate) struct Follow<P: Hosted> {
@@ -21,6 +22,8 @@ pub(crate) struct Follow<P: Hosted> {
     /// See [`super::Companions::listener`].
     pub(crate) listener: Box<dyn FnMut(&ControlEvent)>,
     pub(crate) handle: Handle<P>,
+    /// Saved when the server has registered, before it serves.
+    pub(crate) disk_record: Option<DiskRecord>,
 }
 
 /// What decides in the end whether the store may go.
@@ -70,6 +73,9 @@ impl<P: Hosted> Follow<P> {
         let Some(record) = cluster.server_named(&self.name) else { return };
         self.ending.has_joined.set(true);
         let (addr, id, incarnation) = (&self.addr, record.id, record.incarnation);
+        if let Some(disk_record) = self.disk_record.take() {
+            disk_record.save(&cluster.cluster, incarnation);
+        }
         // `starstore/__main__.py` looks for this line, and for the field `addr` after it.
         info!(%addr, %id, %incarnation, cluster = %cluster.cluster, "serving");
         self.handle.join(Hello { cluster: cluster.cluster.clone(), to: id, server: id, incarnation });

@@ -5,7 +5,9 @@
 //! has one for that, and one for its disk (see [`star_raft`]).
 
 mod cleanup;
+mod disk_record;
 mod follow;
+mod mounts;
 mod placement;
 mod plane;
 mod run;

@@ -13,6 +13,7 @@ use std::{
 
 use star_control::{
     AgentConfig, AgentError, AgentTask, ControlEvent, Plane, ReportChannels, ServerRecord, Standing,
+    agent::ExpectedCluster,
     clock::PlaneClock,
     settings::{self, ClusterSettings, Values},
     space::{self, SpaceDocument},
@@ -31,6 +32,7 @@ use tracing::{Instrument, error, info, info_span, warn};
 use crate::{
     Companions, HostOptions, OnOtherStars, ServerFailure,
     cleanup::{FileId, remove_journal, remove_store},
+    disk_record::DiskRecord,
     follow::{Ending, Follow},
     placement::follow_document,
     read_star_count,
@@ -111,7 +113,9 @@ impl Run {
             settings,
             stops: agent_stops,
         };
-        let agent = self.start_agent(handle.clone(), agency);
+        let disk_record = self.options.journal_directory.as_deref().and_then(DiskRecord::of);
+        let agent =
+            self.start_agent(handle.clone(), agency, disk_record.as_ref().and_then(DiskRecord::expected_cluster));
         let mut measured_at = Clock.now();
         server.report_cut(report);
         let mut slow = Vec::new();
@@ -160,7 +164,7 @@ impl Run {
         let HostOptions { name, plane, store_path, failing, company, journal_directory, .. } = self.options;
         let Companions { listener, task } = companions;
         let (ending, file) = (Rc::new(Ending::default()), FileId::of(&store_path));
-        let follow = Follow { name, addr: self.addr, ending: Rc::clone(&ending), listener, handle };
+        let follow = Follow { name, addr: self.addr, ending: Rc::clone(&ending), listener, handle, disk_record };
         let failing = end_with_journal(failing, self.report_failure.clone(), follow.handle.clone());
         let helpers = [server.spawn(follow.news(news)), server.spawn(task), server.spawn(failing)];
         let protocol = match server.try_run(protocol).await {
@@ -221,6 +225,7 @@ impl Run {
         &mut self,
         handle: Handle<P>,
         agency: Agency,
+        expected: Option<ExpectedCluster>,
     ) -> std::io::Result<JoinHandle<()>> {
         let Agency {
             events,
@@ -264,6 +269,9 @@ impl Run {
             .with_damaged_copies(damaged_copies)
             .with_server_ticks(ticks)
             .with_placement(policy, placement.clone());
+        if let Some(expected) = expected {
+            agent = agent.with_expected_cluster(expected);
+        }
         if let Some(member) = &options.plane.member {
             agent = agent.with_hang_flag(member.hang_flag());
         }

@@ -371,7 +371,10 @@ impl<S: Subject> World<S> {
             settings.loses_copies || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
         };
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
-        if let CasOutcome::Done(_) = outcome {
+        if matches!(outcome, CasOutcome::Done(_)) && after.rollback != before.1.rollback {
+            // No view has changed, and the checks would compare the older document with the latest.
+            self.views_changed(by);
+        } else if let CasOutcome::Done(_) = outcome {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
             self.check_replicas(by, &before.1)?;
             self.check_witness(by, &before.1)?;

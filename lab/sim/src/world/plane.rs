@@ -145,6 +145,8 @@ impl Plane {
     /// All servers have ended and will start new lives, these: what it shows is what there is from now on.
     pub(crate) fn start_anew(&mut self, lives: impl Iterator<Item = Incarnation>) {
         self.lost = None;
+        // The operator has accepted the older state.
+        Arc::make_mut(&mut self.state).rollback = None;
         self.connection += 1;
         self.passed.clear();
         if self.revision == Revision::ABSENT {

@@ -114,6 +114,7 @@ pub(super) fn serve(
         Signals::new()?
     };
     let options = options()?;
+    check_journal_directory(config, &options)?;
     let listener = options.bind()?;
     let port =
         if until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::Fixed }(default_admin_port(config, name));
@@ -191,6 +192,17 @@ fn default_admin_port(config: &Config, name: &str) -> u16 {
     let own = servers.iter().find(|server| server.name == name).map(|server| host(&server.addr));
     let earlier = servers.iter().take_while(|server| server.name != name);
     admin::SERVER_PORT + earlier.filter(|server| Some(host(&server.addr)) == own).count() as u16
+}
+
+/// Refuses a journal in memory, unless the configuration names its directory.
+fn check_journal_directory(config: &Config, options: &ServerOptions) -> Result<(), CliError> {
+    let default = options.journal.as_deref().filter(|_| config.journal.has_default_directory && !options.is_witness);
+    let Some(journal) = default.filter(|journal| star_core::config::is_in_memory(journal)) else { return Ok(()) };
+    let why = format!("the journal {} would be on a memory file system, so a reboot would lose it", journal.display());
+    Err(CliError::new(why).hint(format!(
+        "set service.directory to a directory on a disk. To keep the journal in memory, set journal.directory to {}",
+        config.journal_directory().display()
+    )))
 }
 
 /// Waits for whatever ends the server.

@@ -331,7 +331,8 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
     let mut header = vec!["server", "address", "pid", "state", "leads stars", "objects", "used", "capacity", "lease"];
     let keep_journals = cluster.servers.iter().any(|server| journal(server).is_some());
     if keep_journals {
-        header.extend(["on disk", "sync"]);
+        let mut statuses = cluster.servers.iter().filter_map(|server| server.own.as_ref());
+        header.extend([if statuses.any(ServerStatus::has_journal_in_memory) { "journal" } else { "on disk" }, "sync"]);
     }
     let numeric_columns = &[2, 5, 6, 7, 8, 9, 10][..header.len() - 4];
     header.push("version");
@@ -356,7 +357,8 @@ pub(super) fn server_table(cluster: &ClusterStatus) -> comfy_table::Table {
         ];
         if keep_journals {
             let of = |show: fn(JournalUsage) -> String| journal(server).map_or_else(|| "-".to_owned(), show);
-            row.push(of(|journal| output::bytes(journal.log_bytes + journal.snapshot_bytes + journal.value_bytes)));
+            let size = of(|journal| output::bytes(journal.log_bytes + journal.snapshot_bytes + journal.value_bytes));
+            row.push(if own.is_some_and(ServerStatus::has_journal_in_memory) { size + " in memory" } else { size });
             row.push(of(|journal| format!("{:.1} ms", journal.sync_us as f64 / 1e3)));
         }
         row.push(server.version.clone().unwrap_or_else(|| "-".to_owned()));

@@ -18,6 +18,12 @@ pub enum AgentError {
     /// The control plane's state cannot be a successor of the state that this server has seen.
     #[error("the control plane lost its state: {0}; {way_out}", way_out = WAY_OUT)]
     Forgot(String),
+    /// A server has proved that the cluster continues from older data. The text says what to do.
+    #[error("{0}")]
+    RolledBack(String),
+    /// The server's journal was on another file system, and its cluster is not there. The server stops. The text says what to do.
+    #[error("{0}")]
+    DiskMissing(String),
     /// The control plane lost its state, and the operator has passed `--lose-objects`: the server sets its journal aside.
     #[error("the control plane lost its state: {0}; --lose-objects sets the journal aside")]
     GivenUp(String),
@@ -117,7 +123,9 @@ impl AgentError {
     pub(super) fn warning(&self) -> Warning {
         let kind = match self {
             Self::Slow(_) | Self::Plane(PlaneError::Unreachable { .. }) => WarningKind::NoResponse,
-            Self::Forgot(_) | Self::GivenUp(_) | Self::Plane(PlaneError::WentBack { .. }) => WarningKind::LostState,
+            Self::Forgot(_) | Self::RolledBack(_) | Self::GivenUp(_) | Self::Plane(PlaneError::WentBack { .. }) => {
+                WarningKind::LostState
+            }
             _ => WarningKind::Other,
         };
         kind.with(self.to_string())
@@ -139,7 +147,7 @@ impl AgentError {
 
     /// Returns whether the agent must stop. Every other error may clear without any action by this server.
     pub(super) fn is_fatal(&self) -> bool {
-        !matches!(self, Self::Plane(_) | Self::Slow(_) | Self::Forgot(_))
+        !matches!(self, Self::Plane(_) | Self::Slow(_) | Self::Forgot(_) | Self::RolledBack(_))
     }
 
     /// Returns whether the error may clear without any action by the operator.

@@ -1,6 +1,9 @@
 //! The agent's part in the lease: its requests, of which several may be under way, and what their answers mean.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use star_core::{
     ids::{Epoch, ServerId, StarId},
@@ -40,6 +43,11 @@ impl Keeping {
             at: Time::ZERO,
             had_lease: false,
         }
+    }
+
+    /// Stops counting on the lease. A new one counts only after the agent has accepted the views.
+    pub(super) fn give_up_lease(&mut self) {
+        self.requests.give_up();
     }
 }
 
@@ -123,6 +131,10 @@ impl Agent {
             Answer::Lease(true) => Ok(LeaseReply::Done),
             Answer::Lease(false) => Ok(LeaseReply::Refused),
             Answer::Document(found) => {
+                // A state that arrived after this read began may be newer than its result.
+                if let Some((found, (_, state))) = found.as_ref().zip(self.known().filter(|latest| latest.0 == known)) {
+                    self.report_older_state(found, &Arc::clone(state))?;
+                }
                 let revision = found.as_ref().map_or(Revision::ABSENT, |found| found.revision);
                 let is_older = revision < known && !self.planted.has_bug(Bug::OldStateFollowed);
                 let went_back = || PlaneError::WentBack { key: CLUSTER_KEY.into(), known, found: revision };

@@ -43,18 +43,31 @@ enum Trouble {
     Unanswered,
     /// An answer that cannot be used: people must act.
     Unusable,
+    /// The proof of a rollback, which explains every other trouble.
+    RolledBack,
 }
 
 impl Agent {
     /// Takes in a document and tells the server, unless it is known already. Refuses what cannot belong to the same history.
     pub(super) fn accept(&mut self, found: Found) -> Result<(), AgentError> {
+        let earlier = self.known().filter(|known| known.0 < found.revision).map(|known| Arc::clone(known.1));
+        if let Some(Err(proof)) = earlier.map(|earlier| self.report_older_state(&found, &earlier)) {
+            self.keeping.give_up_lease();
+            return Err(proof);
+        }
         let state = found.state.map_err(AgentError::Forgot)?;
         let known = self.known().map(|(revision, state)| (revision, &**state));
         let follows_all =
             self.planted.has_bug(Bug::OldStateFollowed) && known.is_none_or(|known| known.0 != found.revision);
-        if !follows_all && !state.is_news(found.revision, known).map_err(AgentError::Forgot)? {
+        let is_news = if follows_all { Ok(true) } else { state.is_news(found.revision, known) };
+        if is_news == Ok(false) {
             return Ok(());
         }
+        if let Some(proof) = &state.rollback {
+            self.keeping.give_up_lease();
+            return Err(AgentError::RolledBack(proof.clone()));
+        }
+        is_news.map_err(AgentError::Forgot)?;
         match state.server_named(&self.me.name) {
             None => return Err(AgentError::Forgot(format!("it has no record of server {:?}", self.me.name))),
             Some(record) if record.incarnation != self.me.incarnation && !follows_all => {
@@ -136,12 +149,17 @@ impl Knowledge {
     /// another one, because people must be told to act, or no more. A Redis that was away and comes back without what it
     /// knew is both, one after the other.
     pub(super) fn trouble(&mut self, part: Part, error: &AgentError) {
-        let trouble = if error.is_transient() { Trouble::Unanswered } else { Trouble::Unusable };
+        let trouble = match error {
+            AgentError::RolledBack(_) => Trouble::RolledBack,
+            _ if error.is_transient() => Trouble::Unanswered,
+            _ => Trouble::Unusable,
+        };
         if self.troubled.insert(part, trouble) != Some(trouble) {
             tracing::warn!(?part, %error, "a control-plane request failed");
         }
         let gravest = self.troubled.values().max().copied();
-        if self.told != gravest {
+        let is_explained = self.told == Some(Trouble::RolledBack) && gravest == Some(Trouble::Unusable);
+        if self.told != gravest && !is_explained {
             self.told = gravest;
             self.tell(ControlEvent::Unreachable(error.warning()));
         }

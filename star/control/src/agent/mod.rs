@@ -8,6 +8,7 @@ mod absences;
 mod blocked_stars;
 mod bug;
 mod error;
+mod expected_cluster;
 mod expired_peers;
 mod handover;
 mod keep;
@@ -15,6 +16,7 @@ mod knowledge;
 mod peer_reports;
 mod register;
 mod renewals;
+mod rollback;
 mod settings;
 mod siblings;
 mod spaces;
@@ -45,6 +47,7 @@ pub use self::{
     absences::PlacementPolicy,
     bug::Bug,
     error::{AgentError, RollbackError},
+    expected_cluster::ExpectedCluster,
     handover::next_handover_step,
     register::check_rollback,
 };
@@ -230,6 +233,8 @@ enum Purpose {
     Lease(u64, LeaseRequest, Revision),
     Tend(tend::Asked),
     HandOver(handover::Pending),
+    /// Writes or removes [`ClusterState::rollback`].
+    Rollback,
     Release,
 }
 
@@ -413,7 +418,8 @@ impl Agent {
                 self.end(Ok(()));
                 Ok(())
             }
-            None => Ok(()), // Nobody waits for it any more.
+            // The next read of the document shows whether a proof was written. Nobody waits for the other answers any more.
+            Some(Purpose::Rollback) | None => Ok(()),
         }
     }
 

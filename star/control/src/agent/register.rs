@@ -16,8 +16,8 @@ use star_core::{
 };
 
 use super::{
-    Agent, AgentError, Answer, Bug, Call, ControlEvent, Found, NEVER, Purpose, RollbackError, ServerReport, Stage,
-    StoreFacts, knowledge::Part, leases, outcome,
+    Agent, AgentError, Answer, Bug, Call, ControlEvent, ExpectedCluster, Found, NEVER, Purpose, RollbackError,
+    ServerReport, Stage, StoreFacts, knowledge::Part, leases, outcome,
 };
 use crate::{
     plan::{
@@ -51,6 +51,8 @@ pub(super) struct Registration {
     published_at: Option<Time>,
     /// The servers that were running when this incarnation last tried to publish its logs.
     running_at_publication: Option<BTreeSet<ServerId>>,
+    /// Set if the server's disk may be missing.
+    pub(super) expected: Option<ExpectedCluster>,
 }
 
 /// The registration's call to the control plane that is in flight.
@@ -111,7 +113,9 @@ impl Agent {
         };
         match outcome {
             // A control plane that is behind the journal may still be restored.
-            Err(error) if error.is_transient() || matches!(error, AgentError::Forgot(_)) => {
+            Err(error)
+                if error.is_transient() || matches!(error, AgentError::Forgot(_) | AgentError::RolledBack(_)) =>
+            {
                 self.knowledge.trouble(Part::Registration, &error);
                 self.register_later(now);
                 Ok(())
@@ -125,6 +129,7 @@ impl Agent {
         self.check_follows_journal(found.as_ref())?;
         let before = match found {
             None => {
+                self.check_expected_cluster(None)?;
                 self.check_store_belongs_to(None)?;
                 let cluster = ClusterState::new_id(&self.config.cluster, self.me.incarnation);
                 let state = Arc::new(ClusterState::new(cluster, self.config.plan.stars));
@@ -132,6 +137,8 @@ impl Agent {
             }
             Some(Found { revision, state }) => BaseState { revision, state: state.map_err(AgentError::Mismatch)? },
         };
+        self.check_expected_cluster(Some(&before.state))?;
+        self.check_not_rolled_back(before.revision, &before.state)?;
         self.check_config_matches(&before.state)?;
         self.prepare_witness(&before.state)?;
         if before.revision != Revision::ABSENT {
@@ -147,14 +154,17 @@ impl Agent {
     }
 
     /// Refuses a control plane whose state is older than the state in the journal.
-    fn check_follows_journal(&self, found: Option<&Found>) -> Result<(), AgentError> {
+    fn check_follows_journal(&mut self, found: Option<&Found>) -> Result<(), AgentError> {
         if let Some(Found { state: Ok(state), .. }) = found
             && self.check_survivor(state)?
         {
             return Ok(());
         }
         let recorded = self.recorded_state().filter(|_| !self.planted.has_bug(Bug::DocumentForgotten));
-        let Some(recorded) = recorded else { return Ok(()) };
+        let Some(recorded) = &recorded.cloned() else { return Ok(()) };
+        if let Some(found) = found.filter(|_| !self.store.lose_objects) {
+            self.report_older_state(found, recorded)?;
+        }
         match found.map(|found| found.state.as_ref()) {
             None => check_rollback(None, recorded),
             Some(Ok(state)) => check_rollback(Some(state), recorded),
@@ -191,7 +201,7 @@ impl Agent {
             running.retain(|id| earlier.contains(id));
         }
         let logs = self.journal.as_ref().map(|journal| journal.logs.clone()).unwrap_or_default();
-        self.check_not_diverged(&before.state, &logs)?;
+        self.check_not_diverged(&before, &logs)?;
         let logs = self.planted.corrupt_logs(logs);
         let base = with_survivor(&before.state, &self.me, self.recorded_state());
         let base = base.map_or_else(|| Arc::clone(&before.state), Arc::new);
@@ -295,13 +305,18 @@ impl Agent {
     }
 
     /// Refuses to join stars that have resumed without writes which this server has committed: it would drop them.
-    fn check_not_diverged(&self, state: &ClusterState, logs: &BTreeMap<StarId, Replayed>) -> Result<(), AgentError> {
+    fn check_not_diverged(&mut self, before: &BaseState, logs: &BTreeMap<StarId, Replayed>) -> Result<(), AgentError> {
+        let state = &before.state;
         let stars =
             state.server_named(&self.me.name).map(|record| diverged_stars(state, record, logs)).unwrap_or_default();
         if stars.is_empty() {
             return Ok(());
         }
         let stars = stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        if !self.store.lose_objects {
+            let what = format!("a journal has committed writes of stars {stars} that the cluster lacks");
+            self.report_rollback(before.revision, state, &what)?;
+        }
         Err(AgentError::Diverged { stars, is_given_up: self.store.lose_objects })
     }
 

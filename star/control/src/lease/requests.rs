@@ -159,6 +159,12 @@ impl LeaseRequests {
         self.under_way.clear();
     }
 
+    /// Drops the lease, and the requests in flight.
+    pub(crate) fn give_up(&mut self) {
+        self.forget();
+        self.keeper.lost();
+    }
+
     fn forget_but_acquisitions(&mut self) {
         self.under_way.retain(|_, (what, _)| *what == LeaseRequest::Acquire);
     }

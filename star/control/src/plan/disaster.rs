@@ -79,6 +79,7 @@ pub fn plan_recovery(stored: &ClusterState, revision: Revision, request: &Recove
     let mut state = ClusterState {
         servers: stored.servers.iter().map(removed_record).collect(),
         stars: stored.stars.iter().map(|view| without_members(view, recovery.epoch)).collect(),
+        rollback: None,
         ..stored.clone()
     };
     recovery.survivors.clone_from(&survivors);

@@ -12,7 +12,7 @@ import { bytes, count, duration, rate } from "./format.js";
  *   store: {objects: number, used_bytes: number, capacity_bytes: number} | null, disk_bytes: number | null,
  *   traffic: {reads: number, writes: number},
  * }} Server
- * @typedef {{cause: string, action: string}} Problem
+ * @typedef {{kind: string, servers: string[], cause: string, action: string}} Problem
  * @typedef {{id: number, epoch: number, leader: string | null} & Record<"members" | "joining" | "leaving" | "learners", string[]>} Star
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
@@ -60,6 +60,7 @@ function serverCard({ name, addr, state, is_drained, is_witness, version, note, 
   // A server whose request has timed out may still vote.
   const mayVote = health.voters[name] || (!store && ["no answer", "demoted"].includes(state));
   const vote = Object.hasOwn(health.voters, name) && (mayVote ? tag("voter") : tag("not voting", "bad"));
+  const isInMemory = health.advice?.some(({ kind, servers }) => kind === "journal_in_memory" && servers.includes(name));
   return html(
     "article",
     { class: tone === "bad" ? "card server bad" : "card server" },
@@ -69,7 +70,7 @@ function serverCard({ name, addr, state, is_drained, is_witness, version, note, 
       ["Reads/s", rate(traffic.reads)],
       ["Writes/s", rate(traffic.writes)],
       ["Objects", count(store.objects)],
-      ["Disk", disk_bytes === null ? "no journal" : bytes(disk_bytes)],
+      [isInMemory ? "Journal in memory" : "Disk", disk_bytes === null ? "no journal" : bytes(disk_bytes)],
       ["Memory", `${bytes(store.used_bytes)} of ${bytes(store.capacity_bytes)}`],
     ]),
     store && html("progress", { value: store.used_bytes, max: store.capacity_bytes, "aria-label": "Memory in use" }),
