@@ -120,6 +120,7 @@ class Supervisor:
         settings |= {"journal.sync": "always" if data else "off", "store.keep": "false"}
         settings["control.bootstrap_wait_ms"] = "0"
         command = [program, "serve", "--name", "a", "--until-stdin-closes", "--config", str(config)]
+        command += [] if data else ["--temporary"]
         command += [f"--set={key}={value}" for key, value in settings.items()]
         for _ in range(PORT_ATTEMPTS):
             address = free_address()

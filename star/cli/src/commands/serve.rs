@@ -15,6 +15,7 @@ use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult, Exit},
+    private_files,
     restart::{self, FailureFile},
     settings,
     signals::Signals,
@@ -51,6 +52,9 @@ pub(crate) struct ServeArgs {
     /// Stop when stdin is closed: for parent processes that must not leave servers running
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
+    /// Report in the status that the parent process deletes this server's data at exit
+    #[arg(long, hide = true)]
+    temporary: bool,
 }
 
 /// Returns why root should not run a server with the machine's configuration, if its data directory is that of a service's user.
@@ -83,7 +87,9 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServeArgs) -> CliResult {
                 );
             }
             notes.iter().for_each(|note| warn!("{note}"));
-            Ok(ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? })
+            let mut options = ServerOptions { lose_objects, ..ServerOptions::from_config(&config, &args.name)? };
+            options.node.is_temporary = args.temporary;
+            Ok(options)
         })
     };
     let has_given_up = || {
@@ -155,6 +161,7 @@ pub(super) fn serve(
         failure.record(error)
     })?;
     admin.set_started();
+    options.store_path.parent().into_iter().for_each(private_files::exclude_from_git);
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = wait(&server, signals, until_stdin_closes) => outcome,

@@ -31,6 +31,7 @@ impl Child {
         let program = laboratory::star().map_err(failed)?;
         let mut command = plan.host_of(info).command(program);
         command.args(["serve", "--name", &info.name, "--until-stdin-closes"]);
+        command.args(plan.is_temporary.then_some("--temporary"));
         plan.configure(&mut command);
         if let Some(library) = &plan.preloaded {
             command.env("LD_PRELOAD", library);
