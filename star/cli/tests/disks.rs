@@ -75,7 +75,7 @@ fn a_server_that_left_returns_after_deletes_on_a_small_disk() {
 #[test]
 #[ignore = "child process"]
 fn fill_and_free_a_small_disk() {
-    let place = Place::new(3);
+    let place = Place::new(3).with("[journal]\ndirectory = \".star/journal\"");
     let journal = place.path().join(".star/journal/test/c");
     fs::create_dir_all(&journal).expect("a mount point");
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=256m", "none"]).arg(&journal).status();
