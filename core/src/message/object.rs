@@ -220,8 +220,11 @@ impl ObjectRequest {
     /// Returns the request id of a write.
     pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
         match self {
-            Self::Put { request_id, .. } | Self::PutChunk { request_id, .. } | Self::Hold { request_id, .. }
-            | Self::DeleteByRules { request_id, .. } | Self::SetGuard { request_id, .. } => Some(request_id),
+            Self::Put { request_id, .. }
+            | Self::PutChunk { request_id, .. }
+            | Self::Hold { request_id, .. }
+            | Self::DeleteByRules { request_id, .. }
+            | Self::SetGuard { request_id, .. } => Some(request_id),
             Self::Read { .. }
             | Self::CheckSpace { .. }
             | Self::ReadChunk { .. }

@@ -15,7 +15,10 @@ use super::{
     key_file::{read_bounded, without_bom},
     tls,
 };
-use crate::{durable_file::{self, sync_parent}, git_ignore};
+use crate::{
+    durable_file::{self, sync_parent},
+    git_ignore,
+};
 
 /// Either of these two makes a directory a key folder. Another directory named `keys` is ignored.
 const SECRET: &str = "cluster.secret";

@@ -58,7 +58,11 @@ fn associated_data(format: u32, is_required: Option<bool>) -> [u8; 2] {
 impl Keyring {
     /// Returns the encrypted document.
     pub fn encrypt(&self, secret: &ClusterSecret) -> Vec<u8> {
-        let contents = KeyringContents { keys: self.keys.clone(), deny_rules: self.deny_rules.clone(), revoked: self.revoked.clone() };
+        let contents = KeyringContents {
+            keys: self.keys.clone(),
+            deny_rules: self.deny_rules.clone(),
+            revoked: self.revoked.clone(),
+        };
         let text = serde_json::to_vec(&contents).expect("keys are valid JSON");
         let keys = secret.encrypt(text, &associated_data(FORMAT, self.is_required));
         serde_json::to_vec(&Document { format: FORMAT, required: self.is_required, keys })

@@ -40,7 +40,9 @@ impl Operation {
             RequestBody::Object(request) => match **request {
                 ObjectRequest::Put { .. } => Self::Set,
                 ObjectRequest::PutChunk { .. } => Self::SetChunk,
-                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } | ObjectRequest::SetGuard { .. } => Self::Other,
+                ObjectRequest::Hold { .. } | ObjectRequest::CheckSpace { .. } | ObjectRequest::SetGuard { .. } => {
+                    Self::Other
+                }
                 ObjectRequest::Read { .. } => Self::Get,
                 ObjectRequest::ReadChunk { .. } => Self::GetChunk,
                 ObjectRequest::Scan { .. } | ObjectRequest::ListWithin { .. } => Self::List,

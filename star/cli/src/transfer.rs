@@ -13,7 +13,13 @@ use std::{io, time::Duration};
 
 use star::{Cache, StarClient};
 
-pub(crate) use self::{attributes::AttributeArgs, bucket_rules::{delete, delete_many}, download::Download, input::Input, upload::Upload};
+pub(crate) use self::{
+    attributes::AttributeArgs,
+    bucket_rules::{delete, delete_many},
+    download::Download,
+    input::Input,
+    upload::Upload,
+};
 use crate::{
     args::{ConnectArgs, GlobalArgs},
     connection,

@@ -18,8 +18,8 @@ mod writer;
 use bytes::Bytes;
 use star_core::{
     Clock, ErrorCode, Key, KeyRef, RequestId, Version,
-    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     ids::StarId,
+    message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, salted},
     store::Encoding,
 };

@@ -101,7 +101,8 @@ impl<'a> BucketImport<'a> {
         if self.is_skipped(Setting::DeletedInStar) {
             return false;
         }
-        let message = "it was deleted in Star after an import. To copy it again, name its bucket and pass --copy-deleted";
+        let message =
+            "it was deleted in Star after an import. To copy it again, name its bucket and pass --copy-deleted";
         self.report(key, version_id, ProblemKind::DeletedInStar, self.with_advice(Setting::DeletedInStar, message));
         true
     }

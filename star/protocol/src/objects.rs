@@ -25,8 +25,8 @@ use star_core::{
 pub use self::bug::ObjectBug;
 use self::guards::Guards;
 pub(crate) use self::{
-    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, guards::GuardChanges, wall_clock::WallClock,
-    write_time::WriteClock,
+    assembly::Assembly, chunks::Collector, clock_wait::Arrived, expiry::Expiration, guards::GuardChanges,
+    wall_clock::WallClock, write_time::WriteClock,
 };
 use crate::{
     context::{Context, Io},

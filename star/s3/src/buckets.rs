@@ -68,7 +68,7 @@ pub async fn enable_acls(client: &StarClient, name: &str) -> Result<(), S3Error>
     let store = Store::new(client.clone());
     if store.bucket(name).await?.access.ownership.is_none() {
         store
-            .configure_bucket(name, |bucket| _ = bucket.access.ownership.get_or_insert(Ownership::BucketOwnerPreferred))
+            .change_ownership(name, |bucket| _ = bucket.access.ownership.get_or_insert(Ownership::BucketOwnerPreferred))
             .await?;
     }
     Ok(())

@@ -64,6 +64,18 @@ def test_enabling_acls_again_publishes_nothing(tmp_path: Path, bug: str) -> None
         assert fetch(gateway, f"/{bucket.name}").status == 403
 
 
+def test_neither_the_flag_nor_a_restore_revives_an_acl(gateway: Gateway, bucket: Bucket) -> None:
+    set_ownership(bucket)
+    bucket.put("k", ACL="public-read")
+    gateway.star("backup", f"{bucket.name}.bak", "--bucket", bucket.name)
+    bucket.delete_bucket_ownership_controls()
+    with gateway.another("--acls", "--bucket", bucket.name):
+        bucket.put("new", ACL="public-read")
+        assert readable(gateway, bucket) == ["new"]
+    gateway.star("restore", f"{bucket.name}.bak", "--overwrite")
+    assert readable(gateway, bucket) == ["new"]
+
+
 def test_an_object_becomes_private_again(gateway: Gateway, versioned: Bucket) -> None:
     bucket = versioned
     set_ownership(bucket)

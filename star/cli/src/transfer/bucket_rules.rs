@@ -20,9 +20,9 @@ pub(super) async fn commit(
 ) -> Result<CasOutcome, CliError> {
     let staged = Arc::new(staged);
     let outcome = match staged.commit(key, options.clone(), condition).await {
-        Err(refusal) if refusal.is_bucket_rule() => {
-            direct::put(client, key, Arc::clone(&staged), options, condition).await.map_err(|error| explain(&error, refusal))
-        }
+        Err(refusal) if refusal.is_bucket_rule() => direct::put(client, key, Arc::clone(&staged), options, condition)
+            .await
+            .map_err(|error| explain(&error, refusal)),
         // Releasing the chunks would wait as long again for servers that are gone.
         Err(error) if error.retry() => return Err(error.into()),
         outcome => outcome.map_err(CliError::from),
@@ -34,7 +34,11 @@ pub(super) async fn commit(
 }
 
 /// Deletes the object of `key` if `condition` holds. Returns `None` if it has none.
-pub(crate) async fn delete(client: &StarClient, key: &str, condition: Condition) -> Result<Option<CasOutcome>, CliError> {
+pub(crate) async fn delete(
+    client: &StarClient,
+    key: &str,
+    condition: Condition,
+) -> Result<Option<CasOutcome>, CliError> {
     match client.delete(key, condition).await {
         Err(refusal) if refusal.is_bucket_rule() => {
             direct::delete(client, key, condition).await.map_err(|error| explain(&error, refusal))

@@ -4,7 +4,10 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use star::{CasOutcome, ClientError, Condition, StarClient, Version, WriteOptions};
 
-use super::{LONG_BYTES, bucket_rules, input::{Input, SHORT_STREAM_BYTES}};
+use super::{
+    LONG_BYTES, bucket_rules,
+    input::{Input, SHORT_STREAM_BYTES},
+};
 use crate::{error::CliError, interrupt::Interrupt};
 
 /// One write. An interrupt or a failing input ends it before the commit, so the key stays as it was.
@@ -61,7 +64,9 @@ impl Upload<'_> {
 
     /// Stores the input with its options, in chunks if it is long. Also returns its length.
     pub(crate) async fn stream(self, mut input: Input) -> Result<(CasOutcome, u64), CliError> {
-        if !input.is_long() && let Some(value) = self.interrupt.guard(input.read_all(LONG_BYTES)).await? {
+        if !input.is_long()
+            && let Some(value) = self.interrupt.guard(input.read_all(LONG_BYTES)).await?
+        {
             let length = value.len() as u64;
             self.progress.inc(length);
             let value = Bytes::from(value);

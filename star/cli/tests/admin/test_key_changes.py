@@ -53,7 +53,7 @@ def admin_of(site: Site) -> tuple[str, Key]:
 @pytest.mark.long
 def test_an_admin_edits_and_rotates_a_key(star: Deployment, closed_server: str, page: Page) -> None:
     root = json.loads((star.directory / "root.key").read_text())
-    rights = {"read": ["img/", "two\nlines/", "team*"], "write": ["shop/"], "admin": False, "add": [""]}
+    rights = {"read": ["img/", "team*", "two\nlines/"], "write": ["shop/"], "admin": False, "add": [""]}
     page.goto(f"http://{closed_server}/#keys")
     page.get_by_label("Key file").set_input_files(star.directory / "root.key")
     shop = "tr:has(b bdi:text-is('shop'))"

@@ -234,7 +234,9 @@ impl<S: Store> StarNode<S> {
 
 /// Keeps a client from setting a guard by a reference to its run.
 fn check_unreserved(runs: impl IntoIterator<Item = RunId>) -> Result<(), ResponseBody> {
-    ensure(!runs.into_iter().any(Guard::is_run), ErrorCode::BadRequest, || "a run's id is reserved; use a random one".into())
+    ensure(!runs.into_iter().any(Guard::is_run), ErrorCode::BadRequest, || {
+        "a run's id is reserved; use a random one".into()
+    })
 }
 
 fn check_run_count(runs: usize) -> Result<(), ResponseBody> {

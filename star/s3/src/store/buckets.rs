@@ -204,7 +204,12 @@ impl Store {
     }
 
     /// Replaces a bucket's record, unless it has changed since `old`. A guard is set before its rules, and removed after them.
-    pub(super) async fn write_bucket(&self, old: Option<&Bucket>, new: &Bucket, space: Space) -> Result<Option<Version>> {
+    pub(super) async fn write_bucket(
+        &self,
+        old: Option<&Bucket>,
+        new: &Bucket,
+        space: Space,
+    ) -> Result<Option<Version>> {
         let key = Records::Bucket.key(&new.name, "");
         let write = self.write_record(&key, new, old.map_or(Version(0), |old| old.version), space);
         if old.is_some_and(Bucket::has_rules) == new.has_rules() {

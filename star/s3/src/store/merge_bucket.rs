@@ -31,6 +31,8 @@ fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
         (kept, _) => kept,
     };
     merged.not_by_admin.clone_from(&live.not_by_admin);
+    // An earlier generation would publish objects that are private on one side.
+    merged.access.acl_generation = live.access.acl_generation.max(saved.access.acl_generation);
     merged
 }
 

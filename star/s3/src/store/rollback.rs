@@ -18,7 +18,8 @@ const CONTENT_MISSING: &str = "the content of its version of that time is missin
 const REPLACED_NATIVELY: &str = "a native client wrote its object of that time, and has replaced it";
 const SEVERAL_DELETED: &str = "several of its versions from around that time were deleted, or have expired";
 const UNDATED: &str = "a native client wrote it with the time of a file, so the time of the write is unknown";
-const CHANGED_NATIVELY: &str = "a native client changed it next, and an earlier native change would have left no record";
+const CHANGED_NATIVELY: &str =
+    "a native client changed it next, and an earlier native change would have left no record";
 const BEFORE_BUCKET: &str = "the bucket was created later, and has no version that old";
 const UNVERSIONED: &str = "it was written later without versioning, which keeps no earlier object";
 const MAY_HAVE_EXPIRED: &str = "it has no version that old, and a lifecycle rule may have removed one";
