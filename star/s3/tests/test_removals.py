@@ -101,3 +101,22 @@ def test_pruning_keeps_restrictions_until_the_file_names_them(site: Gateway) -> 
     apply(site, with_lines("policy = false\npublic_access_block = false") + "expires = false")
     assert "OK" not in (outcome(photos.get_bucket_policy), outcome(photos.get_public_access_block))
     assert listed_keys(site)["app"]["expires_ms"] is None
+
+
+def test_the_restore_of_an_older_run_omits_keys_that_a_later_one_shows_as_revoked(
+    site: Gateway, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "passphrase").write_text("correct horse battery staple")
+    monkeypatch.setenv("STAR_REPO", str(tmp_path / "repository"))
+    monkeypatch.setenv("STAR_REPO_PASSPHRASE_FILE", str(tmp_path / "passphrase"))
+    site.add_key("--read", "photos/", name="kept")
+    site.star("repo", "init")
+    older = json.loads(site.star("backup", "--json").splitlines()[-1])["run"]
+    site.star("keys", "revoke", "app")
+    site.star("backup")
+
+    site.star("repo", "site", "new/data", "--run", older)
+    with single(tmp_path / "new", "--data", "data") as new:
+        new.star("restore", "--site", "--run", older)
+        assert list(listed_keys(new)) == ["kept"]
+        assert "was revoked" in apply(new, APP.replace("app.secret", "../app.secret"), code=2).err

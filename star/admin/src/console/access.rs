@@ -26,7 +26,7 @@ impl Caller {
         if let Some(own) = gateway_key(state)
             && presented_key(request.header("x-star-key")).is_some_and(|login| login == *own)
             && let Ok(keyring) = Box::pin(state.console.gateway.keyring(state)).await
-            && keyring.keys.iter().any(|key| key.id == own.id)
+            && (keyring.keys.iter().any(|key| key.id == own.id) || keyring.revoked.contains(&own.secret))
         {
             state.console.is_gateway_key_replaced.set(true);
         }

@@ -89,6 +89,13 @@ pub(super) fn last_with_keys(runs: &[Run], other: &RunRecord) -> Option<RunId> {
     runs.iter().rfind(|run| run.record.as_ref().is_some_and(has_keys)).map(|run| run.id)
 }
 
+/// Returns the client keys of the latest run that has readable ones, if that is later than `chosen`.
+pub(crate) fn newest_keys(runs: &[Run], chosen: RunId) -> Option<Keyring> {
+    // A run whose keys are unreadable has no revocations to offer.
+    let keys_of = |run: &Run| Site::decode(run.record.as_ref()?.site.as_deref()).ok()?.keys?.keyring().ok();
+    runs.iter().rev().take_while(|run| run.id != chosen).find_map(keys_of)
+}
+
 impl Site {
     /// Parses and validates a record. The parser's errors are dropped, because they may quote a secret.
     fn decode(saved: Option<&[u8]>) -> Result<Self, CliError> {

@@ -8,6 +8,7 @@ use star_backup::{
     repository::{RunId, format::RunRecord},
     restore::{Options, RunSource},
 };
+use star_core::security::Keyring;
 
 use super::{RestoreArgs, check_access, print_flaw, report, require_match, restore};
 use crate::{
@@ -41,7 +42,8 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     total_bytes.set(source.total_bytes());
     require_match(options, source.has_matches(), &format!("run {id}"))?;
     progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
-    let site_error = progress.bar.suspend(|| restore_site(global, args, &record))?;
+    let newer_keys = if args.site { site::newest_keys(&repository.runs()?, id) } else { None };
+    let site_error = progress.bar.suspend(|| restore_site(global, args, &record, newer_keys.as_ref()))?;
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
     let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress.bar)? else {
@@ -86,12 +88,17 @@ fn warn_of_narrow_run(id: RunId, record: &RunRecord, prefix: &str) {
 }
 
 /// Restores the settings and the keys with --site.
-fn restore_site(global: &GlobalArgs, args: &RestoreArgs, record: &RunRecord) -> Result<Option<CliError>, CliError> {
+fn restore_site(
+    global: &GlobalArgs,
+    args: &RestoreArgs,
+    record: &RunRecord,
+    newer_keys: Option<&Keyring>,
+) -> Result<Option<CliError>, CliError> {
     if !args.site {
         return Ok(None);
     }
     connection::runtime()?.block_on(async {
         let client = connection::transfer_client(global, &args.connect).await?;
-        Box::pin(site::restore(global, &client, &record.header, record.site.as_deref(), args.dry_run)).await
+        Box::pin(site::restore(global, &client, &record.header, record.site.as_deref(), newer_keys, args.dry_run)).await
     })
 }

@@ -8,7 +8,7 @@ use star_backup::repository::format::Header;
 use star_control::{Plane, Revision, key_index, settings::Setting};
 use star_core::{
     config::Config,
-    security::{KeyRecord, Keyring},
+    security::{KeyRecord, Keyring, Secret},
 };
 
 use super::{
@@ -50,10 +50,12 @@ pub(crate) async fn restore(
     client: &StarClient,
     header: &Header,
     saved: Option<&[u8]>,
+    newer_keys: Option<&Keyring>,
     dry_run: bool,
 ) -> Result<Option<CliError>, CliError> {
     let site = Site::decode(saved)?;
-    let keyring = site.keys.as_ref().map(Keys::keyring).transpose()?.unwrap_or_default();
+    let mut keyring = site.keys.as_ref().map(Keys::keyring).transpose()?.unwrap_or_default();
+    let revoked = newer_keys.map(|newer| remove_revoked(&mut keyring, newer)).unwrap_or_default();
     let config = settings::load(global)?;
     let mut survey = Box::pin(Survey::read(client)).await?;
     if survey.state.cluster == header.cluster {
@@ -77,16 +79,17 @@ pub(crate) async fn restore(
     }
     if !keyring.keys.is_empty() {
         output::note(format!(
-            "warning: keys that were revoked after {} {} back. Revoke them again with `star keys revoke NAME`. \
-             Repeat later changes of rights and secrets too",
-            output::time(header.started_ms),
-            if dry_run { "would be" } else { "are" }
+            "warning: keys that were revoked after the last backup {} back. Revoke them again with `star keys revoke NAME`. \
+             Repeat the changes of rights and secrets since {} too",
+            if dry_run { "would be" } else { "are" },
+            output::time(header.started_ms)
         ));
     }
 
     let mut changes = Changes::default();
     Box::pin(restore_settings(&plane, &site, &survey, dry_run, &mut changes)).await;
     changes.differences.extend(fixed_differences(&site, &survey));
+    changes.differences.extend(revoked.iter().map(|name| format!("the key {name}, whose secret was revoked later")));
     for difference in &changes.differences {
         output::note(format!("warning: not restored: {}", output::printable(difference)));
     }
@@ -130,6 +133,18 @@ pub(crate) async fn refuse_open_cluster(client: &StarClient) -> Result<(), CliEr
         .hint("nothing was changed. Remove [cluster] open, or run `star keys require`. --allow-open publishes the objects"))
 }
 
+/// Applies the revocations of a `newer` keyring to a saved one. Returns the names of the keys that it removes.
+fn remove_revoked(saved: &mut Keyring, newer: &Keyring) -> Vec<String> {
+    let is_revoked = |id: &str, secret: &Secret| {
+        newer.revoked.contains(secret) && !newer.keys.iter().any(|key| key.id == id && key.has_secret(secret))
+    };
+    saved.revoked.merge(&newer.revoked);
+    for key in &mut saved.keys {
+        key.old_secret.take_if(|old| is_revoked(&key.id, &old.secret));
+    }
+    saved.keys.extract_if(.., |key| is_revoked(&key.id, &key.secret)).map(|key| key.name).collect()
+}
+
 /// Connects with the key folder, if the servers have one. Fails if they lack the saved one, or should require keys and do not.
 async fn connect_admin<'a>(
     global: &'a GlobalArgs,
@@ -162,12 +177,12 @@ async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: 
     let not_new = |why: &str| {
         let mut hint = "nothing was changed. Omit --site to restore only objects and buckets".to_owned();
         if site.keys.is_some() {
-            hint = format!("{hint}. `star keys import` adds all keys of the {EXPORT_FILE} from `star repo site`");
+            hint = format!("{hint}. `star keys import` adds the keys of the {EXPORT_FILE} from `star repo site`");
         }
         CliError::new(format!("--site needs a new cluster, and this one {why}")).hint(hint)
     };
     let missing = missing_keys(revision, &present, saved).map_err(|why| not_new(&why))?;
-    if missing == 0 {
+    if missing == 0 && saved.revoked.json_bytes() == 0 {
         return Ok(0);
     }
     let add = |keyring: &mut Keyring| {
@@ -176,7 +191,7 @@ async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: 
         }
         import::add_missing(keyring, saved);
         // The denies must bind these keys before the buckets' policies are back. From then on, they are derived from those.
-        if keyring.deny_rules.is_empty() {
+        if missing > 0 && keyring.deny_rules.is_empty() {
             keyring.deny_rules.clone_from(&saved.deny_rules);
         }
         Ok(())
@@ -203,7 +218,7 @@ fn missing_keys(revision: Revision, present: &Keyring, saved: &Keyring) -> Resul
     }
     let missing = saved.keys.iter().filter(|key| !import::has_key(present, key)).map(|key| key.name.as_str());
     let missing: Vec<_> = missing.collect();
-    // A revocation leaves no record but the document's revision. It takes two writes to add a key and to revoke it, and one to set
+    // The record of revocations is bounded, but the document's revision is not. It takes two writes to add a key and to revoke it, and one to set
     // `is_required`. All saved keys are added with one write, so a cluster that has only some has revoked the others.
     let revision_after_revocation = 2 + u64::from(present.is_required.is_some());
     let may_have_revoked = revision.0 >= revision_after_revocation || !present.keys.iter().all(is_automatic);
