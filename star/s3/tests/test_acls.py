@@ -145,10 +145,13 @@ def test_an_unsigned_request_may_expect_an_owner(gateway: Gateway, bucket: Bucke
 
 def test_only_an_admin_enables_acls_in_a_new_bucket(gateway: Gateway) -> None:
     writer = gateway.client(gateway.add_key("--write", "test-"))
-    for client, expected in [(writer, []), (gateway.client(), ["k"])]:
-        bucket = Bucket.create(client, ObjectOwnership="ObjectWriter")
-        bucket.put("k", ACL="public-read")
-        assert readable(gateway, bucket) == expected
+    with refused(403, "AccessDenied"):
+        Bucket.create(writer, "test-acls-of-a-writer", ObjectOwnership="ObjectWriter")
+    bucket = Bucket(gateway.client(), "test-acls-of-a-writer")
+    assert outcome(bucket.keys) == "NoSuchBucket"
+    bucket.create_bucket(ObjectOwnership="ObjectWriter")
+    bucket.put("k", ACL="public-read")
+    assert readable(gateway, bucket) == ["k"]
 
 
 def test_flags_for_web_applications(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use star_client::StarClient;
 use star_core::security::DenyRule;
 
-use super::{acl, buckets, cors, lifecycle, lock, policy, public_access, tagging};
+use super::{acl, buckets, cors, elements, lifecycle, lock, policy, public_access, tagging};
 use crate::{
     error::{Result, S3Error},
     http::{Response, xml::Element},
@@ -57,9 +57,15 @@ pub async fn read_all(client: &StarClient) -> Result<Vec<Stored>, S3Error> {
 /// Fails if no bucket accepts these lifecycle rules, CORS rules or tags. It accepts any other document.
 pub fn check_document(root: &Element) -> Result<(), S3Error> {
     match &*root.name {
-        "LifecycleConfiguration" => rules::parse(root).map(drop),
-        "CORSConfiguration" => cors::validate(root),
-        "Tagging" => tagging::from_xml(root, tagging::ON_BUCKET_MAX).map(drop),
+        "LifecycleConfiguration" => {
+            elements::check("PutBucketLifecycleConfiguration", root)?;
+            rules::parse(root).map(drop)
+        }
+        "CORSConfiguration" => elements::check("PutBucketCors", root).and_then(|()| cors::validate(root)),
+        "Tagging" => {
+            elements::check("PutBucketTagging", root)?;
+            tagging::from_xml(root, tagging::ON_BUCKET_MAX).map(drop)
+        }
         _ => Ok(()),
     }
 }

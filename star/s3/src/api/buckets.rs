@@ -1,9 +1,9 @@
 //! Creates, lists and describes buckets.
 
-use super::{Call, acl, policy};
+use super::{Call, acl, policy, tagging};
 use crate::{
     body::Source,
-    error::{Code, Result, S3Error, ensure},
+    error::{Code, Result, ensure},
     http::{Response, text::iso_time, xml::Element},
     policy::{Action, Attempt, Right},
     store::{Acl, Bucket, Ownership, Restriction, Versioning},
@@ -18,20 +18,21 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     }
     let acl = acl::parse_header(&call.request)?;
     let asked = call.request.header("x-amz-object-ownership").and_then(Ownership::parse);
-    let ownership = asked.filter(|ownership| call.is_admin() || !ownership.enables_acls());
-    let ownership = ownership.or(call.settings().enables_acls.then_some(Ownership::BucketOwnerPreferred));
+    let may_enable_acls = call.is_admin() || call.settings().enables_acls;
+    let enables_acls = asked.is_some_and(Ownership::enables_acls);
+    ensure!(may_enable_acls || !enables_acls, AccessDenied, "only an admin key may enable ACLs");
+    let ownership = asked.or(call.settings().enables_acls.then_some(Ownership::BucketOwnerPreferred));
     let has_object_lock = call.request.is_true("x-amz-bucket-object-lock-enabled");
     let configuration = call.read_xml(source).await?;
     let region = configuration.text_of("LocationConstraint").filter(|region| !region.is_empty());
     ensure!(region.is_none_or(|region| region.len() <= 64), InvalidArgument, "the region's name is too long");
-    if configuration.child("Tags").is_some_and(|tags| !tags.children.is_empty()) {
-        return Err(S3Error::unsupported("tags in CreateBucket. Use PutBucketTagging"));
-    }
+    let tags = tagging::from_list(configuration.child("Tags"), tagging::ON_BUCKET_MAX)?;
     let acl = if ownership.is_some_and(Ownership::enables_acls) { acl } else { Acl::Private };
     let settings = [
         (has_object_lock, Action::PutBucketObjectLockConfiguration),
         (has_object_lock, Action::PutBucketVersioning),
         (acl != Acl::Private, Action::PutBucketAcl),
+        (!tags.is_empty(), Action::PutBucketTagging),
     ];
     for (_, action) in settings.into_iter().filter(|(is_asked, _)| *is_asked) {
         call.authorize(found, action, name)?;
@@ -39,8 +40,13 @@ pub(super) async fn create(call: &Call, found: Option<&Bucket>, source: &mut Sou
     // As in Amazon's first region, creating a bucket again is no error, unless that would drop a setting.
     let is_new = call.store().create_bucket(name, region.map(str::to_owned), has_object_lock, call.is_admin()).await?;
     call.record.set_changes_bucket(is_new);
-    if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private) {
+    let has_tags = tags.is_empty() || found.is_some_and(|bucket| bucket.tags == tags);
+    let has_ownership = asked.is_none() || found.is_some_and(|bucket| bucket.access.ownership == asked);
+    if !is_new && (has_object_lock || region.is_some() || acl != Acl::Private || !has_tags || !has_ownership) {
         return Err(exists());
+    }
+    if is_new && !tags.is_empty() {
+        call.configure(|bucket| bucket.tags.clone_from(&tags)).await?;
     }
     if is_new && ownership.is_some() {
         let set = |bucket: &mut Bucket| {
@@ -139,9 +145,6 @@ pub(super) fn versioning(bucket: &Bucket) -> Response {
 }
 
 pub(super) async fn set_versioning(call: &Call, configuration: &Element) -> Result<Response> {
-    if configuration.text_of("MfaDelete") == Some("Enabled") {
-        return Err(S3Error::unsupported("MFA delete"));
-    }
     let versioning = match configuration.required("Status")? {
         "Enabled" => Versioning::Enabled,
         "Suspended" => Versioning::Suspended,

@@ -2,6 +2,7 @@
 
 use std::{cell::Cell, rc::Rc};
 
+use super::{elements, operation};
 use crate::{
     Settings,
     access_log::Record,
@@ -76,10 +77,11 @@ impl Call {
         self.store().configure_bucket(&self.request.bucket, change).await
     }
 
-    /// Reads the body as XML. An empty body is an empty element.
+    /// Reads the body as XML, and refuses elements that the operation would not apply. An empty body is an empty element.
     pub(super) async fn read_xml(&self, source: &mut Source) -> Result<Element> {
         let document = self.read_document(source).await?;
-        if document.is_empty() { Ok(Element::new("the body")) } else { Element::parse(&document) }
+        let root = if document.is_empty() { Element::new("the body") } else { Element::parse(&document)? };
+        elements::check(operation::name(&self.request), &root).map(|()| root)
     }
 
     pub(super) async fn read_document(&self, source: &mut Source) -> Result<Vec<u8>> {

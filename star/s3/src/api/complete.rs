@@ -26,7 +26,7 @@ type Named = BTreeMap<u64, Element>;
 
 fn parse(list: Element) -> Result<Named> {
     let mut named = Named::new();
-    for part in list.children.into_iter().filter(|child| child.name == "Part") {
+    for part in list.children {
         part.required("PartNumber").and(part.required("ETag"))?;
         let number = part.parsed("PartNumber")?.unwrap_or(0);
         ensure!(named.keys().next_back() <= Some(&number), InvalidPartOrder, "the parts must be in ascending order");
@@ -138,10 +138,12 @@ fn select(stored: Vec<Part>, named: &Named) -> Result<Vec<Part>> {
     let mut stored: BTreeMap<_, _> = stored.into_iter().map(|part| (part.number, part)).collect();
     let find = |(number, given): (&u64, &Element)| {
         let is_same = |part: &Part| {
-            let is_right = |checksum: &Checksum| {
-                given.text_of(checksum.algorithm.element()).is_none_or(|value| ["", &checksum.value].contains(&value))
+            let is_right = |field: &Element| {
+                let stored = part.object.meta.checksum.as_ref();
+                stored.is_some_and(|stored| field.name == stored.algorithm.element() && field.text == stored.value)
             };
-            part.object.meta.etag == part_etag(given) && part.object.meta.checksum.as_ref().is_none_or(is_right)
+            let is_checksum = |field: &&Element| field.name.starts_with("Checksum") && !field.text.is_empty();
+            part.object.meta.etag == part_etag(given) && given.children.iter().filter(is_checksum).all(is_right)
         };
         let invalid =
             || Code::InvalidPart.because(format!("part {number} was not uploaded, or has another ETag or checksum"));
@@ -173,11 +175,19 @@ fn describe(request: &Request, upload: &Upload, parts: &[Part]) -> Result<Object
         object.meta.checksum = Some(Checksum::of_parts(method, &values.clone().zip(sizes).collect::<Vec<_>>()));
         object.meta.part_checksums = values.map(str::to_owned).collect();
     }
+    let checksum = object.meta.checksum.as_ref();
+    for (header, actual) in [
+        ("x-amz-checksum-algorithm", checksum.map(|checksum| checksum.algorithm.name())),
+        ("x-amz-checksum-type", checksum.map(Checksum::kind)),
+    ] {
+        let is_same = |value: &str| value.eq_ignore_ascii_case(actual.unwrap_or_default()) || value.is_empty();
+        ensure!(request.header(header).is_none_or(is_same), BadDigest, "the upload was created with another {header}");
+    }
     for algorithm in
         request.header_names().filter_map(|name| Algorithm::parse(name.strip_prefix("x-amz-checksum-")?).ok())
     {
         let expected = request.header(algorithm.header()).and_then(|value| value.split('-').next());
-        let computed = object.meta.checksum.as_ref().filter(|checksum| checksum.algorithm == algorithm);
+        let computed = checksum.filter(|checksum| checksum.algorithm == algorithm);
         ensure!(
             computed.is_some(),
             InvalidRequest,

@@ -44,11 +44,7 @@ fn texts<'a>(rule: &'a Element, name: &'static str) -> impl Iterator<Item = &'a 
 }
 
 pub(crate) fn validate(configuration: &Element) -> Result<()> {
-    for rule in configuration.rules("CORSRule", RULES_MAX)? {
-        rule.allow_only(
-            &["ID", "MaxAgeSeconds"],
-            &["AllowedOrigin", "AllowedMethod", "AllowedHeader", "ExposeHeader"],
-        )?;
+    for rule in configuration.rules(RULES_MAX)? {
         rule.required("AllowedOrigin").and(rule.required("AllowedMethod")).and(rule.parsed::<u32>("MaxAgeSeconds"))?;
         for method in texts(rule, "AllowedMethod") {
             ensure!(METHODS.contains(&method), InvalidRequest, "a rule cannot allow the method {method:?}");

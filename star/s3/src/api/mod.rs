@@ -10,9 +10,11 @@ mod complete;
 mod copy;
 pub(crate) mod cors;
 mod delete;
+mod elements;
 mod get;
 mod headers;
 pub(crate) mod health;
+mod inputs;
 mod label_access;
 mod lifecycle;
 mod list;
@@ -28,7 +30,6 @@ pub(crate) mod rollback;
 mod routes;
 mod sts;
 mod tagging;
-mod unsupported;
 
 use std::rc::Rc;
 
@@ -75,6 +76,11 @@ pub(crate) async fn respond(
     let mut code = None;
     let mut is_for_sts = false;
     let handle = async {
+        if uri.path().starts_with("/v20180820/") && head.headers.contains_key("x-amz-account-id") {
+            // S3 Control has the errors of STS. After this one, Terraform's provider reads and writes tags with S3.
+            is_for_sts = true;
+            return Err(Code::MethodNotAllowed.because("Star does not support S3 Control. Use the operations of S3"));
+        }
         let mut request = Request::new(head, settings)?;
         request.is_secure |= settings.tls.is_some() || caller.is_some();
         let name = operation::name(&request);

@@ -6,9 +6,9 @@ use hyper::StatusCode;
 use star_core::Clock;
 
 use super::{
-    Call, headers,
+    Call, elements, headers, inputs,
     put::{self, BODY_BYTES_MAX, Sink},
-    tagging, unsupported,
+    tagging,
 };
 use crate::{
     access_log::Record,
@@ -59,6 +59,7 @@ pub(super) async fn upload(
     let verified = keys.with_current(|keys| post_policy::verify(&fields, keys, Clock.unix_ms())).await;
     let (identity, sizes) = verified.inspect_err(|_| record.set_refused(claim::of_form(&fields, keys)))?;
     record.set_verified(identity.key.clone());
+    inputs::check_form(&request, &fields)?;
 
     // The form's policy is about the key as it was signed, and the bucket's policy about the stored one.
     let key = request.stored_key(&key);
@@ -77,12 +78,15 @@ pub(super) async fn upload(
             request.set_header(name, value)?;
         }
     }
-    unsupported::check(&request)?;
+    inputs::check(&request)?;
     let call = Call::new(worker, request, identity, record.clone());
     let target = call.target(Action::PutObject, &call.request.bucket, &key).await?;
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     if let Some(document) = fields.get("tagging") {
-        object.meta.labels.tags = tagging::from_xml(&Element::parse(document.as_bytes())?, tagging::ON_OBJECT_MAX)?;
+        let document = Element::parse(document.as_bytes())?;
+        elements::check("PutObjectTagging", &document)?;
+        ensure!(object.meta.labels.tags.is_empty(), InvalidArgument, "the form has both tagging and x-amz-tagging");
+        object.meta.labels.tags = tagging::from_xml(&document, tagging::ON_OBJECT_MAX)?;
         object.check_size()?;
     }
     call.authorize_labels(&target, &object.meta.labels)?;
@@ -105,6 +109,14 @@ pub(super) async fn upload(
             break;
         }
         form.push(&source.next().await?.ok_or_else(|| malformed("it ends inside its file"))?);
+    }
+    while !form.read_trailing_fields()? {
+        let Some(bytes) = source.next().await? else { break };
+        form.push(&bytes);
+    }
+    let late = form.fields.keys().find(|name| *name == "file" || inputs::is_applied_field(name));
+    if let Some(name) = late {
+        return Err(malformed(&format!("the field {name:?} follows the file, which must be the last")));
     }
     let staged = sink.finish(&[], &mut object).await?;
     let conditions = Preconditions { is_add_only: target.is_add_only, ..Preconditions::default() };

@@ -23,7 +23,6 @@ pub(super) fn block(bucket: &Bucket) -> Result<Response> {
 }
 
 fn parse_block(configuration: &Element) -> Result<PublicAccessBlock> {
-    configuration.allow_only(&FLAGS, &[])?;
     let flag = |index: usize| match configuration.text_of(FLAGS[index]) {
         Some(text) => text
             .trim()
@@ -67,7 +66,6 @@ pub(super) fn ownership(bucket: &Bucket) -> Result<Response> {
 }
 
 pub(super) async fn set_ownership(call: &Call, controls: &Element) -> Result<Response> {
-    controls.allow_only(&["Rule"], &[])?;
     let ownership = controls.child("Rule").and_then(|rule| Ownership::parse(rule.text_of("ObjectOwnership")?.trim()));
     let ownership = ownership.ok_or_else(|| {
         Code::MalformedXML.because("ObjectOwnership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter")

@@ -93,7 +93,6 @@ async fn check_quota(call: &Call, target: &Target, length: u64, receipt: Option<
 }
 
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
-    ensure!(call.request.version_id()?.is_none(), InvalidArgument, "a write cannot name a version");
     let mut object = headers::new_object(&call.request, &target.bucket)?;
     call.authorize_labels(target, &object.meta.labels)?;
     let call_id = call.request.header(INVOCATION_ID).filter(|id| !id.is_empty());

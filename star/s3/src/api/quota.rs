@@ -24,7 +24,6 @@ pub(super) async fn get(call: &Call, bucket: &Bucket) -> Result<Response> {
 }
 
 pub(super) async fn set(call: &Call, document: &Element) -> Result<Response> {
-    document.allow_only(&["Bytes", "Objects", "Usage"], &[])?;
     let quota = Quota { bytes: document.parsed("Bytes")?, objects: document.parsed("Objects")? };
     ensure!(quota != Quota::default(), MalformedXML, "a quota needs Bytes or Objects");
     Ok(respond(Some(quota), call.store().set_quota(&call.request.bucket, Some(quota)).await?))

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Call, acl, attributes, buckets, complete, copy, cors, delete, get, lifecycle, list, lock, multipart, policy,
-    public_access, put, quota, tagging, unsupported,
+    Call, acl, attributes, buckets, complete, copy, cors, delete, get, inputs, lifecycle, list, lock, multipart,
+    policy, public_access, put, quota, tagging,
 };
 use crate::{
     body::Source,
@@ -46,7 +46,7 @@ type Operation<'a> = (&'a str, &'a str);
 
 pub(super) async fn route(call: &Rc<Call>, source: &mut Source) -> Result<Response> {
     let request = &call.request;
-    unsupported::check(request)?;
+    inputs::check(request)?;
     acl::check_expected_owner(call)?;
     let mut named = SUBRESOURCES.into_iter().filter(|name| request.parameter(name).is_some());
     let operation = (request.method.as_str(), named.next().unwrap_or_default());
@@ -190,8 +190,6 @@ async fn on_object(call: &Rc<Call>, operation: Operation<'_>, source: &mut Sourc
         call.authorize_upload(target, action, id)?;
     }
     let is_copy = request.header(copy::SOURCE).is_some();
-    let is_part = operation == ("PUT", "uploadId") || request.method.is_safe();
-    ensure!(is_part || request.parameter("partNumber").is_none(), InvalidArgument, "partNumber needs an uploadId");
     let work: LocalBoxFuture<'_, Result<Response>> = match operation {
         ("GET" | "HEAD", "") => get::object(call, target).boxed_local(),
         ("PUT", "") if is_copy => copy::object(call, target).boxed_local(),

@@ -33,8 +33,13 @@ pub(super) fn from_header(request: &Request) -> Result<Tags> {
 
 pub(super) fn from_xml(tagging: &Element, limit: usize) -> Result<Tags> {
     tagging.required("TagSet")?;
+    from_list(tagging.child("TagSet"), limit)
+}
+
+/// Parses an element whose children are tags.
+pub(super) fn from_list(list: Option<&Element>, limit: usize) -> Result<Tags> {
     let pair = |tag: &Element| Ok((tag.required("Key")?.to_owned(), tag.required("Value")?.to_owned()));
-    validate(tagging.all("TagSet").flat_map(|set| &set.children).map(pair).collect::<Result<_>>()?, limit)
+    validate(list.into_iter().flat_map(|list| &list.children).map(pair).collect::<Result<_>>()?, limit)
 }
 
 fn respond(tags: &Tags) -> Response {

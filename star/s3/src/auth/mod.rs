@@ -18,7 +18,7 @@ use crate::{
     body::checksum::{Algorithm, Hasher},
     error::{Code, Result, ensure},
     http::{
-        Request,
+        Request, query,
         text::{DAY_MS, iso_time},
     },
 };
@@ -66,7 +66,10 @@ fn move_parameters(request: &mut Request) -> Result<()> {
         // The JavaScript SDK signs the checksum of an empty body into its URLs.
         let algorithm = name.strip_prefix("x-amz-checksum-").and_then(|name| Algorithm::parse(name).ok());
         let is_ignored = algorithm.is_some_and(|algorithm| Hasher::new(algorithm).finish().value == value);
-        if name.starts_with("x-amz-") && (!is_ignored || request.parameter("Signature").is_some()) {
+        let is_v2 = request.parameter("Signature").is_some();
+        // Version 2 does not sign these as parameters.
+        let is_missing = !is_v2 && query::is_repeated_header(&name) && request.header(&name).is_none();
+        if name.starts_with("x-amz-") && (!is_ignored || is_v2) || is_missing {
             request.set_header(&name, &value)?;
         }
     }

@@ -1,4 +1,4 @@
-//! Decodes `multipart/form-data`: short fields, and then one file as a stream. S3 ignores what follows the file.
+//! Decodes `multipart/form-data`: short fields, and then one file as a stream.
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memmem;
@@ -115,6 +115,20 @@ impl Decoder {
             self.state = State::End;
         }
         self.buffer.split_to(end.unwrap_or(self.buffer.len().saturating_sub(self.delimiter.len()))).freeze()
+    }
+
+    /// Decodes the buffered fields behind the complete file into [`Self::fields`], and returns whether no more need to be read.
+    pub(crate) fn read_trailing_fields(&mut self) -> Result<bool> {
+        if self.state == State::End {
+            self.state = State::Value(None);
+        }
+        let has_file = match self.read_fields() {
+            // The last boundary.
+            Err(_) if self.state == State::Headers && self.buffer.starts_with(b"--") => return Ok(true),
+            result => result?,
+        };
+        self.fields.extend(has_file.then(|| ("file".to_owned(), String::new())));
+        Ok(has_file)
     }
 
     pub(crate) fn is_complete(&self) -> bool {

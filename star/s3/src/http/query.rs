@@ -15,8 +15,6 @@ const PARAMETERS: &[&str] = &[
     "Expires",
     "Signature",
     "bucket-region",
-    "content-md5",
-    "content-type",
     "continuation-token",
     "delimiter",
     "encoding-type",
@@ -35,16 +33,18 @@ const PARAMETERS: &[&str] = &[
     "upload-id-marker",
     "version-id-marker",
     "versionId",
-    // The JavaScript SDK 2 repeats these headers in presigned URLs.
-    "Cache-Control",
-    "Content-MD5",
-    "Content-Type",
 ];
+
+/// Returns whether a parameter is one of the headers that SDKs repeat in presigned URLs.
+pub(crate) fn is_repeated_header(name: &str) -> bool {
+    ["cache-control", "content-md5", "content-type"].iter().any(|header| name.eq_ignore_ascii_case(header))
+}
 
 /// Returns whether a supported operation has this parameter.
 pub(crate) fn is_supported(name: &str) -> bool {
     PARAMETERS.contains(&name)
         || SUBRESOURCES.contains(&name)
+        || is_repeated_header(name)
         || ["x-", "X-", "response-"].iter().any(|prefix| name.starts_with(prefix))
 }
 

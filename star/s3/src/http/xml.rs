@@ -192,27 +192,9 @@ impl Element {
             .transpose()
     }
 
-    /// Returns the children of a configuration, which must be 1 to `limit` rules with this name.
-    pub(crate) fn rules(&self, name: &str, limit: usize) -> Result<&[Self]> {
-        self.allow_only(&[], &[name])?;
+    /// Returns the children of a configuration, which must be 1 to `limit` rules.
+    pub(crate) fn rules(&self, limit: usize) -> Result<&[Self]> {
         ensure!((1..=limit).contains(&self.children.len()), MalformedXML, "there must be 1 to {limit} rules");
         Ok(&self.children)
-    }
-
-    /// Refuses children other than `once` and `repeated`. Ignoring a misspelled filter could delete the wrong objects.
-    pub(crate) fn allow_only(&self, once: &[&'static str], repeated: &[&str]) -> Result<()> {
-        ensure!(self.text.trim().is_empty(), MalformedXML, "{} must not contain text", self.name);
-        for Self { name, .. } in &self.children {
-            ensure!(
-                once.contains(&&**name) || repeated.contains(&&**name),
-                MalformedXML,
-                "{} cannot contain {name}",
-                self.name
-            );
-        }
-        for name in once {
-            ensure!(self.all(name).count() <= 1, MalformedXML, "{} contains {name} twice", self.name);
-        }
-        Ok(())
     }
 }

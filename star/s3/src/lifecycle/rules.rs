@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use star_core::Clock;
 
 use crate::{
-    error::{Code, Result, S3Error, ensure},
+    error::{Code, Result, ensure},
     http::{
         text::{DAY_MS, parse_iso_time},
         xml::Element,
@@ -14,7 +14,6 @@ use crate::{
 };
 
 const RULES_MAX: usize = 1000;
-const CONDITIONS: [&str; 3] = ["Prefix", "ObjectSizeGreaterThan", "ObjectSizeLessThan"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
@@ -38,11 +37,11 @@ pub(super) fn after_days(since_ms: u64, days: u64, day_ms: u64) -> u64 {
     since_ms.div_ceil(day_ms).saturating_add(days).saturating_mul(day_ms)
 }
 
-/// Validates a configuration, and returns its enabled rules.
+/// Validates the values of a configuration, and returns its enabled rules. `api::elements` checks the names of its elements.
 pub(crate) fn parse(configuration: &Element) -> Result<Vec<Rule>> {
     let mut ids = BTreeSet::new();
     let mut rules = Vec::new();
-    for element in configuration.rules("Rule", RULES_MAX)? {
+    for element in configuration.rules(RULES_MAX)? {
         let rule = Rule::parse(element)?;
         let status = element.required("Status")?;
         ensure!(["Enabled", "Disabled"].contains(&status), MalformedXML, "Status must be Enabled or Disabled");
@@ -72,24 +71,16 @@ fn positive(element: &Element, name: &'static str) -> Result<Option<u64>> {
 
 impl Rule {
     fn parse(element: &Element) -> Result<Self> {
-        if element.child("Transition").or(element.child("NoncurrentVersionTransition")).is_some() {
-            return Err(S3Error::unsupported("transitions to other storage classes"));
-        }
         let actions = ["Expiration", "NoncurrentVersionExpiration", "AbortIncompleteMultipartUpload"];
-        element.allow_only(&[&["ID", "Status", "Prefix", "Filter"], &actions[..]].concat(), &[])?;
         let mut rule = Self { id: element.text_of("ID").unwrap_or_default().to_owned(), ..Self::default() };
         rule.add_conditions(element)?;
         if let Some(filter) = element.child("Filter") {
-            filter.allow_only(&[&CONDITIONS[..], &["And"]].concat(), &["Tag"])?;
             rule.add_conditions(filter)?;
-            filter
-                .all("And")
-                .try_for_each(|all| all.allow_only(&CONDITIONS, &["Tag"]).and_then(|()| rule.add_conditions(all)))?;
+            filter.all("And").try_for_each(|all| rule.add_conditions(all))?;
         }
         let [current, noncurrent, uploads] = actions.map(|name| element.child(name));
         ensure!(current.or(noncurrent).or(uploads).is_some(), InvalidRequest, "a rule needs an action");
         if let Some(action) = current {
-            action.allow_only(&["Days", "Date", "ExpiredObjectDeleteMarker"], &[])?;
             let midnight = |text| parse_iso_time(text).filter(|ms| ms.is_multiple_of(DAY_MS));
             let date = action.text_of("Date").map(|text| {
                 midnight(text).ok_or_else(|| Code::InvalidArgument.because("Date must be a midnight in UTC"))
@@ -100,7 +91,6 @@ impl Rule {
             rule.removes_markers = action.parsed("ExpiredObjectDeleteMarker")?.unwrap_or(false);
         }
         if let Some(action) = noncurrent {
-            action.allow_only(&["NoncurrentDays", "NewerNoncurrentVersions"], &[])?;
             rule.newer_versions = action.parsed("NewerNoncurrentVersions")?.unwrap_or(0);
             let has_no_days = action.parsed::<i32>("NoncurrentDays")?.is_none_or(|days| days == 0);
             rule.noncurrent_days =
