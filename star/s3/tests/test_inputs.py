@@ -95,7 +95,7 @@ class Scene:
         self.ids[OLD] = bucket.put("k", b"old", **labels)["VersionId"]
         upload = Upload(bucket, "k", ChecksumAlgorithm="CRC32", Tagging="a=0")
         self.ids[CURRENT] = upload.complete(upload.part(1, algorithm="CRC32"))["VersionId"]
-        self.ids[LOCKED] = bucket.put("locked", **lock)["VersionId"]
+        self.ids[LOCKED] = bucket.put("locked", b"data", **lock)["VersionId"]
         bucket.put("a/1", b"source")
         upload = Upload(bucket, "k")
         upload.part(1)
