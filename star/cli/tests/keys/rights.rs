@@ -195,6 +195,21 @@ fn need_an_admin_key(server: &Server, everything: &KeyFile, admin: &KeyFile) {
         assert_forbidden(server, &mut everything, &request);
         assert_eq!(outcome(&admin.exchange(&request)), "OK");
     }
+
+    let key = Key::new("guarded/k");
+    let condition = Condition::Always;
+    let request_id = RequestId::Unnamed;
+    let frame = |request: ObjectRequest| compact(FrameKind::Request, 1, &Request::from(request));
+    let guard = |exists| frame(ObjectRequest::SetGuard { key: key.clone(), exists, request_id: RequestId::Unnamed });
+    assert_eq!(outcome(&admin.exchange(&guard(true))), "OK");
+    let mut options = WriteOptions::default();
+    options.follows_bucket_rules = true;
+    let put = ObjectRequest::Put { key: key.clone(), options, runs: Vec::new(), condition, request_id: request_id.clone() };
+    let delete = ObjectRequest::DeleteByRules { key: key.clone(), condition, request_id };
+    for request in [frame(put), frame(delete), guard(false)] {
+        assert_eq!(outcome(&everything.exchange(&request)), "FORBIDDEN");
+        assert_eq!(outcome(&admin.exchange(&request)), "OK");
+    }
 }
 
 fn keep_request_ids_apart(server: &Server, one: &KeyFile, other: &KeyFile) {
