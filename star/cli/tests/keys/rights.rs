@@ -204,7 +204,8 @@ fn need_an_admin_key(server: &Server, everything: &KeyFile, admin: &KeyFile) {
     assert_eq!(outcome(&admin.exchange(&guard(true))), "OK");
     let mut options = WriteOptions::default();
     options.follows_bucket_rules = true;
-    let put = ObjectRequest::Put { key: key.clone(), options, runs: Vec::new(), condition, request_id: request_id.clone() };
+    let put =
+        ObjectRequest::Put { key: key.clone(), options, runs: Vec::new(), condition, request_id: request_id.clone() };
     let delete = ObjectRequest::DeleteByRules { key: key.clone(), condition, request_id };
     for request in [frame(put), frame(delete), guard(false)] {
         assert_eq!(outcome(&everything.exchange(&request)), "FORBIDDEN");
