@@ -2,7 +2,7 @@
 
 use std::{fs::File, path::PathBuf};
 
-use star_core::config::{Config, ConfigError, ENV_PREFIX, Located, chosen_file, system_file};
+use star_core::config::{Config, ConfigError, ENV_PREFIX, Located, chosen_file, is_in_memory, system_file};
 
 use crate::{args::GlobalArgs, error::CliError};
 
@@ -58,6 +58,15 @@ pub(crate) fn state_directory() -> Result<PathBuf, CliError> {
         CliError::usage("there is no default data directory, because this user has no home directory")
             .hint("name one with --data DIR")
     })
+}
+
+/// Refuses a default data directory on a memory file system.
+pub(crate) fn on_disk(directory: PathBuf) -> Result<PathBuf, CliError> {
+    if !is_in_memory(&directory) {
+        return Ok(directory);
+    }
+    Err(CliError::new(format!("{} would be on a memory file system, so a reboot would lose it", directory.display()))
+        .hint("name a directory with --data DIR, or add --temporary"))
 }
 
 /// Returns the environment.

@@ -153,6 +153,21 @@ fn objects_survive_a_restart_by_default_also_at_other_ports() {
 }
 
 #[test]
+fn a_default_directory_in_memory_is_refused() {
+    let place = Place::empty();
+    let memory = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let port = star_test_support::free_port_range(1).to_string();
+    for args in [&["up", "--servers", "1", "--base-port", &port][..], &["s3", "--single", "--listen", "0"]] {
+        let mut command = star(place.path(), args);
+        command.env("XDG_STATE_HOME", memory.path()).env_remove("STAR_S3_DEFAULT_DATA");
+        let mut process = Process::spawn(command.stderr(place.open_log(args[0])));
+        wait_until("the start is refused", || process.has_exited());
+        assert_eq!(process.wait().expect("an exit status").code(), Some(1));
+        assert!(place.log(args[0]).contains("memory file system"));
+    }
+}
+
+#[test]
 fn a_temporary_cluster_says_so() {
     let place = Place::new(1);
     let _up = place.up(&[]);

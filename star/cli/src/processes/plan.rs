@@ -8,7 +8,7 @@ use std::{
 
 use star_core::{
     cluster::ServerInfo,
-    config::{Backend, Config, StoreConfig},
+    config::{Backend, Config, StoreConfig, is_in_memory},
     git_ignore,
     security::Credentials,
 };
@@ -320,11 +320,6 @@ pub(crate) fn place_for_stores(config: &Config) -> PathBuf {
         instead.display()
     ));
     instead
-}
-
-fn is_in_memory(directory: &Path) -> bool {
-    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
-    rustix::fs::statfs(directory).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
 }
 
 /// The room where a directory is or would be made; `None` if this user may not make it.

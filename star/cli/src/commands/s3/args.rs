@@ -185,7 +185,7 @@ impl S3Args {
 /// Returns the data directory of `--single` without `--data`. The container image names its volume in the variable.
 pub(super) fn default_data() -> Result<PathBuf, CliError> {
     let named = std::env::var_os("STAR_S3_DEFAULT_DATA").filter(|path| !path.is_empty());
-    named.map_or_else(|| Ok(settings::state_directory()?.join("s3")), |path| Ok(path.into()))
+    named.map_or_else(|| settings::on_disk(settings::state_directory()?.join("s3")), |path| Ok(path.into()))
 }
 
 pub(super) fn parse_bucket(text: &str) -> Result<String, star_s3::S3Error> {

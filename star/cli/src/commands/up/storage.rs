@@ -48,7 +48,8 @@ pub(super) fn choose(
         return Ok(Storage::Temporary);
     }
     let parent = if is_foreign { settings::state_directory()? } else { config.service.directory.clone() };
-    let data = create(&parent.join(format!("up-{}", args.base_port.unwrap_or(super::BASE_PORT))))?;
+    let data = parent.join(format!("up-{}", args.base_port.unwrap_or(super::BASE_PORT)));
+    let data = create(&settings::on_disk(data)?)?;
     check_complete(&data.join("journal").join(&config.cluster.name), servers)?;
     Ok(Storage::Directory(data))
 }
