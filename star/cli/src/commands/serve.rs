@@ -4,7 +4,7 @@ use std::{convert::Infallible, io::Read, os::unix::fs::MetadataExt, time::Durati
 
 use clap::Args;
 use star::{ServerOptions, StarClient, StarServer, StartError, Transport};
-use star_core::config::{Config, Located, system_file};
+use star_core::config::{Config, Located, is_in_memory, system_file};
 use star_journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
@@ -204,7 +204,7 @@ fn default_admin_port(config: &Config, name: &str) -> u16 {
 /// Refuses a journal in memory, unless the configuration names its directory.
 fn check_journal_directory(config: &Config, options: &ServerOptions) -> Result<(), CliError> {
     let default = options.journal.as_deref().filter(|_| config.journal.has_default_directory && !options.is_witness);
-    let Some(journal) = default.filter(|journal| star_core::config::is_in_memory(journal)) else { return Ok(()) };
+    let Some(journal) = default.filter(|journal| is_in_memory(journal)) else { return Ok(()) };
     let why = format!("the journal {} would be on a memory file system, so a reboot would lose it", journal.display());
     Err(CliError::new(why).hint(format!(
         "set service.directory to a directory on a disk. To keep the journal in memory, set journal.directory to {}",

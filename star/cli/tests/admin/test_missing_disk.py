@@ -118,6 +118,13 @@ def test_a_data_directory_is_refused_without_its_disk(star: Deployment, command:
         assert REFUSAL in refusal(star, *words)
 
 
+@pytest.mark.parametrize("command", ["up --servers 1", "up --base-port {port}", "s3 --single --listen 127.0.0.1:0"])
+def test_a_default_data_directory_in_memory_is_refused(star: Deployment, command: str) -> None:
+    star.environment["XDG_STATE_HOME"] = star.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+    words = command.format(port=star.reserve().partition(":")[2]).split()
+    assert "memory file system" in refusal(star, STAR, *words)
+
+
 def test_a_default_journal_in_memory_is_refused_and_a_named_one_is_reported(star: Deployment) -> None:
     star.directory = Path(star.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
     star.configure("a", ALONE)
