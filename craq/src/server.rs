@@ -3,11 +3,11 @@
 use std::{net::TcpListener, ops::Deref, path::PathBuf};
 
 use star_control::{LeaseConfig, PlanConfig, StoreFacts};
+use star_core::security::Security;
 use star_core::{
     config::GroupAccess,
     server::{BindError, Limits},
 };
-use star_core::security::Security;
 use star_host::{Companions, Company, ControlOptions, ControlPlane, Host, HostError, HostOptions, new_incarnation};
 use star_objstore::{MappedStore, OpenError};
 

@@ -26,7 +26,8 @@ pub(crate) async fn keep_redis(settings: &Settings, configuration: &Path) -> Res
     let (mut tries, mut has_served, mut pause) = (0, false, PAUSES[0]);
     loop {
         tries += 1;
-        let mut redis = spawn(Command::new(redis::PROGRAM).arg(configuration)).map_err(ServiceError::io("start", redis::PROGRAM))?;
+        let mut redis = spawn(Command::new(redis::PROGRAM).arg(configuration))
+            .map_err(ServiceError::io("start", redis::PROGRAM))?;
         let status = tokio::select! {
             status = redis.wait() => status,
             () = serves(settings) => {

@@ -50,7 +50,9 @@ fn main() -> ExitCode {
 async fn run(cli: &Cli) -> Result<u8, ServiceError> {
     let file = cli.global.config.as_deref();
     let settings = match &cli.command {
-        Command::Start { .. } | Command::KeepRedis { .. } | Command::ProxyTriton { .. } | Command::TritonDirectory => Settings::load(file),
+        Command::Start { .. } | Command::KeepRedis { .. } | Command::ProxyTriton { .. } | Command::TritonDirectory => {
+            Settings::load(file)
+        }
         Command::Stop { .. } | Command::Restart { .. } | Command::Status { .. } => Settings::load_running(file),
     }?;
     if let Command::KeepRedis { configuration } = &cli.command {

@@ -13,7 +13,11 @@ use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use star_control::{ControlPlane, RedisFiles, RedisOptions, RedisPlane, document::CLUSTER_KEY};
 use star_core::security::ClusterSecret;
 
-use crate::{error::ServiceError, launch::{Launch, write_private}, settings::Settings};
+use crate::{
+    error::ServiceError,
+    launch::{Launch, write_private},
+    settings::Settings,
+};
 
 pub(crate) const PROGRAM: &str = "redis-server";
 

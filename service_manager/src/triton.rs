@@ -43,7 +43,11 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if let Some(addr) = [http, grpc].into_iter().find(|addr| !is_open && !addr.ip().is_loopback()) {
         let reason = "it is beyond loopback, and whoever reaches Triton can run code on this machine. Use 127.0.0.1, or set \
                       [cluster] open = true";
-        return Err(ServiceError::Address { name: "triton".to_owned(), addr: addr.to_string(), reason: reason.to_owned() });
+        return Err(ServiceError::Address {
+            name: "triton".to_owned(),
+            addr: addr.to_string(),
+            reason: reason.to_owned(),
+        });
     }
     let models = settings.directory.triton_models();
     let option = |name: &str, value: &Path| {

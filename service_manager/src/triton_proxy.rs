@@ -25,7 +25,8 @@ use crate::{error::ServiceError, keeper, settings::Settings, triton};
 
 /// The options that make Triton listen on [`HTTP_SOCKET`] and [`GRPC_SOCKET`] in its working directory.
 /// A socket's absolute path could be too long.
-pub(crate) const SOCKET_OPTIONS: [&str; 3] = ["--http-address=unix:http", "--grpc-address=unix:grpc", "--grpc-port=8001"];
+pub(crate) const SOCKET_OPTIONS: [&str; 3] =
+    ["--http-address=unix:http", "--grpc-address=unix:grpc", "--grpc-port=8001"];
 const HTTP_SOCKET: &str = "http";
 const GRPC_SOCKET: &str = "grpc:8001";
 
@@ -37,7 +38,8 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(settings: &Settings, program: &OsString, args: &[OsString]) -> Result<u8, ServiceError> {
     let mut signals = Signals::new().map_err(ServiceError::io("listen for", "signals"))?;
     let config = &settings.config.triton;
-    let bind = async |addr: &str| TcpListener::bind(triton::resolve(addr)?).await.map_err(ServiceError::io("listen at", addr));
+    let bind =
+        async |addr: &str| TcpListener::bind(triton::resolve(addr)?).await.map_err(ServiceError::io("listen at", addr));
     let http = bind(&config.http).await?;
     let grpc = bind(&config.grpc).await?;
     let directory = settings.config.service.directory.join("triton-sockets");
@@ -74,7 +76,8 @@ async fn accept(listener: TcpListener, socket: &'static str, trust: Arc<Trust>) 
 
 async fn forward(mut client: TcpStream, socket: &str, trust: Arc<Trust>) -> io::Result<()> {
     if let Err(stranger) = trust.check_client(&client).await {
-        let why = format!("Triton admits only its own Unix user and root, and this client {stranger}. See [cluster] open");
+        let why =
+            format!("Triton admits only its own Unix user and root, and this client {stranger}. See [cluster] open");
         let body = serde_json::json!({ "error": why }).to_string();
         let head = format!("HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: {}", body.len());
         client.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await?;

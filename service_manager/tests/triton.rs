@@ -137,7 +137,8 @@ fn a_client_is_refused_as_another_user_on_triton() {
     let ask = |user: &str| {
         let url = format!("http://{http}/v2/health/ready");
         let curl = ["curl", "--silent", "--noproxy", "*", "--write-out", "%{http_code}", &url];
-        let output = Command::new("setpriv").args(["--reuid", user, "--regid", user, "--clear-groups"]).args(curl).output();
+        let output =
+            Command::new("setpriv").args(["--reuid", user, "--regid", user, "--clear-groups"]).args(curl).output();
         String::from_utf8(output.expect("this test needs setpriv and curl").stdout).expect("text")
     };
     assert_eq!(ask("0"), "200");

@@ -81,7 +81,19 @@ impl From<ClusterSection> for ClusterConfig {
         let servers = servers.into_iter().map(|entry| ServerInfo::new(entry.name, entry.addr)).collect();
         let stars_setting = StarsSetting { is_unset: stars.is_none() };
         let stars = stars.unwrap_or(DEFAULT_STARS);
-        Self { name, servers, zones, witnesses, listen, stars, replicas, keys_directory, has_default_keys_directory: false, open, stars_setting }
+        Self {
+            name,
+            servers,
+            zones,
+            witnesses,
+            listen,
+            stars,
+            replicas,
+            keys_directory,
+            has_default_keys_directory: false,
+            open,
+            stars_setting,
+        }
     }
 }
 

@@ -348,7 +348,8 @@ impl Access {
         });
         let (kind, text) = match refusal {
             Refusal::NoKey | Refusal::ServerFrame
-                if matches!(self.principal, Principal::Anonymous) && let Some(text) = &for_stranger =>
+                if matches!(self.principal, Principal::Anonymous)
+                    && let Some(text) = &for_stranger =>
             {
                 (FailureKind::KeyRequired, text.as_str())
             }

@@ -136,7 +136,11 @@ impl Credentials {
 
     /// Checks a connection without TLS before anything is sent. `has_fallen_back`: these credentials would have used TLS.
     #[cfg(feature = "server")]
-    pub(crate) async fn check_plain(&self, socket: &tokio::net::TcpStream, has_fallen_back: bool) -> Result<(), KeyError> {
+    pub(crate) async fn check_plain(
+        &self,
+        socket: &tokio::net::TcpStream,
+        has_fallen_back: bool,
+    ) -> Result<(), KeyError> {
         let is_remote = || !socket.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback());
         let checked = match &self.source {
             Source::Server(security) => security.trust().check_server(socket).await,

@@ -37,8 +37,11 @@ impl SocketOwners {
 
     /// Returns the user of the socket that accepts connections to `addr`.
     pub(super) fn of_listener(&self, addr: SocketAddr) -> io::Result<u32> {
-        let any: IpAddr =
-            if addr.ip().to_canonical().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if addr.ip().to_canonical().is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         self.find(addr, (any, 0).into(), LISTENING)
     }
 
@@ -63,8 +66,9 @@ impl SocketOwners {
     /// The kernel responds before `send` returns, so this never waits.
     fn call(&self, request: &[u8]) -> io::Result<[u8; 256]> {
         let mut slot = self.0.lock();
-        let open =
-            || net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG));
+        let open = || {
+            net::socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))
+        };
         // After an error it is dropped, so that a late response cannot answer the next request.
         let socket = slot.take().map_or_else(open, Ok)?;
         let mut response = [0; 256];
@@ -108,7 +112,9 @@ mod tests {
     fn only_an_open_socket_has_an_owner() {
         let own = rustix::process::geteuid().as_raw();
         let owners = SocketOwners::default();
-        for (listen, dial) in [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.9"), ("::", "127.0.0.1"), ("::1", "::1")] {
+        for (listen, dial) in
+            [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.9"), ("::", "127.0.0.1"), ("::1", "::1")]
+        {
             // A machine may lack IPv6.
             let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };
             let client = TcpStream::connect((dial, listener.local_addr().unwrap().port())).unwrap();

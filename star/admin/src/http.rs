@@ -83,10 +83,16 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn new(request: hyper::Request<Incoming>, peer: IpAddr, stranger: Option<Stranger>, is_port_local: bool) -> Self {
+    pub(super) fn new(
+        request: hyper::Request<Incoming>,
+        peer: IpAddr,
+        stranger: Option<Stranger>,
+        is_port_local: bool,
+    ) -> Self {
         let (head, body) = request.into_parts();
         // The owner of a reverse proxy's socket says nothing about its clients.
-        let is_forwarded = ["forwarded", "x-forwarded-for", "x-real-ip", "via"].iter().any(|name| head.headers.contains_key(*name));
+        let is_forwarded =
+            ["forwarded", "x-forwarded-for", "x-real-ip", "via"].iter().any(|name| head.headers.contains_key(*name));
         let stranger = stranger.or(is_forwarded.then_some(Stranger::Remote));
         Self { head, peer: peer.to_canonical(), stranger, is_port_local, body: Some(body) }
     }

@@ -261,7 +261,9 @@ impl State {
         let settings = &self.options.config.admin;
         browser::check(&request.head, &settings.hosts)?;
         match (request.head.method.as_str(), request.head.uri.path()) {
-            ("GET" | "HEAD", "/metrics") => Ok(metrics::respond(self, admission::check_metrics(self, request).await?).await),
+            ("GET" | "HEAD", "/metrics") => {
+                Ok(metrics::respond(self, admission::check_metrics(self, request).await?).await)
+            }
             ("GET" | "HEAD", "/livez") => probes::liveness(self).await,
             ("GET" | "HEAD", "/readyz") => probes::readiness(self).await,
             _ if settings.console => Box::pin(console::route(self, request)).await,

@@ -13,16 +13,16 @@ mod writer;
 
 use star_core::object::ObjectInfo;
 
+pub(crate) use self::{
+    frame::Origin,
+    input::Window,
+    value::{Block, Suffix, rest_of_block},
+};
 pub use self::{
     input::Input,
     reader::{Item, Reader, Record},
     value::FileValue,
     writer::Writer,
-};
-pub(crate) use self::{
-    frame::Origin,
-    input::Window,
-    value::{Block, Suffix, rest_of_block},
 };
 
 /// The first bytes of the file. The last of them is the format version.

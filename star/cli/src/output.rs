@@ -72,10 +72,11 @@ pub fn line(text: impl AsRef<str>) -> io::Result<()> {
 /// Writes text with all control characters escaped, except those of this program's own styles.
 fn write_styled(out: &mut impl Write, mut text: &str) -> io::Result<()> {
     let styles = [GOOD, BAD, STRONG, HINT].map(|style| style.to_string());
-    let reset = format!("{STRONG:#}");
+    let end_of_style = format!("{STRONG:#}");
     while let Some(start) = text.find('\x1b') {
         let (plain, rest) = text.split_at(start);
-        let style = styles.iter().chain([&reset]).filter(|style| rest.starts_with(*style)).max_by_key(|one| one.len());
+        let style =
+            styles.iter().chain([&end_of_style]).filter(|style| rest.starts_with(*style)).max_by_key(|one| one.len());
         write!(out, "{}{}", terminal::escape(plain), style.map_or("\\u{1b}", String::as_str))?;
         text = &rest[style.map_or(1, String::len)..];
     }

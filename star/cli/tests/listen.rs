@@ -38,14 +38,15 @@ fn a_server_that_is_configured_by_its_machines_own_name_is_reached_by_others_in_
     place.edit_config("127.0.0.1", "node1");
     let refused = Run::of(&inside(&["serve", "--name", "a"]).output().expect("a run")).expect(1).stderr;
     assert!(refused.contains("beyond loopback") && refused.contains("star keys init"), "{refused}");
-    let running = Process::spawn(inside(&["serve", "--name", "a", "--set", "cluster.open=true"]).stdin(Stdio::null()).stderr(place.open_log("a")));
+    let running = Process::spawn(
+        inside(&["serve", "--name", "a", "--set", "cluster.open=true"])
+            .stdin(Stdio::null())
+            .stderr(place.open_log("a")),
+    );
     let said = || place.log("a");
     wait_until("the server serves", || said().contains("serving"));
     let text = said();
-    assert!(
-        text.contains("any client that reaches") && text.contains("overwrite and delete every object"),
-        "{text}"
-    );
+    assert!(text.contains("any client that reaches") && text.contains("overwrite and delete every object"), "{text}");
     assert!(text.contains("WARN") && text.contains("127.0.1.1") && text.contains("[cluster] listen"), "{text}");
     // The sockets of the server's own namespace: it listens on all addresses.
     let pid = running.id();
@@ -63,12 +64,15 @@ fn a_client_of_another_machine_needs_a_key_in_a_network_namespace() {
     let port = place.addrs[0].rsplit(':').next().expect("a port");
     let script = format!(
         r#"ip link set lo up && ip address add 10.9.0.1/32 dev lo
-        serve() {{ "$0" serve --name a "$@" 2>> a.log & "$0" put k private --timeout 60s > /dev/null; }}
+        trap 'kill $!; wait' EXIT
+        serve() {{
+            "$0" serve --name a "$@" >> a.log 2>&1 &
+            until "$0" put k private > /dev/null 2>&1; do kill -0 $!; sleep 0.1; done
+        }}
         remote() {{ "$0" get k --transport tcp --connect 10.9.0.1:{port} --set cluster.keys_directory=/dev/null "$@" 2>&1 || true; echo; }}
         serve; kill $!; wait
         "$0" keys init > /dev/null 2>&1
         serve --listen 0.0.0.0
-        trap "kill $!; wait" EXIT
         "$0" keys add app --read '' > /dev/null 2>&1
         remote; echo with a key; remote --key-file app.key"#
     );

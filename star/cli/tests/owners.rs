@@ -38,10 +38,13 @@ fn run_client(place: &Place, mut command: Command, args: &[&str]) -> Run {
 /// Returns whether another user's read or write is served by a server with this planted bug.
 fn serves_a_stranger(bug: &str) -> bool {
     let place = Place::new(1);
-    let _servers = Cluster::serve_with(&place, |_, command| drop(command.env("STAR_PLANTED_BUG", bug)));
+    let _servers = Cluster::serve_with(&place, |_, command| {
+        command.env("STAR_PLANTED_BUG", bug);
+    });
     place.run(&["set", "key", "private"]).expect(0);
     let program = shared_program(&place);
-    let runs = [&["get", "key"][..], &["set", "key", "changed"]].map(|args| run_client(&place, as_user(&program), args));
+    let runs =
+        [&["get", "key"][..], &["set", "key", "changed"]].map(|args| run_client(&place, as_user(&program), args));
     let is_refused = |run: &Run| run.code == Some(1) && run.stderr.contains("belongs to the Unix user 1001");
     !runs.iter().all(is_refused) || place.run(&["get", "key"]).expect(0).stdout != "private"
 }
@@ -56,12 +59,18 @@ fn a_client_without_a_key_is_refused_as_another_user() {
 fn the_group_of_a_shared_store_is_admitted_as_another_user() {
     for (access, is_admitted) in [("none", false), ("read", true)] {
         let place = Place::new(1);
-        let _servers = Cluster::serve_with(&place, |_, command| drop(command.env("STAR_STORE__GROUP", access)));
+        let _servers = Cluster::serve_with(&place, |_, command| {
+            command.env("STAR_STORE__GROUP", access);
+        });
         let program = shared_program(&place);
         // No other test has processes of these users.
         let member = with_ids(&program, ["--reuid=4711", "--regid=4711", "--groups=0"]);
         let other = with_ids(&program, ["--reuid=4712", "--regid=4712", "--groups=4711"]);
-        assert_eq!(run_client(&place, member, &["set", "key", "value"]).code, Some(i32::from(!is_admitted)), "{access}");
+        assert_eq!(
+            run_client(&place, member, &["set", "key", "value"]).code,
+            Some(i32::from(!is_admitted)),
+            "{access}"
+        );
         assert!(run_client(&place, other, &["set", "key", "value"]).expect(1).stderr.contains("Unix user 4712"));
     }
 }

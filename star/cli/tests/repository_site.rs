@@ -171,6 +171,31 @@ fn a_deleted_closed_site_comes_back_with_its_keys_denies_and_settings() {
 }
 
 #[test]
+fn only_a_flag_restores_private_objects_into_an_open_cluster() {
+    let private = Place::new(1);
+    let open = Place::new(1).with_cluster("open = true");
+    let _servers = [&private, &open].map(Cluster::serve);
+    for (source, is_refused) in [(&private, true), (&open, false)] {
+        let repository = Repository::create();
+        let file = repository.0.path().join("objects.bak").to_string_lossy().into_owned();
+        source.run(&["put", "k", "v"]).expect(0);
+        source.run(&["backup", &file]).expect(0);
+        repository.run(source, &["backup"]).expect(0);
+        let restore_file = |flags: &[&str]| open.run(&[&["restore", &file], flags].concat());
+        let restore_run = |flags: &[&str]| repository.run(&open, &[&["restore"], flags].concat());
+        for restore in [&restore_file as &dyn Fn(&[&str]) -> Run, &restore_run] {
+            open.run(&["delete", "k"]);
+            if is_refused {
+                assert!(restore(&[]).expect(1).stderr.contains("--allow-open"));
+                open.run(&["get", "k"]).expect(3);
+            }
+            restore(if is_refused { &["--allow-open"] } else { &[] }).expect(0);
+            assert_eq!(open.run(&["get", "k"]).expect(0).stdout, "v");
+        }
+    }
+}
+
+#[test]
 fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
     let repository = Repository::create();
     let old = KeysCluster::closed(1, "");
@@ -178,11 +203,11 @@ fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
     old.run(&["put", "k", "v"]).expect(0);
     repository.run(&old, &["backup"]).expect(0);
     let mut new = KeysCluster::stopped(1, "").started();
-    repository.assert_refuses(&new, &[], "is open and has none");
+    repository.assert_refuses(&new, &[], "this one has none");
     let refused = repository.run(&new, &["repo", "site", "."]).expect(1);
     assert!(refused.stderr.contains("config.toml exists") && !new.folder().exists(), "{refused:#?}");
     new.run(&["get", "k"]).expect(3);
-    assert!(repository.run(&new, &["restore"]).expect(0).stderr.contains("this one is open"));
+    repository.run(&new, &["restore"]).expect(0);
 
     let backup = repository.run(&old, &[&WITHOUT_FOLDER[..], &["--key-file", "root.key", "backup"]].concat());
     let warnings = backup.expect(0).stderr;
@@ -194,8 +219,10 @@ fn a_closed_site_does_not_come_back_open_or_with_another_key_folder() {
     assert_eq!(repository.run(&old, &["repo", "list"]).expect(0).stdout.matches("no client keys").count(), 1);
     assert!(repository.run(&new, &["repo", "site", "site"]).expect(1).stderr.contains("unlike run 1-"));
     repository.assert_refuses(&new, &[], "has no client keys, unlike run 1-");
-    assert!(repository.run(&new, &["repo", "site", "site", "--run=2"]).expect(0).stderr.contains("open to everyone"));
-    repository.assert_refuses(&new, &["--run=2"], "required keys, and this one is open");
+    assert!(
+        repository.run(&new, &["repo", "site", "site", "--run=2"]).expect(0).stderr.contains("Create a key folder")
+    );
+    repository.assert_refuses(&new, &["--run=2"], "required keys, and this one does not");
 
     drop(new);
     new = KeysCluster::closed(1, "");

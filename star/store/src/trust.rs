@@ -10,7 +10,10 @@ use std::{
 };
 
 use rustix::process::{getegid, geteuid, getgroups};
-use star_core::{machine::{UNMAPPED_USER, has_unmapped_users}, store::GroupAccess};
+use star_core::{
+    machine::{UNMAPPED_USER, has_unmapped_users},
+    store::GroupAccess,
+};
 
 use crate::{
     error::OpenError,

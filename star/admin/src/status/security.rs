@@ -95,9 +95,7 @@ impl<'a> Summary<'a> {
             (false, true) => return Vec::new(),
             (false, false) => "keys: required, with TLS".to_owned(),
             (true, true) => format!("keys: none, {who}. `star keys init` creates them"),
-            (true, false) if self.has_problem() => {
-                "keys: not required yet, and a key folder is wrong".to_owned()
-            }
+            (true, false) if self.has_problem() => "keys: not required yet, and a key folder is wrong".to_owned(),
             (true, false) if without.is_empty() => {
                 "keys: not required yet. `star keys require` requires them".to_owned()
             }

@@ -26,7 +26,10 @@ use star_s3::restore::{Role, classify, is_match, is_selected};
 use self::{journal::JournalSource, report::Finished};
 use super::{
     backup::SelectionArgs,
-    repo::{place::{PlaceArgs, refuse_as_file}, site},
+    repo::{
+        place::{PlaceArgs, refuse_as_file},
+        site,
+    },
     s3::deny_rules::DenyRules,
     store::journal::open_all,
 };

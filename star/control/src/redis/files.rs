@@ -1,8 +1,13 @@
 //! The files with the password and the CA of Redis, which keep both out of the configuration and the command line.
 
-use std::{net::IpAddr, path::{Path, PathBuf}};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
 
-use redis::{Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo, RedisError, TlsCertificates};
+use redis::{
+    Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo, RedisError, TlsCertificates,
+};
 use star_core::config::Config;
 
 /// The files that are read for each new connection to Redis.
@@ -60,7 +65,8 @@ fn read(path: &Path) -> Result<String, RedisFilesError> {
 
 fn is_local_without_login(info: &ConnectionInfo) -> bool {
     let is_loopback = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    info.redis_settings().password().is_none() && matches!(info.addr(), ConnectionAddr::Tcp(host, _) if is_loopback(host))
+    info.redis_settings().password().is_none()
+        && matches!(info.addr(), ConnectionAddr::Tcp(host, _) if is_loopback(host))
 }
 
 impl RedisFiles {
@@ -69,7 +75,8 @@ impl RedisFiles {
         let named = |path: &PathBuf| (!path.as_os_str().is_empty()).then(|| path.clone());
         let password = named(&config.control.redis_password_file);
         let url = config.control.redis_url.as_str();
-        let may_be_service = password.is_none() && url.into_connection_info().is_ok_and(|info| is_local_without_login(&info));
+        let may_be_service =
+            password.is_none() && url.into_connection_info().is_ok_and(|info| is_local_without_login(&info));
         let generated_password = may_be_service.then(|| config.service.directory.join("redis/password"));
         Self { password, generated_password, ca: named(&config.control.redis_ca_file) }
     }

@@ -67,7 +67,7 @@ pub fn merge(
         // A rotation in Star stays.
         if present.has_secret(&key.secret) || keyring.revoked.contains(&key.secret) {
             updated.secret = present.secret.clone();
-            updated.old_secret = present.old_secret.clone();
+            updated.old_secret.clone_from(&present.old_secret);
         }
         if is_equivalent(present, &updated, now_ms) {
             present.is_from_minio = true;

@@ -50,8 +50,8 @@ impl Digests {
 
     /// Verifies all that a request declares. Its checksum must be of the `required` algorithm, if there is one.
     pub(crate) fn of_request(request: &Request, needs_md5: bool, required: Option<Algorithm>) -> Result<Self> {
-        let named = request.header("x-amz-checksum-algorithm").filter(|name| !name.is_empty());
-        let required = required.or(named.map(Algorithm::parse).transpose()?);
+        let declared = request.header("x-amz-checksum-algorithm").filter(|name| !name.is_empty());
+        let required = required.or(declared.map(Algorithm::parse).transpose()?);
         let trailer = request.joined("x-amz-trailer").to_ascii_lowercase();
         let names = request.header_names().chain(trailer.split(',').map(str::trim));
         let mut names = names

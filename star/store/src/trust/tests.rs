@@ -52,8 +52,8 @@ fn a_server_keeps_its_store_in_directories_of_its_own_of_root_or_of_its_group() 
         (&bob, directory("/srv/stores", ALICE, 0o777), true),
         (&bob, of_group(0o2775), false),
         (&bob, of_group(0o755), true),
-        (&bob, directory("/srv/stores", UNMAPPED, 0o755), true),
-        (&in_container, directory("/srv/stores", UNMAPPED, 0o755), false),
+        (&bob, directory("/srv/stores", UNMAPPED_USER, 0o755), true),
+        (&in_container, directory("/srv/stores", UNMAPPED_USER, 0o755), false),
     ] {
         assert_eq!(server.refuses(std::slice::from_ref(&step)).is_some(), is_refused, "{server:?} {step:?}");
     }

@@ -180,9 +180,7 @@ fn init(global: &GlobalArgs, config: &Config, ca: Option<&PathBuf>, server_name:
         ));
     }
     output::note("copy it to every server, beside the configuration file. Whoever can read it controls the cluster");
-    output::note(
-        "a new cluster then requires keys from its first start. A running one does after `star keys require`",
-    );
+    output::note("a new cluster then requires keys from its first start. A running one does after `star keys require`");
     Ok(Exit::Done)
 }
 

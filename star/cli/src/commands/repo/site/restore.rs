@@ -129,8 +129,9 @@ pub(crate) async fn refuse_open_cluster(client: &StarClient) -> Result<(), CliEr
     if !Box::pin(Survey::read(client)).await?.is_open {
         return Ok(());
     }
-    Err(CliError::new("this cluster is open to anyone, and the saved one is not known to have been")
-        .hint("nothing was changed. Remove [cluster] open, or run `star keys require`. --allow-open publishes the objects"))
+    Err(CliError::new("this cluster is open to anyone, and the saved one is not known to have been").hint(
+        "nothing was changed. Remove [cluster] open, or run `star keys require`. --allow-open publishes the objects",
+    ))
 }
 
 /// Applies the revocations of a `newer` keyring to a saved one. Returns the names of the keys that it removes.
@@ -153,9 +154,7 @@ async fn connect_admin<'a>(
     survey: &Survey,
 ) -> Result<Option<Admin<'a>>, CliError> {
     if site.keys.is_some() && !survey.has_key_folder() {
-        return Err(
-            CliError::new("the saved cluster had a key folder, and this one has none").hint(FOLDER_HINT)
-        );
+        return Err(CliError::new("the saved cluster had a key folder, and this one has none").hint(FOLDER_HINT));
     }
     if site.is_closed && !survey.is_closed() {
         return Err(CliError::new("the saved cluster required keys, and this one does not")

@@ -63,7 +63,12 @@ impl Survey {
         let value_bytes_max = statuses.iter().map(|status| status.value_bytes_max).filter(|bytes| *bytes > 0).max();
         settings.extend(value_bytes_max.map(|bytes| ("limits.value_bytes_max".to_owned(), bytes)));
         let is_open = statuses.iter().any(|status| status.is_open);
-        Some(Self { state, settings, is_open, securities: statuses.into_iter().filter_map(|status| status.security).collect() })
+        Some(Self {
+            state,
+            settings,
+            is_open,
+            securities: statuses.into_iter().filter_map(|status| status.security).collect(),
+        })
     }
 
     pub(super) fn has_key_folder(&self) -> bool {
