@@ -41,7 +41,7 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     let grpc = resolve(&config.grpc)?;
     let is_open = settings.config.cluster.open;
     if let Some(addr) = [http, grpc].into_iter().find(|addr| !is_open && !addr.ip().is_loopback()) {
-        let reason = "it is beyond loopback, and whoever reaches Triton can run code on this machine. Use 127.0.0.1, or set \
+        let reason = "it is beyond loopback, and any client of Triton can run code on this machine. Use 127.0.0.1, or set \
                       [cluster] open = true";
         return Err(ServiceError::Address {
             name: "triton".to_owned(),

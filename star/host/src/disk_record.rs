@@ -90,7 +90,7 @@ impl DiskRecord {
         let (hash, _) = self.name.split_once('-')?;
         let refusal = format!(
             "the journal {} was on another file system, mounted at {}, and this start does not find its cluster. Mount that disk, and \
-             start again. If the disk is gone for good, run `rm {}-*`: the next start then continues without its objects",
+             start again. If the disk is permanently lost, run `rm {}-*`: the next start then continues without its objects",
             entry.journal,
             entry.mount_point,
             shell_quoted(&directory.join(hash).to_string_lossy()),

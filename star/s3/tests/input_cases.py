@@ -33,7 +33,11 @@ HARMLESS_HEADERS = {
 }
 
 #: Values that a scene replaces with its own.
-BUCKET, OLD, CURRENT, UPLOAD, LOCKED = "<bucket>", "<old>", "<current>", "<upload>", "<locked>"
+BUCKET = "<bucket>"
+OLD = "<old>"
+CURRENT = "<current>"
+UPLOAD = "<upload>"
+LOCKED = "<locked>"
 PAST, SOON, LATER = from_now(days=-1), from_now(days=1), from_now(days=2)
 MIDNIGHT = datetime(2100, 1, 1, tzinfo=timezone.utc)
 EVERYBODY = "http://acs.amazonaws.com/groups/global/AllUsers"

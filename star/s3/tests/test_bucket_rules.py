@@ -48,7 +48,8 @@ def accepted(store: starstore.Client, bucket: str) -> int:
 
 @pytest.mark.parametrize("rule", RULES)
 def test_every_kind_of_native_write_is_refused(gateway: Gateway, bucket: Bucket, rule: str) -> None:
-    key, store = f"{bucket.name}/k", gateway.native()
+    key = f"{bucket.name}/k"
+    store = gateway.native()
     version = store.set(key, b"old")
     RULES[rule](gateway, bucket)
     assert accepted(store, bucket.name) == 0
@@ -146,7 +147,8 @@ def test_commands_keep_versions_and_apply_the_retention(gateway: Gateway, tmp_pa
 
 
 def test_conditional_commands_have_one_winner(gateway: Gateway, versioned: Bucket) -> None:
-    key, condition = f"{versioned.name}/k", ["--if-absent"]
+    key = f"{versioned.name}/k"
+    condition = ["--if-absent"]
     for _ in range(2):
         with ThreadPoolExecutor() as pool:
             futures = [pool.submit(attempt, gateway, "--json", "put", key, "v", *condition) for _ in range(4)]

@@ -135,7 +135,8 @@ def test_null_versions_follow_the_source(importer: Importer, bucket: Bucket) -> 
 
 
 def test_deletes_need_the_flag_and_spare_what_clients_wrote(importer: Importer, any_bucket: Bucket) -> None:
-    bucket, copy = any_bucket, importer.copy_of(any_bucket)
+    bucket = any_bucket
+    copy = importer.copy_of(any_bucket)
     ids = {key: bucket.put(key).get("VersionId", "null") for key in ("gone", "tagged", "stays")}
     bucket.put_bucket_tagging(Tagging=tag_set(a="b"))
     importer.exactly(bucket)
@@ -159,7 +160,8 @@ def test_deletes_need_the_flag_and_spare_what_clients_wrote(importer: Importer, 
 
 
 def test_what_was_deleted_in_star_stays_deleted(importer: Importer, any_bucket: Bucket) -> None:
-    bucket, copy = any_bucket, importer.copy_of(any_bucket)
+    bucket = any_bucket
+    copy = importer.copy_of(any_bucket)
     ids = {key: bucket.put(key).get("VersionId", "null") for key in ("erased", "rewritten")}
     importer.exactly(bucket)
     for key, version in ids.items():

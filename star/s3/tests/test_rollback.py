@@ -186,7 +186,8 @@ def test_a_time_before_the_bucket_deletes_nothing(gateway: Gateway, versioned: B
 
 @pytest.mark.usefixtures("unguarded")
 def test_a_version_below_native_writes_is_not_restored(gateway: Gateway, versioned: Bucket) -> None:
-    key, native = f"{versioned.name}/k", gateway.native()
+    key = f"{versioned.name}/k"
+    native = gateway.native()
     versioned.put("k", b"outdated")
     native.set(key, b"current")
     then = now()

@@ -38,6 +38,7 @@ pub(super) async fn get(state: &State) -> Value {
         "version": star_core::VERSION,
         "health": health,
         "is_transient": health.problems.iter().all(|problem| problem.kind.is_transient()),
+        "is_temporary": cluster.servers.iter().filter_map(|line| line.own.as_ref()).any(|own| own.is_temporary),
         "plane": cluster.plane,
         "servers": cluster.servers.iter().map(server).collect::<Value>(),
         "stars": cluster.stars,

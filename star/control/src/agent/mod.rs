@@ -16,7 +16,6 @@ mod knowledge;
 mod peer_reports;
 mod register;
 mod renewals;
-mod rollback;
 mod settings;
 mod siblings;
 mod spaces;
@@ -418,7 +417,7 @@ impl Agent {
                 self.end(Ok(()));
                 Ok(())
             }
-            // The next read of the document shows whether a proof was written. Nobody waits for the other answers any more.
+            // The next read of the document shows whether a proof was written. The other answers are no longer awaited.
             Some(Purpose::Rollback) | None => Ok(()),
         }
     }

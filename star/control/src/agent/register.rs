@@ -52,7 +52,7 @@ pub(super) struct Registration {
     /// The servers that were running when this incarnation last tried to publish its logs.
     running_at_publication: Option<BTreeSet<ServerId>>,
     /// Set if the server's disk may be missing.
-    pub(super) expected: Option<ExpectedCluster>,
+    expected: Option<ExpectedCluster>,
 }
 
 /// The registration's call to the control plane that is in flight.
@@ -151,6 +151,24 @@ impl Agent {
         }
         self.ask(Purpose::Register(Pending::Leases(before)), Call::Leases, None);
         Ok(())
+    }
+
+    /// Lets the server register only with a control plane that knows this registration.
+    pub fn expect_cluster(&mut self, expected: ExpectedCluster) {
+        self.registration.expected = Some(expected);
+    }
+
+    /// Fails unless `state` is the expected cluster. So a replaced disk needs no consent while its cluster lives.
+    fn check_expected_cluster(&self, state: Option<&ClusterState>) -> Result<(), AgentError> {
+        let Some(expected) = self.registration.expected.as_ref().filter(|_| !self.store.lose_objects) else {
+            return Ok(());
+        };
+        let is_known = state.filter(|state| state.cluster == expected.cluster).is_some_and(|state| {
+            // A recovery may start from a document that predates the registration. Both numbers are times in milliseconds.
+            state.recovery.as_ref().is_some_and(|recovery| recovery.id > expected.incarnation.0)
+                || state.server_named(&self.me.name).is_some_and(|me| me.incarnation >= expected.incarnation)
+        });
+        if is_known { Ok(()) } else { Err(AgentError::DiskMissing(expected.refusal.clone())) }
     }
 
     /// Refuses a control plane whose state is older than the state in the journal.

@@ -28,7 +28,7 @@ pub struct Account {
     pub id: String,
     /// `None` if it cannot become a key. [`merge()`] makes the name unique.
     pub key: Option<KeyRecord>,
-    /// Whether `MinIO` refuses it for good, although it is in the export.
+    /// Whether `MinIO` permanently refuses it, although it is in the export.
     pub is_refused: bool,
     /// How the key differs from the account.
     pub remarks: Remarks,

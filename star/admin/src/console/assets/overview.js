@@ -17,7 +17,8 @@ import { bytes, count, duration, rate } from "./format.js";
  * @typedef {{
  *   cluster: string, version: string, servers: Server[], stars: Star[], unserved: number[], arriving: string[], storage: string[],
  *   health: {level: string, summary: string, voters: Record<string, boolean>, problems: Problem[], advice?: Problem[]},
- *   gateways: string[], backup: string | null, is_transient: boolean, plane: {backend: string, leader: string | null} | null,
+ *   gateways: string[], backup: string | null, is_transient: boolean, is_temporary: boolean,
+ *   plane: {backend: string, leader: string | null} | null,
  *   traffic: import("./chart.js").Point[], s3_traffic: import("./chart.js").Point[] | null,
  * }} Overview
  */
@@ -114,7 +115,8 @@ function show(overview) {
   const tone = health.level === "ok" ? "good" : overview.is_transient ? "busy" : "bad";
   const others = health.problems.slice(1).map(({ cause, action }) => `Also: ${cause}; ${action}.`);
   const advice = (health.advice ?? []).map(({ cause, action }) => `Advice: ${cause}; ${action}.`);
-  showHealth(tone, health.summary, [...others, ...advice, ...overview.arriving]);
+  const temporary = overview.is_temporary ? ["This cluster is temporary: its objects are discarded when it stops."] : [];
+  showHealth(tone, health.summary, [...temporary, ...others, ...advice, ...overview.arriving]);
   if (health.level !== "unavailable") document.dispatchEvent(new Event("served"));
   update(byId("plane"), plane && `Control plane: ${plane.backend}${plane.leader ? `, led by ${plane.leader}` : ""}`);
   update(byId("zones"), ...zones(overview));

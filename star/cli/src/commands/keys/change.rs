@@ -74,7 +74,7 @@ fn validate(before: &Keyring, after: &Keyring) -> Result<(), CliError> {
         // A change that allows a revoked secret forgets it. One that merges a saved record may list a secret that two keys have shared.
         if [before, after].iter().all(|keyring| keyring.revoked.regained_by(key, *old).is_some()) {
             return Err(CliError::new(format!("the secret for the key {name:?} was revoked or replaced earlier"))
-                .hint("nothing was changed. Use a new secret, or pass --allow-revoked if nobody else has this one"));
+                .hint("nothing was changed. Use a new secret, or pass --allow-revoked if this one has not leaked"));
         }
         // The restore of a site expects this key as a start creates it.
         if old.is_some_and(|old| old.name == SingleSite::KEY_NAME) {

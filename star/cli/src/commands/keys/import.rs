@@ -43,7 +43,7 @@ pub(super) async fn run(admin: &Admin<'_>, path: &Path, allowed: &[String]) -> R
         }
         skipped.push(name);
         output::note(if is_free(&after, key) {
-            format!("skipped {name}: it was revoked. If nobody else has its secret, pass --allow-revoked {name}")
+            format!("skipped {name}: it was revoked. If its secret has not leaked, pass --allow-revoked {name}")
         } else {
             format!("skipped {name}: the cluster has another key of that name or id. Revoke that one to import it")
         });
