@@ -94,12 +94,18 @@ impl Manager {
     }
 
     async fn start_locked(&self, services: &[Service], done: &mut Vec<Outcome>) -> Result<(), ServiceError> {
+        let had_redis = redis::has_data(&self.settings);
         for service in services {
             if *service == Service::Objstore && self.lacks_its_redis().await? {
                 say("objstore: its data depends on the redis service, which is not running: starting redis first");
                 done.push(self.start_one(Service::Redis).await?);
             }
-            done.push(self.start_one(*service).await?);
+            let started = self.start_one(*service).await;
+            // A new Redis may lie under the mount point of a missing disk. The mount would hide its record, while it keeps the port.
+            if started.is_err() && *service == Service::Objstore && services.contains(&Service::Redis) && !had_redis {
+                done.push(self.stop_one(Service::Redis).await?);
+            }
+            done.push(started?);
         }
         Ok(())
     }

@@ -5,7 +5,9 @@ use std::{
     env,
     ffi::OsString,
     fmt::Write,
+    fs::{self, Permissions},
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
@@ -39,6 +41,10 @@ pub(crate) fn launch(settings: &Settings) -> Result<Launch, ServiceError> {
     if !env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(installed) {
         return Err(ServiceError::NotInstalled { program: PROGRAM.to_owned() });
     }
+    // Redis creates its files with the access that the umask leaves.
+    let make_private =
+        || fs::create_dir_all(&directory).and_then(|()| fs::set_permissions(&directory, Permissions::from_mode(0o700)));
+    make_private().map_err(ServiceError::io("create the directory", &directory))?;
     let files = RedisFiles::of(&settings.config);
     // Without a password, every user of this machine could change the cluster's membership.
     if let Some(file) = files.generated_password.as_ref().filter(|file| !file.exists()) {

@@ -154,20 +154,20 @@ fn registered(place: &ManagedPlace, name: &str) -> usize {
 }
 
 #[test]
-fn make_clean_deletes_no_journal_outside_the_checkout() {
+fn make_clean_deletes_no_data() {
     let place = ManagedPlace::new(1);
     let programs = place.path().join("build/release");
     fs::create_dir_all(&programs).expect("a directory");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_service_manager"), programs.join("service_manager"))
         .expect("a link");
-    fs::create_dir(place.path().join(".star")).expect("a directory");
+    fs::create_dir_all(place.path().join(".star/journal")).expect("a directory");
     place.succeed(&["start", "objstore"]);
     let written = Wire::connect(&place.addr(0)).ask(&json!({"type": "SET", "key": "k", "value": "kept"}));
     assert_eq!(written["status"], "OK", "{written}");
 
     let makefile = concat!(env!("CARGO_MANIFEST_DIR"), "/../Makefile");
     assert_eq!(place.shell(&format!("make -f {makefile} clean BUILD=build CARGO=true >log 2>&1 || cat log")), "");
-    assert!(!place.path().join(".star").exists());
+    assert!(place.path().join(".star/journal").exists());
     assert!(place.pids().is_empty(), "the server was stopped");
     place.succeed(&["start", "objstore"]);
     let read = Wire::connect(&place.addr(0)).ask(&json!({"type": "GET", "key": "k"}));

@@ -44,10 +44,20 @@ fn a_service_without_a_password_gets_one_that_its_servers_find_on_redis() {
     place.succeed(&["start", "objstore"]);
     let file = place.services().join("redis/password");
     assert_eq!(fs::metadata(&file).expect("a password").mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(place.services().join("redis")).expect("a directory").mode() & 0o777, 0o700);
     let login = format!("AUTH {}\r\nKEYS *", fs::read_to_string(&file).expect("a password").trim());
     place.succeed(&["restart", "redis"]);
     assert!(ask_redis(place.redis_port, &login).expect("an answer").contains("{star:"));
     place.succeed(&["stop", "all"]);
+}
+
+#[test]
+fn a_new_service_ends_if_its_servers_fail_to_start_on_redis() {
+    let place = ManagedPlace::new(1);
+    let _busy = TcpListener::bind(place.addr(0)).expect("the port");
+    assert_eq!(place.call(&["start", "all"]).code, Some(1));
+    assert_eq!(place.status().1[0]["state"], "stopped");
+    assert!(place.ask_redis("PING").is_err());
 }
 
 #[test]

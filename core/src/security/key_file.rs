@@ -41,6 +41,7 @@ impl fmt::Debug for Secret {
 
 /// A client's key file, as `star keys add` writes it in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KeyFile {
     /// The key's id.
     pub id: String,

@@ -49,7 +49,8 @@ pub(crate) fn requests() -> Vec<Request> {
         _ => None,
     });
     let id = r#""request_id":{"Counted":{"client":{"born":5,"draw":6},"number":7,"behind":1}}"#;
-    let options = r#""options":{"encoding":"Raw","attributes":{"metadata":{}},"expiry":"Never","uses_reserve":false}"#;
+    let options = r#""options":{"encoding":"Raw","attributes":{"metadata":{}},"expiry":"Never","uses_reserve":false,
+        "follows_bucket_rules":false}"#;
     let runs = r#""runs":[{"id":9,"bytes":5,"chunk_bytes":5}]"#;
     let compact = [
         (format!(r#"{{"Set":{{"key":"k","encoding":"Raw","condition":"Always",{id}}}}}"#), "value"),

@@ -64,7 +64,7 @@ fn the_status_reports_a_store_that_refuses_writes() {
         );
         let text = place.run(&["status", "--check"]).expect(5).stdout;
         assert!(text.starts_with("Degraded: the memory of a is full") && text.contains(advice), "{text}");
-        place.run(&["delete", "--prefix", "000"]).expect(0);
+        place.run(&["delete", "--prefix", "000", "--all"]).expect(0);
         wait_until("all is well", || place.run(&["status", "--check"]).code == Some(0));
     }
 }

@@ -187,7 +187,8 @@ def test_a_worker_keeps_its_arrays_after_setuid_and_without_descriptors() -> Non
             time.sleep(0.01)
         return was_pinned and is_intact
 
-    with running(1) as cluster:
+    # The worker opens connections as its new user.
+    with running(1, "cluster.open=true") as cluster:
         assert forked(lambda: parent(cluster))
 
 

@@ -11,7 +11,7 @@ import pytest
 from applying import apply, key_in, listed_keys
 from buckets import Bucket
 from checks import outcome
-from gateway import Gateway, Key, single
+from gateway import FLAGS, STAR, Gateway, Key, running, single
 from policies import set_policy, statement
 from times import TIMEOUT, wait_until
 
@@ -120,3 +120,18 @@ def test_the_restore_of_an_older_run_omits_keys_that_a_later_one_shows_as_revoke
         new.star("restore", "--site", "--run", older)
         assert list(listed_keys(new)) == ["kept"]
         assert "was revoked" in apply(new, APP.replace("app.secret", "../app.secret"), code=2).err
+
+
+def test_revoking_all_keys_includes_the_generated_one(tmp_path: Path) -> None:
+    def generated() -> Key:
+        saved = json.loads((tmp_path / "data/s3-key.json").read_text())
+        return Key(saved["id"], saved["secret"])
+
+    command = [STAR, "s3", "--single", *FLAGS, "--data", "data", "--bucket", "photos"]
+    with running(command, tmp_path, {}) as gateway:
+        old = generated()
+        assert works(gateway, old)
+        gateway.star("keys", "revoke", "--all")
+        wait_until(lambda: not works(gateway, old))
+    with running(command, tmp_path, {}) as gateway:
+        assert works(gateway, generated()) and not works(gateway, old)

@@ -35,6 +35,7 @@ use self::{admin_key::AdminKey, args::S3Command, deny_rules::DenyRules, heartbea
 pub(crate) use self::{
     args::S3Args,
     cluster::check_admin,
+    secret::generated_key,
     single::{SingleSite, is_single_directory},
 };
 use super::serve::stdin_closes;

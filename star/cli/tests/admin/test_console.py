@@ -157,7 +157,7 @@ def test_the_key_of_the_gateway_signs_in(star: Deployment, page: Page) -> None:
 
 
 def test_a_temporary_cluster_says_so(star: Deployment, page: Page) -> None:
-    ready = star.launch("s3", "--single", "--temporary", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
+    ready = star.launch("s3", "--single", "--listen=127.0.0.1:0", "--set=admin.listen=127.0.0.1:0")
     page.goto(ready["console"])
     expect(page.locator("#health")).to_contain_text("This cluster is temporary")
 

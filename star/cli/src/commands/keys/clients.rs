@@ -20,7 +20,7 @@ use super::{
     flags::{Expires, Grant, RightsArgs},
     import, report,
 };
-use crate::{atomic_file::AtomicFile, error::CliError, output};
+use crate::{atomic_file::AtomicFile, commands::s3, error::CliError, output};
 
 #[derive(Debug, Args)]
 pub(super) struct AddArgs {
@@ -225,14 +225,25 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
             CliError::new("no running server has this key folder").hint("copy it to the servers, and restart them")
         );
     }
+    let generated = s3::generated_key(&admin.folder)?;
     loop {
         let (revision, document) = admin.document().await?;
         document.as_deref().map(Keyring::check_format).transpose()?;
         let old = document.as_ref().and_then(|bytes| Keyring::decrypt(bytes, &admin.contents.secret).ok());
         let is_required = document.is_some_and(|bytes| Keyring::claims_required(&bytes)).then_some(true);
         let mut empty = Keyring { is_required, ..old.unwrap_or_default() };
+        empty.keys.extend(generated.iter().map(|(key, _)| key.clone()));
         empty.revoked.record(&std::mem::take(&mut empty.keys), &[]);
         if admin.write(revision, &empty).await? {
+            if let Some((_, file)) = &generated {
+                std::fs::remove_file(file)?;
+                output::note(
+                    "the gateway's generated key is revoked too. Restart the gateway, which then generates another",
+                );
+            }
+            output::note(
+                "a gateway's admin key from STAR_S3_SECRET_KEY or AWS_SECRET_ACCESS_KEY stays until you change it there",
+            );
             let denies = Denies::find(admin, &empty, |_| true).await;
             denies.warn(None);
             return report(admin.global, denies.extend_json(json!({})), "revoked all keys");

@@ -83,7 +83,7 @@ enum What {
         /// The key's name or id
         #[arg(required_unless_present = "all")]
         name: Option<String>,
-        /// Revoke every key, even if the list cannot be decrypted
+        /// Revoke every client key, and the generated key of `star s3 --single`, even if the list cannot be decrypted
         #[arg(long, conflicts_with = "name")]
         all: bool,
         /// Revoke only the secret that the key had before `star keys new-secret`

@@ -1,9 +1,13 @@
-//! `star s3 secret`: prints a generated admin key's secret, which the start keeps out of logs.
+//! Reads a gateway's generated admin key, for `star s3 secret` and for its revocation.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use serde_json::json;
+use star_core::security::{KeyFolder, KeyRecord, Rights};
 
 use super::{AdminKey, args::default_data, single::GENERATED_KEY};
 use crate::{
@@ -20,15 +24,31 @@ pub(super) struct SecretArgs {
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &SecretArgs) -> CliResult {
-    let path = args.data.clone().map_or_else(default_data, Ok)?.join(GENERATED_KEY);
-    let bytes = fs::read(&path).map_err(|error| {
+    let key = read(&args.data.clone().map_or_else(default_data, Ok)?.join(GENERATED_KEY))?;
+    let secret = key.secret.expose();
+    output::result(global, &json!({"access_key": key.id, "secret_key": secret}), secret)
+}
+
+/// Returns the generated key and its file, if `folder` is that of `star s3 --single` and it has one.
+pub(crate) fn generated_key(folder: &KeyFolder) -> Result<Option<(KeyRecord, PathBuf)>, CliError> {
+    let path = folder.path().with_file_name(GENERATED_KEY);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let AdminKey { id, secret, .. } = read(&path)?;
+    let mut record = KeyRecord::generate("gateway", Rights::default())?;
+    record.id = id;
+    record.secret = secret;
+    Ok(Some((record, path)))
+}
+
+fn read(path: &Path) -> Result<AdminKey, CliError> {
+    let bytes = fs::read(path).map_err(|error| {
         CliError::new(format!("cannot read {}: {error}", path.display()))
             .hint("run this as the gateway's user, and with its --data. A key from the environment is not stored")
     })?;
     // The parser's error is dropped, because it may quote the secret.
-    let key: AdminKey = serde_json::from_slice(&bytes).map_err(|_| {
+    serde_json::from_slice(&bytes).map_err(|_| {
         CliError::new(format!("{} is damaged", path.display())).hint("`star s3 --single --repair` writes a new key")
-    })?;
-    let secret = key.secret.expose();
-    output::result(global, &json!({"access_key": key.id, "secret_key": secret}), secret)
+    })
 }

@@ -31,7 +31,7 @@ fn a_cluster_with_a_folder_is_closed_from_its_first_start_and_through_restarts()
         cluster.kill(name);
     }
     let log = failed_start(&mut cluster, "a", &WITHOUT_FOLDER);
-    assert_says(&log, "this cluster requires keys, and there is no key folder at /nonexistent");
+    assert_says(&log, "this cluster requires keys, and there is no key folder at /dev/null");
     cluster.start("a", &[]);
     assert_closed(&addrs[0]);
     cluster.start("b", &[]);
