@@ -170,8 +170,9 @@ def test_conditions_on_headers_of_writes(gateway: Gateway, bucket: Bucket) -> No
     copies = {"StringEquals": {"s3:x-amz-copy-source": f"{bucket.name}/source"}}
     set_policy(bucket, statement("Allow", "PutObject", objects, Condition=copies))
     assert (
-        send(gateway, form(gateway, bucket, {"key": "k", "x-amz-copy-source": f"{bucket.name}/source"})).status == 403
+        send(gateway, form(gateway, bucket, {"key": "k", "x-amz-copy-source": f"{bucket.name}/source"})).status == 501
     )
+    assert bucket.keys() == ["source"]
     set_policy(bucket, statement("Deny", "PutObject", objects, Condition=copies))
     source = bucket.source("source", VersionId="null")
     assert outcome(lambda: bucket.copy_object(Key="k", CopySource=source)) == "AccessDenied"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import subprocess
 from functools import partial
+from pathlib import Path
 
 import pytest
 from applying import apply, listed_keys
 from buckets import Bucket, Upload, tag_set
 from checks import outcome, refused
 from forms import form, signed_fields
-from gateway import Gateway, unique_name
+from gateway import Gateway, single, unique_name
 from policies import set_policy, statement
 from raw_http import fetch, send
 from signer import Signer
@@ -171,12 +172,17 @@ def test_the_name_of_a_bucket_does_not_cover_its_neighbour(gateway: Gateway, buc
         reads = [outcome(partial(Bucket(client, one.name).read, "k")) for one in (bucket, neighbour)]
         assert reads == ["OK", expected]
         assert (f"the key {name} has rights on every bucket" in gateway.star("status")) == (expected == "OK")
-    gateway.star("status", "--check")
 
     assert f'write "{bucket.name}/"' in refusal(gateway, "delete", "--prefix", bucket.name)
     assert bucket.keys() == neighbour.keys() == ["k"]
     gateway.star("delete", "--prefix", bucket.name, "--all")
     assert bucket.keys() == neighbour.keys() == []
+
+
+def test_a_right_that_spans_buckets_passes_the_check(tmp_path: Path) -> None:
+    with single(tmp_path, "--data", "data") as gateway:
+        gateway.add_key("--write", "team*", name="team")
+        assert "the key team has rights on every bucket" in gateway.star("status", "--check", "--wait", "1m")
 
 
 @pytest.mark.parametrize("text", ["photos/*", "photos/ ", " photos/", "/photos/", "s3://photos/", "photos/*.jpg"])
