@@ -377,3 +377,18 @@ def test_the_name_on_the_hub_selects_the_tokenizer(store: starstore.Client, monk
     huggingface.push(store, "renamed", name)
     found = huggingface.get(store, "renamed").tokenizer()
     assert type(found) is type(transformers.AutoTokenizer.from_pretrained(name)) is not usual
+
+
+def test_missing_weights_are_random_only_for_a_named_class(cluster: Cluster, tmp_path: Path) -> None:
+    from safetensors.torch import load_file, save_file
+    from transformers import BertConfig, BertModel
+
+    BertModel(BertConfig(vocab_size=16, **SMALL)).save_pretrained(tmp_path)
+    weights = load_file(tmp_path / "model.safetensors")
+    del weights["pooler.dense.weight"]
+    save_file(weights, tmp_path / "model.safetensors", {"format": "pt"})
+    store = cluster.connect()
+    huggingface.push(store, "incomplete", tmp_path)
+    with pytest.raises(starstore.ModelError, match=r"pooler\.dense\.weight"):
+        huggingface.load(store, "incomplete")
+    assert huggingface.get(store, "incomplete").model(BertModel).pooler is not None

@@ -126,7 +126,14 @@ def build_model(
         if (folder / path).exists():
             state = state | importlib.import_module("safetensors.torch").load_file(folder / path)
     # Unlike `load_state_dict` on the meta device, this also creates the buffers that no file holds.
-    model = chosen.from_pretrained(None, config=config, state_dict=dict(state), **model_options, **others)
+    others["output_loading_info"] = True
+    model, loaded = chosen.from_pretrained(None, config=config, state_dict=dict(state), **model_options, **others)
+    # A caller that names the class may want a new head to train.
+    if model_class is None and (missing := loaded["missing_keys"]):
+        raise ModelError(
+            f"{name!r} lacks {len(missing)} of the parameters of {chosen.__name__}, such as {min(missing)!r}. "
+            "Push a complete model, or pass a class: transformers then initializes missing parameters at random"
+        )
     model.name_or_path = model.config.name_or_path = name
     if model.can_generate():
         if options.get("generation_config") is None:
