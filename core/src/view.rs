@@ -3,6 +3,7 @@
 //! These types are stored as JSON, in the control plane and in journals. A change of a name or a meaning needs a new
 //! [`ClusterState::FORMAT`].
 
+mod copies;
 mod disaster;
 mod impairments;
 mod recovery;
@@ -41,6 +42,14 @@ pub struct ClusterState {
     /// A server's proof that the cluster continues from older data, as a message for operators. No server serves while it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<String>,
+    /// How many machines must hold a write before it is acknowledged. Both 0 and 1 mean one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub min_copies: usize,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &usize) -> bool {
+    *number == 0
 }
 
 /// A server of the cluster.

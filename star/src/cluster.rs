@@ -216,6 +216,7 @@ fn options(
         data_directories: Vec::new(),
         disk_capacity_bytes: 0,
         replace_after: Duration::ZERO,
+        min_copies: 0,
         demote_slow_servers: true,
         syncs_soon: false,
         scrub_bytes_per_second: star_core::config::JournalConfig::default().scrub_bytes_per_second,

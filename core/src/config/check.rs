@@ -136,6 +136,8 @@ impl Config {
             range("replication.copy_bytes_per_second", replication.copy_bytes_per_second, (64 << 10)..=(1 << 40))?;
         }
         range("replication.replace_after_ms", replication.replace_after_ms, 0..=365 * 86_400_000)?;
+        let replicas = if self.cluster.replicas == 0 { 64 } else { self.cluster.replicas };
+        range("replication.min_copies", replication.min_copies, 0..=replicas)?;
         if let Some(path) = self.journal.data_directories.iter().find(|path| !path.is_absolute()) {
             return Err(("journal.data_directories", format!("{:?} is not an absolute path", path.display())));
         }

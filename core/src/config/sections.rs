@@ -223,6 +223,8 @@ pub struct ReplicationConfig {
     /// How long a member may be absent before its stars are copied to other servers, unless only one copy remains.
     #[serde(deserialize_with = "units::milliseconds")]
     pub replace_after_ms: u64,
+    /// How many servers must have a write before it is acknowledged; 0 for automatic.
+    pub min_copies: u16,
     /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
     pub demote_slow_servers: bool,
     /// How long nothing must have moved before a server says again what may have been lost, in milliseconds.
@@ -241,6 +243,7 @@ impl Default for ReplicationConfig {
             session_age_ms_max: 300_000,
             copy_bytes_per_second: 128 << 20,
             replace_after_ms: 600_000,
+            min_copies: 0,
             demote_slow_servers: true,
             repair_after_ms: 100,
         }

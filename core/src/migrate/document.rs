@@ -45,6 +45,10 @@ pub(crate) fn cluster_document(document: &[u8]) -> serde_json::Result<ClusterSta
         server.may_be_durable = level == 0 && server.journals && !server.durable;
         split_unreachable(server);
     }
+    // The number of replicas is in another document. Until an agent has read that, writes wait instead of relying on one disk.
+    if state.wanted_min_copies(None, 0) > 1 {
+        state.min_copies = 2;
+    }
     Ok(state)
 }
 

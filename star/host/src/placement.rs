@@ -22,6 +22,8 @@ const CHANGE_DIVISOR: u64 = 20;
 pub struct PlacementOptions {
     /// How long a member may be absent before it is replaced.
     pub replace_after: Duration,
+    /// How many servers must have a write before it is acknowledged; 0 for automatic.
+    pub min_copies: usize,
     /// How many write threads share the server's size. With 0, sizes, maintenance and the cluster's settings play no part.
     pub write_threads: u64,
     /// The server's size; 0 for that of its disks.

@@ -300,7 +300,11 @@ impl Run {
                 set_spaces,
                 placement.clone(),
             );
-            let file = Values::new(options.plan.replicas, options.placement.replace_after);
+            let file = Values {
+                replicas: options.plan.replicas,
+                replace_after: options.placement.replace_after,
+                min_copies: options.placement.min_copies,
+            };
             let settings = settings::follow(plane.clone(), name.clone(), file, states, settings, placement);
             documents = Some(async { tokio::join!(sizes, space, settings) });
         }

@@ -71,6 +71,8 @@ pub struct ServerOptions {
     pub disk_capacity_bytes: u64,
     /// How long a member may be absent before its stars are copied to other servers.
     pub replace_after: Duration,
+    /// How many servers must have a write before it is acknowledged; 0 for automatic.
+    pub min_copies: usize,
     /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
     pub demote_slow_servers: bool,
     /// Whether writes are acknowledged before they are on disk, and synced soon after.
@@ -172,6 +174,7 @@ impl ServerOptions {
             data_directories: config.journal.data_directories.clone(),
             disk_capacity_bytes: config.journal.capacity_bytes,
             replace_after: Duration::from_millis(replication.replace_after_ms),
+            min_copies: replication.min_copies.into(),
             demote_slow_servers: replication.demote_slow_servers,
             syncs_soon: config.journal.sync == SyncMode::Soon,
             scrub_bytes_per_second: config.journal.scrub_bytes_per_second,

@@ -98,6 +98,7 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
         ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64, automatic.outbox_bytes()),
         ("limits.partial_bytes_max", limits.partial_bytes_max as u64, automatic.partial_bytes()),
         ("store.capacity_bytes", options.store_capacity_bytes, 0),
+        ("replication.min_copies", options.min_copies as u64, 0),
         (
             "replication.replace_after_ms",
             options.replace_after.as_millis() as u64,

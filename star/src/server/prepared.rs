@@ -76,6 +76,7 @@ impl PreparedServer {
         node.probes_peers = true;
         let placement = PlacementOptions {
             replace_after: options.replace_after,
+            min_copies: options.min_copies,
             write_threads: options.writers.max(1) as u64,
             capacity_bytes: options.disk_capacity_bytes,
             demotes_slow_servers: options.demote_slow_servers,

@@ -10,7 +10,7 @@ const RELEASED: &str = include_str!("released.jsonl");
 
 /// A document of the present format that has every field.
 const EVERY_FIELD: &str = r#"{
-    "format": 4, "cluster": "c-9", "key_index_by_default": true,
+    "format": 4, "cluster": "c-9", "key_index_by_default": true, "min_copies": 2,
     "servers": [{
         "id": 0, "name": "a.1", "addr": "host:7000", "incarnation": 9, "pid": 1, "store": "/dev/shm/a", "journals": true,
         "machine": "a", "standing": "draining", "unreachable": [1], "slow_peers": [2], "flapping_peers": [3],
@@ -92,6 +92,16 @@ fn the_marks_in_unreachable_become_fields() {
         old["servers"][1]["unreachable"] = unreachable;
         new["servers"][1].as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         assert_eq!(decode(&old), decode(&new));
+    }
+}
+
+#[test]
+fn three_data_servers_of_an_earlier_release_have_a_minimum_of_copies_from_the_start() {
+    for (third, min_copies) in [(json!([]), 2), (json!([65535]), 0)] {
+        let record = |id: u16| json!({"id": id, "name": id.to_string(), "addr": "", "incarnation": 1, "pid": 1});
+        let mut old = json!({"format": 3, "cluster": "c-1", "servers": [record(0), record(1), record(2)], "stars": []});
+        old["servers"][2]["unreachable"] = third;
+        assert_eq!(decode(&old).min_copies, min_copies);
     }
 }
 

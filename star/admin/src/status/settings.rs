@@ -39,7 +39,11 @@ fn difference(status: &SettingsStatus, setting: Setting) -> Option<String> {
     }
     let group = |(value, servers): (u64, Vec<&str>)| format!("{} on {}", value_text(setting, value), servers.join(" "));
     let groups: Vec<String> = by_value.into_iter().map(group).collect();
-    let option = if setting == Setting::ReplaceAfter { "--replace-after TIME" } else { "--replicas N" };
+    let option = match setting {
+        Setting::Replicas => "--replicas N",
+        Setting::ReplaceAfter => "--replace-after TIME",
+        Setting::MinCopies => "--min-copies N",
+    };
     Some(format!(
         "{key} is {} in the cluster; the configuration differs, with {}. Correct it, or change the cluster's value with \
          `star server settings {option}`",

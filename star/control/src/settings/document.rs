@@ -147,7 +147,8 @@ impl SettingsDocument {
     pub fn values(&self) -> Option<Values> {
         let replicas = self.value(Setting::Replicas)? as usize;
         let replace_after = Duration::from_millis(self.value(Setting::ReplaceAfter)?);
-        Some(Values::new((replicas > 0).then_some(replicas), replace_after))
+        let min_copies = self.value(Setting::MinCopies).unwrap_or(0) as usize;
+        Some(Values { replicas: (replicas > 0).then_some(replicas), replace_after, min_copies })
     }
 
     fn is_adopted(&self) -> bool {

@@ -23,17 +23,20 @@ pub enum Setting {
     Replicas,
     /// How many milliseconds a member may be absent before it is replaced.
     ReplaceAfter,
+    /// How many servers must have a write before it is acknowledged; 0 for automatic.
+    MinCopies,
 }
 
 impl Setting {
     /// All of them.
-    pub const ALL: [Self; 2] = [Self::Replicas, Self::ReplaceAfter];
+    pub const ALL: [Self; 3] = [Self::Replicas, Self::ReplaceAfter, Self::MinCopies];
 
     /// Returns its key in the configuration.
     pub fn key(self) -> &'static str {
         match self {
             Self::Replicas => "cluster.replicas",
             Self::ReplaceAfter => "replication.replace_after_ms",
+            Self::MinCopies => "replication.min_copies",
         }
     }
 
@@ -42,6 +45,8 @@ impl Setting {
         match self {
             Self::Replicas => values.max_by_key(|replicas| (*replicas == 0, *replicas)),
             Self::ReplaceAfter => values.min(),
+            // Automatic is 1 or 2.
+            Self::MinCopies => values.max_by_key(|copies| (*copies >= 2, *copies == 0, *copies)),
         }
     }
 }
@@ -53,12 +58,14 @@ pub struct Values {
     pub replicas: Option<usize>,
     /// How long a member may be absent before it is replaced.
     pub replace_after: Duration,
+    /// How many servers must have a write before it is acknowledged; 0 for automatic.
+    pub min_copies: usize,
 }
 
 impl Values {
-    /// Combines the values.
+    /// Combines the values, with an automatic minimum of copies.
     pub fn new(replicas: Option<usize>, replace_after: Duration) -> Self {
-        Self { replicas, replace_after }
+        Self { replicas, replace_after, min_copies: 0 }
     }
 
     /// Returns a value as the configuration has it.
@@ -66,6 +73,7 @@ impl Values {
         match setting {
             Setting::Replicas => self.replicas.unwrap_or(0) as u64,
             Setting::ReplaceAfter => self.replace_after.as_millis() as u64,
+            Setting::MinCopies => self.min_copies as u64,
         }
     }
 }

@@ -216,11 +216,16 @@ fn configured_addr(global: &GlobalArgs, config: &Config, args: &AddArgs) -> Resu
 
 /// Replaces the values that the responding server has in its own file by those of the cluster.
 fn use_cluster_values(description: &mut Description, shared: &SettingsDocument) {
-    let defaults = Config::default();
+    let defaults = Config::default().replication;
     for setting in Setting::ALL {
         let Some(value) = shared.value(setting) else { continue };
         description.settings.retain(|(key, _)| key != setting.key());
-        if setting != Setting::ReplaceAfter || value != defaults.replication.replace_after_ms {
+        let is_default = match setting {
+            Setting::Replicas => false,
+            Setting::ReplaceAfter => value == defaults.replace_after_ms,
+            Setting::MinCopies => value == 0,
+        };
+        if !is_default {
             description.settings.push((setting.key().to_owned(), value));
         }
     }

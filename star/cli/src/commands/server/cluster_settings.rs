@@ -31,6 +31,7 @@ Examples:
   star server settings                      show the cluster's values, and the servers whose configuration differs
   star server settings --replicas 3         keep three copies of each object
   star server settings --replace-after 1h   wait an hour for an absent server
+  star server settings --min-copies 1       accept writes that only one disk has
 
 A change needs no restart. It lasts until the next one, or until every server has restarted with one new value in its configuration.";
 
@@ -43,6 +44,9 @@ pub(super) struct SettingsArgs {
     /// Set how long a server may be absent before its stars are copied to others
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     replace_after: Option<Duration>,
+    /// Set how many servers must have a write before it is acknowledged, or 0 for automatic
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..=64))]
+    min_copies: Option<u64>,
 }
 
 pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &SettingsArgs) -> CliResult {
@@ -51,8 +55,13 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &SettingsArg
     }
     let replicas = args.replicas.map(|replicas| (Setting::Replicas, replicas));
     let replace_after = args.replace_after.map(|time| (Setting::ReplaceAfter, time.as_millis() as u64));
-    let changes: Vec<_> = replicas.into_iter().chain(replace_after).collect();
-    let (state, document) = apply(&star::control_plane(config)?, &changes).await?;
+    let min_copies = args.min_copies.map(|copies| (Setting::MinCopies, copies));
+    let changes: Vec<_> = replicas.into_iter().chain(replace_after).chain(min_copies).collect();
+    let plane = star::control_plane(config)?;
+    if args.replicas.or(args.min_copies).is_some() {
+        check_min_copies(&plane, args).await?;
+    }
+    let (state, document) = apply(&plane, &changes).await?;
     let status = document.status(&state);
     if global.json {
         output::json_line(&json!({ "status": "OK", "settings": status }))?;
@@ -66,8 +75,27 @@ pub(super) async fn run(global: &GlobalArgs, config: &Config, args: &SettingsArg
     lines(&status).into_iter().try_for_each(output::line)?;
     if args.replicas == Some(1) {
         output::note("warning: with one replica, the loss of any server's disk loses objects");
+    } else if args.min_copies == Some(1) {
+        output::note("warning: while a shard has one copy, the loss of that disk loses acknowledged writes");
     }
     Ok(Exit::Done)
+}
+
+/// Refuses a minimum of copies that no shard could reach.
+async fn check_min_copies(plane: &Plane, args: &SettingsArgs) -> Result<(), CliError> {
+    let (_, state) = state(plane).await?;
+    let document = settings::read(plane, &state).await?;
+    let minimum = args.min_copies.or(document.value(Setting::MinCopies)).unwrap_or(0);
+    let replicas = args.replicas.or(document.value(Setting::Replicas)).unwrap_or(0);
+    let servers = state.machines(state.data_servers().map(|server| server.id)) as u64;
+    if (replicas > 0 && minimum > replicas) || args.min_copies.is_some_and(|minimum| minimum > servers) {
+        let most = if replicas > 0 { replicas.min(servers) } else { servers };
+        let text = format!("replication.min_copies would be {minimum}, but a shard could have only {most}");
+        return Err(
+            CliError::usage(text).hint("choose a lower --min-copies, or first add servers and raise --replicas")
+        );
+    }
+    Ok(())
 }
 
 /// Makes all changes or none, and returns the cluster with its settings.

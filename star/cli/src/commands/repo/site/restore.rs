@@ -235,7 +235,7 @@ async fn restore_settings(plane: &Plane, site: &Site, survey: &Survey, dry_run: 
         let Some(&value) = site.settings.get(key).filter(|value| survey.settings.get(key) != Some(*value)) else {
             continue;
         };
-        if setting == Setting::Replicas && value > data_servers {
+        if setting != Setting::ReplaceAfter && value > data_servers {
             let advice = "the cluster has fewer servers. Add some, and use `star server settings`";
             changes.differences.push(format!("{key} was {value}: {advice}"));
             continue;
