@@ -109,16 +109,8 @@ pub async fn dial(addr: &str, credentials: &Credentials, connect_timeout: Durati
 }
 
 /// Returns a stream without TLS, if the credentials allow one to that server.
-#[cfg_attr(
-    not(feature = "server"),
-    allow(unused_variables, clippy::unused_async, reason = "a client's key never falls back")
-)]
 async fn plain(socket: TcpStream, credentials: &Credentials, has_fallen_back: bool) -> Result<Stream, DialError> {
-    #[cfg(feature = "server")]
-    credentials
-        .check_plain(&socket, has_fallen_back)
-        .await
-        .map_err(|error| DialError::Unreachable(Cause::Keys, error.0))?;
+    credentials.check_plain(&socket, has_fallen_back).await?;
     Ok(Stream::new(socket, None))
 }
 

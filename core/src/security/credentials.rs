@@ -6,10 +6,12 @@ use std::{
 };
 
 use rustls::{ClientConfig, pki_types::ServerName};
+use tokio::net::TcpStream;
 
-use super::{KeyError, KeyFile, Purpose, login::Login, tls};
+use super::{KeyError, KeyFile, Purpose, login::Login, server_owner, tls};
 #[cfg(feature = "server")]
 use super::{KeyFolder, Security};
+use crate::network::{Cause, DialError};
 
 /// The environment variable that names a client's key file.
 pub const KEY_FILE_VARIABLE: &str = "STAR_KEY_FILE";
@@ -135,23 +137,31 @@ impl Credentials {
     }
 
     /// Checks a connection without TLS before anything is sent. `has_fallen_back`: these credentials would have used TLS.
-    #[cfg(feature = "server")]
-    pub(crate) async fn check_plain(
-        &self,
-        socket: &tokio::net::TcpStream,
-        has_fallen_back: bool,
-    ) -> Result<(), KeyError> {
-        let is_remote = || !socket.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback());
-        let checked = match &self.source {
-            Source::Server(security) => security.trust().check_server(socket).await,
-            Source::Folder { is_open: false, .. } if has_fallen_back && is_remote() => Err(super::Stranger::Remote),
-            _ => Ok(()),
+    #[cfg_attr(
+        not(feature = "server"),
+        allow(unused_variables, clippy::unused_async, reason = "a client's key never falls back")
+    )]
+    pub(crate) async fn check_plain(&self, socket: &TcpStream, has_fallen_back: bool) -> Result<(), DialError> {
+        let server = socket.peer_addr()?;
+        #[cfg(feature = "server")]
+        let without_tls = |stranger: super::Stranger| {
+            let advice = "Give all servers the key folder, or set [cluster] open";
+            DialError::Unreachable(
+                Cause::Keys,
+                format!("the connection has no TLS, and the server {stranger}. {advice}"),
+            )
         };
-        checked.map_err(|stranger| {
-            KeyError(format!(
-                "the connection has no TLS, and the server {stranger}. Give all servers the key folder, or set [cluster] open"
-            ))
-        })
+        match &self.source {
+            #[cfg(feature = "server")]
+            Source::Server(security) => security.trust().check_server(socket).await.map_err(without_tls),
+            #[cfg(feature = "server")]
+            Source::Folder { is_open: true, .. } => Ok(()),
+            #[cfg(feature = "server")]
+            Source::Folder { .. } if has_fallen_back && !server.ip().to_canonical().is_loopback() => {
+                Err(without_tls(super::Stranger::Remote))
+            }
+            _ => server_owner::check(server).map_err(|error| DialError::Unreachable(Cause::Keys, error.0)),
+        }
     }
 
     /// Returns `None` for a connection without TLS.

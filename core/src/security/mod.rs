@@ -31,8 +31,8 @@ mod revoked;
 mod rights;
 #[cfg(feature = "server")]
 mod rules;
+mod server_owner;
 pub(crate) mod session;
-#[cfg(feature = "server")]
 mod socket_owner;
 #[cfg(feature = "server")]
 mod state;

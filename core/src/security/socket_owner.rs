@@ -1,7 +1,7 @@
-//! Asks the kernel which user owns a TCP socket of this machine, through `sock_diag(7)`.
+//! Asks the kernel which user owns a TCP socket of this machine, through `sock_diag(7)`, and which groups that user has.
 
 use std::{
-    io,
+    fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::fd::OwnedFd,
 };
@@ -13,6 +13,7 @@ use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, Socket
 use crate::machine::{UNMAPPED_USER, has_unmapped_users};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const IPPROTO_TCP: u8 = 6;
 const NLM_F_REQUEST: u16 = 1;
 const REQUEST_BYTES: u32 = 72;
 /// Offsets in a response, which is a netlink header and then `inet_diag_msg` or an error number.
@@ -22,6 +23,7 @@ const STATE_AT: usize = 17;
 const USER_AT: usize = 80;
 
 /// The TCP states ESTABLISHED, FIN-WAIT-1 and FIN-WAIT-2. A client may close its sending side before the server accepts.
+#[cfg(feature = "server")]
 const CONNECTED: &[u8] = &[1, 4, 5];
 const LISTENING: &[u8] = &[10];
 
@@ -31,6 +33,7 @@ pub(super) struct SocketOwners(Mutex<Option<OwnedFd>>);
 
 impl SocketOwners {
     /// Returns the user of the socket at `addr` that is connected to `other`.
+    #[cfg(feature = "server")]
     pub(super) fn of_connection(&self, addr: SocketAddr, other: SocketAddr) -> io::Result<u32> {
         self.find(addr, other, CONNECTED)
     }
@@ -87,7 +90,7 @@ fn request(addr: SocketAddr, other: SocketAddr) -> Vec<u8> {
     out.put_u16_ne(SOCK_DIAG_BY_FAMILY);
     out.put_u16_ne(NLM_F_REQUEST);
     out.put_u64(0); // Sequence number and sender.
-    out.put_slice(&[family.as_raw() as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    out.put_slice(&[family.as_raw() as u8, IPPROTO_TCP, 0, 0]);
     out.put_u32(u32::MAX); // All states.
     out.put_u16(addr.port());
     out.put_u16(other.port());
@@ -102,7 +105,23 @@ fn request(addr: SocketAddr, other: SocketAddr) -> Vec<u8> {
     out
 }
 
-#[cfg(test)]
+/// Returns whether a process of the user has one of the groups. Containers and systemd assign groups without the user database.
+pub(super) fn has_process_in(groups: &[u32], user: u32) -> bool {
+    let has_both = |status: String| {
+        let numbers = |name: &str| -> Vec<u32> {
+            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+            line.split_whitespace().flat_map(str::parse).collect()
+        };
+        // Only real ids count, since a set-user-id or set-group-id program lends the others.
+        numbers("Uid:").first() == Some(&user)
+            && numbers("Gid:").iter().take(1).chain(&numbers("Groups:")).any(|group| groups.contains(group))
+    };
+    // Processes end during the search, and some entries are none.
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.flat_map(|process| fs::read_to_string(process.path().join("status"))).any(has_both)
+}
+
+#[cfg(all(test, feature = "server"))]
 mod tests {
     use std::net::{Shutdown, TcpListener, TcpStream};
 

@@ -16,7 +16,7 @@ use rustix::{
     process::{getegid, geteuid},
 };
 
-use super::socket_owner::SocketOwners;
+use super::socket_owner::{SocketOwners, has_process_in};
 use crate::{
     planted::is_planted,
     store::GroupAccess,
@@ -115,7 +115,7 @@ impl Trust {
         // The user database may be a directory service on the network.
         let search = tokio::task::spawn_blocking(move || {
             let group = group_of_files_in(&directory);
-            is_listed_in(group, user) || has_process_in(group, user)
+            is_listed_in(group, user) || has_process_in(&[group], user)
         });
         let is_member = search.await.unwrap_or(false);
         members.insert(user, (is_member, Clock.now()));
@@ -143,20 +143,4 @@ fn is_listed_in(group: u32, user: u32) -> bool {
         getgrouplist(&CString::new(user.name).ok()?, user.gid).ok()
     };
     groups().is_some_and(|groups| groups.contains(&Gid::from_raw(group)))
-}
-
-/// Returns whether a process of the user has the group. Containers and systemd assign groups without the user database.
-fn has_process_in(group: u32, user: u32) -> bool {
-    let has_both = |status: String| {
-        let numbers = |name: &str| -> Vec<u32> {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-            line.split_whitespace().flat_map(str::parse).collect()
-        };
-        // Only real ids count, since a set-user-id or set-group-id program lends the others.
-        numbers("Uid:").first() == Some(&user)
-            && (numbers("Gid:").first() == Some(&group) || numbers("Groups:").contains(&group))
-    };
-    // Processes end during the search, and some entries are none.
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.flat_map(|process| fs::read_to_string(process.path().join("status"))).any(has_both)
 }

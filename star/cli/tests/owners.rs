@@ -90,6 +90,29 @@ fn a_server_sends_nothing_to_a_port_that_is_taken_as_another_user() {
 }
 
 #[test]
+fn a_client_without_a_key_trusts_no_stranger_s_port_as_another_user() {
+    let place = Place::new(1).with_cluster("open = true");
+    chown(place.path(), Some(USER), Some(USER)).expect("this test needs root");
+    let program = shared_program(&place);
+    let mut server = as_user(&program);
+    server.args(["serve", "--name", "a"]).current_dir(place.path()).env("HOME", place.path());
+    let _running = Process::spawn(server.stdin(Stdio::null()).stdout(Stdio::null()).stderr(place.open_log("a")));
+    wait_until("the server takes a write", || place.run(&["set", "key", "first"]).code == Some(0));
+    let set = |groups: &str, variables: &[(&str, &str)]| {
+        let mut client = with_ids(&program, ["--reuid=4713", "--regid=4713", groups]);
+        client.envs(variables.iter().copied());
+        run_client(&place, client, &["set", "key", "private"])
+    };
+
+    let refusal = set("--clear-groups", &[]).expect(1).stderr;
+    assert!(refusal.contains("belongs to the Unix user 1001") && refusal.contains("STAR_CLUSTER__OPEN"), "{refusal}");
+    assert_eq!(place.run(&["get", "key"]).expect(0).stdout, "first");
+    set("--groups=1001", &[]).expect(0);
+    set("--clear-groups", &[("STAR_CLUSTER__OPEN", "true")]).expect(0);
+    set("--clear-groups", &[("STAR_PLANTED_BUG", "any-local-server-is-trusted")]).expect(0);
+}
+
+#[test]
 fn root_reads_over_tcp_from_a_server_that_runs_as_another_user() {
     let place = Place::new(1);
     chown(place.path(), Some(USER), Some(USER)).expect("this test needs root");
