@@ -17,6 +17,8 @@ const CONFIG: &str = "config.pbtxt";
 const ONNX_PY: &str = include_str!("onnx_model.py");
 /// How deep directories may lie in each other.
 const DEPTH_MAX: usize = 16;
+/// How the hidden files of version control, editors and downloads begin, after the dot.
+const TOOL_FILES: [&str; 7] = ["git", "cache", "DS_Store", "_", "ipynb_checkpoints", "idea", "vscode"];
 
 /// A model on this machine, ready to be pushed.
 #[derive(Clone, Debug, PartialEq)]
@@ -88,9 +90,8 @@ fn directory(path: &Path) -> Result<Parts, ModelError> {
     let mut files = Vec::new();
     collect(path, "", 0, &mut files)?;
     files.sort_by(|one, other| one.0.cmp(&other.0));
-    let is_version = |name: &str| name.split_once('/').is_some_and(|(top, _)| top.parse::<u64>().is_ok());
     let shown = path.display();
-    if !files.iter().any(|(name, _)| is_version(name)) {
+    if !files.iter().any(|(name, _)| is_in_version(name)) {
         let cure = "a model directory has config.pbtxt and its files in 1/, such as 1/model.py";
         return Err(ModelError::wrong(format!("{shown} has no version directory with files"), cure));
     }
@@ -116,7 +117,17 @@ fn directory(path: &Path) -> Result<Parts, ModelError> {
     Ok((config, files))
 }
 
-/// All files below a directory, but for hidden ones and Python's caches.
+/// Returns whether an entry is no part of a model: what tools leave behind, and what is hidden outside the version directories.
+fn is_left_out(under: &str, name: &str) -> bool {
+    let Some(hidden) = name.strip_prefix('.') else { return name == "__pycache__" };
+    !is_in_version(under) || TOOL_FILES.iter().any(|start| hidden.starts_with(start)) || hidden.ends_with("_cache")
+}
+
+fn is_in_version(path: &str) -> bool {
+    path.split_once('/').is_some_and(|(top, _)| top.parse::<u64>().is_ok())
+}
+
+/// Adds the model's files below a directory.
 fn collect(path: &Path, under: &str, depth: usize, files: &mut Vec<(String, Content)>) -> Result<(), ModelError> {
     if depth > DEPTH_MAX {
         let cure = "check for a symbolic link to a parent directory";
@@ -129,8 +140,12 @@ fn collect(path: &Path, under: &str, depth: usize, files: &mut Vec<(String, Cont
         let Some(name) = name.to_str() else {
             return Err(ModelError::wrong(format!("{} has a name that is not UTF-8", path.display()), "rename it"));
         };
-        if name.starts_with('.') || name == "__pycache__" {
+        if is_left_out(under, name) {
             continue;
+        }
+        if name.starts_with('.') {
+            let cure = "rename it if the model needs it, and otherwise move it out of the version directory";
+            return Err(ModelError::wrong(format!("{} is hidden, and may hold credentials", path.display()), cure));
         }
         let about = fs::metadata(&path).map_err(|error| ModelError::unreadable(&path, &error))?;
         if about.is_dir() {
@@ -215,7 +230,7 @@ mod tests {
         for directory in ["1/__pycache__", "1/deep", ".git"] {
             fs::create_dir_all(path.join(directory)).expect("a directory");
         }
-        for file in ["1/weights", "1/__pycache__/x", "1/deep/w", ".git/x", "labels.txt"] {
+        for file in ["1/weights", "1/__pycache__/x", "1/deep/w", ".git/x", "1/.gitkeep", ".env", "labels.txt"] {
             fs::write(path.join(file), "123").expect("a file");
         }
         assert!(wrong(path).contains("no config.pbtxt"));
@@ -228,6 +243,11 @@ mod tests {
         assert_eq!(source.config, Map::from_iter([("max_batch_size".to_owned(), 4.into())]));
         let names: Vec<_> = source.files.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!((names, source.bytes()), (vec!["1/deep/w", "1/model.py", "1/weights", "labels.txt"], 13));
+        fs::write(path.join("1/deep/.table"), "123").expect("a file");
+        assert!(wrong(path).contains("1/deep/.table is hidden"));
+        for file in ["1/deep/.table", ".env"] {
+            fs::remove_file(path.join(file)).expect("the file");
+        }
         std::os::unix::fs::symlink(path, path.join("1/loop")).expect("a link");
         assert!(wrong(path).contains("too many nested directories"));
     }

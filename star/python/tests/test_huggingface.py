@@ -82,6 +82,13 @@ def before_the_commit(monkeypatch: pytest.MonkeyPatch, action: Callable[[], obje
     monkeypatch.setattr(sources.Folder, "check_unchanged", interrupt)
 
 
+def test_a_push_names_the_hidden_files_that_it_leaves_out(store: starstore.Client, name: str, tmp_path: Path) -> None:
+    folder = save(tmp_path, 1)
+    (folder / ".labels").write_text("cat")
+    with pytest.warns(RuntimeWarning, match=r"hidden files that are left out: '\.labels'"):
+        huggingface.push(store, name, folder)
+
+
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_a_push_stores_only_the_model_and_aligns_it(store: starstore.Client, name: str, tmp_path: Path) -> None:
     library = pytest.importorskip("safetensors.numpy")

@@ -71,6 +71,12 @@ def select_all(origin: str, paths: Collection[str], all_files: bool) -> Selectio
         )
     if all_files and left_out:
         warn(f"{origin} has files that may hold credentials, and are left out: {list_paths(left_out)}")
-    elif unexpected := {path for path in left_out if not any(map(TOOL_FILE.fullmatch, path.split("/")))}:
-        warn(f"{origin} has hidden files that are left out: {list_paths(unexpected)}. See all_files=True")
+    else:
+        warn_of_hidden(origin, left_out)
     return Selection([], chosen)
+
+
+def warn_of_hidden(origin: str, left_out: Collection[str]) -> None:
+    """Names the hidden files that a push leaves out, except those of tools."""
+    if unexpected := {path for path in left_out if not any(map(TOOL_FILE.fullmatch, path.split("/")))}:
+        warn(f"{origin} has hidden files that are left out: {list_paths(unexpected)}. See all_files=True")

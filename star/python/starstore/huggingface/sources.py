@@ -12,7 +12,7 @@ from pathlib import Path
 from ..errors import ModelError
 from .caller import warn
 from .hashing import hash_file, in_parallel
-from .plain import is_left_out, is_plain, select_all
+from .plain import PRIVATE_FILE, is_left_out, is_plain, select_all, warn_of_hidden
 from .revision import Revision
 from .selection import ADAPTER_CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
 
@@ -60,6 +60,9 @@ class Source(ABC):
     def _select(self, as_plain: bool) -> Selection:
         if as_plain:
             return select_all(self.origin, [*self.sizes, *self.hidden], self.all_files)
+        hidden = [path for path in [*self.sizes, *self.hidden] if "/." in f"/{path}"]
+        # Nobody expects credentials in a model.
+        warn_of_hidden(self.origin, [path for path in hidden if not any(map(PRIVATE_FILE.fullmatch, path.split("/")))])
         try:
             return select(self.origin, self.sizes, self.read_whole)
         except ModelError as error:
