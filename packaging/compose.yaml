@@ -29,17 +29,17 @@ services:
   star-a:
     <<: *server
     command: [serve, --name, a]
-    volumes: ["data-a:/data", "keys:/keys"]
+    volumes: ["data-a:/data", "keys:/keys", "disks:/var/tmp"]
     ports: ["127.0.0.1:9700:9700"]
   star-b:
     <<: *server
     command: [serve, --name, b]
-    volumes: ["data-b:/data", "keys:/keys"]
+    volumes: ["data-b:/data", "keys:/keys", "disks:/var/tmp"]
     ports: ["127.0.0.1:9701:9700"]
   star-c:
     <<: *server
     command: [serve, --name, c]
-    volumes: ["data-c:/data", "keys:/keys"]
+    volumes: ["data-c:/data", "keys:/keys", "disks:/var/tmp"]
     ports: ["127.0.0.1:9702:9700"]
   s3:
     <<: *container
@@ -73,3 +73,5 @@ volumes:
   data-b:
   data-c:
   keys:
+  # Records which disk holds each server's data, so that a start without it creates no empty cluster.
+  disks:

@@ -54,10 +54,13 @@ spec:
             {{- include "star.mounts" . | nindent 12 }}
             - {name: data, mountPath: /data}
             - {name: shm, mountPath: /dev/shm}
+            - {name: disks, mountPath: /var/tmp}
       volumes:
         {{- include "star.volumes" . | nindent 8 }}
         - name: shm
           emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory }}}
+        # Records which disk holds the data. It outlasts a reboot of the node, after which a local disk may be missing.
+        - {name: disks, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data
