@@ -4,7 +4,7 @@ use std::{convert::Infallible, io::Read, os::unix::fs::MetadataExt, time::Durati
 
 use clap::Args;
 use star::{ServerOptions, StarClient, StarServer, StartError, Transport};
-use star_core::config::{Config, Located, is_in_memory, system_file};
+use star_core::config::{Backend, Config, Located, is_in_memory, system_file};
 use star_journal::is_given_up;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
@@ -121,6 +121,7 @@ pub(super) fn serve(
     };
     let options = options()?;
     check_journal_directory(config, &options)?;
+    check_control_directory(config, &options)?;
     let listener = options.bind()?;
     let port =
         if until_stdin_closes { DefaultPort::OptIn } else { DefaultPort::Fixed }(default_admin_port(config, name));
@@ -210,6 +211,20 @@ fn check_journal_directory(config: &Config, options: &ServerOptions) -> Result<(
         "set service.directory to a directory on a disk. To keep the journal in memory, set journal.directory to {}",
         config.journal_directory().display()
     )))
+}
+
+/// Refuses a default directory in memory for the control plane, which has the client keys, if the journal outlasts a reboot.
+fn check_control_directory(config: &Config, options: &ServerOptions) -> Result<(), CliError> {
+    let control = config.control_directory();
+    let is_default = config.control.backend != Backend::Redis && config.control.directory.as_os_str().is_empty();
+    if !is_default || !is_in_memory(&control) || options.journal.as_deref().is_none_or(is_in_memory) {
+        return Ok(());
+    }
+    let why = format!(
+        "the control plane {} would be on a memory file system, so a reboot would lose the client keys",
+        control.display()
+    );
+    Err(CliError::new(why).hint("move it to a disk, and set control.directory or service.directory to match"))
 }
 
 /// Waits for whatever ends the server.

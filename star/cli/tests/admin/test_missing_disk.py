@@ -136,3 +136,12 @@ def test_a_default_journal_in_memory_is_refused_and_a_named_one_is_reported(star
     assert [(advice["kind"], advice["servers"]) for advice in health["advice"]] == [("journal_in_memory", ["a"])]
     text = star.run("status").decode()
     assert "iB in memory" in text and "on disk" not in text
+
+
+def test_a_default_control_plane_in_memory_is_refused_beside_a_journal_on_disk(star: Deployment) -> None:
+    journal = f"--set=journal.directory={star.enter_context(tempfile.TemporaryDirectory(dir='/var/tmp'))}"
+    star.directory = Path(star.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
+    star.configure("a", ALONE)
+    assert "would lose the client keys" in refusal(star, STAR, "serve", "--name", "a", journal)
+    star.start("a", journal, "--set=control.directory=control")
+    eventually(lambda: star.attempt("set", "key", "value").returncode, 0)
