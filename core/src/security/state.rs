@@ -28,9 +28,6 @@ use crate::{
 /// Each kind of refusal is logged at most this often.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// Clients ask for the status often, so it must stay small.
-const SPANNING_PREFIXES_MAX: usize = 100;
-
 const MARKER_EXTENSION: &str = "keys";
 
 /// Whether a server accepts connections without a key. It keeps that in a file, so that a restart does not open it.
@@ -307,7 +304,7 @@ impl Security {
             ..SecurityStatus::default()
         };
         let spanning = policy.keys.values().flat_map(|key| key.rights.spanning_prefixes().map(move |it| (key, it)));
-        for (key, prefix) in spanning.take(SPANNING_PREFIXES_MAX) {
+        for (key, prefix) in spanning.take(SecurityStatus::SPANNING_PREFIXES_MAX) {
             status.spanning_prefixes.entry(key.name.clone()).or_default().insert(prefix.clone());
         }
         if let Some(Certificates { trusted, issuer, expires_s, folder, .. }) = policy.certificates.as_deref() {

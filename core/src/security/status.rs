@@ -36,6 +36,11 @@ pub struct SecurityStatus {
     pub note: Option<String>,
 }
 
+impl SecurityStatus {
+    /// Clients ask for the status often, so it must stay small.
+    pub const SPANNING_PREFIXES_MAX: usize = 100;
+}
+
 /// A machine from which clients connect without a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnonymousClient {

@@ -110,6 +110,9 @@ impl<'a> Summary<'a> {
             ));
         }
         let spanning: BTreeMap<_, _> = self.servers.values().flat_map(|status| &status.spanning_prefixes).collect();
+        if spanning.values().map(|prefixes| prefixes.len()).sum::<usize>() >= SecurityStatus::SPANNING_PREFIXES_MAX {
+            sentences.push("more rights than these may cover several buckets: `star keys list` shows all".to_owned());
+        }
         sentences.extend(spanning.into_iter().map(|(key, prefixes)| {
             let names = prefixes.iter().map(|prefix| format!("{prefix:?}")).collect::<Vec<_>>().join(" or ");
             format!("the key {} has rights on every bucket whose name begins with {names}", format::printable(key))
