@@ -74,3 +74,14 @@ def test_compose(podman: Engine, has_keys: bool) -> None:
     compose("stop")
     up()
     assert eventually(lambda: podman.s3(f"{S3}/star/greeting", key_file=key)) == "hello"
+
+    # New containers find empty directories in the place of their disks.
+    compose("down")
+    services = {f"star-{name}": {"volumes": [f"empty-{name}:/data"]} for name in "abc"}
+    override = podman.directory / "without-disks.json"
+    override.write_text(json.dumps({"services": services, "volumes": {f"empty-{name}": {} for name in "abc"}}))
+    compose(f"--file {override} up -d")
+    eventually(lambda: compose("logs"), "was on another file system")
+    compose("down")
+    up()
+    assert eventually(lambda: podman.s3(f"{S3}/star/greeting", key_file=key)) == "hello"
