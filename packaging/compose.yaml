@@ -50,6 +50,8 @@ services:
       # From your environment, or from the file .env.
       STAR_S3_ACCESS_KEY:
       STAR_S3_SECRET_KEY:
+      # Only this machine reaches the port. Replace this by a certificate before you publish the port at another address.
+      STAR_S3_ALLOW_PLAIN_HTTP: "true"
     volumes: ["keys:/keys:ro"]
     ports: ["127.0.0.1:9000:9000"]
   # Applies the buckets and keys of site.toml, and exits: `docker compose run --rm apply`.

@@ -45,6 +45,7 @@ def test_lint(values: str) -> None:
         ("replicas=3", "replicas"),
         ("keys.secretName=", "secretName"),
         ("keys.enabled=false,s3.enabled=true", "s3.secretName"),
+        ("s3.enabled=true", "s3.tlsSecretName"),
         ("config.journal.directory=/dev/shm", "the chart sets it"),
         ("backup.enabled=true,backup.claimName=disk", "backup.secretName"),
         (BACKUP, "either backup.url or backup.claimName"),
@@ -203,7 +204,7 @@ class Pods:
 
 @pytest.mark.usefixtures("image")
 def test_pods_survive_new_addresses_a_lost_volume_and_scaling(podman: Engine) -> None:
-    pods = Pods(podman, "s3.enabled=true,s3.args={--bucket,models}")
+    pods = Pods(podman, "s3.enabled=true,s3.allowPlainHttp=true,s3.args={--bucket,models}")
     zones = {"star-0": "east", "star-1": "2", "star-2": ""}
 
     def rolling_update() -> None:

@@ -55,6 +55,8 @@ s3:
   secretName: ""
   # An existing Secret of the type kubernetes.io/tls, for HTTPS.
   tlsSecretName: ""
+  # Whether to serve plain HTTP without that Secret. Objects and temporary keys then cross the pods' network unencrypted.
+  allowPlainHttp: false
   # Further flags of `star s3`, such as [--bucket, models].
   args: []
   serviceType: ClusterIP

@@ -2,6 +2,9 @@
 {{- if not (or .Values.keys.enabled .Values.s3.secretName) }}
 {{- fail "set s3.secretName or keys.enabled: otherwise each gateway generates a different key" }}
 {{- end }}
+{{- if not (or .Values.s3.tlsSecretName .Values.s3.allowPlainHttp) }}
+{{- fail "set s3.tlsSecretName, or s3.allowPlainHttp if you trust the pods' network: without TLS, it can read all objects in transit" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -35,6 +38,8 @@ spec:
             {{- if .Values.s3.tlsSecretName }}
             - {name: STAR_S3_TLS_CERT, value: /tls/tls.crt}
             - {name: STAR_S3_TLS_KEY, value: /tls/tls.key}
+            {{- else }}
+            - {name: STAR_S3_ALLOW_PLAIN_HTTP, value: "true"}
             {{- end }}
           ports:
             - {name: s3, containerPort: 9000}
