@@ -24,6 +24,8 @@ pub(crate) struct BucketImport<'a> {
     pub(crate) may_have_acls: Cell<bool>,
     /// Whether a version may be missing in Star.
     pub(crate) has_gaps: Cell<bool>,
+    /// Whether a listed setting may give access in Star that the source does not give.
+    pub(crate) is_exposed: Cell<bool>,
     /// The keys that the caller has named, and that have no job yet.
     pub(crate) named: RefCell<BTreeSet<String>>,
     reported: RefCell<BTreeSet<&'static str>>,
@@ -41,6 +43,7 @@ impl<'a> BucketImport<'a> {
             may_have_tags: Cell::new(true),
             may_have_acls: Cell::new(true),
             has_gaps: Cell::new(false),
+            is_exposed: Cell::new(false),
             named: RefCell::new(import.options.keys.get(name).cloned().unwrap_or_default()),
             reported: RefCell::default(),
         }
@@ -55,6 +58,13 @@ impl<'a> BucketImport<'a> {
             return Ok(());
         }
         Box::pin(self.copy_first_settings()).await?;
+        if self.is_exposed.get() {
+            let message = "no object is copied, because a listed setting may give more access in Star than at the source. \
+                Resolve or accept that difference, and import again";
+            self.warn("exposed", message);
+            self.has_gaps.set(true);
+            return Box::pin(self.copy_last_settings()).await;
+        }
         let before = self.import.summary().unaccounted();
         let (sender, mut receiver) = mpsc::channel(self.import.options.parallel);
         let jobs = stream::poll_fn(|context| receiver.poll_recv(context)).map(Ok);

@@ -111,7 +111,8 @@ pub fn is_selected(key: &str, prefix: &str) -> bool {
 /// Like [`is_selected`], but `false` for the settings of a bucket that `prefix` selects only a part of, and for what a deleted
 /// bucket or version has left.
 pub fn is_match(key: &str, prefix: &str) -> bool {
-    let is_remnant = |kind| matches!(kind, Records::Removals | Records::Restrictions);
+    let is_remnant =
+        |kind| matches!(kind, Records::Expiry | Records::Removals | Records::Restrictions | Records::Usage);
     if !prefix.is_empty() && Records::parse(key).is_some_and(|record| is_remnant(record.kind)) {
         return false;
     }

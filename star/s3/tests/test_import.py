@@ -23,6 +23,7 @@ from importing import LightClient, Run, differences, finish, start_import
 from times import TIMEOUT
 
 ODD_KEYS = ["a b+c%2F", "ü/日本?#&=", "../up", "two//slashes", "folder/", "/leading", "line\nbreak"]
+IMPORTED = "\U0010ffffs7Jd2QpWx9UeA4nVk5ChTw#imported/"
 
 
 @dataclass
@@ -173,7 +174,11 @@ def test_what_was_deleted_in_star_stays_deleted(importer: Importer, any_bucket: 
     assert importer(bucket, "--skip", "deleted-in-star").code == 0
     assert copy.keys() == ["rewritten"]
     copy.delete("rewritten", VersionId=newer)
-    copy.delete_bucket()
+    records = f"{IMPORTED}{bucket.name}"
+    with importer.target.native() as store:
+        assert len(list(store.keys(records))) > 1
+        copy.delete_bucket()
+        assert list(store.keys(records)) == [records]
     assert importer(bucket).listed() == [("deleted-in-star", "")]
     with refused(404):
         copy.head_bucket()
@@ -181,6 +186,53 @@ def test_what_was_deleted_in_star_stays_deleted(importer: Importer, any_bucket: 
     assert importer(bucket).summary["copied"] == 0
     assert finish(start_import(importer.target, importer.proxy.endpoint, "--copy-deleted")).code == 2
     importer.exactly(bucket, "--copy-deleted")
+    assert importer.exactly(bucket)["copied"] == 0
+
+
+def test_a_delete_stays_although_the_import_has_left_no_record(importer: Importer, any_bucket: Bucket) -> None:
+    """The planted bug leaves what a kill between a version and its record leaves."""
+    bucket = any_bucket
+    copy = importer.copy_of(bucket)
+    ids = {key: bucket.put(key).get("VersionId", "null") for key in ("erased", "kept", "replaced")}
+    assert importer(bucket, STAR_PLANTED_BUG="import-omits-records").summary["copied"] == 3
+    copy.delete("erased", VersionId=ids["erased"])
+    for version in {copy.put("replaced").get("VersionId", "null"), ids["replaced"]}:
+        copy.delete("replaced", VersionId=version)
+    assert importer(bucket).listed() == [("deleted-in-star", "erased"), ("deleted-in-star", "replaced")]
+    assert copy.keys() == ["kept"]
+
+
+@pytest.mark.parametrize("cause", ["refused", "unreadable", "conflict"])
+def test_objects_wait_for_the_deny_that_protects_them(importer: Importer, bucket: Bucket, cause: str) -> None:
+    def answer(exchange: Exchange) -> None:
+        if exchange.target.endswith("?policy=") and cause == "unreadable":
+            exchange.replace(403, b"<Error><Code>AccessDenied</Code></Error>")
+        elif exchange.target.endswith("?policy="):
+            exchange.replace(200, json.dumps({"Statement": [deny]}).encode())
+
+    deny = policy(bucket, "Deny", "*", "secret")
+    copy = importer.copy_of(bucket)
+    if cause == "refused":
+        deny["Condition"] = {"StringNotEquals": {"aws:SourceVpc": "vpc-1"}}
+    elif cause == "conflict":
+        Bucket.create(importer.client, bucket.name).put("of a client")
+    bucket.put("secret")
+    importer.proxy.change = answer
+    done = importer(bucket)
+    assert (done.code, [name for _, name in done.listed()]) == (1, ["policy"])
+    assert "secret" not in copy.keys() and "no object is copied" in done.errors  # noqa: SIM118
+    done = importer(bucket, "--skip", f"{bucket.name}:policy")
+    assert (done.code, done.summary["copied"]) == (0, 1)
+
+
+def test_new_objects_wait_while_an_outdated_policy_would_publish_them(importer: Importer, bucket: Bucket) -> None:
+    bucket.put_bucket_policy(Policy=json.dumps({"Statement": [policy(bucket, "Allow", "*", "")]}))
+    importer.exactly(bucket)
+    bucket.delete_bucket_policy()
+    bucket.put("private")
+    for flags in ([], ["--skip", "policy"]):
+        assert importer(bucket, *flags).code == 1 and importer.copy_of(bucket).keys() == []
+    assert importer.exactly(bucket, "--delete")["copied"] == 1
 
 
 def test_a_bucket_that_the_source_has_deleted_is_listed_and_kept(target: Gateway, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -118,3 +119,15 @@ def test_a_periodic_scan_finds_native_writes(gateway: Gateway, bucket: Bucket) -
     with gateway.native() as native:
         native.set(f"{bucket.name}/k", b"data")
     wait_until(lambda: quota(gateway, bucket)["usage"]["objects"] == 1, seconds=300)
+
+
+def test_a_deleted_bucket_leaves_no_usage(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
+    """Setting a quota writes the usage after a pause, in which the bucket is deleted."""
+    request = signer.request("PUT", f"/{bucket.name}?quota", b"<Quota><Objects>7777</Objects></Quota>")
+    with ThreadPoolExecutor() as pool:
+        setting = pool.submit(send, gateway, request)
+        wait_until(lambda: b">7777<" in send(gateway, signer.request("GET", request.target)).body)
+        bucket.delete_bucket()
+        setting.result()
+    with gateway.native() as store:
+        assert list(store.keys(f"\U0010ffffs7Jd2QpWx9UeA4nVk5ChTw{bucket.name}/")) == []

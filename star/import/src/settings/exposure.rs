@@ -19,7 +19,12 @@ fn blocks(document: Option<&Document>) -> Vec<&str> {
 }
 
 impl BucketImport<'_> {
-    async fn is_wider(&self, setting: Setting, star: Option<&Document>, source: Option<&Document>) -> Result<bool> {
+    pub(super) async fn is_wider(
+        &self,
+        setting: Setting,
+        star: Option<&Document>,
+        source: Option<&Document>,
+    ) -> Result<bool> {
         Ok(match setting {
             Setting::Policy => {
                 let (star, source) = (statements(star), statements(source));
@@ -31,11 +36,21 @@ impl BucketImport<'_> {
             Setting::Acl => acl::is_wider(canned(star), canned(source)),
             Setting::Ownership => source.is_some_and(Document::disables_acls) && self.target.has_acls().await?,
             Setting::PublicAccessBlock if blocks(source).iter().any(|block| !blocks(star).contains(block)) => {
-                let policy = self.read_star(Setting::Policy).await?;
-                !statements(policy.as_ref()).allows.is_empty() || self.target.has_acls().await?
+                self.has_grants().await?
             }
             _ => false,
         })
+    }
+
+    /// Returns whether a setting that the source has not shown may restrict what Star allows.
+    pub(super) async fn may_be_wider(&self, setting: Setting) -> Result<bool> {
+        Ok(setting == Setting::Policy && !self.import.source.is_minio() || self.has_grants().await?)
+    }
+
+    /// Returns whether a policy or ACLs in Star can give access beyond the rights of keys.
+    async fn has_grants(&self) -> Result<bool> {
+        let policy = self.read_star(Setting::Policy).await?;
+        Ok(!statements(policy.as_ref()).allows.is_empty() || self.target.has_acls().await?)
     }
 
     /// Checks what a client has set in Star, while the source's setting is as it was. `imported` is its fingerprint from the last run.

@@ -34,9 +34,9 @@ impl BucketImport<'_> {
                 let had_objects = u32::from(self.had_objects().await?);
                 self.target.record_setting(HAD_OBJECTS, [0, had_objects]).await?;
             }
-            self.merge(step, versioning).await?;
+            self.merge(step, versioning.as_ref()).await?;
             step = Setting::ObjectLock;
-            self.merge(step, lock).await
+            self.merge(step, lock.as_ref()).await
         };
         let Err(failure) = create.await else { return Ok(true) };
         if matches!(&failure, Failure::Source(error) if error.is_missing_bucket()) {
@@ -96,9 +96,12 @@ impl BucketImport<'_> {
     }
 
     async fn copy(&self, setting: Setting) -> Result<()> {
+        let problems = self.import.summary().problems;
+        let mut source = None;
         let copy = async {
             if !self.is_skipped(setting) {
-                self.merge(setting, self.read_source(setting).await?).await
+                let wanted = source.insert(self.read_source(setting).await?);
+                self.merge(setting, wanted.as_ref()).await
             } else if setting.controls_access() {
                 self.check_skipped(setting).await
             } else {
@@ -133,13 +136,24 @@ impl BucketImport<'_> {
             }
             Ok(()) => {}
         }
+        if setting.controls_access() && self.import.summary().problems > problems {
+            // A skipped setting is listed only if it may give more access.
+            let is_exposed = self.is_skipped(setting)
+                || match source {
+                    Some(source) => {
+                        self.is_wider(setting, self.read_star(setting).await?.as_ref(), source.as_ref()).await?
+                    }
+                    None => self.may_be_wider(setting).await?,
+                };
+            self.is_exposed.set(self.is_exposed.get() || is_exposed);
+        }
         Ok(())
     }
 
-    async fn merge(&self, setting: Setting, wanted: Option<Document>) -> Result<()> {
+    async fn merge(&self, setting: Setting, wanted: Option<&Document>) -> Result<()> {
         let name = setting.name();
         let options = &self.import.options;
-        let at_source = fingerprint_of(wanted.as_ref());
+        let at_source = fingerprint_of(wanted);
         let recorded = self.target.recorded_setting(name).await?.unwrap_or_default();
         if setting == Setting::Acl && wanted.is_some() {
             self.check_acls_enabled().await?;
@@ -150,7 +164,7 @@ impl BucketImport<'_> {
         }
         if at_source == recorded[0] {
             if setting.controls_access() {
-                self.check_own(setting, wanted.as_ref(), recorded[1]).await?;
+                self.check_own(setting, wanted, recorded[1]).await?;
             }
             return Ok(());
         }
@@ -176,7 +190,7 @@ impl BucketImport<'_> {
                 return Ok(());
             }
             if !options.dry_run {
-                self.write_star(setting, wanted.as_ref()).await?;
+                self.write_star(setting, wanted).await?;
                 in_star = fingerprint_of(self.read_star(setting).await?.as_ref());
             }
             self.import.count(|summary| summary.settings += 1);

@@ -1,7 +1,7 @@
 //! Buckets. A write reads its bucket's record afterwards, and the delete of a bucket marks it first, so one of them sees the other.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{OnceCell, RefCell},
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
@@ -12,7 +12,7 @@ use star_core::{Clock, object::SYSTEM_PREFIX, planted::test_variable};
 
 use super::{
     Access, Backoff, DefaultRetention, FormatTwo, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space,
-    Store, Tags, check_bucket_name, decode, encode, format::is_numbered, migrate, object::is_default,
+    Store, Tags, check_bucket_name, decode, encode, format::is_numbered, import::copied, migrate, object::is_default,
 };
 use crate::{
     error::{Code, Result, ensure},
@@ -276,15 +276,14 @@ impl Store {
             backoff.wait().await?;
             // Read first, so that a delayed delete cannot replace the restrictions of a later bucket.
             let expected = self.client.stat(&restrictions_key).await?.unwrap_or_default().version;
-            let restrictions = Cell::new(None);
-            let has_rules = Cell::new(false);
+            let closed = RefCell::new(Bucket::default());
             let close = |bucket: &mut Bucket| {
                 bucket.is_closing = true;
-                has_rules.set(bucket.has_rules());
-                restrictions.set(bucket.restrictions().filter(|_| !is_admin));
+                closed.replace(bucket.clone());
                 Ok(())
             };
             let version = self.update_bucket(name, close).await?;
+            let closed = Box::new(closed.into_inner());
             let objects = self.client.list(&format!("{name}/"), None, 1).await?;
             ensure!(objects.keys.is_empty(), BucketNotEmpty, "the bucket has objects. Delete them first");
             let histories = Records::Histories.key(name, "");
@@ -302,17 +301,20 @@ impl Store {
             // Listed before the delete, so that none belongs to a later bucket of this name.
             let mut records = self.scan_all(&Records::root(name), "").await?;
             records.retain(|entry| entry.key != restrictions_key);
-            let is_recorded = match restrictions.into_inner() {
+            let is_recorded = match closed.restrictions().filter(|_| !is_admin) {
                 Some(kept) => self.write_record(&restrictions_key, &kept, expected, Space::Reserve).await?.is_some(),
                 None => expected == Version(0) || self.delete_version(&restrictions_key, expected).await?,
             };
             if is_recorded && self.delete_version(&Records::Bucket.key(name, ""), version).await? {
                 self.forget_usage(name);
-                if has_rules.get() {
+                if closed.has_rules() {
                     Box::pin(self.align_guard(name)).await?;
                 }
                 let keys = records.into_iter().filter_map(|entry| Some((entry.key, entry.object?.version)));
-                return self.delete_versions(&keys.collect::<Vec<_>>()).await;
+                self.delete_versions(&keys.collect::<Vec<_>>()).await?;
+                // A gateway may have reported usage since the listing.
+                self.remove_orphaned_usage(name).await?;
+                return Box::pin(copied::record_deleted_bucket(&self.client, &closed)).await;
             }
         }
     }

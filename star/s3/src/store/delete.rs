@@ -4,7 +4,7 @@ use star_client::Condition;
 use star_core::planted::is_planted;
 
 use super::{
-    Backoff, Bucket, Change, Changes, Entry, History, NULL_VERSION, Name, Object, Space, Store, Usage,
+    Backoff, Bucket, Change, Changes, Entry, History, NULL_VERSION, Name, Object, Space, Store, Usage, import::copied,
     versions::unless_marker,
 };
 use crate::{
@@ -66,6 +66,7 @@ impl Store {
             return Box::pin(self.add_marker(bucket, name, delete)).await;
         }
         ensure!(delete.version_id.is_none_or(|id| id == NULL_VERSION), InvalidArgument, "the bucket has no versions");
+        copied::record_object(&self.client, bucket, name).await?;
         if !delete.is_conditional() && bucket.quota.is_none() {
             self.client.delete(name.as_str(), Condition::Always).await?;
             return Ok(Deleted::default());
@@ -152,6 +153,7 @@ impl Store {
     /// Deletes the current object like a client, unless it has changed since it was listed.
     pub(crate) async fn expire(&self, bucket: &Bucket, name: &Name, listed: &Object) -> Result<()> {
         if !bucket.is_versioned() {
+            copied::record_object(&self.client, bucket, name).await?;
             return self.delete_unchanged(bucket, name, listed).await.map(drop);
         }
         let mark = async |history: &History<'_>| {

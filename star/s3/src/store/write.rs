@@ -4,7 +4,8 @@ use star_client::{Condition, Staged};
 use star_core::Clock;
 
 use super::{
-    Backoff, Bucket, Change, Changes, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, Usage, written,
+    Backoff, Bucket, Change, Changes, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, Usage,
+    import::copied, written,
 };
 use crate::{
     error::{Code, Result},
@@ -70,6 +71,7 @@ impl Store {
             }
             return Ok(());
         }
+        copied::record_object(&self.client, bucket, name).await?;
         let mut backoff = Backoff::default();
         let (version, removed) = loop {
             backoff.wait().await?;

@@ -7,6 +7,7 @@ use crate::{
     error::{Result, S3Error},
     store::{
         Backoff, Bucket, Changes, Entry, Name, Space, Store, Usage,
+        import::copied,
         versions::{is_published, unless_marker},
     },
 };
@@ -94,6 +95,9 @@ impl Store {
             if !pending.is_covered_by(&recorded) {
                 Box::pin(self.record_removals(name, &pending)).await?;
                 recorded = pending;
+            }
+            for entry in &change.removed {
+                Box::pin(copied::record_entry(&self.client, name, entry)).await?;
             }
             if let Some((revision, head)) = Box::pin(before.commit(change)).await? {
                 let finished = self.finish(name, revision, head).await;

@@ -1,63 +1,122 @@
 //! The records of what imports have copied, by which a later run tells a deletion in Star from a new version at the source.
 //!
-//! They lie outside the bucket's records, so that they outlast its deletion. They hold only hashes of an object's name and entity tag.
+//! A version's record has only hashes of its name and entity tag. It follows the version's write, so that an interrupted run hides
+//! nothing from the next. Such a run may leave none, so a gateway also writes it before it removes or replaces an imported version.
+//! The delete of a bucket replaces the records of its versions by one mark.
 
-use star_client::{Condition, WriteOptions};
-use star_core::object::SYSTEM_PREFIX;
+use star_client::{Condition, ErrorCode, StarClient, WriteOptions};
+use star_core::{object::SYSTEM_PREFIX, planted::is_planted};
 
-use super::{Result, Target, Version};
-use crate::store::{NULL_VERSION, position::hash};
+use super::{Result, SOURCE, Target, Version};
+use crate::{
+    error,
+    store::{Bucket, Entry, NULL_VERSION, Name, Object, Space, position::hash},
+};
 
-/// Returns what tells a version from a later one with its id. A header has the time in seconds, and that of a marker may vary.
-fn identity(version: &Version) -> String {
-    if version.id != NULL_VERSION || version.is_marker {
-        return String::new();
+/// The value of a bucket's record after the bucket's deletion. Before, it is empty.
+const DELETED: &str = "deleted";
+
+struct Record {
+    key: String,
+    value: String,
+}
+
+impl Record {
+    fn of_bucket(bucket: &str, value: &str) -> Self {
+        Self { key: format!("{SYSTEM_PREFIX}#imported/{bucket}"), value: value.to_owned() }
     }
-    format!("{:016x}", hash(&format!("{} {}", version.modified_ms / 1000, version.etag)) as u64)
+
+    fn of_version(bucket: &str, key: &str, version: &Version) -> Self {
+        let mut record = Self::of_bucket(bucket, "");
+        record.key = format!("{}/{:032x}", record.key, hash(&format!("{key}\0{}", version.id)));
+        // This tells a version from a later one with its id. A header has the time in seconds, and that of a marker may vary.
+        if version.id == NULL_VERSION && !version.is_marker {
+            record.value = format!("{:016x}", hash(&format!("{} {}", version.modified_ms / 1000, version.etag)) as u64);
+        }
+        record
+    }
+
+    async fn exists(&self, client: &StarClient) -> error::Result<bool> {
+        Ok(client.get(&self.key).await?.is_some_and(|found| found.value == self.value.as_bytes()))
+    }
+
+    async fn write(self, client: &StarClient, space: Space) -> error::Result<()> {
+        if !self.exists(client).await? {
+            client.put(&self.key, self.value, space.apply(WriteOptions::default()), Condition::Always).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Records an entry that is about to be removed, if an import has written it.
+pub(in crate::store) async fn record_entry(client: &StarClient, name: &Name, entry: &Entry) -> error::Result<()> {
+    if entry.labels.origin.is_none() {
+        return Ok(());
+    }
+    Record::of_version(name.bucket(), name.key(), &Version::of(entry)).write(client, Space::Reserve).await
+}
+
+/// Records an object without versions that is about to be deleted or replaced, if an import has written it.
+pub(in crate::store) async fn record_object(client: &StarClient, bucket: &Bucket, name: &Name) -> error::Result<()> {
+    if !bucket.imported.contains_key(SOURCE) {
+        return Ok(());
+    }
+    let info = match client.stat(name.as_str()).await {
+        // A client must be able to delete or replace it.
+        Err(error) if error.has_code(ErrorCode::Damaged) => None,
+        found => found?,
+    };
+    let Some(info) = info else { return Ok(()) };
+    Box::pin(record_entry(client, name, &Entry::null(&Object::new(name.as_str(), info)))).await
+}
+
+/// Marks an imported bucket as deleted, and removes the records of its versions.
+pub(in crate::store) async fn record_deleted_bucket(client: &StarClient, bucket: &Bucket) -> error::Result<()> {
+    if bucket.imported.contains_key(SOURCE) {
+        let mark = Record::of_bucket(&bucket.name, DELETED);
+        let versions = format!("{}/", mark.key);
+        mark.write(client, Space::Reserve).await?;
+        client.delete_prefix(&versions).await?;
+    }
+    Ok(())
 }
 
 impl Target {
-    fn bucket_record(&self) -> String {
-        format!("{SYSTEM_PREFIX}#imported/{}", self.name)
-    }
-
-    fn version_record(&self, key: &str, version: &Version) -> String {
-        format!("{}/{:032x}", self.bucket_record(), hash(&format!("{key}\0{}", version.id)))
-    }
-
-    async fn has_record(&self, key: &str, value: &str) -> Result<bool> {
-        Ok(self.store.client.get(key).await?.is_some_and(|found| found.value == value.as_bytes()))
-    }
-
-    async fn write_record(&self, key: &str, value: String) -> Result<()> {
-        if !self.is_dry_run && !self.has_record(key, &value).await? {
-            self.store.client.put(key, value, WriteOptions::default(), Condition::Always).await?;
+    async fn write_record(&self, record: Record) -> Result<()> {
+        if !self.is_dry_run {
+            record.write(&self.store.client, Space::Ordinary).await?;
         }
         Ok(())
     }
 
-    /// Returns whether an import has written to a bucket of this name, which no longer exists.
+    /// Returns whether an import has written to a bucket of this name, which was then deleted. Another may have its name now.
     pub async fn is_deleted(&self) -> Result<bool> {
-        Ok(self.store.find_bucket(&self.name).await?.is_none() && self.has_record(&self.bucket_record(), "").await?)
+        let Some(found) = self.store.client.get(&Record::of_bucket(&self.name, "").key).await? else {
+            return Ok(false);
+        };
+        Ok(found.value == DELETED.as_bytes() || self.store.find_bucket(&self.name).await?.is_none())
     }
 
     pub(super) async fn record_bucket(&self) -> Result<()> {
-        self.write_record(&self.bucket_record(), String::new()).await
+        self.write_record(Record::of_bucket(&self.name, "")).await
     }
 
     /// Returns whether Star has had this version. If it is missing now, a client or a lifecycle rule has deleted it.
     pub async fn was_copied(&self, key: &str, version: &Version) -> Result<bool> {
-        self.has_record(&self.version_record(key, version), &identity(version)).await
+        Ok(Record::of_version(&self.name, key, version).exists(&self.store.client).await?)
     }
 
-    /// Records that Star has a version. It follows the version's write, so that an interrupted run hides nothing from the next.
+    /// Records that Star has a version.
     pub async fn record_copied(&self, key: &str, version: &Version) -> Result<()> {
-        self.write_record(&self.version_record(key, version), identity(version)).await
+        if is_planted("import-omits-records") {
+            return Ok(());
+        }
+        self.write_record(Record::of_version(&self.name, key, version)).await
     }
 
     pub(super) async fn forget_copied(&self, key: &str, version: &Version) -> Result<()> {
         if !self.is_dry_run {
-            self.store.client.delete(&self.version_record(key, version), Condition::Always).await?;
+            self.store.client.delete(&Record::of_version(&self.name, key, version).key, Condition::Always).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The bucket that an import writes to.
 
 mod compare;
-mod copied;
+pub(super) mod copied;
 mod description;
 mod digest;
 mod origin;

@@ -166,6 +166,18 @@ impl Store {
         Ok(None)
     }
 
+    /// Removes the usage of a bucket that does not exist, so that the next one of its name starts at zero.
+    ///
+    /// The bucket's delete and each writer of the record end with this, so one of them sees the other. Returns whether the bucket is gone.
+    pub(super) async fn remove_orphaned_usage(&self, bucket: &str) -> Result<bool> {
+        let record = self.key_with_version(Records::Usage.key(bucket, "")).await?;
+        let is_gone = self.find_bucket(bucket).await?.is_none();
+        if is_gone {
+            self.delete_versions(record.as_slice()).await?;
+        }
+        Ok(is_gone)
+    }
+
     async fn usage_record(&self, bucket: &str) -> Result<(Version, UsageRecord)> {
         Ok(self.read_record(&Records::Usage.key(bucket, "")).await?.unwrap_or_default())
     }
@@ -181,8 +193,13 @@ impl Store {
         loop {
             backoff.wait().await?;
             let (version, mut record) = self.usage_record(bucket).await?;
-            if !change(&mut record) || self.write_record(&key, &record, version, Space::Reserve).await?.is_some() {
+            if !change(&mut record) {
                 return Ok(record);
+            }
+            if self.write_record(&key, &record, version, Space::Reserve).await?.is_some() {
+                // The changes are recorded, and an error would make the caller report them twice.
+                let is_gone = self.remove_orphaned_usage(bucket).await.unwrap_or(false);
+                return Ok(if is_gone { UsageRecord::default() } else { record });
             }
         }
     }
