@@ -64,6 +64,21 @@ def test_enabling_acls_again_publishes_nothing(tmp_path: Path, bug: str) -> None
         assert fetch(gateway, f"/{bucket.name}").status == 403
 
 
+@pytest.mark.parametrize("bug", ["", "enabling-acls-publishes"])
+def test_lifting_the_block_publishes_nothing(tmp_path: Path, bug: str) -> None:
+    with single(tmp_path, STAR_PLANTED_BUG=bug) as gateway:
+        bucket = Bucket.create(gateway.client(), ObjectOwnership="ObjectWriter", ACL="public-read")
+        for key in ("again", "k"):
+            bucket.put(key, ACL="public-read")
+        bucket.put_public_access_block(PublicAccessBlockConfiguration={"BlockPublicPolicy": True})
+        assert readable(gateway, bucket) == ["again", "k"]
+        bucket.put_public_access_block(PublicAccessBlockConfiguration={"IgnorePublicAcls": True})
+        bucket.delete_public_access_block()
+        bucket.put_object_acl(Key="again", ACL="public-read")
+        assert readable(gateway, bucket) == (["again", "k"] if bug else ["again"])
+        assert fetch(gateway, f"/{bucket.name}").status == 403
+
+
 def test_neither_the_flag_nor_a_restore_revives_an_acl(gateway: Gateway, bucket: Bucket) -> None:
     set_ownership(bucket)
     bucket.put("k", ACL="public-read")

@@ -50,7 +50,7 @@ pub(super) async fn set_block(call: &Call, body: Option<&mut Source>) -> Result<
         let mut pairs = flags(bucket.access.blocks()).into_iter().zip(flags(block.unwrap_or_default()));
         let is_lifted = pairs.any(|(before, after)| before && !after);
         ensure!(!is_lifted || call.is_admin(), AccessDenied, "only an admin key may lift a public access block");
-        bucket.access.block = block;
+        bucket.access.set_block(block);
         Ok(())
     };
     call.store().update_bucket(&call.request.bucket, change).await.map(|_| response)

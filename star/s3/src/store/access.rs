@@ -84,7 +84,7 @@ pub(crate) struct Access {
     pub(crate) ownership: Option<Ownership>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) block: Option<PublicAccessBlock>,
-    /// Rises when ACLs are enabled for existing objects. An object's ACL counts only in the generation in which it was set.
+    /// Rises when ACLs take effect for existing objects. An object's ACL counts only in the generation in which it was set.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) acl_generation: u16,
     #[serde(skip)]
@@ -118,6 +118,23 @@ impl Access {
     /// Returns whether the ACLs of the bucket and its objects take effect.
     pub(crate) fn has_acls(&self) -> bool {
         self.enables_acls() && !self.blocks().ignore_public_acls
+    }
+
+    /// Replaces the public access block. If that gives ACLs effect, the bucket and its objects stay private.
+    pub(crate) fn set_block(&mut self, block: Option<PublicAccessBlock>) {
+        let had_acls = self.has_acls();
+        self.block = block;
+        if self.has_acls() && !had_acls {
+            self.reset_acls(false);
+        }
+    }
+
+    /// Makes the bucket and its objects private. An empty bucket keeps its generation, so that a backup's objects keep their ACLs in it.
+    pub(super) fn reset_acls(&mut self, is_empty: bool) {
+        self.acl = Acl::Private;
+        if !is_empty && !is_planted("enabling-acls-publishes") {
+            self.acl_generation = self.acl_generation.wrapping_add(1);
+        }
     }
 
     /// Sets the ACL of an object. One that is set while ACLs have no effect belongs to a past generation, so it never gets any.

@@ -7,7 +7,7 @@ use star_client::Version;
 use star_core::{planted::is_planted, security::Verb};
 
 use super::{
-    Acl, Bucket, DefaultRetention, Mode, Ownership, PublicAccessBlock, Quota, Records, Store, Versioning,
+    Bucket, DefaultRetention, Mode, Ownership, PublicAccessBlock, Quota, Records, Store, Versioning,
     statements::{self, Statement},
 };
 use crate::{
@@ -217,7 +217,6 @@ impl Bucket {
 impl Store {
     /// Sets a bucket's ownership controls with `change`. If that enables ACLs, the bucket and its objects stay private.
     pub(crate) async fn change_ownership(&self, name: &str, change: impl Fn(&mut Bucket)) -> Result<()> {
-        // An empty bucket keeps its generation, so that the objects of a backup keep their ACLs in it.
         let mut is_empty = true;
         for prefix in [format!("{name}/"), Records::Histories.key(name, ""), Records::Uploads.key(name, "")] {
             is_empty &= self.client.list(&prefix, None, 1).await?.keys.is_empty();
@@ -226,10 +225,7 @@ impl Store {
             let had_acls = bucket.access.enables_acls();
             change(bucket);
             if bucket.access.enables_acls() && !had_acls {
-                bucket.access.acl = Acl::Private;
-                if !is_empty && !is_planted("enabling-acls-publishes") {
-                    bucket.access.acl_generation = bucket.access.acl_generation.wrapping_add(1);
-                }
+                bucket.access.reset_acls(is_empty);
             }
         };
         self.configure_bucket(name, change).await
