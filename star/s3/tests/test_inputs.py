@@ -38,6 +38,20 @@ from raw_http import Response, fetch, send
 from signer import Signer
 
 MODEL = botocore.session.get_session().get_service_model("s3")
+#: Reads with parameters that botocore's model lacks, and why it is harmless to ignore those.
+HARMLESS_PARAMETERS = {
+    "/k?1712345678": "a browser's cache buster changes only the URL",
+    "/k?v=2&utm_source=mail": "links carry parameters for scripts and logs",
+    "/k?x-id=GetObject": "SDKs name the operation, which the method and path imply",
+    "?metadata=true": "mc asks each server for MinIO's further fields, and accepts a listing without them",
+    "?unsorted=true": "it permits any order, which includes the sorted one",
+    "?allow-unordered=true": "Ceph's name for the same",
+}
+#: MinIO's headers that a request about a bucket may have, its status for one with objects, and why that is right.
+HARMLESS_MINIO_HEADERS = {
+    ("PUT", "x-minio-force-create"): (200, "it permits an existing bucket, as Star does anyway"),
+    ("DELETE", "x-minio-force-delete"): (409, "an empty bucket is deleted anyway, and any other is refused"),
+}
 #: A shape of botocore, which has no type annotations.
 Shape = Any
 #: The ends of the names of fields that differ between equal scenes.
@@ -259,6 +273,9 @@ def assert_refuses(answer: Response, name: str) -> None:
         ("POST", "/k?uploads", "if-none-match", "*"),
         ("PUT", "-new", "x-amz-bucket-object-lock-enabled", "yes"),
         ("PUT", "-new", "x-amz-object-ownership", "Mine"),
+        ("DELETE", "/k", "x-minio-force-delete", "true"),
+        ("PUT", "/k", "x-minio-source-mtime", "2015-01-01T00:00:00Z"),
+        *(("GET", target, "x-minio-extract", "true") for target in ("/k", "?list-type=2")),
     ],
 )
 def test_a_header_that_an_operation_would_ignore(
@@ -283,6 +300,8 @@ def test_a_parameter_that_an_operation_would_ignore(gateway: Gateway, signer: Si
         ("PUT", "/k?", "Content-Type"),
         ("GET", "?", "start-after"),
         ("GET", "?list-type=2&", "marker"),
+        *(("GET", "/k?", name) for name in ("versionid", "VersionId", "version_id", "part-number")),
+        *(("GET", "?list-type=2&", name) for name in ("Prefix", "maxKeys", "start_after")),
     ]:
         assert_refuses(send(gateway, signer.request(method, f"/{bucket.name}{target}{name}=1")), name)
     assert bucket.read("k") == b"data"
@@ -353,6 +372,18 @@ def test_what_clients_and_proxies_add_is_accepted(gateway: Gateway, signer: Sign
         answer = send(gateway, signer.request(method, f"/{bucket.name}{target}", headers={**added, **headers}))
         assert answer.status == 200, answer
     assert bucket.head("k", ChecksumMode="ENABLED")["ChecksumCRC32C"] == checksum("CRC32C", b"")
+
+
+def test_harmless_extensions_are_accepted(gateway: Gateway, signer: Signer, bucket: Bucket) -> None:
+    bucket.put("k")
+    for target, reason in HARMLESS_PARAMETERS.items():
+        plain = send(gateway, signer.request("GET", f"/{bucket.name}{target.partition('?')[0]}"))
+        answer = send(gateway, signer.request("GET", f"/{bucket.name}{target}"))
+        assert (answer.status, answer.body) == (200, plain.body), reason
+    for (method, name), (status, reason) in HARMLESS_MINIO_HEADERS.items():
+        answer = send(gateway, signer.request(method, f"/{bucket.name}", headers={name: "true"}))
+        assert answer.status == status, reason
+    assert bucket.keys() == ["k"]
 
 
 def test_creating_a_bucket_again_drops_no_setting(s3: S3) -> None:

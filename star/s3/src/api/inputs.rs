@@ -13,6 +13,8 @@ use crate::{
 };
 
 const PREFIX: &str = "x-amz-";
+/// Begins the headers by which `MinIO` deletes a prefix, reads in an archive, or sets a time. Lists have their full names.
+const MINIO_PREFIX: &str = "x-minio-";
 
 /// Names of headers without [`PREFIX`], or of parameters. One that ends with a hyphen covers all that begin with it.
 type Names = &'static [&'static str];
@@ -114,7 +116,13 @@ fn headers(operation: &str) -> &'static [Names] {
         "CompleteMultipartUpload" => &[CHECKSUMS, CONDITIONS, &["mp-object-size"]],
         "GetObjectAttributes" => &[&["max-parts", "object-attributes", "part-number-marker"]],
         "ListObjects" | "ListObjectsV2" | "ListObjectVersions" => &[&["optional-object-attributes"]],
-        "CreateBucket" => &[CHECKSUMS, &["acl", "bucket-namespace", "bucket-object-lock-enabled", "object-ownership"]],
+        // Creating a bucket again succeeds anyway.
+        "CreateBucket" => &[
+            CHECKSUMS,
+            &["acl", "bucket-namespace", "bucket-object-lock-enabled", "object-ownership", "x-minio-force-create"],
+        ],
+        // A bucket with objects is refused.
+        "DeleteBucket" => &[&["x-minio-force-delete"]],
         "PutBucketAcl" | "PutObjectAcl" => &[CHECKSUMS, &["acl"]],
         "PutBucketLifecycleConfiguration" => &[CHECKSUMS, &["transition-default-minimum-object-size"]],
         "PutBucketPolicy" => &[CHECKSUMS, &["confirm-remove-self-bucket-access"]],
@@ -196,7 +204,7 @@ fn limiting_headers(request: &Request) -> impl Iterator<Item = (&str, &str, &str
             // Without the prefix, these would pass for the headers of HTTP.
             Some(name) if WRITE_LIMITS.contains(&name) => header,
             Some(name) => name,
-            None if is_write && WRITE_LIMITS.contains(&header) => header,
+            None if is_write && WRITE_LIMITS.contains(&header) || header.starts_with(MINIO_PREFIX) => header,
             None => return None,
         };
         // Clients send options that are not set as empty headers.

@@ -80,7 +80,18 @@ pub(super) fn parse(text: &str, method: &Method, is_on_object: bool) -> Result<V
 /// Returns whether a parameter has a meaning for a read of a bucket, or of the list of buckets.
 fn bucket_read_depends_on(name: &str, has_value: bool) -> bool {
     // Amazon keeps adding operations on buckets, and selects each by a parameter without a value. Two of MinIO's have one.
-    !has_value || is_supported(name) || ["events", "replication-metrics"].contains(&name)
+    !has_value
+        || is_supported(name)
+        || ["events", "replication-metrics"].contains(&name)
+        || PARAMETERS.iter().any(|known| known.starts_with(char::is_lowercase) && is_spelling_of(name, known))
+}
+
+/// Returns whether two names differ only in case and separators. Such a parameter is no cache buster, so it is refused.
+fn is_spelling_of(name: &str, known: &str) -> bool {
+    fn letters(name: &str) -> impl Iterator<Item = u8> {
+        name.bytes().filter(|byte| !b"-_".contains(byte)).map(|byte| byte.to_ascii_lowercase())
+    }
+    letters(name).eq(letters(known))
 }
 
 /// The parameters of an object's read that give others a meaning.
@@ -92,8 +103,7 @@ struct ObjectRead {
 
 impl ObjectRead {
     fn depends_on(&self, name: &str, has_value: bool) -> bool {
-        const SUPPORTED: [&str; 8] =
-            ["acl", "attributes", "legal-hold", "partNumber", "retention", "tagging", "uploadId", "versionId"];
+        const SUPPORTED: [&str; 6] = ["acl", "attributes", "legal-hold", "retention", "tagging", "uploadId"];
         // Star lacks these. MinIO's `lambdaArn` asks for a transformed object, such as a redacted one.
         const UNSUPPORTED: [&str; 2] = ["lambdaArn", "torrent"];
         match name {
@@ -107,7 +117,8 @@ impl ObjectRead {
             }
             _ => {
                 let is_amazon_header = name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case("x-amz-"));
-                is_amazon_header || SUPPORTED.contains(&name) || UNSUPPORTED.contains(&name)
+                let selects_bytes = ["partNumber", "versionId"].iter().any(|known| is_spelling_of(name, known));
+                is_amazon_header || selects_bytes || SUPPORTED.contains(&name) || UNSUPPORTED.contains(&name)
             }
         }
     }
