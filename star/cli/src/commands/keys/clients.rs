@@ -10,6 +10,7 @@ use serde_json::json;
 use star_core::{
     Clock,
     config::GroupAccess,
+    durable_file,
     security::{KeyFile, KeyRecord, Keyring, Rights},
 };
 
@@ -237,6 +238,7 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
         if admin.write(revision, &empty).await? {
             if let Some((_, file)) = &generated {
                 std::fs::remove_file(file)?;
+                durable_file::sync_parent(file)?;
                 output::note(
                     "the gateway's generated key is revoked too. Restart the gateway, which then generates another",
                 );
