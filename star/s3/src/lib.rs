@@ -65,6 +65,8 @@ pub struct Settings {
     pub domains: Vec<String>,
     /// The PEM files of the certificate chain and its key, for HTTPS. They may be replaced while the gateway runs.
     pub tls: Option<(PathBuf, PathBuf)>,
+    /// Whether the network is trusted, so that other machines get temporary keys over plain HTTP.
+    pub allows_plain_http: bool,
     /// The number of threads that serve requests; 0 for one per core, up to 8.
     pub threads: usize,
     /// Whether entity tags are random instead of MD5 hashes.
@@ -97,6 +99,7 @@ impl Default for Settings {
             region: "us-east-1".to_owned(),
             domains: vec!["localhost".to_owned()],
             tls: None,
+            allows_plain_http: false,
             threads: 0,
             fast_etags: false,
             idle_timeout: Duration::from_secs(60),

@@ -96,3 +96,17 @@ def test_requests_that_cannot_be_honoured(gateway: Gateway, signer: Signer) -> N
     assert fetch(gateway, "/", "POST", form).status == 403
     assert fetch(gateway, signer.url("POST", "/"), "POST", form).status == 403
     assert send(gateway, signer.request("POST", "/", form, payload="UNSIGNED-PAYLOAD")).status == 403
+
+
+@pytest.mark.parametrize("flags", [[], ["--allow-plain-http"]])
+def test_no_secret_crosses_the_network_in_the_clear(gateway: Gateway, flags: list[str]) -> None:
+    """The test plays a proxy, whose client is on another machine."""
+
+    def ask(action: str, scheme: str) -> int:
+        headers = {"content-type": "application/x-www-form-urlencoded", "x-forwarded-for": "192.0.2.7"}
+        headers["x-forwarded-proto"] = scheme
+        return send(second, Signer(second).request("POST", "/", f"Action={action}".encode(), headers)).status
+
+    with gateway.another("--trusted-proxy", "127.0.0.1", *flags) as second:
+        assert ask("AssumeRole", "http") == (200 if flags else 403)
+        assert ask("AssumeRole", "https") == ask("GetCallerIdentity", "http") == 200

@@ -50,6 +50,9 @@ pub(super) async fn respond(
     ensure!(is_signed, AccessDenied, "a request to STS needs a signature of version 4 in its headers");
     let identity = super::authenticate(worker, &mut request, record).await?;
     let key = identity.key.ok_or_else(|| Code::AccessDenied.because("the request is not signed"))?;
+    let is_private = request.is_secure
+        || request.client_ip.is_some_and(|address| address.is_loopback())
+        || worker.shared.settings.allows_plain_http;
 
     let mut parameters = Parameters::new();
     for (name, value) in parse_query(&String::from_utf8_lossy(&form))?.into_iter().chain(request.query) {
@@ -57,6 +60,12 @@ pub(super) async fn respond(
         parameters.insert(name, value);
     }
     let root = match parameters.remove("Action").as_deref() {
+        Some("AssumeRole") if !is_private => {
+            return Err(Code::AccessDenied.because(
+                "the response would send a secret over plain HTTP. Use HTTPS, and name a proxy with --trusted-proxy. \
+                 In a trusted network, start the gateway with --allow-plain-http",
+            ));
+        }
         Some("AssumeRole") => Element::new("AssumeRoleResponse").with(assume_role(&key, parameters, record)?),
         Some("GetCallerIdentity") => Element::new("GetCallerIdentityResponse").with(caller_identity(&key)),
         Some(action) => return Err(S3Error::unsupported(format_args!("the action {action:?}"))),

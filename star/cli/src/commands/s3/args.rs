@@ -71,6 +71,9 @@ pub(crate) struct S3Args {
     /// The certificate's private key, in PEM
     #[arg(long, env = "STAR_S3_TLS_KEY", hide_env_values = true, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    /// Trust the network: issue temporary keys to other machines over plain HTTP, and log no warning about it
+    #[arg(long, env = "STAR_S3_ALLOW_PLAIN_HTTP", value_parser = BoolishValueParser::new())]
+    pub(super) allow_plain_http: bool,
     /// Let web pages of this origin use buckets that have no CORS rules; `*` is every origin. Can be repeated
     #[arg(long = "cors-origin", env = "STAR_S3_CORS_ORIGIN", value_name = "ORIGIN", value_delimiter = ',', value_parser = parse_origin)]
     cors_origins: Vec<String>,
@@ -170,6 +173,7 @@ impl S3Args {
         settings.region.clone_from(&self.region);
         settings.domains.extend(self.domains.iter().map(|domain| domain.trim_matches('.').to_ascii_lowercase()));
         settings.tls = self.tls_cert.clone().zip(self.tls_key.clone());
+        settings.allows_plain_http = self.allow_plain_http;
         settings.threads = self.threads.into();
         settings.fast_etags = self.etag == EtagArg::Fast;
         settings.idle_timeout = self.idle_timeout;

@@ -52,7 +52,7 @@ pub(super) fn bind(args: &S3Args) -> Result<(TcpListener, String), CliError> {
     })?;
     rustix::net::listen(&listener, BACKLOG)?;
     let bound = listener.local_addr()?;
-    if args.tls_cert.is_none() && !bound.ip().to_canonical().is_loopback() {
+    if args.tls_cert.is_none() && !args.allow_plain_http && !bound.ip().to_canonical().is_loopback() {
         warn!(
             "serving plain HTTP at {bound}: others on the network can read objects in transit and replay requests. \
              Add --tls-cert and --tls-key, or use a proxy with TLS"
