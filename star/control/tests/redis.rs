@@ -33,6 +33,30 @@ async fn where_keys_are_dropped_there_is_no_lease_on_redis() {
 }
 
 #[tokio::test]
+async fn where_older_data_can_return_there_is_no_lease_on_redis() {
+    let synced = "appendonly yes\nappendfsync always";
+    let without_config = "rename-command CONFIG \"\"";
+    for (settings, is_safe) in [
+        ("save 3600 1", false),
+        ("appendonly yes", false),
+        (&format!("{synced}\nno-appendfsync-on-rewrite yes"), false),
+        (without_config, false),
+        (&format!("{synced}\nsave 3600 1"), true),
+        (&format!("{synced}\n{without_config}"), true),
+    ] {
+        let server = RedisServer::start(settings);
+        server.wait_for_reply("PING", "PONG");
+        let options = RedisOptions { answer: Duration::from_mins(1), ..RedisOptions::new(server.url(), "test") };
+        match RedisPlane::new(options).expect("a plane").acquire("s", HOLDER, TTL_MAX).await {
+            Ok(_) => assert!(is_safe, "{settings}"),
+            Err(refused) => {
+                assert!(!is_safe && refused.to_string().contains("appendfsync always"), "{settings}: {refused}")
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_server_with_a_short_lease_waits_for_a_longer_one_that_is_lost_on_redis() {
     const SHORT: Duration = Duration::from_millis(1);
     const LONG: Duration = Duration::from_mins(10);
@@ -68,6 +92,7 @@ const RIGHTS: &[&str] = &[
     "+@write",
     "+@scripting",
     "+@connection",
+    "+config|get",
     "+info",
     "+time",
     "+publish",

@@ -16,7 +16,7 @@ mod files;
 mod scripts;
 mod url;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use ::redis::{RedisResult, ScriptInvocation};
 use bytes::Bytes;
@@ -146,6 +146,39 @@ impl RedisPlane {
         live.subscribed.get_or_try_init(subscribe).await.copied()
     }
 
+    /// Refuses a Redis that can restart with older documents. Only servers that have seen the newer ones would notice that.
+    ///
+    /// One that keeps nothing on disk restarts empty, which every server notices.
+    async fn check_persistence(&self) -> Result<(), PlaneError> {
+        let live = self.0.connections.live().await?;
+        let mut connection = live.manager.clone();
+        let problem = async {
+            let mut ask = ::redis::cmd("CONFIG");
+            ask.arg(&["GET", "appendonly", "appendfsync", "no-appendfsync-on-rewrite", "save"]);
+            match ask.query_async::<BTreeMap<String, String>>(&mut connection).await {
+                Ok(settings) => {
+                    let has = |name: &str, value: &str| settings.get(name).is_some_and(|found| found == value);
+                    let syncs = has("appendfsync", "always") && !has("no-appendfsync-on-rewrite", "yes");
+                    Ok(if has("appendonly", "yes") { !syncs } else { !has("save", "") })
+                }
+                Err(error) if error.is_io_error() => Err(error),
+                // This user may not read the configuration. The statistics show a part of it.
+                Err(_) => {
+                    let info: String = ::redis::cmd("INFO").arg("persistence").query_async(&mut connection).await?;
+                    Ok(!info.contains("aof_enabled:1"))
+                }
+            }
+        };
+        if self.in_time(&live, problem).await? {
+            return Err(PlaneError::Refused(format!(
+                "Redis at {} can restart with older data, and servers could then return old values. Set `appendonly yes`, \
+                 `appendfsync always` and `no-appendfsync-on-rewrite no` in its configuration",
+                self.0.connections.plane
+            )));
+        }
+        Ok(())
+    }
+
     fn check_ttl(&self, ttl: Duration) -> Result<u64, PlaneError> {
         check_ttl(ttl, self.0.options.ttl_max).map_err(PlaneError::Refused)?;
         Ok(ttl.as_millis() as u64)
@@ -218,6 +251,7 @@ impl ControlPlane for RedisPlane {
     async fn acquire(&self, name: &str, holder: Incarnation, ttl: Duration) -> Result<Acquired, PlaneError> {
         check_name(name).map_err(PlaneError::Refused)?;
         let ttl_ms = self.check_ttl(ttl)?;
+        self.check_persistence().await?;
         let mut script = scripts::ACQUIRE.prepare_invoke();
         script.key(self.lease(name)).key(self.key("leases")).key(self.key("lease_times"));
         script.arg(holder.0).arg(ttl_ms).arg(name);
