@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use crate::{
+    damage::CopyReport,
     ids::{Epoch, Incarnation, ServerId, StarId},
     memory::LargeResponse,
     message::{Request, ResponseBody, Wire},
@@ -280,9 +281,9 @@ pub trait Hosted: Protocol<Message: Send, Control: Send> + 'static {
         Vec::new()
     }
 
-    /// The stars of which it is a member with a damaged copy, in their epochs. It leaves them, and keeps its other stars.
-    fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
-        Vec::new()
+    /// Describes its copies of the shards.
+    fn copy_report(&self) -> CopyReport {
+        CopyReport::default()
     }
 
     /// Why the server must stop, if the protocol has found that it cannot continue.

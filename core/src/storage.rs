@@ -136,12 +136,15 @@ pub struct MovedStar {
     pub star: StarId,
     /// Why the objects are still there.
     pub reason: String,
+    /// Why a draining server's copy is still needed. `None` once every member has read its own copy back, and found it intact.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unconfirmed: Option<String>,
 }
 
 impl MovedStar {
-    /// Combines both fields.
+    /// Describes a copy that no drain waits for.
     pub fn new(star: StarId, reason: String) -> Self {
-        Self { star, reason }
+        Self { star, reason, unconfirmed: None }
     }
 }
 

@@ -92,6 +92,12 @@ pub struct ServerRecord {
     /// Whether it asks to be left out of all views, because its disk is slow or nearly full.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_trouble: bool,
+    /// Whether it knows of damaged values or files that it has not repaired. Its copies then do not count as intact.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_damage: bool,
+    /// Whether `star server remove` has removed it. It then registers with its old data only after `star server add`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_barred: bool,
     /// Whether the planner keeps it out of its views, because others report it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub demoted: bool,
@@ -250,7 +256,7 @@ pub enum Standing {
     Stopping,
     /// It leaves its views as others take its place in them, and comes into none. Its next life is draining too.
     Draining,
-    /// It was forgotten: nobody links to it, and its number stays taken. Its next life is active again.
+    /// It was forgotten: nobody links to it, and its number stays taken. Its next life is active again, unless it is barred.
     Removed,
 }
 

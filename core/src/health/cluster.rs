@@ -139,6 +139,18 @@ impl<'a> Cluster<'a> {
         view.serving().filter_map(|id| self.state?.server(id)).filter(|record| self.is_alive(record)).collect()
     }
 
+    /// Returns the number of damaged values that a server reports.
+    pub(super) fn damaged_values(&self, record: &ServerRecord) -> u64 {
+        self.answers.get(record.name.as_str()).and_then(|own| own.journal).map_or(0, |journal| journal.damaged_values)
+    }
+
+    /// Returns whether a server may have the last intact copy of some objects.
+    pub(super) fn may_have_last_copy(&self, name: &str) -> bool {
+        // A status shows damage a moment before the cluster's state does.
+        let counts = |other: &ServerRecord| self.is_alive(other) && self.damaged_values(other) == 0;
+        self.state.zip(self.record(name)).is_some_and(|(state, it)| !state.shards_relying_on(it.id, counts).is_empty())
+    }
+
     /// Returns the number of stars of which a server is a member or a learner.
     pub(super) fn memberships(&self, record: &ServerRecord) -> usize {
         self.views().iter().filter(|view| view.is_member(record.id) || view.learners.contains(&record.id)).count()

@@ -33,7 +33,9 @@ pub(super) fn detect(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>, problem
     if cluster.has_any_lease() && cluster.is_created() {
         let unexplained = cluster.silent().into_iter().filter(|name| !is_named(problems, cluster.machine(name)));
         let records = unexplained.filter_map(|name| cluster.record(name));
-        let expected: Vec<_> = records.filter(|record| !cluster.is_drained(record) || is_voter(&record.name)).collect();
+        let is_needed = |name: &str| is_voter(name) || cluster.may_have_last_copy(name);
+        let expected: Vec<_> =
+            records.filter(|record| !cluster.is_drained(record) || is_needed(&record.name)).collect();
         problems.extend(silent(cluster, &expected));
     }
     for name in &cluster.foreign {
@@ -123,6 +125,14 @@ fn silent(cluster: &Cluster<'_>, records: &[&ServerRecord]) -> Vec<Problem> {
         let cause = format!("{} {does} not answer", list(&members));
         let action = format!("restart {it}, or check the network from here to {it}");
         problems.push(Problem::new(ProblemKind::Silent, &members, cause, action));
+    }
+    let (needed, down): (Vec<&str>, Vec<&str>) =
+        down.into_iter().partition(|name| cluster.may_have_last_copy(name) && !is_awaited(cluster, name));
+    if !needed.is_empty() {
+        let (is, it) = plural(needed.len(), ("is", "it"), ("are", "them"));
+        let cause =
+            format!("{} {is} down with what may be the last intact copy of damaged or missing data", list(&needed));
+        problems.push(Problem::new(ProblemKind::Down, &needed, cause, format!("start {it}, and erase no disk")));
     }
     let (threads, down): (Vec<&str>, Vec<&str>) = down.into_iter().partition(|name| cluster.answers.contains_key(name));
     for name in threads {

@@ -350,6 +350,22 @@ fn damage_that_may_have_no_intact_copy_names_the_restore() {
 }
 
 #[test]
+fn the_removal_of_a_last_intact_copy_is_not_advised() {
+    let value = JournalUsage { damaged_values: 1, ..JournalUsage::default() };
+    let left = || without_c().state(|state| state.stars[0].epoch = Epoch(2)).down("c");
+    let one = left().disk("a", value).assess().summary;
+    assert!(one.contains("`star server remove c`"), "b has an intact copy: {one}");
+    for case in [left(), left().standing(2, Standing::Draining)] {
+        assert_eq!(
+            case.disk("a b", value).assess().summary,
+            "Degraded: c is down with what may be the last intact copy of damaged or missing data, and reads of damaged objects can \
+             fail; start it, and erase no disk."
+        );
+    }
+    assert_eq!(cluster("a b c", "", &["a b c"]).disk("a", value).assess().servers_may_fail, 1);
+}
+
+#[test]
 fn an_outage_names_its_cause_and_the_next_step() {
     use ProblemKind::{Down, NoAnswer, NoControlPlane, NoLease, NoMajority, Starting, Unserved};
     let no_majority = "the control plane has no majority, as 1 of 3 voters works; start b or c; if they are lost for good, see \

@@ -36,6 +36,7 @@ pub(super) fn summary(
         return format!("Degraded: {problem}.");
     }
     let margin = match tolerance.servers {
+        0 if tolerance.lacks_intact_copy => "reads of damaged objects can fail".to_owned(),
         0 => "one more failure can cause an outage".to_owned(),
         count => format!("{count} more {} may fail", plural(count, "server", "servers")),
     };

@@ -9,6 +9,8 @@ use crate::view::{ServerRecord, View};
 pub(super) struct Tolerance {
     /// How many servers may fail at once.
     pub(super) servers: usize,
+    /// Whether all running replicas of some shard have damaged values.
+    pub(super) lacks_intact_copy: bool,
     /// Why `servers` is 0, if it is.
     pub(super) server_limit: Option<String>,
     /// Why some zone must not fail; `None` if any one may.
@@ -18,7 +20,7 @@ pub(super) struct Tolerance {
 impl Tolerance {
     pub(super) fn of(cluster: &Cluster<'_>, quorum: Option<&Quorum<'_>>) -> Self {
         let domains = |view: &View, domain: fn(&ServerRecord) -> &str| -> BTreeSet<&str> {
-            cluster.replicas(view).into_iter().map(domain).collect()
+            cluster.replicas(view).into_iter().filter(|one| cluster.damaged_values(one) == 0).map(domain).collect()
         };
         let stars_are = |is_meant: &dyn Fn(&View) -> bool| {
             let stars: Vec<_> = cluster.views().iter().filter(|view| is_meant(view)).map(|view| view.star).collect();
@@ -45,6 +47,12 @@ impl Tolerance {
             let is_needed = voters.iter().filter(is_outside).count() < quorum?.majority();
             is_needed.then(|| format!("the control plane needs zone {zone} for its majority"))
         });
-        Self { servers: spare_copies.min(spare_voters), server_limit, zone_limit: star_limit.or(voter_limit) }
+        let lacks_intact_copy = cluster.views().iter().any(|view| copies(view) == 0);
+        Self {
+            servers: spare_copies.min(spare_voters),
+            lacks_intact_copy,
+            server_limit,
+            zone_limit: star_limit.or(voter_limit),
+        }
     }
 }

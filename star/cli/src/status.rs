@@ -6,7 +6,7 @@ pub use star_admin::status::{
     Arrival, ClusterStatus, PlaneLine, ServerLine, StarLine, UP, ask, ask_through, gather_with, led_by,
 };
 pub(crate) use star_admin::status::{
-    Health, buckets, memory, moves, newest, security, settings, single_client, status_texts, storage,
+    Health, buckets, memory, moves, newest, security, settings, single_client, status_and_text, status_texts, storage,
 };
 use star_core::config::Config;
 

@@ -95,8 +95,8 @@ fn the_command_outlasts_restarts(place: Place) {
     wait_for_files(&place, 3, &json!({ "a": 1, "b": 1, "c": 1 }));
     wait_for_copies(&place, 3);
 
-    let warning = place.run(&["server", "drain", "c"]).expect(0).stderr;
-    assert!(warning.contains("2 of 3 replicas"), "{warning}");
+    let refusal = place.run(&["server", "drain", "c"]).expect(1).stderr;
+    assert!(refusal.contains("cluster.replicas is 3, but only 2"), "{refusal}");
     running.stop("c", Signal::TERM);
     place.run(&["server", "remove", "c"]).expect(0);
     wait_for_files(&place, 3, &json!({ "a": 1, "b": 1 }));

@@ -115,6 +115,7 @@ fn a_server_that_alone_had_the_objects_is_given_up_on_redis() {
     let place = Place::new(4).with(&format!("[control]\nbackend = \"redis\"\nredis_url = \"{}/0\"", redis.url()));
     let mut servers = Cluster::serve(&place);
     place.run(&["set", "early", "all have it"]).expect(0);
+    place.run(&["server", "settings", "--min-copies", "1"]).expect(0);
     for name in ["a", "b", "c"] {
         place.run(&["server", "drain", name]).expect(0);
     }

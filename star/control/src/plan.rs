@@ -43,6 +43,7 @@ pub use recovery::{
     reports::record_offers,
     restart::{register_restarted, register_restarted_with_logs, withdraw_claims},
 };
+pub(crate) use register::reported_copies;
 pub use register::{
     CannotRemove, SeenRenewed, can_do_without, has_unconfirmed_holder, marked, may_end_soon, registered, removed,
     reported, withdraw_published_logs,

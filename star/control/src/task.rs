@@ -14,6 +14,7 @@ use std::{
 };
 
 use star_core::{
+    damage::CopyReport,
     ids::{Epoch, ServerId, StarId},
     storage::PlacementStatus,
     time::Time,
@@ -106,7 +107,7 @@ pub struct AgentTask<P> {
     events: UnboundedSender<ControlEvent>,
     report: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
-    damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
+    copies: watch::Receiver<CopyReport>,
     server_ticks: watch::Receiver<u64>,
     slow_peers: watch::Receiver<Vec<ServerId>>,
     hang_flag: Arc<AtomicBool>,
@@ -135,7 +136,7 @@ impl<P: ControlPlane> AgentTask<P> {
             events,
             report,
             stalled_joins: watch::channel(Vec::new()).1,
-            damaged_copies: watch::channel(Vec::new()).1,
+            copies: watch::channel(CopyReport::default()).1,
             server_ticks: watch::channel(0).1,
             slow_peers: watch::channel(Vec::new()).1,
             hang_flag: Arc::default(),
@@ -175,10 +176,10 @@ impl<P: ControlPlane> AgentTask<P> {
         self
     }
 
-    /// Adds the channel on which the server names the stars whose copies are damaged: [`Agent::set_damaged_copies`].
+    /// Adds the channel on which the server describes its copies: [`Agent::set_copies`].
     #[must_use]
-    pub fn with_damaged_copies(mut self, damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>) -> Self {
-        self.damaged_copies = damaged_copies;
+    pub fn with_copies(mut self, copies: watch::Receiver<CopyReport>) -> Self {
+        self.copies = copies;
         self
     }
 
@@ -260,7 +261,7 @@ impl<P: ControlPlane> AgentTask<P> {
             self.agent.set_server_ticks(self.server_ticks.has_changed().is_ok().then(|| *self.server_ticks.borrow()));
             self.agent.set_slow_peers(&self.slow_peers.borrow());
             self.agent.set_stalled_joins(&self.stalled_joins.borrow());
-            self.agent.set_damaged_copies(&self.damaged_copies.borrow());
+            self.agent.set_copies(&self.copies.borrow());
             if let Some(policy) = Some(self.policy.borrow_and_update()).filter(watch::Ref::has_changed) {
                 self.agent.set_placement(policy.clone());
             }
@@ -311,7 +312,7 @@ impl<P: ControlPlane> AgentTask<P> {
                 },
                 () = self.report.changed() => Input::Look,
                 () = changed(&mut self.stalled_joins) => Input::Look,
-                () = changed(&mut self.damaged_copies) => Input::Look,
+                () = changed(&mut self.copies) => Input::Look,
                 () = changed(&mut policy) => Input::Look,
                 () = changed(&mut spaces) => Input::Look,
                 () = changed(&mut settings) => Input::Look,

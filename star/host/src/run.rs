@@ -20,6 +20,7 @@ use star_control::{
 };
 use star_core::{
     Clock, Epoch, ServerId, StarId,
+    damage::CopyReport,
     protocol::{Hosted, Protocol, StalledJoin},
     server::{Handle, Server},
     space::Space,
@@ -56,7 +57,7 @@ struct Agency {
     events: mpsc::UnboundedSender<ControlEvent>,
     word: ReportChannels,
     stalled_joins: watch::Receiver<Vec<(StarId, Epoch)>>,
-    damaged_copies: watch::Receiver<Vec<(StarId, Epoch)>>,
+    copies: watch::Receiver<CopyReport>,
     ticks: watch::Receiver<u64>,
     slow_peers: watch::Receiver<Vec<ServerId>>,
     disk_bytes: watch::Receiver<u64>,
@@ -91,7 +92,7 @@ impl Run {
         let (offer, offers) = watch::channel(protocol.offers());
         let word = ReportChannels { ready, cut, disk_trouble, settled, leave: self.stops.clone(), offers };
         let (report_stalled, stalled_joins) = watch::channel(Vec::new());
-        let (report_damaged, damaged_copies) = watch::channel(Vec::new());
+        let (report_copies, copies) = watch::channel(protocol.copy_report());
         let (count_ticks, ticks) = watch::channel(0);
         let (report_slow_peers, slow_peers) = watch::channel(Vec::new());
         let (report_disk_bytes, disk_bytes) = watch::channel(protocol.disk_capacity_bytes());
@@ -104,7 +105,7 @@ impl Run {
             events,
             word,
             stalled_joins,
-            damaged_copies,
+            copies,
             ticks,
             slow_peers,
             disk_bytes,
@@ -135,6 +136,11 @@ impl Run {
             }
             tell_of_slow_links(&mut slow, protocol.slow_links());
             send_if_changed(&report_slow_peers, protocol.slow_peers());
+            // The ends of the logs change with every write, and must not wake the agent.
+            report_copies.send_if_modified(|copies| {
+                let before = std::mem::replace(copies, protocol.copy_report());
+                before.has_damage != copies.has_damage || before.damaged_indexes != copies.damaged_indexes
+            });
             send_if_changed(&advance, protocol.may_advance());
             let joins = protocol.stalled_joins();
             if joins != stalled {
@@ -147,7 +153,6 @@ impl Run {
                 report_disk_bytes.send_replace(protocol.disk_capacity_bytes());
             }
             send_if_changed(&report_disk, protocol.disk_trouble());
-            send_if_changed(&report_damaged, protocol.damaged_copies());
             send_if_changed(&offer, protocol.offers());
             if *stops.borrow() {
                 settle.send_replace(protocol.settled());
@@ -231,7 +236,7 @@ impl Run {
             events,
             word,
             stalled_joins,
-            damaged_copies,
+            copies,
             ticks,
             slow_peers,
             disk_bytes,
@@ -266,7 +271,7 @@ impl Run {
         let mut agent = AgentTask::new(options.plane.client.clone(), me, config, events, word)
             .with_store(options.store)
             .with_stalled_joins(stalled_joins)
-            .with_damaged_copies(damaged_copies)
+            .with_copies(copies)
             .with_server_ticks(ticks)
             .with_placement(policy, placement.clone());
         if let Some(expected) = expected {

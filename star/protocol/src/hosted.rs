@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use star_core::{
     ClusterState,
+    damage::CopyReport,
     ids::{Epoch, Incarnation, ServerId, StarId},
     protocol::{Hosted, StalledJoin},
     store::Store,
@@ -15,6 +16,7 @@ use super::{
     catch_up::is_retry_due,
     cold_keys::index_damaged_since,
     node::{Control, StarNode},
+    replica::Replica,
 };
 
 impl<S: Store + 'static> Hosted for StarNode<S> {
@@ -60,10 +62,15 @@ impl<S: Store + 'static> Hosted for StarNode<S> {
         self.store.disk_trouble().filter(|since| !retries(*since)).or_else(stalled)
     }
 
-    fn damaged_copies(&self) -> Vec<(StarId, Epoch)> {
+    fn copy_report(&self) -> CopyReport {
         let damaged = self.replicas.iter().filter(|replica| index_damaged_since(&self.store, replica.star).is_some());
         let memberships = damaged.filter(|replica| replica.view.is_member(self.config.me));
-        memberships.map(|replica| (replica.star, replica.view.epoch)).collect()
+        let journal = self.store.journal_usage();
+        CopyReport {
+            damaged_indexes: memberships.map(|replica| (replica.star, replica.view.epoch)).collect(),
+            has_damage: journal.is_some_and(|journal| journal.damaged_values + journal.damaged_files > 0),
+            log_ends: journal.iter().flat_map(|_| &self.replicas).map(Replica::log_end).collect(),
+        }
     }
 
     fn disk_capacity_bytes(&self) -> u64 {

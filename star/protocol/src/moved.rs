@@ -26,6 +26,9 @@ use crate::{
     replica::Replica,
 };
 
+/// How much more often a draining server asks the members, until they have confirmed their copies.
+const DRAIN_SPEEDUP: u32 = 10;
+
 /// When a server drops its copy of a star that has moved away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DropPolicy {
@@ -122,7 +125,11 @@ impl<S: Store> StarNode<S> {
         if now < self.shared.drops.next_round {
             return;
         }
-        self.shared.drops.next_round = now + policy.grace / ASKS_PER_GRACE;
+        // A member verifies one shard at a time, and begins the next when it is asked. An operator waits for that in a drain.
+        let is_drained = self.is_draining();
+        let is_awaited = |one: &Replica| self.awaited_confirmation(one, policy).is_some();
+        let pace = if self.replicas.iter().any(is_awaited) { DRAIN_SPEEDUP } else { 1 };
+        self.shared.drops.next_round = now + policy.grace / ASKS_PER_GRACE / pace;
         let own_join = self.own_join();
         for star in 0..self.replicas.len() {
             let replica = &self.replicas[star];
@@ -132,11 +139,13 @@ impl<S: Store> StarNode<S> {
             }
             let may_ask = replica.obstacle_to_asking(&facts, policy).or(own_join).is_none() && self.has_lease(now);
             let (replica, mut cx) = self.parts(star, effects);
+            if may_ask || is_drained {
+                replica.view.members.iter().for_each(|to| replica.send(&mut cx, *to, Body::AskCopy));
+            }
             if !may_ask {
                 replica.moved.restart_grace();
                 continue;
             }
-            replica.view.members.iter().for_each(|to| replica.send(&mut cx, *to, Body::AskCopy));
             if replica.moved.may_drop(&cx.facts(replica.star, &replica.view, replica.committed), policy) {
                 replica.void_copy(&mut cx);
                 replica.verify(cx.shared);
@@ -157,6 +166,18 @@ impl<S: Store> StarNode<S> {
         self.shared.drops.objects
     }
 
+    fn is_draining(&self) -> bool {
+        let me = self.shared.cluster.as_deref().and_then(|cluster| cluster.server(self.config.me));
+        me.is_some_and(|me| me.standing == Standing::Draining)
+    }
+
+    /// Returns the member whose confirmation the drain of this server waits for.
+    fn awaited_confirmation(&self, replica: &Replica, policy: DropPolicy) -> Option<Obstacle> {
+        let facts = self.facts(replica);
+        let waits = self.is_draining() && !replica.moved.is_removing() && has_moved(&facts);
+        waits.then(|| replica.moved.unconfirmed(&facts, policy)).flatten()
+    }
+
     /// Returns the obstacle if joins come before drops. A join that lacks space needs the drop first.
     fn own_join(&self) -> Option<Obstacle> {
         let is_joining = |one: &Replica| self.facts(one).is_joining() && !one.copy.learner.join().has_stalled();
@@ -169,7 +190,7 @@ impl<S: Store> StarNode<S> {
             return Vec::new();
         };
         let own_join = self.own_join();
-        let is_drained = cluster.server(self.config.me).is_some_and(|me| me.standing == Standing::Draining);
+        let is_drained = self.is_draining();
         let describe = |one: &Replica| {
             let facts = self.facts(one);
             let obstacle = one.obstacle_to_asking(&facts, policy).or(own_join);
@@ -184,7 +205,8 @@ impl<S: Store> StarNode<S> {
                 Some(obstacle) => obstacle.describe(cluster),
                 None => format!("the grace period of {} s has not ended", policy.grace.as_secs()),
             };
-            MovedStar::new(one.star, reason)
+            let unconfirmed = self.awaited_confirmation(one, policy).map(|obstacle| obstacle.describe(cluster));
+            MovedStar { star: one.star, reason, unconfirmed }
         };
         self.replicas.iter().filter(|replica| has_moved(&self.facts(replica))).map(describe).collect()
     }

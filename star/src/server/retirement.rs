@@ -20,12 +20,13 @@ impl Retirement {
         host.company.retires.then_some(Self { name, stop })
     }
 
-    /// Stops the thread if it is draining, is in no view, and other servers serve every star.
+    /// Stops the thread if it is draining, is in no view, and other servers without damage serve every star.
     pub(super) fn on_cluster_change(&self, cluster: &ClusterState) {
         let Some(me) = cluster.server_named(&self.name).filter(|me| me.standing == Standing::Draining) else { return };
         let includes_me = |view: &star_control::View| view.is_member(me.id) || view.learners.contains(&me.id);
-        // A star without a serving replica may need this thread's store for recovery.
-        let others_serve_all_stars = cluster.stars.iter().all(|view| view.serving().any(|id| id != me.id));
+        // A star without an intact, serving replica may need this thread's files, which are removed when it stops.
+        let others_serve_all_stars = cluster.stars.iter().all(|view| view.serving().any(|id| id != me.id))
+            && cluster.shards_relying_on(me.id, |_| true).is_empty();
         if others_serve_all_stars && !cluster.stars.iter().any(includes_me) && !self.stop.send_replace(true) {
             info!("this surplus write thread has handed over its stars, and stops permanently");
         }

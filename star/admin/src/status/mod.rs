@@ -36,11 +36,10 @@ use star_core::{
 use tokio::task::JoinSet;
 
 pub use self::judgement::judge;
-pub(crate) use self::request::status_and_text;
 pub use self::{
     arrivals::Arrival,
     health::Health,
-    request::{ask, ask_through, single_client, status_texts},
+    request::{ask, ask_through, single_client, status_and_text, status_texts},
 };
 use self::{request::client_with_timeouts, storage::split_name};
 

@@ -41,7 +41,7 @@ pub async fn ask_through(client: &TcpClient) -> Result<ServerStatus, NetworkErro
 }
 
 /// Requests a server's status, and returns it with its JSON, which has further fields.
-pub(crate) async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String), NetworkError> {
+pub async fn status_and_text(client: &TcpClient) -> Result<(ServerStatus, String), NetworkError> {
     let unexpected = |reason: String| NetworkError::Unexpected { addr: client.addr().to_owned(), reason };
     match client.call(&RequestBody::Status.into()).await? {
         Response { body: ResponseBody::Status(text), .. } => {

@@ -8,7 +8,7 @@ use serde_json::json;
 use star_admin::status::key_index;
 use star_control::key_index::{is_enabled, read_choice, write_choice};
 
-use super::server::state;
+use super::server::{discovery, state};
 use crate::{
     args::GlobalArgs,
     connection,
@@ -49,7 +49,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &IndexArgs) -> CliResult {
         return runtime.block_on(compact::run(global, &config));
     }
     let is_on = runtime.block_on(async {
-        let plane = star::control_plane(&config)?;
+        let plane = star::control_plane(&discovery::configuration(global, config.clone()).await?)?;
         let (_, state) = state(&plane).await?;
         if let Some(choice) = args.choice {
             write_choice(&plane, choice == Choice::On).await?;

@@ -29,10 +29,10 @@ def await_healthy(star: Deployment) -> None:
     eventually(lambda: star.attempt("status").stdout.startswith(b"All is well"))
 
 
-def start_older_majority(star: Deployment, restarts: bool = False, keeps_running: bool = False) -> None:
+def start_older_majority(star: Deployment, restarts: bool = False, keeps_running: bool = False, changes_views: bool = False) -> None:
     """Leaves a and b serving "yesterday". Server c has "today", and is killed, or paused if it `keeps_running`.
 
-    If the cluster `restarts` after the copy, the control plane is older too. Otherwise only the logs differ.
+    If the cluster `restarts` or `changes_views` after the copy, the control plane is older too. Otherwise only the logs differ.
     """
     star.configure("abc", 'stars = 2\n[service]\ndirectory = "data"')
     star.start("abc")
@@ -47,6 +47,9 @@ def start_older_majority(star: Deployment, restarts: bool = False, keeps_running
     if restarts:
         stop(star, "abc")
         star.start("abc")
+    if changes_views:
+        stop(star, "b")
+        star.start("b")
     await_healthy(star)
     star.run("put", "day", "today")
     star.run("put", "day", "today")  # A journal records a commit with the next write.
@@ -78,6 +81,20 @@ def test_a_proof_stops_all_servers_until_the_newer_data_is_recovered(star: Deplo
     star.run("server", "recover", "--name", "c", "--others-stopped")
     star.start("c")
     eventually(lambda: read(star, "c"), "today")
+
+
+@pytest.mark.parametrize("changes_views", [False, True])
+def test_a_running_server_refuses_older_servers_that_have_passed_its_epochs(star: Deployment, changes_views: bool) -> None:
+    start_older_majority(star, keeps_running=True, changes_views=changes_views)
+    # These changes take the revision and the epochs beyond all that c has seen.
+    star.run("server", "settings", "--min-copies", "1")
+    for _ in range(3):
+        star.run("server", "drain", "b", "--no-wait")
+        eventually(lambda: read(star, "b"), None)
+        star.run("server", "drain", "b", "--undo")
+        eventually(lambda: read(star, "b"), "yesterday")
+    star.resume("c")
+    await_proof(star)
 
 
 def test_a_proof_outlasts_its_server_and_a_restart_until_the_loss_is_accepted(star: Deployment) -> None:

@@ -106,7 +106,10 @@ pub enum AgentError {
         pid: u32,
     },
     /// This server was permanently removed from the cluster. It stops.
-    #[error("server {name:?} was removed from the cluster, so this process stops; start it again to rejoin")]
+    #[error(
+        "server {name:?} was removed from the cluster, so this process stops and keeps its data. To undo the removal, run \
+         `star server add {name} --connect HOST:PORT` here, with the address of a running server"
+    )]
     Removed {
         /// The server's name.
         name: String,

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use star_core::{planted::is_planted, time::Time};
+use star_core::{ids::StarId, planted::is_planted, time::Time, view::Replayed};
 
 use super::{Agent, AgentError, Bug, Call, ControlEvent, Effect, Found, Purpose, check_rollback};
 use crate::{
     lease::LeaseState,
+    plan::diverged_stars,
     plane::Revision,
-    view::{ClusterState, ServerRecord, Standing},
+    view::{ClusterState, ServerRecord, Standing, View},
 };
 
 /// The parts of an agent that work side by side.
@@ -56,9 +57,40 @@ impl Agent {
         let Some(state) = found.state.as_ref().ok().filter(|state| state.cluster == known.cluster) else {
             return Ok(());
         };
-        let Err(why) = check_rollback(Some(state), known) else { return Ok(()) };
+        let Err(why) = check_rollback(Some(state), known) else {
+            return self.report_lost_writes(found.revision, state, &self.shards_with_lost_writes(state, known));
+        };
         let what = format!("the control plane lost its state: {why}; restore its latest data to resume service");
         self.report_rollback(found.revision, state, &what)
+    }
+
+    /// Returns the shards that have resumed since `known` without this running server, and without writes that it has committed.
+    ///
+    /// Where it is still a holder, the view change compares the logs.
+    fn shards_with_lost_writes(&self, state: &ClusterState, known: &ClusterState) -> Vec<StarId> {
+        let records = state.server_named(&self.me.name).zip(known.server_named(&self.me.name));
+        let Some((record, before)) = records.filter(|(record, _)| record.incarnation == self.me.incarnation) else {
+            return Vec::new();
+        };
+        let has_lost_place =
+            |view: &View| !before.missed.contains_key(&view.star) && view.holders().all(|id| id != record.id);
+        let logs = state.stars.iter().zip(&self.tending.copies.log_ends).filter(|(view, _)| has_lost_place(view));
+        diverged_stars(state, record, &logs.map(|(view, end)| (view.star, Replayed::Intact(*end))).collect())
+    }
+
+    /// Publishes the proof that these shards lack committed writes, if there are any.
+    pub(super) fn report_lost_writes(
+        &mut self,
+        revision: Revision,
+        state: &ClusterState,
+        shards: &[StarId],
+    ) -> Result<(), AgentError> {
+        if shards.is_empty() {
+            return Ok(());
+        }
+        let shards = shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let what = format!("a journal has committed writes of stars {shards} that the cluster lacks");
+        self.report_rollback(revision, state, &what)
     }
 
     /// Publishes the proof of a rollback, and returns it as the error. Does nothing if this server's data has no claim on other servers.

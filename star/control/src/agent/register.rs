@@ -11,6 +11,7 @@ use std::{
 use star_core::{
     ids::{Epoch, Incarnation, ServerId, StarId},
     note::cluster_mark,
+    planted::is_planted,
     time::Time,
     view::Replayed,
 };
@@ -140,6 +141,7 @@ impl Agent {
         self.check_expected_cluster(Some(&before.state))?;
         self.check_not_rolled_back(before.revision, &before.state)?;
         self.check_config_matches(&before.state)?;
+        self.check_not_removed(&before.state)?;
         self.prepare_witness(&before.state)?;
         if before.revision != Revision::ABSENT {
             self.check_store_belongs_to(Some(&before.state))?;
@@ -150,6 +152,19 @@ impl Agent {
             self.me.incarnation = record.incarnation.after();
         }
         self.ask(Purpose::Register(Pending::Leases(before)), Call::Leases, None);
+        Ok(())
+    }
+
+    /// Refuses a server that an operator has removed. With a new journal, it is a new server of that name.
+    fn check_not_removed(&self, state: &ClusterState) -> Result<(), AgentError> {
+        let is_barred = |record: &&ServerRecord| record.standing == Standing::Removed && record.is_barred;
+        let Some(record) = state.server_named(self.me.machine_name()).filter(is_barred) else { return Ok(()) };
+        // A witness and a server without a journal look the same at every start.
+        let has_no_files = !self.me.journals || (self.me.is_witness() && record.is_witness());
+        let has_old_data = self.recorded_state().is_some() || self.store.objects > 0;
+        if (has_no_files || has_old_data) && !is_planted("removal-forgotten") {
+            return Err(AgentError::Removed { name: record.name.clone() });
+        }
         Ok(())
     }
 
@@ -330,11 +345,10 @@ impl Agent {
         if stars.is_empty() {
             return Ok(());
         }
-        let stars = stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         if !self.store.lose_objects {
-            let what = format!("a journal has committed writes of stars {stars} that the cluster lacks");
-            self.report_rollback(before.revision, state, &what)?;
+            self.report_lost_writes(before.revision, state, &stars)?;
         }
+        let stars = stars.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         Err(AgentError::Diverged { stars, is_given_up: self.store.lose_objects })
     }
 
@@ -390,6 +404,7 @@ impl Agent {
         state: Arc<ClusterState>,
     ) -> Result<(), AgentError> {
         self.me.id = id;
+        self.me.missed = state.server(id).map(|record| record.missed.clone()).unwrap_or_default();
         self.was_installed(revision, state)?;
         self.knowledge.fine(Part::Registration);
         self.stage = Stage::Works;
@@ -481,6 +496,15 @@ pub fn check_rollback(state: Option<&ClusterState>, recorded: &ClusterState) -> 
     let state = state.ok_or_else(|| RollbackError::NoCluster(recorded.cluster.clone()))?;
     state.check_follows(recorded).map_err(RollbackError::Diverged)?;
     let mut servers = state.servers.iter().zip(&recorded.servers);
+    // A shard that resumed after `recorded` did so in a later epoch. This holds however far its epoch has advanced since.
+    for (new, old) in servers.clone().filter(|_| state.recovery == recorded.recovery) {
+        for (star, resumed) in new.missed.iter().filter(|(star, resumed)| old.missed.get(star) != Some(resumed)) {
+            if let Some(known) = recorded.stars.get(usize::from(star.0)).filter(|known| known.epoch >= resumed.0) {
+                let why = format!("shard {star} resumed in epoch {}, but had reached epoch {}", resumed.0, known.epoch);
+                return Err(RollbackError::Diverged(why));
+            }
+        }
+    }
     match servers.find(|(new, old)| new.incarnation < old.incarnation) {
         Some((server, _)) => Err(RollbackError::StaleServer(server.name.clone())),
         None => Ok(()),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use star_core::{
+    damage::CopyReport,
     ids::{Epoch, Incarnation, ServerId, StarId},
     time::Time,
     view::Impairment,
@@ -20,7 +21,7 @@ use crate::{
     lease::LeaseConfig,
     plan::{
         advanced, can_do_without, clear_last_holders, given_up, next_demotion, record_offers, replace_damaged,
-        reported, restarted_joins, withdraw_claims, withdraw_published_logs,
+        reported, reported_copies, restarted_joins, withdraw_claims, withdraw_published_logs,
     },
     plane::{CasOutcome, Lease, Revision},
     reach::ReachKeeper,
@@ -42,8 +43,8 @@ pub(super) struct Tending {
     calm_until: Time,
     /// The stars whose join is to start again, in their epochs.
     stalled_joins: Vec<(StarId, Epoch)>,
-    /// The stars of which this server has a damaged copy, in their epochs.
-    damaged_copies: Vec<(StarId, Epoch)>,
+    /// What the server has last reported of its copies.
+    pub(super) copies: CopyReport,
     /// Until when others are given time to come back.
     pub(super) grace_until: Time,
     /// Since when a running server with a journal on disk has been seen stopping.
@@ -74,7 +75,7 @@ impl Tending {
             calm: None,
             calm_until: Time::ZERO,
             stalled_joins: Vec::new(),
-            damaged_copies: Vec::new(),
+            copies: CopyReport::default(),
             grace_until: Time::ZERO,
             stop_seen_at: None,
             knows_others_at: NEVER,
@@ -153,7 +154,7 @@ impl Tending {
                 && report.ready == calm.ready
                 && report.cut.is_empty()
                 && self.stalled_joins.is_empty()
-                && self.damaged_copies.is_empty()
+                && self.copies.damaged_indexes.is_empty()
                 && report.disk_trouble.is_none()
                 && report.offers.as_ref().is_none_or(Vec::is_empty)
                 && self.reach.is_calm()
@@ -167,9 +168,12 @@ impl Agent {
         stalled.clone_into(&mut self.tending.stalled_joins);
     }
 
-    /// Sets the stars of which this server is a member with a damaged copy, in their epochs.
-    pub fn set_damaged_copies(&mut self, damaged: &[(StarId, Epoch)]) {
-        damaged.clone_into(&mut self.tending.damaged_copies);
+    /// Sets what the server reports of its copies.
+    pub fn set_copies(&mut self, copies: &CopyReport) {
+        if std::mem::replace(&mut self.me.has_damage, copies.has_damage) != copies.has_damage {
+            self.tending.plan_again();
+        }
+        self.tending.copies.clone_from(copies);
     }
 
     /// Looks at the views again and again: soon, or as long as all is well when the first lease could be over. So servers
@@ -248,8 +252,7 @@ impl Agent {
         self.tending.renewals.update(asked, leases);
         // A renewal may still be on its way when its server dies.
         let reportable = self.tending.reportable(&state, &alive, report, self.config.lease.look_every());
-        let Tending { reach, blocked, grace_until, knows_others_at, stalled_joins, damaged_copies, .. } =
-            &mut self.tending;
+        let Tending { reach, blocked, grace_until, knows_others_at, stalled_joins, copies, .. } = &mut self.tending;
         if blocked.update(now, self.config.lease.ttl, &state, &alive) {
             self.knowledge.tell(ControlEvent::Awaited(blocked.message.clone()));
         }
@@ -267,6 +270,7 @@ impl Agent {
         // After a full stop the others come back, too. Nobody is taken out before.
         let is_patient = awaits_full_stop || (now < *grace_until && !are_all_there(&state, &alive));
         let next = withdraw_published_logs(&state, me)
+            .or_else(|| reported_copies(&state, &self.me, !copies.log_ends.is_empty()))
             .or_else(|| clear_last_holders(&state, &alive))
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
             .or_else(|| advanced(&state, me, steps, &alive))
@@ -279,7 +283,7 @@ impl Agent {
             .or_else(|| {
                 // Until then, a lease may belong to a server that has crashed together with this one.
                 let knows_others = now >= *knows_others_at && !is_patient;
-                replace_damaged(&state, me, damaged_copies, wanted.replicas, &alive).filter(|_| knows_others)
+                replace_damaged(&state, me, &copies.damaged_indexes, wanted.replicas, &alive).filter(|_| knows_others)
             })
             .or_else(|| may_withdraw.then(|| withdraw_claims(&state, me, &alive)).flatten())
             .or_else(|| {

@@ -200,6 +200,25 @@ pub fn reported(state: &ClusterState, me: ServerId, impairments: &[Impairment]) 
     })
 }
 
+/// Returns the state that shows whether the running server `me` has damage; `None` if nothing changes.
+///
+/// If it `has_compared_logs` with the entries of [`ServerRecord::missed`] that were added since it registered, those are removed. They
+/// would hide the next ones.
+pub(crate) fn reported_copies(
+    state: &ClusterState,
+    me: &ServerRecord,
+    has_compared_logs: bool,
+) -> Option<ClusterState> {
+    let before = state.server(me.id)?;
+    let missed = if has_compared_logs { &me.missed } else { &before.missed };
+    (before.has_damage != me.has_damage || before.missed != *missed).then(|| {
+        let mut next = state.clone();
+        next.servers[usize::from(me.id.0)] =
+            ServerRecord { has_damage: me.has_damage, missed: missed.clone(), ..before.clone() };
+        next
+    })
+}
+
 /// Withdraws the logs that another process has published under the name of the running server `me`, and that did not register.
 /// Returns `None` if there are none.
 pub fn withdraw_published_logs(state: &ClusterState, me: ServerId) -> Option<ClusterState> {

@@ -16,6 +16,12 @@ pub enum CannotBeWitness {
          `star server drain {0}` first; if it is lost, run `star server remove {0}`"
     )]
     NotDrained(String),
+    /// The server of this name is drained, but the servers that remain have damage.
+    #[error(
+        "server {0} may have the last intact copy of data that is damaged on the other servers, so it cannot become a witness. Start it \
+         without `witness = true`, and wait until `star status` shows no damage"
+    )]
+    LastCopy(String),
 }
 
 /// Checks that the server `name` may register as a witness.
@@ -34,7 +40,9 @@ pub fn check_witness(state: &ClusterState, name: &str) -> Result<(), CannotBeWit
         !view.members.is_empty() && !involved.any(|id| threads.contains(&id))
     };
     let is_drained = known.standing == Standing::Draining && state.stars.iter().all(does_without);
-    if is_drained || state.stars.iter().all(|view| view.founded == Epoch(0)) {
+    if is_drained && !state.shards_relying_on(known.id, |_| true).is_empty() {
+        Err(CannotBeWitness::LastCopy(name.to_owned()))
+    } else if is_drained || state.stars.iter().all(|view| view.founded == Epoch(0)) {
         Ok(())
     } else {
         Err(CannotBeWitness::NotDrained(name.to_owned()))

@@ -10,7 +10,7 @@ use star_core::{Clock, Time, config::Config, storage::KeyIndexStatus};
 use super::survey;
 use crate::{
     args::GlobalArgs,
-    commands::server::state,
+    commands::server::{discovery, state},
     error::{CliError, CliResult, Exit},
     output,
 };
@@ -92,7 +92,7 @@ impl Watched {
 }
 
 pub(super) async fn run(global: &GlobalArgs, config: &Config) -> CliResult {
-    let plane = star::control_plane(config)?;
+    let plane = star::control_plane(&discovery::configuration(global, config.clone()).await?)?;
     let (_, cluster) = state(&plane).await?;
     let ask = async || {
         request_compaction(&plane, unix_time().as_millis() as u64).await.map_err(|error| {

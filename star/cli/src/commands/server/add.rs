@@ -15,14 +15,15 @@ use star_control::{
     settings::{Setting, SettingsDocument},
 };
 use star_core::{
-    Clock,
+    Clock, ServerId,
     cluster::ServerInfo,
     config::{Config, system_file, system_key_folder},
 };
 use star_raft::Description;
 
 use super::{
-    discovery::{denied, describe_any, seeds, with_responder_first},
+    change,
+    discovery::{denied, describe_any, find_control_plane, seeds},
     find_state,
     joined_settings::{JoinedSettings, OwnSettings},
 };
@@ -162,6 +163,9 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
             }
         }
     }
+    if state.as_ref().and_then(|state| state.server_named(name)).is_some_and(|record| record.is_barred) {
+        runtime.block_on(undo_removal(others.clone(), name))?;
+    }
     if args.no_start {
         return Ok(Exit::Done);
     }
@@ -237,7 +241,7 @@ async fn read_state(
     name: &str,
     timeout: Duration,
 ) -> Result<Option<(ClusterState, SettingsDocument)>, CliError> {
-    let plane = star::control_plane(&with_responder_first(others).await?)?;
+    let plane = star::control_plane(&find_control_plane(others, false).await?)?;
     let read = async || {
         let Some((_, state)) = find_state(&plane).await? else { return Ok(None) };
         let shared = star_control::settings::read(&plane, &state).await?;
@@ -258,6 +262,16 @@ async fn read_state(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Lets a removed server register again, also with its old data.
+async fn undo_removal(others: Config, name: &str) -> Result<(), CliError> {
+    let plane = star::control_plane(&find_control_plane(others, false).await?)?;
+    let admit = |state: &ClusterState, id: ServerId| {
+        let mut next = state.clone();
+        Ok(std::mem::take(&mut next.servers[usize::from(id.0)].is_barred).then_some(next))
+    };
+    change(&plane, name, admit).await.map(drop)
 }
 
 /// Returns the newest state that a running server remembers. That needs no control plane.

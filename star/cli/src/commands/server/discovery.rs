@@ -11,7 +11,7 @@ use star_core::{
 use star_raft::Description;
 use tokio::task::JoinSet;
 
-use crate::{args::GlobalArgs, connection, error::CliError, settings};
+use crate::{args::GlobalArgs, connection, error::CliError, settings, status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -33,12 +33,15 @@ pub(in crate::commands) async fn configuration(global: &GlobalArgs, mut config: 
         let servers = description.iter().flat_map(|it| &it.servers).map(|(name, addr)| ServerInfo::new(name, addr));
         config.cluster.servers = seeds(&global.connect).chain(servers).collect();
     }
-    with_responder_first(config).await
+    find_control_plane(config, global.connect.is_empty()).await
 }
 
 /// Moves a server that responds to the front. The control plane's client tries one server after another, and a few dead machines would
 /// use up its timeout. Fails if the only servers that run refuse this machine.
-pub(super) async fn with_responder_first(mut config: Config) -> Result<Config, CliError> {
+///
+/// `service_manager` can start servers on Redis without a change of their configuration. If `is_own` says that these servers use this
+/// configuration, its Redis is theirs.
+pub(super) async fn find_control_plane(mut config: Config, is_own: bool) -> Result<Config, CliError> {
     let mut denial = None;
     if config.control.backend == Backend::Embedded {
         let mut requests = describe_all(config.cluster.servers.iter().map(|server| &server.addr), &config);
@@ -48,11 +51,26 @@ pub(super) async fn with_responder_first(mut config: Config) -> Result<Config, C
                     config.cluster.servers[..=index].rotate_right(1);
                     return Ok(config);
                 }
+                Err(CarryError::NotAMember(addr)) if uses_redis(&addr, &config).await => {
+                    if !is_own {
+                        let hint = "name the servers' configuration with --config, and set [control] backend = \"redis\" in it";
+                        return Err(
+                            CliError::new(format!("the server at {addr} uses Redis as its control plane")).hint(hint)
+                        );
+                    }
+                    config.control.backend = Backend::Redis;
+                    return Ok(config);
+                }
                 Err(error) => denial = denial.or_else(|| denied(&error, &config)),
             }
         }
     }
     denial.map_or(Ok(config), Err)
+}
+
+async fn uses_redis(addr: &str, config: &Config) -> bool {
+    let client = status::single_client(addr, CONNECT_TIMEOUT, &config.admin_credentials());
+    status::ask_through(&client).await.is_ok_and(|own| own.plane.is_some_and(|plane| plane.backend == "redis"))
 }
 
 /// Returns the error to end with if a server runs, and does not accept this machine's protocol, key folder or lack of one.

@@ -3,34 +3,27 @@
 mod add;
 pub(super) mod cluster_settings;
 pub(super) mod discovery;
+mod drain;
 mod joined_settings;
 mod maintenance;
 pub(super) mod recover;
 mod remove;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
 use star_control::{
-    CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, ServerRecord, Standing,
-    document::CLUSTER_KEY,
-    embedded::TcpCarrier,
-    plan::{alive, ended_lives, marked},
+    CasOutcome, ClusterState, ControlPlane, Plane, PlaneError, Revision, Standing, document::CLUSTER_KEY,
+    plan::ended_lives,
 };
-use star_core::{
-    Clock, ServerId,
-    config::Config,
-    health::{Detail, Problem, ProblemKind},
-    view::Impairment,
-};
+use star_core::{ServerId, config::Config, view::Impairment};
 
 use crate::{
     args::GlobalArgs,
     connection,
     error::{CliError, CliResult},
-    output, settings,
-    status::{self, moves::Moves},
+    output, settings, status,
 };
 
 const EXAMPLES: &str = "\
@@ -72,7 +65,7 @@ enum What {
     List,
     /// Add a server to an existing cluster, and run it in the foreground
     Add(add::AddArgs),
-    /// Move a server's stars to other servers
+    /// Move a server's stars to other servers, and wait until those have verified their copies
     Drain {
         /// Server name
         name: String,
@@ -94,8 +87,8 @@ enum What {
     Remove {
         /// Server name
         name: String,
-        /// Remove a permanently dead server that is still a member. This can lose data: a star with no other current replica falls
-        /// back to an older copy, or starts empty
+        /// Remove a permanently dead server that is still a member, or may have the last intact copy of an object. This can lose data: a
+        /// star with no other current replica falls back to an older copy, or starts empty
         #[arg(long)]
         lose_objects: bool,
     },
@@ -119,7 +112,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
         What::Drain { name, undo, no_wait, timeout } => {
             let standing = if *undo { Standing::Active } else { Standing::Draining };
             let wait = (!undo && !no_wait).then_some(*timeout);
-            connection::runtime()?.block_on(drain(global, &config, name, standing, wait))
+            connection::runtime()?.block_on(drain::run(global, &config, name, standing, wait))
         }
         What::Maintenance(args) => connection::runtime()?.block_on(maintenance::run(global, &config, args)),
         What::Settings(args) => connection::runtime()?.block_on(cluster_settings::run(global, &config, args)),
@@ -129,21 +122,6 @@ pub(crate) fn run(global: &GlobalArgs, args: &ServerArgs) -> CliResult {
         }
     };
     outcome.map_err(|error| if error.is_plane_unreachable() { error.hint(hint) } else { error })
-}
-
-/// Returns whether a running server says that `name` is a voter of the embedded control plane, or none responds.
-async fn may_be_voter(config: &Config, plane: &Plane, state: &ClusterState, name: &str) -> Result<bool, CliError> {
-    let carrier = TcpCarrier::with_credentials(SHOW_EVERY, config.admin_credentials());
-    let alive = alive(state, &plane.leases().await?);
-    let mut is_unknown = true;
-    for server in state.servers.iter().filter(|server| alive.contains(&server.id) && server.machine.is_empty()) {
-        let Ok(Some(description)) = star_raft::describe(&carrier, &server.addr).await else { continue };
-        if description.voters.iter().any(|voter| voter == name) {
-            return Ok(true);
-        }
-        is_unknown &= description.voters.is_empty();
-    }
-    Ok(is_unknown)
 }
 
 async fn list(global: &GlobalArgs, config: &Config) -> CliResult {
@@ -215,145 +193,10 @@ impl Part {
     }
 }
 
-async fn drain(
-    global: &GlobalArgs,
-    config: &Config,
-    name: &str,
-    standing: Standing,
-    wait: Option<Duration>,
-) -> CliResult {
-    let plane = star::control_plane(config)?;
-    // Read first, because the drain may cause an election in the control plane.
-    let replicas = cluster_settings::replicas(&plane, &state(&plane).await?.1, config).await?;
-    let id = change(&plane, name, |state, id| match state.server(id).map(|server| server.standing) {
-        Some(Standing::Removed) => Err(CliError::usage(format!("server {name} was removed from the cluster"))),
-        _ => {
-            let meant = state.meant_by(id);
-            let others =
-                state.data_servers().filter(|one| !meant.contains(&one.id) && one.standing.is_active()).count();
-            if standing == Standing::Draining && others == 0 {
-                let witnesses = if state.present().any(ServerRecord::is_witness) { " that can hold stars" } else { "" };
-                return Err(CliError::usage(format!("cannot drain {name}: it is the only active server{witnesses}")));
-            }
-            Ok(marked(state, id, standing))
-        }
-    })
-    .await?;
-    let Some(timeout) = wait else {
-        // The drain may have caused an election. It has begun all the same.
-        if let (Standing::Draining, Ok((_, state))) = (standing, state(&plane).await) {
-            let moves = moves(config, &state, &cluster_status(config, &state).await).await;
-            moves.waiting.iter().for_each(|waiting| output::note(waiting.to_string()));
-        }
-        return done(global, name, standing, false);
-    };
-    let (ends, mut said, mut shown) = (Clock.now() + timeout, BTreeSet::new(), Clock.now());
-    let mut last_progress: Vec<String> = Vec::new();
-    let mut reported = BTreeSet::new();
-    loop {
-        let (state, left, may_vote) = match drain_progress(config, &plane, id, name).await {
-            Ok(progress) => progress,
-            // Moving the vote of the control plane's leader causes an election.
-            Err(error) if error.is_plane_unreachable() && Clock.now() < ends => {
-                tokio::time::sleep(LOOK_EVERY).await;
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        if left == 0 && !may_vote {
-            if !state.server(id).is_some_and(ServerRecord::is_witness) {
-                warn_of_few_copies(replicas, &state);
-            }
-            let active = state.present().filter(|server| server.machine.is_empty() && server.standing.is_active());
-            if matches!(plane, Plane::Embedded(_)) && active.count() == 2 {
-                output::note(
-                    "warning: the two servers that are left have only one voter, which must not fail; add a third",
-                );
-            }
-            return done(global, name, standing, true);
-        }
-        let role = if left == 0 {
-            "a voter of the control plane".to_owned()
-        } else {
-            format!("in {left} of {} stars", state.stars.len())
-        };
-        if said.insert(left) && !global.json {
-            output::note(format!("server {name} is {role}"));
-        }
-        if !global.json && Clock.now().since(shown) >= SHOW_EVERY {
-            let cluster = cluster_status(config, &state).await;
-            let moves = moves(config, &state, &cluster).await;
-            let mut progress: Vec<String> = cluster.arriving.iter().map(ToString::to_string).collect();
-            progress.extend(moves.progress().into_iter().chain(moves.waiting.iter().map(ToString::to_string)));
-            progress.iter().filter(|line| !last_progress.contains(line)).for_each(output::note);
-            last_progress = progress;
-            for problem in cluster.assess().problems.iter().filter(|problem| blocks_drain(problem)) {
-                if reported.insert((problem.kind, problem.servers.clone())) {
-                    output::note(problem.to_string());
-                }
-            }
-            shown = Clock.now();
-        }
-        if Clock.now() >= ends {
-            let mut why = format!("server {name} is still {role} after {}", humantime::format_duration(timeout));
-            let cluster = cluster_status(config, &state).await;
-            for waiting in moves(config, &state, &cluster).await.waiting {
-                why = format!("{why}\n  {waiting}");
-            }
-            for problem in cluster.assess().problems {
-                why = format!("{why}\n  {problem}");
-            }
-            return Err(
-                CliError::new(why).hint("the drain continues in the background; `star server list` shows its progress")
-            );
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Returns the cluster, the number of stars that the server is in, and whether it may be a voter once it is in none.
-async fn drain_progress(
-    config: &Config,
-    plane: &Plane,
-    id: ServerId,
-    name: &str,
-) -> Result<(ClusterState, usize, bool), CliError> {
-    let (_, state) = state(plane).await?;
-    let left: usize = state.meant_by(id).into_iter().map(|id| Part::of(&state, id).views).sum();
-    let may_vote =
-        left == 0 && matches!(plane, Plane::Embedded(_)) && may_be_voter(config, plane, &state, name).await?;
-    Ok((state, left, may_vote))
-}
-
-/// Warns if a drain has ended although no server took over, because too few can.
-fn warn_of_few_copies(replicas: Option<usize>, state: &ClusterState) {
-    let active = state.data_servers().filter(|server| server.machine.is_empty() && server.standing.is_active());
-    let is_on_all = replicas.is_none();
-    let replicas = replicas.unwrap_or_else(|| active.count());
-    let copies = state.stars.iter().map(|view| view.serving().count()).min().unwrap_or(replicas);
-    if copies < replicas {
-        output::note(format!(
-            "warning: some stars now have {copies} of {replicas} replicas, because no other server can take them; see `star status`"
-        ));
-    } else if copies == 1 && is_on_all {
-        output::note("warning: each object now has only one copy");
-    }
-}
-
-/// Returns whether a problem is more than the copy that every drain causes.
-fn blocks_drain(problem: &Problem) -> bool {
-    problem.kind != ProblemKind::Joining || problem.detail == Some(Detail::JoinStalled)
-}
-
 /// Asks all servers for their status, which has the progress of those that replace a drained one.
 async fn cluster_status(config: &Config, state: &ClusterState) -> status::ClusterStatus {
     let servers: Vec<_> = state.present().map(|one| (one.name.clone(), one.addr.clone())).collect();
     status::gather_with(&servers, SHOW_EVERY, &config.admin_credentials()).await
-}
-
-/// Predicts the moves that follow from `state`.
-async fn moves(config: &Config, state: &ClusterState, cluster: &status::ClusterStatus) -> Moves {
-    Moves::of(state, cluster, &status::status_texts(cluster, SHOW_EVERY, &config.admin_credentials()).await)
 }
 
 /// Changes the cluster's document; tries again where somebody else was faster. Returns the server's number.
@@ -390,14 +233,4 @@ pub(super) async fn state(plane: &Plane) -> Result<(Revision, ClusterState), Cli
 async fn find_state(plane: &Plane) -> Result<Option<(Revision, ClusterState)>, CliError> {
     let Some(found) = plane.get(CLUSTER_KEY).await? else { return Ok(None) };
     Ok(Some((found.revision, ClusterState::decode(&found.value).map_err(CliError::new)?)))
-}
-
-fn done(global: &GlobalArgs, name: &str, standing: Standing, is_drained: bool) -> CliResult {
-    let text = match standing {
-        Standing::Active => format!("server {name} is active again"),
-        Standing::Draining if is_drained => format!("server {name} is drained"),
-        Standing::Draining => format!("server {name} is draining; `star server list` shows the progress"),
-        Standing::Stopping | Standing::Removed => format!("server {name} is removed"),
-    };
-    output::result(global, &json!({ "status": "OK", "server": name, "standing": standing }), text)
 }

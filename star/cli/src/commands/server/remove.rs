@@ -74,10 +74,18 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
         let next = |state: &ClusterState, id| {
             let alive = alive(state, &leases);
             let outcome = removed(state, id, loses);
-            let is_final = outcome.is_err() && !stars_awaiting(state, id, &alive).is_empty();
+            let is_final = match outcome {
+                // A lease may return, but damage needs a repair.
+                Ok(_) => !loses && !state.shards_relying_on(id, |_| true).is_empty(),
+                Err(_) => !stars_awaiting(state, id, &alive).is_empty(),
+            };
             pending = state.server(id).filter(|_| !is_final).cloned();
             let Some(after) = outcome.map_err(|why| refused(state, id, &alive, &why))? else { return Ok(None) };
-            let after = begun_again(state, after, replicas, &alive);
+            if !loses {
+                check_not_last_copy(state, id, &alive)?;
+            }
+            let mut after = begun_again(state, after, replicas, &alive);
+            after.servers[usize::from(id.0)].is_barred = true;
             fates = Fates::of(state, &after, &alive);
             Ok(Some(after))
         };
@@ -123,6 +131,26 @@ async fn is_running(config: &Config, server: &ServerRecord, seen: &SeenRenewed) 
 fn stars_awaiting(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>) -> Vec<u16> {
     let waits = |star: &usize| !awaited(state, *star, alive).is_disjoint(&state.meant_by(id));
     (0..state.stars.len()).filter(waits).map(|star| state.stars[star].star.0).collect()
+}
+
+/// Refuses to give up a server that may have the last intact copy of some objects.
+pub(super) fn check_not_last_copy(
+    state: &ClusterState,
+    id: ServerId,
+    alive: &BTreeSet<ServerId>,
+) -> Result<(), CliError> {
+    let shards = state.shards_relying_on(id, |other| alive.contains(&other.id));
+    if shards.is_empty() {
+        return Ok(());
+    }
+    let name = state.names(std::iter::once(id));
+    let shards = listed(&shards.iter().map(|shard| shard.0).collect::<Vec<_>>());
+    let why = format!(
+        "server {name} may have the last intact copy of objects in shards {shards}: no other replica both runs and is free of damage"
+    );
+    Err(CliError::new(why).hint(format!(
+        "start all servers, and wait until `star status` shows no damage. Or accept the loss: star server remove {name} --lose-objects"
+    )))
 }
 
 /// Why a server is not forgotten, and what to do.

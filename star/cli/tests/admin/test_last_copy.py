@@ -1,0 +1,148 @@
+"""No command removes the last intact copy of an object, and a removal stays."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from deployment import STAR, Deployment, eventually
+from times import TIMEOUT
+
+# Twice as much as the store holds, so that some values are only on disk.
+VALUES = {f"key{number}": f"{number:04}" * 30_000 for number in range(70)}
+SMALL_STORE = 'stars = 2\n[store]\ncapacity_bytes = "4 MiB"\n[limits]\nvalue_bytes_max = "1 MiB"'
+
+
+def summary(star: Deployment) -> str:
+    return star.attempt("status").stdout.decode().partition("\n")[0]
+
+
+def await_healthy(star: Deployment) -> None:
+    eventually(lambda: summary(star).startswith("All is well"))
+
+
+def refusal(star: Deployment, *arguments: str) -> str:
+    done = star.attempt("server", *arguments)
+    assert done.returncode == 1, done
+    return done.stderr.decode()
+
+
+def servers(star: Deployment) -> dict[str, Any]:
+    return {server["name"]: server for server in json.loads(star.run("server", "list", "--json"))["servers"]}
+
+
+def stop(star: Deployment, name: str) -> None:
+    star.servers[name].terminate()
+    star.servers[name].wait(TIMEOUT)
+
+
+def make_witness(star: Deployment, name: str) -> None:
+    config = star.directory / "config.toml"
+    config.write_text(config.read_text().replace(f'name = "{name}",', f'name = "{name}", witness = true,'))
+
+
+def start_on_disk(star: Deployment, name: str) -> None:
+    (star.directory / f"disk-{name}").mkdir(exist_ok=True)
+    star.start(name, f'--set=journal.data_directories=["{star.directory}/disk-{name}"]')
+
+
+def start_two_copies(star: Deployment, witnesses: str = "w") -> None:
+    """Starts a and b with `VALUES` on their data disks."""
+    star.configure("ab" + witnesses, SMALL_STORE)
+    for name in witnesses:
+        make_witness(star, name)
+    star.start(witnesses)
+    for name in "ab":
+        start_on_disk(star, name)
+    await_healthy(star)
+    for key, value in VALUES.items():
+        eventually(lambda: b'"OK"' in star.ask("a", {"type": "PUT", "key": key, "value": value}))  # noqa: B023
+
+
+def lose_disk(star: Deployment, name: str) -> None:
+    """Restarts a server with an empty data disk, while the other one is down."""
+    stop(star, name)
+    shutil.rmtree(star.directory / f"disk-{name}")
+    start_on_disk(star, name)
+    eventually(lambda: summary(star).startswith("Degraded: b is down with what may be the last intact copy"))
+
+
+def await_all_values(star: Deployment, name: str) -> None:
+    def is_intact(key: str) -> bool:
+        return bool(json.loads(star.ask(name, {"type": "GET", "key": key})).get("value") == VALUES[key])
+
+    eventually(lambda: all(map(is_intact, VALUES)))
+
+
+@pytest.mark.parametrize("replicas", ["0", "1"])
+def test_the_last_intact_copy_is_not_given_up(star: Deployment, replicas: str) -> None:
+    start_two_copies(star)
+    stop(star, "b")
+    lose_disk(star, "a")
+    assert b"server remove" not in star.run("status")
+    assert "star server remove b --lose-objects" in refusal(star, "remove", "b")
+    assert "last intact copy" in refusal(star, "drain", "b")
+    assert servers(star)["b"]["standing"] != "draining"
+    # With one replica, b is no member any more, and must still keep and supply its values.
+    star.run("server", "settings", "--replicas", replicas)
+    start_on_disk(star, "b")
+    await_all_values(star, "a")
+
+
+def test_a_drained_server_with_the_last_intact_copy_becomes_no_witness(star: Deployment) -> None:
+    start_two_copies(star, "wx")
+    star.run("server", "drain", "b")
+    stop(star, "b")
+    lose_disk(star, "a")
+    make_witness(star, "b")
+    star.start("b")
+    assert star.servers["b"].wait(TIMEOUT) == 1
+    assert not servers(star)["b"]["witness"]
+
+
+def test_a_drain_repairs_damage_that_no_read_has_found(star: Deployment) -> None:
+    start_two_copies(star)
+    files = [path for path in (star.directory / "disk-a").rglob("*") if path.is_file()]
+    damaged = 0
+    for path in files:
+        at = path.read_bytes().find(VALUES["key3"][:4000].encode())
+        if at >= 0:
+            with path.open("r+b") as file:
+                file.seek(at + 2000)
+                damaged += file.write(b"rot")
+    assert damaged
+    star.run("server", "drain", "b")
+    star.kill("b")
+    shutil.rmtree(star.directory / "disk-b")
+    await_all_values(star, "a")
+
+
+@pytest.mark.parametrize(("replicas", "rule"), [(0, "minimum number of copies is 2"), (2, "cluster.replicas is 2")])
+def test_of_two_drains_at_once_only_one_begins(star: Deployment, replicas: int, rule: str) -> None:
+    star.configure("abc", f"stars = 2\nreplicas = {replicas}")
+    star.start("abc")
+    await_healthy(star)
+    with ThreadPoolExecutor() as pool:
+        drains = sorted(pool.map(lambda name: star.attempt("server", "drain", name), "bc"), key=lambda it: it.returncode)
+    assert [drain.returncode for drain in drains] == [0, 1]
+    assert rule in drains[1].stderr.decode()
+    assert sorted(server["standing"] for server in servers(star).values()) == ["active", "active", "draining"]
+
+
+@pytest.mark.parametrize("bug", ["", "removal-forgotten"])
+def test_a_removed_server_returns_only_by_name(star: Deployment, bug: str) -> None:
+    star.configure("abcd", "stars = 2")
+    star.environment["STAR_PLANTED_BUG"] = bug
+    star.start("abcd")
+    await_healthy(star)
+    stop(star, "d")
+    star.run("server", "remove", "d")
+    star.start("d")
+    if not bug:
+        assert star.servers["d"].wait(TIMEOUT) == 1
+        assert "d" not in servers(star)
+        star.spawn(STAR, "server", "add", "d", "--connect", star.addrs["a"], "--set=admin.listen=off")
+    eventually(lambda: servers(star).get("d", {}).get("views"), 2)
