@@ -242,13 +242,13 @@ groups:
       - alert: StarBackupMissing
         expr: >-
           max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h])) == 0
-          and max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h] offset 26h)) == 0
+          and max by (cluster) (last_over_time(star_last_backup_timestamp_seconds[1h] offset 26h))
           and on (cluster) star_journal_size_bytes
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Cluster {{ $labels.cluster }} has no backup of the whole site in a repository
-          description: Set up star-backup.timer or the CronJob, or read its log. It needs the key folder or an admin key.
+          summary: Cluster {{ $labels.cluster }} has no intact backup of the whole site in a repository
+          description: See `star status`. Set up star-backup.timer or the CronJob, or read its log. It needs the key folder or an admin key.
 
       - alert: StarS3Errors
         expr: >-

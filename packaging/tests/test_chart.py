@@ -94,7 +94,7 @@ def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> No
         for container in containers:
             mounts = {mount["name"] for mount in container["volumeMounts"]}
             assert {"tmp", "repository"} <= mounts <= {volume["name"] for volume in pod["volumes"]}
-            assert ("keys" in mounts) == (container["args"] == ["backup"])
+            assert ("keys" in mounts) == (container["args"] == ["backup"] or "verify" in container["args"])
     assert commands == {
         "star-init": ["repo init"],
         "star-backup": ["backup", "repo verify --quick"],

@@ -27,6 +27,35 @@ struct Entry {
     repository: String,
     run: String,
     started_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    problem: Option<Problem>,
+}
+
+/// Why a recorded run does not count as a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Problem {
+    /// The repository has lost a part of it.
+    Damaged,
+    /// The repository no longer has it.
+    Missing,
+}
+
+/// A recorded run of one repository.
+#[derive(Clone, Debug)]
+pub struct RecordedRun {
+    /// The prefix of its keys.
+    pub prefix: String,
+    /// Its name.
+    pub run: String,
+    /// What the last check has found.
+    pub problem: Option<Problem>,
+}
+
+impl Entry {
+    fn is_in(&self, location: &str) -> bool {
+        self.repository.trim_end_matches('/') == location.trim_end_matches('/')
+    }
 }
 
 /// The stored value, in JSON.
@@ -43,16 +72,21 @@ fn record_key() -> String {
 }
 
 impl Record {
+    /// Returns an empty record if the value is malformed.
+    fn decode(value: &[u8]) -> Self {
+        serde_json::from_slice(value).unwrap_or_default()
+    }
+
     /// Returns an empty record if the value is malformed, or belongs to another cluster.
     fn parse(value: &[u8], cluster: &str) -> Self {
-        let found = serde_json::from_slice::<Self>(value).ok().filter(|record| record.cluster == cluster);
+        let found = Some(Self::decode(value)).filter(|record| record.cluster == cluster);
         found.unwrap_or_else(|| Self { cluster: cluster.to_owned(), entries: Vec::new() })
     }
 
     fn add(&mut self, new: Entry, now_ms: u64) {
-        let is_same = |old: &Entry| old.prefix == new.prefix && old.repository == new.repository;
+        let is_same = |old: &Entry| old.prefix == new.prefix && old.is_in(&new.repository);
         self.entries.retain(|old| old.started_ms <= now_ms + AHEAD_MS_MAX);
-        self.entries.retain(|old| !is_same(old) || old.started_ms > new.started_ms);
+        self.entries.retain(|old| !is_same(old) || old.problem.is_none() && old.started_ms > new.started_ms);
         if !self.entries.iter().any(is_same) {
             self.entries.push(new);
         }
@@ -75,7 +109,42 @@ pub async fn record(
     let Some(state) = status::newest(&cluster.servers) else {
         return Err(ClientError::Refused(Failure::new(ErrorCode::NotServing, "no server reports the cluster's id")));
     };
-    let entry = Entry { prefix: prefix.to_owned(), repository: location.to_owned(), run: run.to_owned(), started_ms };
+    let entry = Entry {
+        prefix: prefix.to_owned(),
+        repository: location.to_owned(),
+        run: run.to_owned(),
+        started_ms,
+        problem: None,
+    };
+    let add = |old: &[u8]| {
+        let mut record = Record::parse(old, &state.cluster);
+        record.add(entry.clone(), Clock.unix_ms());
+        record
+    };
+    update(client, add).await
+}
+
+/// Returns the recorded runs of the repository at `location`.
+pub async fn recorded_runs(client: &StarClient, location: &str) -> Result<Vec<RecordedRun>, ClientError> {
+    let record = client.get(&record_key()).await?.map(|found| Record::decode(&found.value)).unwrap_or_default();
+    let entries = record.entries.into_iter().filter(|entry| entry.is_in(location));
+    Ok(entries.map(|Entry { prefix, run, problem, .. }| RecordedRun { prefix, run, problem }).collect())
+}
+
+/// Records the problem of a run in the repository at `location`, or that it has none any more.
+pub async fn record_problem(client: &StarClient, location: &str, checked: &RecordedRun) -> Result<(), ClientError> {
+    let mark = |old: &[u8]| {
+        let mut record = Record::decode(old);
+        for entry in record.entries.iter_mut().filter(|entry| entry.is_in(location) && entry.run == checked.run) {
+            entry.problem = checked.problem;
+        }
+        record
+    };
+    update(client, mark).await
+}
+
+/// Replaces the record with a compare-and-set.
+async fn update(client: &StarClient, change: impl Fn(&[u8]) -> Record) -> Result<(), ClientError> {
     let key = record_key();
     loop {
         let (old, condition) = match client.get(&key).await {
@@ -84,9 +153,7 @@ pub async fn record(
             Err(error) if error.has_code(ErrorCode::Damaged) => (Vec::new(), Condition::Always),
             Err(error) => return Err(error),
         };
-        let mut record = Record::parse(&old, &state.cluster);
-        record.add(entry.clone(), Clock.unix_ms());
-        let value = serde_json::to_vec(&record).expect("a record has only strings and numbers");
+        let value = serde_json::to_vec(&change(&old)).expect("a record has only strings and numbers");
         let mut options = WriteOptions::default();
         // A full cluster can be backed up, and must not seem to lack backups.
         options.uses_reserve = true;
@@ -99,9 +166,9 @@ pub async fn record(
 /// The field `backups` of `star status --json`.
 #[derive(Debug, Serialize)]
 pub struct Backups {
-    /// The newest backup of the whole site.
+    /// The newest backup of the whole site that has no known problem.
     last: Option<BackupLine>,
-    /// Those into other repositories, and then those of prefixes.
+    /// The others of the whole site, and then those of prefixes.
     others: Vec<BackupLine>,
 }
 
@@ -138,9 +205,9 @@ impl Backups {
 
     fn of(record: Record, now_ms: u64) -> Self {
         let line = |entry: Entry| BackupLine { age_s: now_ms.saturating_sub(entry.started_ms) / 1000, entry };
-        let mut lines = record.entries.into_iter().map(line).peekable();
-        let last = lines.next_if(|line| line.entry.prefix.is_empty());
-        Self { last, others: lines.collect() }
+        let mut others: Vec<_> = record.entries.into_iter().map(line).collect();
+        let last = others.iter().position(|line| line.entry.prefix.is_empty() && line.entry.problem.is_none());
+        Self { last: last.map(|at| others.remove(at)), others }
     }
 
     /// Returns when the last backup of the whole site began, in seconds since 1970.
@@ -150,17 +217,29 @@ impl Backups {
 
     /// Returns a line about the whole site. It names no repository and no prefix, so it needs no key.
     pub(crate) fn summary(&self) -> String {
-        let age =
-            self.last.as_ref().map_or_else(|| "none of the whole site in a repository".to_owned(), BackupLine::age);
-        format!("last backup: {age}")
+        match &self.last {
+            Some(last) => format!("last backup: {}", last.age()),
+            None if self.others.iter().any(|line| line.entry.prefix.is_empty()) => {
+                "last backup: damaged or missing. Run `star backup`, and then `star repo verify`".to_owned()
+            }
+            None => "last backup: none of the whole site in a repository".to_owned(),
+        }
     }
 
     /// Returns a line about the whole site, and one for each other backup.
     pub fn lines(&self) -> Vec<String> {
         let first = self.summary() + &self.last.as_ref().map(BackupLine::place).unwrap_or_default();
-        let others = self.others.iter().map(|line| match line.entry.prefix.as_str() {
-            "" => format!("earlier backup: {}{}", line.age(), line.place()),
-            prefix => format!("backup of only {prefix:?}: {}{}", line.age(), line.place()),
+        let others = self.others.iter().map(|line| {
+            let label = match (line.entry.problem, line.entry.prefix.is_empty()) {
+                (Some(Problem::Damaged), _) => "DAMAGED backup",
+                (Some(Problem::Missing), _) => "MISSING backup",
+                (None, true) => "earlier backup",
+                (None, false) => "backup",
+            };
+            match line.entry.prefix.as_str() {
+                "" => format!("{label}: {}{}", line.age(), line.place()),
+                prefix => format!("{label} of only {prefix:?}: {}{}", line.age(), line.place()),
+            }
         });
         [first].into_iter().chain(others).collect()
     }
@@ -195,6 +274,7 @@ mod tests {
             repository: repository.to_owned(),
             run: hour.to_string(),
             started_ms: hour * HOUR_MS,
+            problem: None,
         };
         record.add(entry, NOW_MS);
     }

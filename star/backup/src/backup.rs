@@ -2,6 +2,7 @@
 
 pub(crate) mod copier;
 pub(crate) mod listing;
+mod replaced;
 mod sink;
 
 use std::{io::Write, time::Duration};
@@ -10,6 +11,7 @@ use star_client::{ErrorCode, StarClient};
 use star_core::{ClusterState, StarId, planted::is_planted};
 use star_s3::restore::{is_match, is_selected, record_prefixes};
 
+pub use self::replaced::{Loss, Replaced};
 use self::{copier::Copier, listing::Listing, sink::Sink};
 use crate::{Error, Flaw, cluster_state};
 
@@ -33,7 +35,9 @@ impl Default for Options {
 pub struct Summary {
     /// The number of saved objects.
     pub objects: u64,
-    /// The total size of their values.
+    /// The number of users' keys that were listed, which excludes the records of S3.
+    pub user_objects: u64,
+    /// The total size of the saved values.
     pub value_bytes: u64,
     /// The number of objects that could not be read.
     pub omitted: u64,
@@ -63,7 +67,7 @@ pub enum Event<'a> {
 
 /// Writes a backup of all readable objects to `out`, and returns `out` unsynced. `name` is its name in errors.
 ///
-/// Check [`Summary::is_complete`] before the backup replaces an earlier one. If the cluster fails during the run, the backup keeps the
+/// Check [`Summary::is_complete`] and [`Replaced`] before the backup replaces an earlier one. If the cluster fails during the run, the backup keeps the
 /// objects so far, and is incomplete.
 pub async fn write<W: Write + Send + 'static>(
     client: &StarClient,
@@ -78,7 +82,7 @@ pub async fn write<W: Write + Send + 'static>(
         listed => listed.err(),
     };
     let (before, is_open) = cluster_state::current_with_access(client, options.timeout).await?;
-    let mut copier = Copier::new(client, Sink::new(out, name, is_open)?, on_event);
+    let mut copier = Copier::new(client, Sink::new(out, name, &before.cluster, is_open)?, on_event);
     let mut stars = None;
     if let Some(error) = unlisted {
         let (served, unserved) = listing::probe_stars(client, &options.prefix, before.stars.len()).await;
@@ -111,6 +115,7 @@ async fn copy_all<W: Write + Send + 'static>(
     let mut listing = Listing::new(client, &options.prefix, stars.clone());
     while let Some(page) = listing.next().await? {
         copier.summary.has_matches |= !page.is_empty();
+        copier.summary.user_objects += page.len() as u64;
         copier.copy_page(&page).await?;
     }
     for prefix in record_prefixes(&options.prefix) {

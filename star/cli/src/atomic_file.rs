@@ -146,6 +146,11 @@ pub(crate) fn replaceable(path: &Path) -> io::Result<Option<PathBuf>> {
     Err(rustix::io::Errno::LOOP.into())
 }
 
+/// Returns whether a path leads to a regular file that is not empty.
+pub(crate) fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > 0)
+}
+
 /// Checks whether a path is another name for this process's stdout, as `/dev/stdout` is.
 pub(crate) fn is_stdout(path: &Path) -> bool {
     let identity = |found: fs::Metadata| (found.dev(), found.ino());

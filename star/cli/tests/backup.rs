@@ -105,7 +105,10 @@ fn a_backup_goes_through_pipes_and_leaves_no_partial_file() {
 
     fs::write(place.path().join("old.bak"), "as before").expect("a file");
     let before = place.left_behind().len();
-    let mut child = star(place.path(), &["backup", "old.bak"]).stdout(Stdio::null()).spawn().expect("the program runs");
+    let mut child = star(place.path(), &["backup", "old.bak", "--replace"])
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the program runs");
     wait_until("the backup has started", || {
         place.left_behind().len() > before || !matches!(child.try_wait(), Ok(None))
     });

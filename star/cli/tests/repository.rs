@@ -194,9 +194,11 @@ fn damage_costs_only_its_objects_and_the_next_run_replaces_them() {
     assert!(run(&place, &["restore", "--dry-run"]).expect(1).stderr.contains("the later run 3-"));
     assert_eq!(run(&place, &["repo", "verify", "--json"]).expect(1).json()["unfinished"], json!([repaired["run"]]));
     let packs = files(&place, "repo/packs");
-    for loss in ["rm repo/runs/*.end.*", "mv repo/runs ."] {
+    for (loss, message) in
+        [("rm repo/runs/*.end.*", "has data, but no finished run"), ("mv repo/runs .", "both records of run 1-")]
+    {
         assert_eq!(place.shell(loss), "");
-        assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains("has data, but no finished run"));
+        assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains(message));
     }
     assert_eq!(files(&place, "repo/packs"), packs);
     assert_eq!(place.shell("mv runs repo && rm repo/keys/*"), "");
@@ -230,5 +232,5 @@ fn a_run_without_records_fails_a_verification_and_keeps_its_values_until_it_is_g
     assert!(run(&place, &["repo", "prune"]).expect(1).stderr.contains("both records of run 1-"));
     run(&place, &["repo", "prune", "--remove", "1"]).expect(0);
     run(&place, &["repo", "verify"]).expect(0);
-    assert_eq!(files(&place, "repo/finished").len(), 1);
+    assert_eq!(place.shell("ls repo/finished | sed 's/-[0-9a-f]*//'").trim(), "1.pruned\n2");
 }

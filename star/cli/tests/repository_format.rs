@@ -23,6 +23,10 @@ fn a_repository_of_format_1_is_restored() {
             .expect(0)
     };
     run(&["repo", "verify"]);
+    // The first run was pruned without a tombstone, which the first of these prunes writes.
+    for _ in 0..2 {
+        run(&["repo", "prune", "--keep-daily=1"]);
+    }
     run(&["restore"]);
 
     let client = connect(&place);

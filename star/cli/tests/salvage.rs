@@ -55,7 +55,7 @@ fn damage(place: &Place, journal: &str, prefix: &str, key: &str) {
 /// Salvages all journals, checks that the backup restores exactly these objects, and returns the report.
 #[track_caller]
 fn salvage(place: &Place, code: i32, objects: &Objects) -> Value {
-    let args = [&["store", "salvage", "--json"][..], &JOURNALS, &["saved.bak"]].concat();
+    let args = [&["store", "salvage", "--json", "--replace"][..], &JOURNALS, &["saved.bak"]].concat();
     let path = place.path().join("saved.bak");
     let earlier = fs::read(&path).ok().filter(|_| code != 0);
     let report = place.run(&args).expect(code).json();

@@ -73,7 +73,7 @@ fn read_all(place: &Place) -> Objects {
 
 /// Restores the journals into a new cluster, and returns its objects.
 fn restored(place: &Place, code: i32) -> Objects {
-    place.run(&[&["store", "salvage"][..], &JOURNALS, &["saved.bak"]].concat()).expect(code);
+    place.run(&[&["store", "salvage", "--replace"][..], &JOURNALS, &["saved.bak"]].concat()).expect(code);
     let new = Place::new(1);
     let _server = Cluster::serve(&new);
     new.run(&["restore", place.path().join("saved.bak").to_str().expect("UTF-8")]).expect(code);
@@ -168,7 +168,7 @@ fn salvage_takes_a_value_from_a_log_that_a_snapshot_has_replaced() {
     });
     server.stop_all(Signal::TERM);
     erase_victim(&place);
-    let salvage = || place.run(&["store", "salvage", "--json", JOURNALS[0], "saved.bak"]).json();
+    let salvage = || place.run(&["store", "salvage", "--json", "--replace", JOURNALS[0], "saved.bak"]).json();
     assert_eq!(salvage()["unreadable_keys"], json!(["victim"]));
     // Another star may need a log file for much longer.
     fs::write(&first_log, log).expect("written");

@@ -90,7 +90,8 @@ class Simulation:
 
     def new_actor(self) -> Actor:
         folder = self.random.choice(self.folders[1:])
-        push = partial(huggingface.push, source=folder, keep=self.random.choice([None, 1, 2, 2, 3]))
+        keep = self.random.choice([None, 1, 2, 2, 3])
+        push = partial(huggingface.push, source=folder, keep=keep, reduce_history=True)
         weighted: dict[Callable[..., object], int] = {
             push: 16,
             partial(push, all_files=True): 6,

@@ -52,7 +52,7 @@ def test_the_stated_number_of_revisions_stays(store: starstore.Client, name: str
     steps = [(1, None), (2, None), (3, None), (4, 3), (5, None), (3, None), (3, 2), (6, None), (6, 1)]
     results = [[1], [2], [3], [4, 3], [5, 4, 3], [3, 5, 4], [3, 5], [6, 3], [6]]
     for (number, keep), expected in zip(steps, results, strict=True):
-        huggingface.push(store, name, save(tmp_path, number), keep=keep)
+        huggingface.push(store, name, save(tmp_path, number), keep=keep, reduce_history=True)
         assert kept(store, name) == expected and len(uploads(store, name)) == len(expected)
     for bad in (0, -1, 1.5, True, "2"):
         with pytest.raises(ValueError, match="keep"):
@@ -122,7 +122,7 @@ def test_unchanged_files_are_neither_sent_nor_fetched_again(
         with server.traffic() as traffic:
             revision = huggingface.get(worker, name)
         assert count * size < traffic["sent_bytes"] < count * size + (64 << 10)
-    huggingface.push(store, name, tmp_path, all_files=all_files, keep=1)
+    huggingface.push(store, name, tmp_path, all_files=all_files, keep=1, reduce_history=True)
     assert sum(entry.size >= size for entry in store.scan(name)) == len(SHARDS)
     for found in (revision, huggingface.get(store, name)):
         assert all(bytes(found.files[shard])[-size:] == (tmp_path / shard).read_bytes()[-size:] for shard in SHARDS)
@@ -149,7 +149,7 @@ def test_a_full_store_names_keep(tmp_path: Path) -> None:
         with pytest.raises(starstore.StoreFullError, match="keeps 2 revisions.*keep=1"):
             huggingface.push(store, "model", save(tmp_path, 3, count=7 * MIB // 4))
         assert kept(store, "model") == [2, 1]
-        huggingface.push(store, "model", tmp_path, keep=1)
+        huggingface.push(store, "model", tmp_path, keep=1, reduce_history=True)
         assert kept(store, "model") == [3]
 
 
@@ -277,7 +277,11 @@ def test_a_repeated_push_does_not_undo_a_rollback(store: starstore.Client, name:
         with pytest.warns(RuntimeWarning, match=f"{ids[number]} was rolled back"):
             assert push(number) == ids[0] == huggingface.get(store, name).id
     assert huggingface.rollback(store, name, ids[1]) == push(1)
-    newest = push(3, keep=1)
+    for number in (1, 3):
+        with pytest.raises(starstore.ModelError, match="keeps up to 3 revisions.*reduce_history=True"):
+            push(number, keep=2)
+    assert kept(store, name) == [1, 0, 2]
+    newest = push(3, keep=1, reduce_history=True)
     with pytest.warns(RuntimeWarning, match="was rolled back"):
         assert push(2) == newest and kept(store, name) == [3]
     with pytest.raises(starstore.ModelError, match="check the source"):

@@ -70,7 +70,7 @@ def test_a_restore_adds_versions_and_removes_none(tmp_path: Path) -> None:
             bucket.put("deleted", b"old")
             purged = bucket.put("purged", b"only")["VersionId"]
             bucket.put("native", b"saved")
-            gateway.star("backup", "file", "--bucket", bucket.name)
+            gateway.star("backup", "file", "--bucket", bucket.name, "--replace")
             bucket.put(
                 "ledger", b"march", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate="2100-01-01T00:00:00Z"
             )

@@ -70,8 +70,12 @@ spec:
             - name: repo
               args: {{ toJson $spec.args }}
               {{- include "star.backupContainer" $ | nindent 14 }}
+              {{- if has "verify" $spec.args }}
+                {{- /* It records damage in the cluster, for the status and the alerts. */}}
+                {{- include "star.mounts" $ | nindent 16 }}
+              {{- end }}
           volumes:
-            {{- if $spec.first }}
+            {{- if has "verify" $spec.args }}
             {{- include "star.volumes" $ | nindent 12 }}
             {{- end }}
             - {name: tmp, emptyDir: {}}

@@ -5,7 +5,10 @@ use std::io::{self, Write};
 use star_core::Clock;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::{Error, file::Writer};
+use crate::{
+    Error,
+    file::{Origin, Writer},
+};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -32,8 +35,8 @@ fn start_write<W: Write + Send + 'static>(mut out: W, mut buffer: Vec<u8>) -> Jo
 }
 
 impl<W: Write + Send + 'static> Sink<W> {
-    pub(super) fn new(out: W, name: &str, is_open: bool) -> Result<Self, Error> {
-        let origin = crate::file::Origin { started_ms: Clock.unix_ms(), is_open };
+    pub(super) fn new(out: W, name: &str, cluster: &str, is_open: bool) -> Result<Self, Error> {
+        let origin = Origin { started_ms: Clock.unix_ms(), is_open, cluster: Some(Origin::hash_of(cluster)) };
         let writer = Writer::with_origin(Vec::new(), origin).map_err(|error| unwritable(name, error))?;
         Ok(Self { name: name.to_owned(), writer, writing: start_write(out, Vec::new()) })
     }

@@ -36,6 +36,15 @@ pub(crate) struct Origin {
     pub(crate) started_ms: u64,
     /// Whether it admitted anyone without a key.
     pub(crate) is_open: bool,
+    /// The [hash](Self::hash_of) of its id, if the file has that.
+    pub(crate) cluster: Option<u64>,
+}
+
+impl Origin {
+    /// Returns what a file stores of a cluster's id.
+    pub(crate) fn hash_of(cluster: &str) -> u64 {
+        xxh3_64_with_seed(cluster.as_bytes(), CHECKSUM_SEED)
+    }
 }
 
 #[derive(Debug)]
@@ -94,9 +103,10 @@ impl Body {
         let mut body = Vec::new();
         let kind: u8 = match self {
             Self::Start(origin) => {
-                if let Some(Origin { started_ms, is_open }) = origin {
+                if let Some(Origin { started_ms, is_open, cluster }) = origin {
                     body.extend(started_ms.to_le_bytes());
-                    body.extend(is_open.then_some(1));
+                    body.push(u8::from(*is_open));
+                    body.extend(cluster.iter().flat_map(|hash| hash.to_le_bytes()));
                 }
                 1
             }
@@ -130,7 +140,11 @@ impl Body {
 
     fn decode(kind: u8, mut body: &[u8]) -> Option<Self> {
         Some(match kind {
-            1 => Self::Start(body.try_get_u64_le().ok().map(|started_ms| Origin { started_ms, is_open: body == [1] })),
+            1 => Self::Start(body.try_get_u64_le().ok().map(|started_ms| Origin {
+                started_ms,
+                is_open: body.try_get_u8().is_ok_and(|flag| flag == 1),
+                cluster: body.try_get_u64_le().ok(),
+            })),
             2 => {
                 let version = Version(body.try_get_u64_le().ok()?);
                 let key = take_text(&mut body)?;

@@ -105,7 +105,10 @@ impl Repository {
                 process: process::current(),
                 stars: StarHistory::of_stars(&state),
             };
-            let id = RunId::after(self.list_runs()?.into_keys().next_back()).map_err(RepositoryError::HighestRun)?;
+            // A run of which only packs are left must not stay the latest one.
+            let last_writer = Inventory::read(self)?.files.last().map(|file| file.name.id.run);
+            let last = self.list_runs()?.into_keys().next_back().max(last_writer);
+            let id = RunId::after(last).map_err(RepositoryError::HighestRun)?;
             self.write_run_file(id, RunFile::Begin, &header)?;
             on_event(BackupEvent::Began(id));
             let mut session = Session::new(self, id, options, on_event);

@@ -51,7 +51,9 @@ pub enum RepositoryError {
         "run {0} is in progress, and may need any file. Prune when it has ended. A run that was killed counts as ended after 10 minutes"
     )]
     Running(RunId),
-    #[error("run {0} has the highest possible number, so Star did not write it. Remove the files runs/{0}.*")]
+    #[error(
+        "run {0} has the highest possible number, so Star did not write it. Remove the files runs/{0}.* and packs/*/{0}-*"
+    )]
     HighestRun(RunId),
     #[error(
         "{0} has data, but no finished run. Copy any missing files into runs/, finish a backup, or name the runs to give up with --remove"

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     Repository, RepositoryError, Result,
     cipher::Cipher,
-    names::{KEYS, RUNS, RunFile},
+    names::{HAS_TOMBSTONES, KEYS, RUNS, RunFile},
     storage::{Storage, TEMPORARY_MARK},
 };
 
@@ -107,6 +107,7 @@ impl Repository {
         if own.len() < COPIES {
             return Err(RepositoryError::Lost("its new key files".to_owned()));
         }
+        repository.storage.put(HAS_TOMBSTONES, Bytes::new())?;
         Ok(repository)
     }
 

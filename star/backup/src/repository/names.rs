@@ -10,6 +10,8 @@ pub(super) const RUNS: &str = "runs/";
 pub(super) const FINISHED: &str = "finished/";
 pub(super) const PACKS: &str = "packs/";
 pub(super) const DAMAGE: &str = "damage/";
+/// An empty file. It shows that every removed run with packs has a tombstone.
+pub(super) const HAS_TOMBSTONES: &str = "uses-tombstones";
 
 /// The name of a run, such as `42-9f3a61c0`. Runs are ordered by it, and not by any clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -25,7 +27,8 @@ impl RunId {
         Ok(Self { sequence, random: random_number() as u32 })
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Parses a whole name.
+    pub fn parse(text: &str) -> Option<Self> {
         let (sequence, random) = text.split_once('-')?;
         Some(Self { sequence: sequence.parse().ok()?, random: u32::from_str_radix(random, 16).ok()? })
     }
@@ -37,6 +40,15 @@ impl RunId {
 
     pub(super) fn of_marker(name: &str) -> Option<Self> {
         Self::parse(name.strip_prefix(FINISHED)?).filter(|run| run.marker() == name)
+    }
+
+    /// Returns the name of the empty file that shows that a prune has removed the run.
+    pub(super) fn tombstone(self) -> String {
+        format!("{FINISHED}{self}.pruned")
+    }
+
+    pub(super) fn of_tombstone(name: &str) -> Option<Self> {
+        Self::of_marker(name.strip_suffix(".pruned")?)
     }
 
     /// Returns whether `text` is the whole name, or the number at its start.

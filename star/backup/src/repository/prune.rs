@@ -13,7 +13,9 @@ use super::{
     packs::{Inventory, Packs},
     parallel::{self, REQUESTS_IN_FLIGHT},
     reclaim::Reclaimer,
-    runs::{ABANDONED_AFTER, END_FILES, Listing, find_named, is_running},
+    removals::Contents,
+    retention::Selection,
+    runs::{ABANDONED_AFTER, END_FILES, Listing, RunFiles, find_named, is_running},
     storage::TEMPORARY_MARK,
 };
 
@@ -54,6 +56,8 @@ pub struct Pruned {
     pub kept: Vec<Run>,
     /// The others.
     pub removed: Vec<Run>,
+    /// The kept runs that no rule counts, because a wrong clock has dated them.
+    pub misdated: BTreeSet<RunId>,
     /// The space that is free again. A dry run estimates it.
     pub freed_bytes: u64,
     /// The size of the packs that stay.
@@ -67,8 +71,7 @@ impl Repository {
     ///
     /// It may be killed, and run beside other prunes. It fails with [`RepositoryError::Running`] beside a backup.
     pub fn prune(&self, options: &PruneOptions, on_progress: &mut dyn FnMut(u64, u64)) -> Result<Pruned> {
-        let listing = self.list_runs()?;
-        let mut inventory = Inventory::read(self)?;
+        let Contents { listing, mut inventory, mut unrecorded } = self.read_contents()?;
         let packs = Packs::new(self);
         let (mut pruned, mut live) = loop {
             let plan = self.plan(options, &listing, &inventory)?;
@@ -84,6 +87,11 @@ impl Repository {
         let mut resumable: BTreeSet<RunId> =
             pruned.kept.iter().filter(|run| run.record.is_none()).map(|run| run.id).collect();
         if !options.dry_run {
+            unrecorded.extend(pruned.removed.iter().map(|run| run.id));
+            // A full storage may refuse even empty files. A second attempt follows the deletes, and reports its error.
+            if self.record_removals(&unrecorded).is_ok() {
+                unrecorded.clear();
+            }
             self.remove_runs(&listing, &pruned.removed)?;
             resumable = self.add_later_runs(&pruned.kept, &mut live, &packs)?;
         }
@@ -98,6 +106,7 @@ impl Repository {
         pruned.kept_bytes =
             inventory.files.iter().map(|file| file.name.size).sum::<u64>().saturating_sub(pruned.freed_bytes);
         if !options.dry_run {
+            self.record_removals(&unrecorded)?;
             inventory.report(self, packs.take_damaged())?;
             pruned.freed_bytes += self.remove_leftovers(&inventory, &live, options.abandoned_after)?;
         }
@@ -123,8 +132,9 @@ impl Repository {
                 return Err(RepositoryError::RunDamaged(run.id));
             }
         }
-        let selected =
-            options.retention.select(runs.iter().filter(|run| !named.contains(&run.id)), options.has_whole_site);
+        let candidates = runs.iter().filter(|run| !named.contains(&run.id));
+        let Selection { selected, misdated } =
+            options.retention.select(candidates, options.has_whole_site, Clock.unix_ms());
         if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
             return Err(RepositoryError::LastRun);
         }
@@ -140,7 +150,7 @@ impl Repository {
                     .is_none_or(|(own, later)| own.prefix.starts_with(&later.prefix))
             };
             let files = &listing[&run.id];
-            !files.has_written_within(UNFINISHED_KEPT_FOR)
+            is_long_unused(files, listing)
                 || !files.files.iter().any(|file| matches!(file, RunFile::Checkpoint(_)))
                 || runs.iter().any(|later| later.id > run.id && later.record.is_some() && has_its_keys(later))
         };
@@ -149,7 +159,7 @@ impl Repository {
             RunState::Interrupted => !named.contains(&run.id) && !is_useless(run),
             _ => selected.contains(&run.id),
         });
-        Ok(Pruned { kept, removed, ..Pruned::default() })
+        Ok(Pruned { kept, removed, misdated, ..Pruned::default() })
     }
 
     /// Fails if the run is gone. A backup that began before its removal may still need its blobs.
@@ -179,7 +189,7 @@ impl Repository {
                     .iter()
                     .filter(|file| matches!(file, RunFile::Begin | RunFile::End(_)))
                     .try_for_each(delete)?;
-            } else if files.files == [RunFile::Cancel] && !files.has_written_within(UNFINISHED_KEPT_FOR) {
+            } else if files.files == [RunFile::Cancel] && is_long_unused(files, listing) {
                 // A cancelled run may have written its marker after its removal.
                 self.storage.delete(&id.marker())?;
                 delete(&RunFile::Cancel)?;
@@ -241,6 +251,13 @@ impl Repository {
         names.iter().try_for_each(|name| self.storage.delete(name))?;
         Ok(bytes)
     }
+}
+
+/// Returns whether both this machine's clock and the storage's say that a run has written nothing for [`UNFINISHED_KEPT_FOR`].
+fn is_long_unused(files: &RunFiles, listing: &Listing) -> bool {
+    let storage_ms = listing.values().next_back().map_or(0, |latest| latest.last_write_ms);
+    !files.has_written_within(UNFINISHED_KEPT_FOR)
+        && Duration::from_millis(storage_ms.saturating_sub(files.last_write_ms)) >= UNFINISHED_KEPT_FOR
 }
 
 fn ignores_backups() -> bool {

@@ -13,6 +13,7 @@ use super::{
     names::{FINISHED, RUNS, RunFile},
     packs::Inventory,
     process,
+    removals::Contents,
 };
 
 /// A run that has written no file for this long counts as killed. No data depends on that being true.
@@ -25,8 +26,8 @@ pub(super) struct RunFiles {
     /// In ascending order.
     pub(super) files: Vec<RunFile>,
     pub(super) last_write_ms: u64,
-    /// Whether it has finished, and has lost both copies of its record. Only [`Repository::list_runs`] sets this.
-    is_lost: bool,
+    /// Whether it has finished, and has lost both copies of its record. [`Repository::files_of_run`] does not set this.
+    pub(super) is_lost: bool,
 }
 
 pub(super) type Listing = BTreeMap<RunId, RunFiles>;
@@ -92,15 +93,15 @@ pub struct Run {
 impl Repository {
     /// Describes all runs, the oldest first.
     pub fn runs(&self) -> Result<Vec<Run>> {
-        let listing = self.list_runs()?;
-        self.describe_runs(&listing, &Inventory::read(self)?, ABANDONED_AFTER)
+        let Contents { listing, inventory, .. } = self.read_contents()?;
+        self.describe_runs(&listing, &inventory, ABANDONED_AFTER)
     }
 
     /// Returns the finished run with this name or number. For `None`, that is the latest one with all keys of `prefix`.
     ///
     /// It does not choose between the runs of several clusters.
     pub fn find_run(&self, name: Option<&str>, prefix: &str) -> Result<(RunId, RunRecord)> {
-        let listing = self.list_runs()?;
+        let listing = self.read_contents()?.listing;
         if let Some(name) = name {
             let id = find_named(listing.iter().filter(|(_, files)| files.has_ended()).map(|(id, _)| *id), name)?;
             return Ok((id, self.read_record(id)?.ok_or(RepositoryError::RunDamaged(id))?));
@@ -154,7 +155,7 @@ impl Repository {
 
     /// Fails if a prune has removed a finished run.
     pub fn check_kept(&self, run: RunId) -> Result<()> {
-        if self.files_of_run(run)?.has_ended() || self.has_lost_record(run)? {
+        if self.files_of_run(run)?.has_ended() || !self.is_pruned(run)? || self.has_lost_record(run)? {
             return Ok(());
         }
         Err(RepositoryError::Removed(format!("run {run}")))
@@ -174,8 +175,7 @@ impl Repository {
     ///
     /// A backup writes the marker after the first copy, and a prune deletes it first. So it must exist before and after the listing.
     fn has_lost_record(&self, run: RunId) -> Result<bool> {
-        let name = run.marker();
-        let has_marker = || self.storage.list_all(&name).map(|files| files.iter().any(|file| file.name == name));
+        let has_marker = || self.has_file(&run.marker());
         Ok(has_marker()? && !self.files_of_run(run)?.has_outcome() && has_marker()?)
     }
 
@@ -256,7 +256,7 @@ impl Repository {
                 record => return record,
             }
         }
-        if is_damaged || self.has_lost_record(run)? {
+        if is_damaged || !self.is_pruned(run)? || self.has_lost_record(run)? {
             return Ok(None);
         }
         Err(RepositoryError::Removed(format!("run {run}")))

@@ -10,6 +10,7 @@ use super::{
     names::RunFile,
     packs::{Inventory, Packs},
     parallel,
+    removals::Contents,
     runs::{ABANDONED_AFTER, END_FILES, RunFiles, find_named, is_running},
 };
 use crate::Flaw;
@@ -69,7 +70,7 @@ struct Checked {
 impl Repository {
     /// Verifies finished runs. It may run beside backups and prunes.
     pub fn verify(&self, options: &VerifyOptions, on_finding: &mut dyn FnMut(Finding<'_>)) -> Result<Verified> {
-        let mut listing = self.list_runs()?;
+        let Contents { mut listing, mut inventory, .. } = self.read_contents()?;
         let resumable: BTreeSet<RunId> =
             listing.iter().filter(|(_, files)| files.is_resumable()).map(|(id, _)| *id).collect();
         listing.retain(|_, files| files.has_ended());
@@ -77,7 +78,6 @@ impl Repository {
             let named = find_named(listing.keys().copied(), name)?;
             listing.retain(|id, _| *id == named);
         }
-        let mut inventory = Inventory::read(self)?;
         let packs = Packs::new(self);
         let mut live = LiveBlobs::default();
         // The next backup may use any blob of an interrupted run.

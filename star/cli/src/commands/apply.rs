@@ -62,8 +62,11 @@ pub(crate) struct ApplyArgs {
     /// Prune even if the file has no bucket, or lacks most keys
     #[arg(long, requires = "prune")]
     force: bool,
+    /// Apply changes that suspend versioning, delete more old versions, or shorten an expiry
+    #[arg(long)]
+    reduce_history: bool,
     /// Print the cluster's buckets and keys as such a file, without secrets
-    #[arg(long, conflicts_with_all = ["file", "dry_run", "check", "prune"])]
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "check", "prune", "reduce_history"])]
     print: bool,
     /// How long to wait for a cluster that does not serve yet
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
@@ -97,6 +100,11 @@ async fn apply(global: &GlobalArgs, args: &ApplyArgs, file: &SiteFile, site: &Si
     if let Some(why) = plan.objection.as_ref().filter(|_| !args.force && !args.check) {
         return Err(CliError::usage(format!("refusing to prune by {file}, because {why}"))
             .hint(format!("{NOTHING_CHANGED}. Check that the file is complete, and then add --force")));
+    }
+    if !plan.history_losses.is_empty() && !args.reduce_history && !args.check {
+        let losses = output::printable(&plan.history_losses.join("; "));
+        return Err(CliError::usage(format!("refusing to keep less history: {losses}"))
+            .hint(format!("{NOTHING_CHANGED}. If you mean that, add --reduce-history")));
     }
     let is_dry = args.dry_run || args.check;
     let mut execution = Execution::new(&cluster, file, &plan, &snapshot.keyring);

@@ -9,13 +9,12 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
+use star::StarClient;
 use star_backup::{
     Flaw,
-    backup::{self, Event, Options, Summary},
-    file::{Item, Reader},
+    backup::{self, Event, Options, Replaced, Summary},
 };
 use star_core::config::units::parse_duration;
-use star_s3::restore::{classify, is_match, is_selected};
 
 use super::repo::{self, place::PlaceArgs};
 use crate::{
@@ -43,7 +42,8 @@ Objects keep their content type, metadata, modification time and expiry time. On
 A complete backup has every key that existed throughout the run. It replaces the file once it is synced to disk.
 Exit code 1: the backup failed, or is incomplete. An incomplete one has all intact objects, and lists the others.
 It replaces no file: if the name is taken, it is saved as FILE.incomplete-1, or with the next free number.
-A backup without objects does not replace one that has objects. Nor does one whose key may not read S3 buckets replace one that has them.
+Without --replace, the file stays if it is no backup, has keys outside the selection or the client key's rights, is of another cluster
+whose objects this one lacks, or has over twice as many objects.
 A repository is encrypted, and each run stores only what has changed. After an interruption, run the command again to resume.
 A run of all keys also has the cluster's settings and client keys. Exit code 1 also means that those could not be read.";
 
@@ -55,6 +55,9 @@ pub(crate) struct BackupArgs {
     /// The file to write; `-` is stdout. Omit it for a repository
     #[arg(conflicts_with_all = PlaceArgs::IDS, conflicts_with = "wait")]
     file: Option<PathBuf>,
+    /// Replace the file even if it is no backup, or has objects that the new backup lacks
+    #[arg(long, requires = "file")]
+    replace: bool,
     #[command(flatten)]
     pub(super) selection: SelectionArgs,
     #[command(flatten)]
@@ -66,10 +69,16 @@ pub(crate) struct BackupArgs {
     pub(super) wait: Duration,
 }
 
+impl BackupArgs {
+    fn options(&self) -> Options {
+        Options { prefix: self.selection.prefix(), timeout: self.connect.timeout }
+    }
+}
+
 /// The flags that select the keys of a backup or a restore.
 #[derive(Debug, Args)]
 pub(super) struct SelectionArgs {
-    /// Only keys with this prefix, with their S3 versions and the settings of their bucket
+    /// Only keys with this prefix, with their S3 versions. A part of a bucket is restored without changing its settings
     #[arg(long, value_name = "TEXT", default_value = "")]
     prefix: String,
     /// Only this S3 bucket, like --prefix NAME/
@@ -102,19 +111,24 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
             return Err(error.hint("name a file, or use a pipe: star backup - | gzip > FILE"));
         }
         // There is no file to remove, so signals keep their default action.
-        let (report, _) = connection::runtime()?.block_on(copy(global, args, SyncingFile::stdout()?, "stdout"))?;
+        let (report, _) = connection::runtime()?.block_on(async {
+            let client = connection::transfer_client(global, &args.connect).await?;
+            copy(&client, args, SyncingFile::stdout()?, "stdout").await
+        })?;
         output::note(describe(report.summary, "stdout"));
         return Ok(report.exit("stdout"));
     }
     let name = path.display().to_string();
     connection::runtime()?.block_on(async {
+        let client = connection::transfer_client(global, &args.connect).await?;
         if atomic_file::replaceable(path).map_err(|error| unwritable(&name, &error))?.is_none() {
             // A FIFO can block for ever, so signals keep their default action.
-            return to_file(global, args, path, &name).await;
+            return to_file(global, &client, args, path, &Replaced::default()).await;
         }
+        let replaced = Box::pin(check_replaced(&client, args, path, &name)).await?;
         let mut signals = Signals::new()?;
         tokio::select! {
-            done = to_file(global, args, path, &name) => done,
+            done = to_file(global, &client, args, path, &replaced) => done,
             () = signals.next() => {
                 output::note(format!("interrupted: {name} was not written"));
                 Ok(Exit::Interrupted)
@@ -123,24 +137,33 @@ pub(crate) fn run(global: &GlobalArgs, args: &BackupArgs) -> CliResult {
     })
 }
 
-async fn to_file(global: &GlobalArgs, args: &BackupArgs, path: &Path, name: &str) -> CliResult {
+/// Fails if `path` is a file that only --replace may replace.
+async fn check_replaced(client: &StarClient, args: &BackupArgs, path: &Path, name: &str) -> Result<Replaced, CliError> {
+    if args.replace || !atomic_file::has_content(path) {
+        return Ok(Replaced::default());
+    }
+    let file = File::open(path).map_err(|error| refusal(name, &format!("it cannot be read: {error}")))?;
+    Replaced::check(client, &args.options(), &file, name).await.map_err(|loss| refusal(name, &loss.to_string()))
+}
+
+fn refusal(name: &str, reason: &str) -> CliError {
+    CliError::new(output::printable(&format!("{name} is unchanged, because {reason}")))
+        .hint("check the cluster, the key and the selection, or choose another name. --replace gives up the file")
+}
+
+async fn to_file(
+    global: &GlobalArgs,
+    client: &StarClient,
+    args: &BackupArgs,
+    path: &Path,
+    replaced: &Replaced,
+) -> CliResult {
+    let name = &path.display().to_string();
     let failed = |error| unwritable(name, &error);
-    let (report, file) = copy(global, args, AtomicFile::create(path).map_err(failed)?, name).await?;
-    let prefix = args.selection.prefix();
-    if matches_nothing(report.summary) && file.is_regular() && may_have_objects(path, name, &prefix) {
-        let error = CliError::new(format!("{name} is unchanged, because the new backup would have no objects"));
-        return Err(error.hint(
-            "check the cluster and the prefix. To save an empty backup, remove the file or choose another name",
-        ));
-    }
-    if report.summary.lacks_records && file.is_regular() && has_buckets(path, name) {
-        let error = CliError::new(format!(
-            "{name} is unchanged, because it has S3 buckets, and the new backup would have none"
-        ));
-        return Err(error.hint("use an admin key, or choose another name"));
-    }
-    let mut saved = name.to_owned();
+    let (report, file) = copy(client, args, AtomicFile::create(path).map_err(failed)?, name).await?;
+    let mut saved = name.clone();
     if report.summary.is_complete() {
+        replaced.check_size(report.summary).map_err(|loss| refusal(name, &loss.to_string()))?;
         file.finish().map_err(failed)?;
     } else if let Some(other) = file.finish_without_replacing("incomplete").map_err(failed)? {
         saved = other.display().to_string();
@@ -154,12 +177,11 @@ async fn to_file(global: &GlobalArgs, args: &BackupArgs, path: &Path, name: &str
     }
 }
 
-async fn copy<W>(global: &GlobalArgs, args: &BackupArgs, out: W, name: &str) -> Result<(Report, W), CliError>
+async fn copy<W>(client: &StarClient, args: &BackupArgs, out: W, name: &str) -> Result<(Report, W), CliError>
 where
     W: Write + Send + 'static,
 {
-    let client = connection::transfer_client(global, &args.connect).await?;
-    let options = Options { prefix: args.selection.prefix(), timeout: args.connect.timeout };
+    let options = args.options();
     let progress = value::waiting("reading");
     let mut flaws = FlawList::default();
     let mut on_event = |event: Event<'_>| match event {
@@ -169,7 +191,7 @@ where
             flaws.add(flaw);
         }
     };
-    let written = backup::write(&client, &options, out, name, &mut on_event).await;
+    let written = backup::write(client, &options, out, name, &mut on_event).await;
     progress.finish_and_clear();
     let (summary, out) = written.map_err(explain)?;
     if summary.lacks_records {
@@ -196,34 +218,6 @@ pub(super) fn warn_of_missing_buckets() {
 
 fn matches_nothing(summary: Summary) -> bool {
     !summary.has_matches && summary.is_complete()
-}
-
-/// Returns whether a file is a backup with the settings or the versions of an S3 bucket.
-fn has_buckets(path: &Path, name: &str) -> bool {
-    let Ok(file) = File::open(path) else { return false };
-    let Ok(mut reader) = Reader::new(&file, name) else { return false };
-    while let Ok(Some(item)) = reader.next_item() {
-        if matches!(item, Item::Object(record) if classify(&record.header.key).bucket.is_some()) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns `false` if a file is missing or empty, or is an intact backup of nothing but the settings of the bucket of `prefix`.
-fn may_have_objects(path: &Path, name: &str, prefix: &str) -> bool {
-    let file = match File::open(path) {
-        Ok(file) if file.metadata().is_ok_and(|found| found.len() == 0) => return false,
-        Ok(file) => file,
-        Err(error) => return error.kind() != io::ErrorKind::NotFound,
-    };
-    let Ok(mut reader) = Reader::new(&file, name) else { return true };
-    let is_only_settings = |key: &str| is_selected(key, prefix) && !is_match(key, prefix);
-    let mut item = reader.next_item();
-    if matches!(&item, Ok(Some(Item::Object(record))) if is_only_settings(&record.header.key)) {
-        item = reader.next_item();
-    }
-    !matches!(item, Ok(None))
 }
 
 pub(super) fn print_flaw(flaw: &Flaw) {

@@ -7,6 +7,7 @@ mod passphrase;
 pub(super) mod place;
 pub(super) mod progress;
 mod prune;
+pub(super) mod recorded;
 pub(super) mod site;
 mod verify;
 
@@ -81,7 +82,7 @@ pub(crate) fn run(global: &GlobalArgs, args: &RepoArgs) -> CliResult {
     match &args.action {
         Action::Init => init(global, &args.place),
         Action::List => list::run(global, &args.place.open()?),
-        Action::Verify(verify) => verify::run(global, &args.place.open()?, verify),
+        Action::Verify(verify) => verify::run(global, &args.place, verify),
         Action::Prune(prune) => prune::run(global, &args.place, prune),
         Action::Site { directory, run } => write_site(global, &args.place.open()?, run.as_deref(), directory),
     }

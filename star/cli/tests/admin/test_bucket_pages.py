@@ -77,7 +77,7 @@ def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page:
     def act(rule: str, button: str) -> None:
         page.get_by_role("group", name=rule, exact=True).get_by_role("button", name=button).click()
 
-    def confirm(button: str = "Save") -> list[dict[str, Any]]:
+    def confirm(button: str) -> list[dict[str, Any]]:
         click(page, button, "dialog")
         expect(dialog).to_have_count(0)
         return list(site.s3.get_bucket_lifecycle_configuration(Bucket="star")["Rules"])
@@ -90,6 +90,7 @@ def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page:
     page.get_by_label("Newest old versions to keep").fill("3")
     expect(dialog).to_contain_text("old versions of any age, except the newest 3 of each object")
     click(page, "Save", "dialog")
+    click(page, "Delete old versions", "dialog")
     act("tagged", "Edit")
     dialog.get_by_label("Prefix").fill("tmp/")
     click(page, "Save", "dialog")
@@ -103,7 +104,8 @@ def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page:
     conditions["Prefix"] = "\n"
     first["NoncurrentVersionExpiration"] = {"NewerNoncurrentVersions": 3}
     second.update(Status="Disabled", Filter={"And": {"Prefix": "tmp/", "Tags": [tag]}})
-    assert confirm() == [first, second]
+    click(page, "Save", "dialog")
+    assert confirm("Delete old versions") == [first, second]
 
     click(page, "Add a rule")
     click(page, "Save", "dialog")
@@ -127,7 +129,8 @@ def test_the_lifecycle_form_changes_only_what_the_user_changed(site: Site, page:
         "NoncurrentVersionExpiration": {"NoncurrentDays": 5},
         "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1},
     }
-    assert confirm() == [first, second, third]
+    click(page, "Save", "dialog")
+    assert confirm("Delete old versions") == [first, second, third]
     check_layouts(page, "lifecycle")
     assert page.locator("[onerror], [onload], body script").count() == 0
     act("tagged", "Enable")

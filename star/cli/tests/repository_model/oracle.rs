@@ -72,6 +72,12 @@ impl World<'_> {
         !self.damage.files.is_empty()
     }
 
+    /// An unfinished run that has lost its first file looks like one that has lost its record.
+    fn may_be_unreadable(&self, run: &str) -> bool {
+        self.damage.of_record(run) > 0
+            || !self.runs[run].has_succeeded && self.damage.files.contains(&format!("runs/{run}.begin"))
+    }
+
     /// Returns whether a run was cancelled before it could report success. A prune may have removed any of its values.
     fn is_cancelled(&self, run: &str) -> bool {
         !self.runs[run].has_succeeded && self.has_file(&format!("runs/{run}.cancel"))
@@ -162,7 +168,7 @@ impl World<'_> {
         let was_paused = operation.was_paused();
         let is_allowed = match (&operation.task, error) {
             (_, E::Storage(_)) => operation.actions.contains(&Action::Kill),
-            (_, E::RunDamaged(run)) => self.damage.of_record(&run.to_string()) > 0,
+            (_, E::RunDamaged(run)) => self.may_be_unreadable(&run.to_string()),
             (Task::Backup(..), E::Interrupted) => operation.actions.contains(&Action::Interrupt),
             (Task::Backup(..), E::Cancelled(_)) => self.cancelling_prune_at > operation.started_at,
             (Task::Backup(..), E::Lost(_)) => self.cancelling_prune_at.max(self.damage.last_at) > operation.started_at,
@@ -256,7 +262,7 @@ impl World<'_> {
                     packs.iter().any(|pack| has_value(&self.runs[&pack.writer].state))
                 }),
                 // Each part of a manifest is in two packs.
-                Flaw::Gap(_) => packs.len() >= 2 || self.damage.of_record(run) > 0,
+                Flaw::Gap(_) => packs.len() >= 2 || self.may_be_unreadable(run),
                 _ => false,
             };
             require!(is_explained, "no damage explains that {run} has the flaw {flaw:?}");

@@ -43,19 +43,32 @@ impl Plan {
 
 /// Returns the selected ones of some runs, which are in ascending order.
 fn select(retention: Retention, runs: &[&Run]) -> BTreeSet<String> {
-    let day = |at: usize| (runs[at].header.as_ref().expect("a header").started_ms - START_MS) / DAY_MS;
-    let rules: [(u32, &dyn Fn(usize) -> u64); 4] = [
-        (retention.last, &|at| at as u64),
+    let times: Vec<u64> = runs.iter().map(|run| run.header.as_ref().expect("a header").started_ms).collect();
+    let gap = |at: usize| if at == 0 { 0 } else { times[at] - times[at - 1] };
+    let is_jump = |at: &usize| is_recent(&times, *at) && gap(*at) > DAY_MS * 26 / 24 && gap(*at) > 2 * gap(*at - 1);
+    let before_jump = &times[..(0..runs.len()).rfind(is_jump).unwrap_or(0)];
+    let is_selected = |at: &usize| {
+        retention == Retention::default()
+            || runs.len() - at <= retention.last as usize
+            || [&times, before_jump].iter().any(|times| *at < times.len() && is_kept_by_date(retention, times, *at))
+    };
+    (0..runs.len()).filter(is_selected).map(|at| runs[at].id.to_string()).collect()
+}
+
+fn is_recent(times: &[u64], at: usize) -> bool {
+    times[times.len() - 1] - times[at] < 2 * DAY_MS
+}
+
+fn is_kept_by_date(retention: Retention, times: &[u64], at: usize) -> bool {
+    let day = |at: usize| (times[at] - START_MS) / DAY_MS;
+    let rules: [(u32, &dyn Fn(usize) -> u64); 3] = [
         (retention.daily, &day),
         (retention.weekly, &|at| day(at) / 7),
         (retention.monthly, &|at| MONTH_STARTS.partition_point(|start| *start <= day(at)) as u64),
     ];
-    let is_selected = |at: &usize| {
-        rules.iter().any(|(count, period)| {
-            let later: BTreeSet<u64> = (at + 1..runs.len()).map(period).collect();
-            !later.contains(&period(*at)) && later.len() < *count as usize
+    retention.daily > 0 && is_recent(times, at)
+        || rules.iter().any(|(count, period)| {
+            let later: BTreeSet<u64> = (at + 1..times.len()).map(period).collect();
+            !later.contains(&period(at)) && later.len() < *count as usize
         })
-    };
-    let keeps_all = retention == Retention::default();
-    (0..runs.len()).filter(|at| keeps_all || is_selected(at)).map(|at| runs[at].id.to_string()).collect()
 }

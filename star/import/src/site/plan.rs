@@ -68,6 +68,8 @@ pub struct Plan {
     pub outdated: Vec<String>,
     /// Why pruning by this file is probably a mistake.
     pub objection: Option<String>,
+    /// The changes after which a bucket keeps less of its history.
+    pub history_losses: Vec<String>,
     /// All keys afterwards.
     pub keys: Vec<KeyRecord>,
     /// The positions of the keys' changes in `changes`.

@@ -2,6 +2,8 @@
 //!
 //! New denies are written before the keys change, and old ones are lifted afterwards. So no key is ever less restricted than in both states.
 
+mod history;
+
 use std::collections::BTreeMap;
 
 use serde_json::Value;
@@ -65,6 +67,8 @@ impl Context<'_> {
         let before = present.unwrap_or(&none);
         let after = self.target(before, present.is_some())?;
         self.check_access(plan, before, &after)?;
+        let losses = history::losses(before, &after);
+        plan.history_losses.extend(losses.into_iter().map(|loss| format!("bucket {}: {loss}", self.name)));
         let created = present.is_none().then(|| plan.add(Change::new(Action::Add, "bucket", self.name)));
         let mut changes = BTreeMap::new();
         for field in Field::ALL.into_iter().filter(|field| before.get(field) != after.get(field)) {

@@ -68,6 +68,7 @@ def make_parser() -> argparse.ArgumentParser:
     add = action("push", "store a new current revision, and print its id").add_argument
     add("source", metavar="SOURCE", nargs="?", help="a folder, or a name on the hub [default: NAME]")
     add("--keep", metavar="COUNT", type=int, help="how many revisions stay [default: as last stated, or 1]")
+    add("--reduce-history", action="store_true", help="let --keep lower that number, which deletes revisions")
     add("--all-files", action="store_true", help="store the folder whole, also if it is or replaces a model")
     add("--revision", help="a branch, tag or commit on the hub")
     add("--reinstate", metavar="ID", help="push this revision although it was rolled back")
@@ -89,7 +90,7 @@ def execute(store: Client, options: argparse.Namespace) -> None:
 
     name = options.name
     if options.action == "push":
-        chosen = {key: getattr(options, key) for key in ("revision", "keep", "all_files", "reinstate")}
+        chosen = {key: getattr(options, key) for key in ("revision", "keep", "all_files", "reinstate", "reduce_history")}
         pushed = push(store, name, options.source, **chosen)
         show(pushed, {"id": pushed})
     elif options.action == "rollback":
@@ -110,7 +111,8 @@ def report(error: Exception) -> int:
     """Prints an error, and returns its exit code."""
     notes = getattr(error, "__notes__", [])
     lines = notes if isinstance(error, KeyError) and notes else [str(error), *notes]
-    print("error:", "\n".join(lines).replace("all_files=True", "--all-files"), file=sys.stderr)
+    text = "\n".join(lines).replace("all_files=True", "--all-files").replace("reduce_history=True", "--reduce-history")
+    print("error:", text, file=sys.stderr)
     if isinstance(error, KeyError):
         return 3
     if isinstance(error, ConflictError):

@@ -33,6 +33,7 @@ class Request(NamedTuple):
     keep: int | None
     all_files: bool
     reinstate: str | None
+    reduce_history: bool
 
 
 def push(
@@ -45,6 +46,7 @@ def push(
     keep: int | None = None,
     all_files: bool = False,
     reinstate: str | None = None,
+    reduce_history: bool = False,
 ) -> str:
     """Stores a model or another folder as the current revision of `name`, in one atomic step. Returns its id.
 
@@ -52,6 +54,7 @@ def push(
     the hub. If the store has these files already, nothing is written. Readers never get a part of a revision.
 
     `keep` revisions stay, including this one. The default is the number that was last stated for `name`, or 1.
+    A lower number than that deletes revisions, so it raises `ModelError` without `reduce_history`.
     A folder that is no transformers model is stored whole. `all_files` forces that, and lets it replace a model.
 
     A revision that was rolled back does not become current, unless `reinstate` is its id or the beginning of that.
@@ -66,7 +69,7 @@ def push(
     if reinstate is not None and (not isinstance(reinstate, str) or not reinstate):
         raise ValueError(f"reinstate must be the id of a revision, or its beginning, not {reinstate!r}")
     source = name if source is None else source
-    request = Request(revision, keep, all_files, reinstate)
+    request = Request(revision, keep, all_files, reinstate, reduce_history)
     if (local := open_local(source, revision, all_files, lambda: _fingerprints(store, name))) is not None:
         if isinstance(local, Folder) and isinstance(source, str):
             _warn_if_shadowed(store, name, source)
@@ -192,6 +195,7 @@ def _store(store: Client, name: str, files: Source, before: Manifest | None, req
     state = read_state(store, name)
     if _is_rolled_back(name, state, files, request.reinstate):
         return state.kept[0].id
+    _check_keep(name, state, request)
     _check_replacement(store, name, state, files)
     stored = _find_stored(store, name, state, files)
     if _is_done(state, stored, keep):
@@ -207,6 +211,7 @@ def _store(store: Client, name: str, files: Source, before: Manifest | None, req
             return files.id
         if before is not None and state.manifest.upload != before.upload:
             return None
+        _check_keep(name, state, request)
         _check_replacement(store, name, state, files)
         keep = keep or state.keep
         if stored:
@@ -227,6 +232,15 @@ def _is_rolled_back(name: str, state: State, files: Source, reinstate: str | Non
         "To undo the rollback, name that id with rollback, or with the option reinstate of push"
     )
     return True
+
+
+def _check_keep(name: str, state: State, request: Request) -> None:
+    """Raises `ModelError` if a push would lower the number of kept revisions without saying so."""
+    if request.keep is not None and request.keep < state.keep and not request.reduce_history:
+        raise ModelError(
+            f"{name!r} is unchanged, because it keeps up to {state.keep} revisions, and would keep only {request.keep}. "
+            "Omit keep, or give up the older revisions with reduce_history=True"
+        )
 
 
 def _check_replacement(store: Client, name: str, state: State, files: Source) -> None:
@@ -272,7 +286,7 @@ def _publish(store: Client, name: str, state: State, files: Source, plans: dict[
         if keep > 1:
             raise StoreFullError(
                 f"{error}\n{name!r} keeps {len(state.kept)} revisions until the new one is complete. "
-                "To delete all but the current one first, push with keep=1"
+                "To delete all but the current one first, push with keep=1 and reduce_history=True"
             ) from error
     state = _read_again(store, name, state)
     make_current(store, name, state, state.kept[0], keep)

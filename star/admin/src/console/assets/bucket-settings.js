@@ -29,7 +29,12 @@ async function versioningForm(bucket) {
     Enabled: "Replaced and deleted objects can be restored. If you turn this off, the existing versions stay.",
     Suspended: "Versioning is suspended. Earlier versions stay, but new writes replace each other.",
   };
-  const save = async () => (keeps.input.checked || status) && setVersioning(bucket, keeps.input.checked ? "Enabled" : "Suspended");
+  const save = async () => {
+    const body = [html("p", {}, "Objects that are written from now on cannot be restored once they are replaced or deleted.")];
+    const suspends = status === "Enabled" && !keeps.input.checked;
+    if (suspends && !(await dialog({ title: "Stop keeping old versions?", body, confirm: "Suspend versioning", isDestructive: true }))) return false;
+    return (keeps.input.checked || status) && setVersioning(bucket, keeps.input.checked ? "Enabled" : "Suspended");
+  };
   return { body: [keeps.element, note(remarks[status] ?? "Replaced and deleted objects are lost. Once enabled, versioning can only be suspended.")], save };
 }
 

@@ -31,6 +31,15 @@ export function expiresWholeBucket(rule) {
   return isEnabled(rule) && !isFiltered && Boolean(text(rule, "Days") || text(rule, "Date"));
 }
 
+/** Returns whether `rule` deletes old versions that all `earlier` rules keep. @type {(rule: Tree, earlier: Tree[]) => boolean} */
+export function deletesMoreVersions(rule, earlier) {
+  const limits = ["NoncurrentDays", "NewerNoncurrentVersions"];
+  const deletes = (/** @type {Tree} */ one) => isEnabled(one) && limits.some((name) => number(one, name));
+  const filter = (/** @type {Tree} */ one) => JSON.stringify([prefixElement(one)?.text, all(one, "Filter")]);
+  const keepsNoMore = (/** @type {Tree} */ old) => deletes(old) && filter(old) === filter(rule) && limits.every((name) => number(old, name) <= number(rule, name));
+  return deletes(rule) && !earlier.some(keepsNoMore);
+}
+
 /** Says which objects a rule covers. @type {(rule: Tree) => Child[]} */
 function scope(rule) {
   const code = (/** @type {string} */ value) => html("code", {}, userText(value));

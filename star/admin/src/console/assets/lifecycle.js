@@ -2,7 +2,7 @@
 
 import { dialog, html, tag, userText } from "./dom.js";
 import { field, note } from "./forms.js";
-import { actions, describe, expiresWholeBucket, isEnabled, ruleFields } from "./lifecycle-rule.js";
+import { actions, deletesMoreVersions, describe, expiresWholeBucket, isEnabled, ruleFields } from "./lifecycle-rule.js";
 import { Bucket, placeOf } from "./places.js";
 import * as s3 from "./s3.js";
 import { all, element, indented, parse, set, text } from "./xml-tree.js";
@@ -38,6 +38,12 @@ export async function lifecycleForm(bucket, reload) {
       const body = [...unfiltered.map(describe), note(`${EXISTING} ${await consequence(bucket)}`)];
       const isConfirmed = await dialog({ title: `Expire every object in ${bucket}?`, body, confirm: "Expire all objects", isDestructive: true });
       if (!isConfirmed) throw new Error("nothing was saved. A prefix limits a rule to some objects");
+    }
+    const stricter = all(parse(source), "Rule").filter((rule) => deletesMoreVersions(rule, rules));
+    if (stricter.length) {
+      const body = [...stricter.map(describe), note(`${EXISTING} Deleted versions cannot be restored.`)];
+      const isConfirmed = await dialog({ title: `Keep fewer old versions in ${bucket}?`, body, confirm: "Delete old versions", isDestructive: true });
+      if (!isConfirmed) throw new Error("nothing was saved");
     }
     // S3 replaces all rules at once, which would undo another admin's change.
     if ((await readRules(bucket)) !== loaded) throw new Error("the rules were changed in the meantime, and that change was kept. Load the page again");

@@ -102,7 +102,7 @@ export async function rollBack(bucket, prefix, refresh, undoMs) {
   });
   if (!hasPlan) return;
   if (changes(planned) === 0) {
-    await dialog({ title: "Nothing to roll back", body: describe(rollback, planned, true), confirm: "OK", cancel: "Close" });
+    await dialog({ title: planned.examples.length ? "No key can be rolled back" : "Nothing to roll back", body: describe(rollback, planned, true), confirm: "OK", cancel: "Close" });
     return;
   }
   let done = noTotals();

@@ -256,9 +256,13 @@ pub(super) async fn revoke_all(admin: &Admin<'_>) -> Result<(), CliError> {
 pub(super) async fn export(admin: &Admin<'_>, path: &Path) -> Result<(), CliError> {
     let keyring = admin.read().await?.1;
     let secret = &admin.contents.secret;
-    // An empty list may be the result of a loss, and the file the last copy of the keys.
-    let may_replace =
-        |bytes: &[u8]| Keyring::decrypt(bytes, secret).is_ok_and(|old| old.keys.is_empty() || !keyring.keys.is_empty());
+    // A key that has vanished without a revocation may be the result of a loss, and the file its last copy.
+    let is_known =
+        |old: &KeyRecord| keyring.keys.iter().any(|key| key.id == old.id) || keyring.revoked.contains(&old.secret);
+    let may_replace = |bytes: &[u8]| {
+        let old = Keyring::decrypt(bytes, secret);
+        old.is_ok_and(|old| old.keys.iter().all(|key| is_known(key) && !keyring.keys.is_empty()))
+    };
     let file = PrivateOutput::open(path, may_replace)?;
     let count = keyring.keys.len();
     file.finish(

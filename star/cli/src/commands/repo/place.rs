@@ -8,7 +8,7 @@ use std::{
 
 use clap::Args;
 use star_backup::repository::{
-    Repository,
+    Repository, RepositoryError,
     storage::{DirectoryStorage, S3Options, S3Storage, Storage},
 };
 use star_core::config::expand_home;
@@ -46,6 +46,11 @@ impl PlaceArgs {
 
     /// Opens the repository, and changes nothing.
     pub(crate) fn open(&self) -> Result<Repository, CliError> {
+        self.open_or(|_| {})
+    }
+
+    /// Like [`Self::open`], but first passes the error of a repository that does not open to `on_error`.
+    pub(super) fn open_or(&self, on_error: impl FnOnce(&RepositoryError)) -> Result<Repository, CliError> {
         crate::memory::return_freed_buffers();
         let place = self.place()?;
         let storage: Arc<dyn Storage> = match url_of(&place, variable)? {
@@ -53,7 +58,7 @@ impl PlaceArgs {
             None => directory_storage(&place)?,
         };
         let passphrase = passphrase::read(self.passphrase_file().as_deref(), passphrase::ask)?;
-        Ok(Repository::open(storage, &passphrase)?)
+        Ok(Repository::open(storage, &passphrase).inspect_err(on_error)?)
     }
 
     /// Creates the repository, and its directory or bucket if that is missing.

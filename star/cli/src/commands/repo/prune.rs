@@ -5,7 +5,7 @@ use serde_json::json;
 use star_admin::format::counted;
 use star_backup::repository::{PruneOptions, Pruned, Retention, Run, RunState};
 
-use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, site, state_name};
+use super::{list::note_earlier_clusters, place::PlaceArgs, progress::Progress, recorded, site, state_name};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
@@ -19,6 +19,8 @@ Examples:
   star repo prune --remove 12                      remove run 12
   star repo prune                                  keep all finished runs, and free only unused data
 A run stays if any --keep flag selects it. Only periods with a run count. They are in UTC, and weeks start on Monday.
+A run with an impossible date stays, and is not counted. For two days after an unusual gap, the runs after it displace none before it.
+A prune refuses to run while the records of a run are missing, unless --remove names that run.
 Each cluster and each selection is counted separately. An incomplete, damaged or empty run never displaces a complete one.
 Nor does a run without the client keys displace one that has them.
 A prune may be killed, or run twice at once. It refuses to run beside a backup.
@@ -30,7 +32,7 @@ pub(super) struct PruneArgs {
     /// Keep this many of the latest runs
     #[arg(long, value_name = "COUNT")]
     keep_last: Option<u32>,
-    /// Keep the last run of this many days
+    /// Keep the last run of this many days, and every run of the last two days
     #[arg(long, value_name = "COUNT")]
     keep_daily: Option<u32>,
     /// Keep the last run of this many weeks
@@ -77,6 +79,15 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     drop(progress);
     output::result(global, &json_of(&pruned, args.dry_run), describe(&pruned, args.dry_run))?;
     note_earlier_clusters(&pruned.kept);
+    for run in &pruned.misdated {
+        output::note(format!(
+            "warning: run {run} stays, because it is dated in the future, or before an earlier run. Check the clocks. --remove {run} removes it"
+        ));
+    }
+    // Only then can the prune have changed what is known about the last run.
+    if !args.dry_run && (!args.remove.is_empty() || pruned.damaged_packs > 0) {
+        recorded::update(global, &repository, &[])?;
+    }
     let finished = || pruned.kept.iter().filter(|run| run.record.is_some());
     if finished().count() > 1 && finished().all(|run| run.state != RunState::Complete) {
         output::note("no run is complete, so the --keep flags remove none: each may have objects that the others lack");

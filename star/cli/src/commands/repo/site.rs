@@ -11,7 +11,7 @@ mod survey;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use star_backup::repository::{Run, RunId, format::RunRecord};
+use star_backup::repository::{Run, RunId, RunState, format::RunRecord};
 use star_core::security::{ClusterSecret, Keyring, Secret};
 
 pub(crate) use self::{
@@ -19,7 +19,7 @@ pub(crate) use self::{
     files::write_files,
     restore::{is_of_open_cluster, refuse_open_cluster, restore},
 };
-use crate::{commands::s3::SingleSite, error::CliError};
+use crate::{commands::s3::SingleSite, error::CliError, output};
 
 const FORMAT: u32 = 1;
 
@@ -89,11 +89,47 @@ pub(super) fn last_with_keys(runs: &[Run], other: &RunRecord) -> Option<RunId> {
     runs.iter().rfind(|run| run.record.as_ref().is_some_and(has_keys)).map(|run| run.id)
 }
 
-/// Returns the client keys of the latest run that has readable ones, if that is later than `chosen`.
-pub(crate) fn newest_keys(runs: &[Run], chosen: RunId) -> Option<Keyring> {
-    // A run whose keys are unreadable has no revocations to offer.
-    let keys_of = |run: &Run| Site::decode(run.record.as_ref()?.site.as_deref()).ok()?.keys?.keyring().ok();
-    runs.iter().rev().take_while(|run| run.id != chosen).find_map(keys_of)
+/// Returns the latest client keys of each cluster among the runs after `chosen`, which has the record `saved`.
+///
+/// Fails if a run may have later revocations that cannot be read, unless `allows_revoked`.
+pub(crate) fn later_keys(
+    runs: &[Run],
+    chosen: RunId,
+    saved: &RunRecord,
+    allows_revoked: bool,
+) -> Result<Vec<Keyring>, CliError> {
+    if Site::decode(saved.site.as_deref())?.keys.is_none() {
+        return Ok(Vec::new());
+    }
+    let mut latest = BTreeMap::new();
+    for run in runs.iter().rev().take_while(|run| run.id > chosen) {
+        let cluster = &run.header.as_ref().unwrap_or(&saved.header).cluster;
+        // A keyring has all earlier revocations of its cluster.
+        if latest.contains_key(cluster) {
+            continue;
+        }
+        match keyring_of(run) {
+            Ok(Some(keyring)) => _ = latest.insert(cluster, keyring),
+            Ok(None) if !run.record.as_ref().is_some_and(is_missing) => {}
+            Err(error) if !allows_revoked => {
+                return Err(error.context(format!("cannot read which keys the later run {} has revoked", run.id)).hint(
+                    "nothing was changed. Put its files back from a copy, or use the release that made it. Otherwise add \
+                     --allow-revoked, and then revoke those keys again",
+                ));
+            }
+            _ => output::note(format!("warning: the later run {} does not show which keys were revoked", run.id)),
+        }
+    }
+    Ok(latest.into_values().collect())
+}
+
+/// Returns the client keys of a run; `None` if it has saved none.
+fn keyring_of(run: &Run) -> Result<Option<Keyring>, CliError> {
+    if run.state == RunState::Unreadable {
+        return Err(CliError::new("both its records are missing or damaged"));
+    }
+    let Some(saved) = run.record.as_ref().and_then(|record| record.site.as_deref()) else { return Ok(None) };
+    Site::decode(Some(saved))?.keys.as_ref().map(Keys::keyring).transpose()
 }
 
 impl Site {

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::{Value, json};
-use star_admin::format::counted;
-use star_backup::repository::{Finding, Repository, RunId, Verified, VerifyOptions};
+use star_admin::{backups::Problem, format::counted};
+use star_backup::{
+    Flaw,
+    repository::{Finding, RepositoryError, RunId, Verified, VerifyOptions},
+};
 
-use super::progress::Progress;
+use super::{place::PlaceArgs, progress::Progress, recorded};
 use crate::{
     args::GlobalArgs,
     backup_report::FlawList,
@@ -21,6 +24,7 @@ Examples:
   star repo verify --run 7   only what run 7 needs
   star repo verify --quick   check the lists of keys, and the sizes of the files with values
 Damage is recorded in the repository, so that the next backup stores those values again.
+If the cluster is reachable, `star status` then shows whether its last backup is damaged or missing.
 Exit code 1: a run lacks objects, a file is missing or damaged, or there is no finished run.";
 
 #[derive(Debug, Args)]
@@ -41,13 +45,24 @@ struct Findings {
     is_unrecorded: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, repository: &Repository, args: &VerifyArgs) -> CliResult {
+pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &VerifyArgs) -> CliResult {
+    let repository = place.open_or(|error| match error {
+        RepositoryError::NotARepository(location) => recorded::mark_all(global, location, Problem::Missing),
+        RepositoryError::KeysDamaged(location) => recorded::mark_all(global, location, Problem::Damaged),
+        _ => {}
+    })?;
     let mut options = VerifyOptions::default();
     options.run.clone_from(&args.run);
     options.quick = args.quick;
     let mut findings = Findings::default();
     let progress = Progress::new("reading the runs");
-    let verified = repository.verify(&options, &mut |finding| findings.add(&finding, &progress))?;
+    let mut verified = repository.verify(&options, &mut |finding| findings.add(&finding, &progress))?;
+    let flawed: Vec<RunId> = findings.flaws.keys().copied().collect();
+    for run in recorded::update(global, &repository, &flawed)?.into_iter().filter(|_| args.run.is_none()) {
+        let flaw = Flaw::Gap("the cluster has recorded it, but all its files are missing".to_owned());
+        findings.add(&Finding::Flaw(run, &flaw), &progress);
+        verified.runs.push((run, 1));
+    }
     drop(progress);
     for run in &verified.unfinished {
         output::note(format!("warning: run {run} cannot be restored: it has not finished"));

@@ -14,7 +14,7 @@ use super::{RestoreArgs, check_access, print_flaw, report, require_match, restor
 use crate::{
     args::GlobalArgs,
     backup_report::{FlawList, explain},
-    commands::repo::{choose_run, choose_site_run, progress::Progress, site},
+    commands::repo::{choose_run, choose_site_run, progress::Progress, recorded, site},
     connection,
     error::{CliError, CliResult, Exit},
     interrupt::Interrupt,
@@ -26,6 +26,9 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     let name = args.run.as_deref();
     let (id, record) =
         if args.site { choose_site_run(&repository, name) } else { choose_run(&repository, name, &options.prefix) }?;
+    if name.is_none() {
+        recorded::check_latest(global, &repository, id, &options.prefix)?;
+    }
     warn_of_narrow_run(id, &record, &options.prefix);
     let progress = Progress::new("restoring");
     let total_bytes = Cell::new(0);
@@ -42,8 +45,9 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     total_bytes.set(source.total_bytes());
     require_match(options, source.has_matches(), &format!("run {id}"))?;
     progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
-    let newer_keys = if args.site { site::newest_keys(&repository.runs()?, id) } else { None };
-    let site_error = progress.bar.suspend(|| restore_site(global, args, &record, newer_keys.as_ref()))?;
+    let runs = if args.site { repository.runs()? } else { Vec::new() };
+    let newer_keys = progress.bar.suspend(|| site::later_keys(&runs, id, &record, false))?;
+    let site_error = progress.bar.suspend(|| restore_site(global, args, &record, &newer_keys))?;
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
     let Some(finished) = restore(global, args, options, source.highest_version(), &mut source, &progress.bar)? else {
@@ -71,6 +75,9 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     if flaws.is_empty() {
         return exit;
     }
+    if !options.dry_run {
+        recorded::update(global, &repository, &[id])?;
+    }
     let error = CliError::new(format!("run {id} is incomplete: only its intact objects can be restored"));
     let hint = "if the storage had an outage, run `star repo verify`, and then this restore again. Otherwise restore another --run \
                 without --overwrite: that adds the keys that are still missing";
@@ -92,7 +99,7 @@ fn restore_site(
     global: &GlobalArgs,
     args: &RestoreArgs,
     record: &RunRecord,
-    newer_keys: Option<&Keyring>,
+    newer_keys: &[Keyring],
 ) -> Result<Option<CliError>, CliError> {
     if !args.site {
         return Ok(None);

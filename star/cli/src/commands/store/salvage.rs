@@ -36,13 +36,17 @@ pub(super) struct SalvageArgs {
     directories: Vec<PathBuf>,
     /// The backup file to write
     file: PathBuf,
+    /// Replace an existing file, although it may have objects that the journals lack
+    #[arg(long)]
+    replace: bool,
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
     check_target(args)?;
     let journals = super::journal::open_all(global, &args.directories)?;
-    let (report, other_file) = write(&args.file, &journals).map_err(|error| {
-        CliError::new(format!("cannot write {}: {error}", args.file.display())).hint("name a file on a healthy disk")
+    let (report, other_file) = write(args, &journals).map_err(|error| {
+        CliError::new(format!("cannot write {}: {error}", args.file.display()))
+            .hint("name a new file on a healthy disk")
     })?;
     if !report.is_complete() {
         journals.damage().for_each(output::note);
@@ -55,7 +59,7 @@ pub(super) fn run(global: &GlobalArgs, args: &SalvageArgs) -> CliResult {
 }
 
 /// Refuses a target that would change a journal, or mix the backup with the report.
-fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), CliError> {
+fn check_target(SalvageArgs { directories, file, .. }: &SalvageArgs) -> Result<(), CliError> {
     let real = file.canonicalize().or_else(|_| std::path::absolute(file)).unwrap_or_default();
     let parent = real.parent().and_then(|parent| parent.canonicalize().ok());
     let is_inside = parent.is_some() && directories.iter().any(|directory| directory.canonicalize().ok() == parent);
@@ -66,11 +70,14 @@ fn check_target(SalvageArgs { directories, file }: &SalvageArgs) -> Result<(), C
     Ok(())
 }
 
-/// Writes the backup. Also returns its name if that is not `path`.
-fn write(path: &Path, journals: &Journals) -> io::Result<(Report, Option<PathBuf>)> {
-    let mut writer = Writer::new(BufWriter::new(AtomicFile::create(path)?))?;
+/// Writes the backup. Also returns its name if that is not the given one.
+fn write(args: &SalvageArgs, journals: &Journals) -> io::Result<(Report, Option<PathBuf>)> {
+    let mut writer = Writer::new(BufWriter::new(AtomicFile::create(&args.file)?))?;
     let report = salvage::write(journals, &mut writer)?;
     let file = writer.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?;
+    if report.is_complete() && !args.replace && file.is_regular() && atomic_file::has_content(&args.file) {
+        return Err(io::Error::other("the file exists, and only --replace gives it up"));
+    }
     let other =
         if report.is_complete() { file.finish().map(|()| None) } else { file.finish_without_replacing("incomplete") };
     Ok((report, other?))

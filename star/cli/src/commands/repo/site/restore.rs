@@ -50,12 +50,12 @@ pub(crate) async fn restore(
     client: &StarClient,
     header: &Header,
     saved: Option<&[u8]>,
-    newer_keys: Option<&Keyring>,
+    newer_keys: &[Keyring],
     dry_run: bool,
 ) -> Result<Option<CliError>, CliError> {
     let site = Site::decode(saved)?;
     let mut keyring = site.keys.as_ref().map(Keys::keyring).transpose()?.unwrap_or_default();
-    let revoked = newer_keys.map(|newer| remove_revoked(&mut keyring, newer)).unwrap_or_default();
+    let revoked: Vec<_> = newer_keys.iter().flat_map(|newer| remove_revoked(&mut keyring, newer)).collect();
     let config = settings::load(global)?;
     let mut survey = Box::pin(Survey::read(client)).await?;
     if survey.state.cluster == header.cluster {

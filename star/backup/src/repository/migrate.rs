@@ -1,0 +1,23 @@
+//! Reads repositories that only release 0.3.0 has pruned, which wrote no tombstones.
+
+use std::collections::BTreeSet;
+
+use super::{Repository, RepositoryError, Result, RunId, packs::Inventory, runs::Listing};
+
+/// Returns those of `writers` whose packs are all needed by listed runs. That is all that such a prune left of a run.
+pub(super) fn pruned_without_tombstones(
+    repository: &Repository,
+    listing: &Listing,
+    inventory: &Inventory,
+    writers: &BTreeSet<RunId>,
+) -> Result<BTreeSet<RunId>> {
+    let mut unneeded: BTreeSet<_> = inventory.files.iter().map(|file| file.name.id).collect();
+    for (id, _) in listing.iter().filter(|(_, files)| files.has_ended()) {
+        match repository.read_record(*id) {
+            Ok(Some(record)) => record.packs.iter().for_each(|(pack, ..)| _ = unneeded.remove(pack)),
+            Ok(None) | Err(RepositoryError::Removed(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(writers - &unneeded.iter().map(|pack| pack.run).collect())
+}
