@@ -32,6 +32,12 @@ impl LargeResponse {
         Some(Self(Arc::new(Permit { bytes_max: memory.free_bytes.saturating_sub(margin_bytes) as usize })))
     }
 
+    /// Returns how much of `bytes_max` responses may take without the permit: a quarter while one has it, so that the two fit the heap.
+    #[inline]
+    pub fn bytes_left_of(bytes_max: usize) -> usize {
+        if IS_TAKEN.load(Ordering::Relaxed) { bytes_max / 4 } else { bytes_max }
+    }
+
     /// Returns the bytes of values for which memory was free when the permit was taken.
     pub fn bytes_max(&self) -> usize {
         self.0.bytes_max

@@ -148,7 +148,8 @@ impl Gathers {
 
     /// Returns the memory budget, if a further value of this size exceeds it.
     fn exceeded_by(&self, bytes: usize) -> Option<usize> {
-        self.memory_bytes_max.filter(|max| bytes > 0 && self.value_bytes > 0 && self.value_bytes + bytes > *max)
+        let bytes_max = self.memory_bytes_max.map(LargeResponse::bytes_left_of);
+        bytes_max.filter(|max| bytes > 0 && self.value_bytes > 0 && self.value_bytes + bytes > *max)
     }
 
     /// Stores the answer to a part. Returns the request once it is complete.

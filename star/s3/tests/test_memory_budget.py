@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import resource
+import socket
 import ssl
 import subprocess
 import tempfile
@@ -235,6 +236,29 @@ def test_whole_reads_of_chunks_and_of_many_keys_fit_the_limit(tmp_path: Path, sh
             assert all(pool.map(lambda key: store.get(key) == objects[key], ["film", "clip", "clip"] * 2))
             assert store.get_many(list(objects)) == list(objects.values())
         assert max(heaps) < 128 * MIB
+
+
+def test_other_responses_get_less_memory_while_a_large_one_waits(tmp_path: Path, shm: Path) -> None:
+    command, body = single_command(shm, "limits.memory_bytes_max=256MiB"), os.urandom(60 * MIB)
+    with running(command, tmp_path, ADMIN.environment()) as gateway, ExitStack() as stack:
+        store, key = gateway.native(), json.loads((tmp_path / "data/client.key").read_text())
+        store.set("film", body, content_type="video/mp4")
+        store.set("clip", body[: 12 * MIB], content_type="video/mp4")
+        context, port = ssl.create_default_context(cadata=key["ca"]), int(key["addresses"][0].rpartition(":")[2])
+
+        def start_of_response(name: str) -> bytes:
+            plain = socket.create_connection(("127.0.0.1", port), TIMEOUT)
+            link = stack.enter_context(context.wrap_socket(plain, server_hostname=key["server_name"]))
+            responses = stack.enter_context(link.makefile("rb"))
+            for message in [{"type": "AUTH", "id": key["id"], "secret": key["secret"]}, {"type": "GET", "key": name}]:
+                text = json.dumps(message).encode()
+                link.sendall(len(text).to_bytes(8, "big") + text)
+                start = responses.read(min(int.from_bytes(responses.read(8), "big"), 1000))
+            return start
+
+        assert b'"OK"' in start_of_response("film")
+        # This refusal comes before the memory is taken, and that for unread responses after it.
+        assert b"assembling too many large responses" in start_of_response("clip")
 
 
 def test_slow_downloads_of_a_value_without_chunks_are_read_in_pieces(tmp_path: Path, shm: Path) -> None:

@@ -59,7 +59,7 @@ impl Assembly {
         }
         let total_bytes = cx.shared.assembling_bytes + wanted_bytes;
         let fits_buffers = total_bytes <= BUFFERS_MAX * value_bytes_max;
-        let needs_permit = fits_buffers && total_bytes > assembly_bytes_max;
+        let needs_permit = fits_buffers && total_bytes > LargeResponse::bytes_left_of(assembly_bytes_max);
         let permit =
             needs_permit.then(|| read.asker.permit(cx.effects, &mut cx.shared.gathers, wanted_bytes)).flatten();
         if !fits_buffers || needs_permit && permit.is_none() {
