@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    error::ErrorCode,
+    error::{ErrorCode, Failure},
     ids::{ClientId, RequestId, StarId, Version},
     key::Key,
     message::{Condition, ResponseBody},
@@ -52,11 +52,12 @@ pub fn refuse_range(field: &str, text: &str) -> Option<ResponseBody> {
 
 /// Refuses a value longer than `value_bytes_max` bytes.
 pub fn refuse_value(value_bytes: usize, value_bytes_max: usize) -> Option<ResponseBody> {
-    (value_bytes > value_bytes_max).then(|| {
-        let text =
-            format!("the value has {value_bytes} bytes; the limit is {value_bytes_max} ([limits] value_bytes_max)");
-        ResponseBody::error(ErrorCode::TooLarge, text)
-    })
+    (value_bytes > value_bytes_max).then(|| ResponseBody::Error(value_too_large(value_bytes, value_bytes_max)))
+}
+
+pub(crate) fn value_too_large(bytes: usize, bytes_max: usize) -> Failure {
+    let text = format!("the value has {bytes} bytes; the limit is {bytes_max} ([limits] value_bytes_max)");
+    Failure::new(ErrorCode::TooLarge, text)
 }
 
 /// Refuses a restore that asks for versions so high that later ones could overflow.
@@ -111,6 +112,15 @@ pub fn refuse_parts(parts: usize) -> Option<ResponseBody> {
         }
         _ => None,
     }
+}
+
+/// Refuses the header of a compact `GetMany` or `SetMany` that declares more than [`PARTS_MAX`] keys, before they are decoded.
+#[cfg(feature = "server")]
+pub(crate) fn refuse_declared_parts(header: &[u8]) -> Option<ResponseBody> {
+    const GET_MANY: u8 = 4;
+    const SET_MANY: u8 = 5;
+    let [GET_MANY | SET_MANY, rest @ ..] = header else { return None };
+    refuse_parts(postcard::take_from_bytes::<usize>(rest).ok()?.0)
 }
 
 /// Refuses a request whose writes take `wanted_bytes` more, at the server `name` that holds `held_bytes` of unfinished ones and

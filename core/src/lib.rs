@@ -7,6 +7,7 @@
 pub mod admission;
 #[cfg(feature = "server")]
 pub mod alarm;
+pub mod bounded;
 pub mod cluster;
 pub mod collections;
 #[cfg(feature = "server")]

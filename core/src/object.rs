@@ -30,12 +30,16 @@ pub struct Attributes {
     /// The media type, such as `image/jpeg`.
     pub content_type: Option<String>,
     /// Names and values of the user's choice.
+    #[serde(deserialize_with = "crate::bounded::map::<_, { Attributes::ENTRIES_MAX }>")]
     pub metadata: BTreeMap<String, String>,
 }
 
 impl Attributes {
     /// The limit of [`Self::bytes`]. Attributes always stay in the servers' memory.
     pub const BYTES_MAX: usize = 8 << 10;
+
+    /// The most entries that are decoded. More than half as many exceed [`Self::BYTES_MAX`].
+    pub(crate) const ENTRIES_MAX: usize = 2 * Self::BYTES_MAX;
 
     /// The name of the metadata entry in which the S3 gateway keeps an object's entity tag, version id and lock.
     ///

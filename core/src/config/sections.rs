@@ -160,6 +160,7 @@ impl LimitsConfig {
         }
         server::Limits {
             frame_bytes_max: self.frame_bytes_max(),
+            value_bytes_max: self.value_bytes_max as usize,
             connections_max: self.connections_max,
             requests_under_way_max: self.requests_under_way_max,
             outbox_bytes_max: self.outbox_bytes() as usize,

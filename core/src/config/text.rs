@@ -1,6 +1,11 @@
 //! The text of a configuration file, as editors and web pages leave it.
 
-use std::{fs, io, path::Path};
+use std::path::Path;
+
+use crate::bounded::{self, SMALL_FILE_BYTES_MAX};
+
+/// A file with all settings and their comments has less than a tenth as many.
+const TOKENS_MAX: usize = 50_000;
 
 /// Marks of the byte order, with which files in UTF-16 begin.
 const LITTLE: [u8; 2] = [0xff, 0xfe];
@@ -8,7 +13,7 @@ const BIG: [u8; 2] = [0xfe, 0xff];
 
 /// Reads a file in UTF-8, or in UTF-16 with a mark of its byte order, as some editors call "Unicode". The error is for people.
 pub(super) fn read(path: &Path) -> Result<String, String> {
-    let bytes = fs::read(path).map_err(|error: io::Error| error.to_string())?;
+    let bytes = bounded::read_file(path, SMALL_FILE_BYTES_MAX).map_err(|error| error.to_string())?;
     let wide = |number: fn([u8; 2]) -> u16| {
         let (pairs, _) = bytes[2..].as_chunks();
         String::from_utf16(&pairs.iter().copied().map(number).collect::<Vec<_>>()).ok()
@@ -18,13 +23,13 @@ pub(super) fn read(path: &Path) -> Result<String, String> {
         Some(&BIG) => wide(u16::from_be_bytes),
         _ => String::from_utf8(bytes).ok(),
     };
-    text.ok_or_else(|| "the file is not in UTF-8; save it as UTF-8".to_owned())
+    let text = text.ok_or("the file is not in UTF-8; save it as UTF-8")?;
+    bounded::toml::check(&text, TOKENS_MAX).map(|()| text)
 }
 
 /// Returns the line of the byte at `place`, counted from 1. The end of the text belongs to its last line.
 pub(super) fn line_at(text: &str, place: usize) -> usize {
-    let before = text.bytes().take(place.min(text.len().saturating_sub(1)));
-    1 + before.filter(|byte| *byte == b'\n').count()
+    1 + memchr::memchr_iter(b'\n', &text.as_bytes()[..place.min(text.len().saturating_sub(1))]).count()
 }
 
 /// Returns the line to correct for a syntax error at `place`. The parser notices a missing comma or bracket only at what follows.

@@ -4,9 +4,13 @@
 //! and [`super::ResponseBody`] that both codecs share. A value that is a JSON string is stored as its UTF-8 bytes; any
 //! other JSON value as its own text, which comes back as it was written.
 
+#[cfg(feature = "server")]
+mod limits;
 mod request;
 mod response;
 
+#[cfg(feature = "server")]
+pub(crate) use limits::check_limits;
 #[cfg(feature = "server")]
 pub(crate) use request::check_login;
 pub use request::{LIST_LIMIT_DEFAULT, asked};

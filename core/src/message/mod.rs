@@ -75,6 +75,9 @@ pub fn from_postcard<'a, T: serde::Deserialize<'a>>(bytes: &'a [u8]) -> Result<T
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(format!("{} bytes are left over after the message", rest.len())),
+        Err(postcard::Error::SerdeDeCustom) => {
+            Err("cannot decode the message: it has an invalid value, or a list with too many elements".to_owned())
+        }
         Err(error) => Err(format!("cannot decode the message: {error}")),
     }
 }

@@ -45,12 +45,13 @@ pub enum ResponseBody {
     /// A page of keys.
     Keys {
         /// The keys, in order.
+        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 16 }>")]
         keys: Vec<CompactString>,
         /// Whether there may be more after the last.
         more: bool,
     },
     /// The answers to the parts of a request with many parts, in order.
-    Many(Vec<ManyEntry>),
+    Many(#[serde(deserialize_with = "crate::bounded::list::<_, _, { crate::admission::PARTS_MAX }>")] Vec<ManyEntry>),
     /// A server's status, as JSON text.
     Status(String),
     /// A refusal.

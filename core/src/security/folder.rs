@@ -9,12 +9,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::{
-    ClusterSecret, KeyError, KeyFile, KeyRecord, Secret,
-    authority::Authority,
-    key_file::{read_bounded, without_bom},
-    tls,
-};
+use super::{ClusterSecret, KeyError, KeyFile, KeyRecord, Secret, authority::Authority, key_file::without_bom, tls};
 use crate::{
     durable_file::{self, sync_parent},
     git_ignore,
@@ -278,7 +273,8 @@ impl KeyFolder {
 
     fn text(&self, name: &str) -> Result<String, KeyError> {
         let path = self.0.join(name);
-        let bytes = read_bounded(&path).map_err(|error| KeyError::io("read", &path, &error))?;
+        let bytes = crate::bounded::read_file(&path, crate::bounded::SMALL_FILE_BYTES_MAX)
+            .map_err(|error| KeyError::io("read", &path, &error))?;
         Ok(String::from_utf8_lossy(without_bom(&bytes)).into_owned())
     }
 

@@ -1,14 +1,12 @@
 //! The file that gives a client all it needs: addresses, the CA, and its key.
 
-use std::{fmt, fs::File, io::Read, path::Path};
+use std::{fmt, path::Path};
 
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 use super::KeyError;
-
-/// No file of keys or certificates is longer.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use crate::bounded::{self, SMALL_FILE_BYTES_MAX};
 
 /// A text that is hidden in debug output, and compared in constant time.
 #[derive(Clone, Eq, Serialize, Deserialize)]
@@ -60,7 +58,8 @@ impl KeyFile {
     /// Reads a key file.
     pub fn read(path: &Path) -> Result<Self, KeyError> {
         Self::check_path(path)?;
-        let bytes = read_bounded(path).map_err(|error| KeyError::io("read the key file", path, &error))?;
+        let bytes = bounded::read_file(path, SMALL_FILE_BYTES_MAX)
+            .map_err(|error| KeyError::io("read the key file", path, &error))?;
         Self::parse(&bytes).map_err(|error| KeyError(format!("{}: {error}", path.display())))
     }
 
@@ -89,15 +88,6 @@ pub(super) fn without_bom(bytes: &[u8]) -> &[u8] {
     bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes)
 }
 
-/// Reads a small file. The path may be that of a large or endless one by mistake.
-pub(super) fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-        return Err(std::io::Error::other("it is longer than 1 MiB"));
-    }
-    Ok(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,6 +103,6 @@ mod tests {
         assert_eq!(file.unwrap().secret.expose(), "hunter2");
         let error = KeyFile::read(Path::new(r#"{"id": "i", "secret": "hunter2"}"#)).unwrap_err();
         assert!(!error.to_string().contains("hunter2"), "{error}");
-        assert!(KeyFile::read(Path::new("/dev/zero")).unwrap_err().to_string().contains("longer than"));
+        assert!(KeyFile::read(Path::new("/dev/zero")).unwrap_err().to_string().contains("larger than 2 MiB"));
     }
 }

@@ -95,6 +95,8 @@ pub struct Peer {
 pub struct Limits {
     /// The longest frame (header and tail, or JSON text), in bytes.
     pub frame_bytes_max: u64,
+    /// The longest value that is copied out of a JSON request, in bytes.
+    pub value_bytes_max: usize,
     /// The most open connections.
     pub connections_max: usize,
     /// The most unanswered requests of one connection; it is not read from while it has that many.
@@ -113,6 +115,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             frame_bytes_max: 96 << 20,
+            value_bytes_max: 64 << 20,
             connections_max: 4096,
             requests_under_way_max: 4096,
             outbox_bytes_max: 256 << 20,

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use star_core::{ids::Incarnation, time::Time};
+use star_core::{bounded, ids::Incarnation, time::Time};
 
 use crate::plane::{Acquired, CasOutcome, Lease, Renewed, Revision, Versioned, check_name, check_ttl, check_value};
 
@@ -29,6 +29,7 @@ pub enum Command {
         /// What it is to hold.
         value: Bytes,
         /// The leases that must not be held.
+        #[serde(deserialize_with = "bounded::list::<_, _, ENTRIES_MAX>")]
         unleased: Vec<String>,
     },
     /// See [`crate::ControlPlane::acquire`].
@@ -63,6 +64,7 @@ pub enum Command {
         /// The longest lease from now on, unless it is longer already.
         ttl_max: Duration,
         /// The name, holder and end of each lease.
+        #[serde(deserialize_with = "bounded::list::<_, _, ENTRIES_MAX>")]
         leases: Vec<(String, Incarnation, Time)>,
     },
 }

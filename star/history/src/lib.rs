@@ -115,12 +115,9 @@ impl History {
     /// Reads JSON lines to the end; empty lines are passed over, and so is a mark of the byte order at the beginning.
     pub fn read(mut input: impl BufRead) -> Result<Self, HistoryError> {
         let mut history = Self::new();
-        let mut text = String::new();
         for line in 1.. {
-            text.clear();
-            if input.read_line(&mut text).map_err(|error| HistoryError::Read { line: line - 1, error })? == 0 {
-                break;
-            }
+            let text = star_core::bounded::read_line(&mut input);
+            let Some(text) = text.map_err(|error| HistoryError::Read { line: line - 1, error })? else { break };
             let text = text.trim_start_matches('\u{feff}').trim();
             if !text.is_empty() {
                 let record = serde_json::from_str(text).map_err(|error| error.to_string());

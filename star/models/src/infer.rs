@@ -11,6 +11,9 @@ use crate::{
 /// An input with this prefix takes the key of the object that is to be the input with the rest of its name.
 const KEY_OF: &str = "star:";
 
+/// The limit of values in tensors that come as JSON. Each takes about 100 bytes of memory.
+const JSON_VALUES_MAX: usize = 10_000_000;
+
 /// What a model is given under a name.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Input {
@@ -28,9 +31,9 @@ impl Input {
         if bytes.starts_with(npy::MAGIC) {
             return Ok(Self::Npy(path.to_owned(), bytes));
         }
-        serde_json::from_slice(&bytes).map(Self::Json).map_err(|_| {
+        star_core::bounded::json::parse(&bytes, JSON_VALUES_MAX).map(Self::Json).map_err(|_| {
             ModelError::wrong(
-                format!("{path} is neither an .npy file nor JSON"),
+                format!("{path} is neither an .npy file nor JSON of at most {JSON_VALUES_MAX} values"),
                 "save it with numpy: np.save(file, array)",
             )
         })
@@ -76,7 +79,7 @@ impl Triton {
         let wanted = self.inputs_of(model).await?;
         let tensors = inputs.iter().map(|(name, input)| tensor(model, name, input, &wanted));
         let tensors: Vec<Tensor> = tensors.collect::<Result<_, _>>()?;
-        let server: Value = serde_json::from_slice(&self.get("/v2", INFER_WITHIN).await?.body).unwrap_or_default();
+        let server = self.get("/v2", INFER_WITHIN).await?.json();
         let extensions = server["extensions"].as_array().into_iter().flatten();
         let takes_binary = extensions.into_iter().any(|name| name == "binary_tensor_data");
         if let Some(tensor) = tensors.iter().find(|tensor| !takes_binary && !tensor.fits_json()) {
@@ -96,7 +99,7 @@ impl Triton {
 }
 
 pub(crate) fn wanted(about: &Answer) -> Vec<Wanted> {
-    let about: Value = serde_json::from_slice(&about.body).unwrap_or_default();
+    let about = about.json();
     let inputs = about["inputs"].as_array().into_iter().flatten();
     let inputs = inputs.map(|input| Wanted {
         name: input["name"].as_str().unwrap_or_default().to_owned(),
@@ -208,7 +211,7 @@ fn request(tensors: &[Tensor], as_binary: bool) -> (Vec<u8>, Option<usize>) {
 pub(crate) fn outputs(answer: &Answer) -> Result<Vec<Tensor>, String> {
     let json_bytes = answer.json_bytes.unwrap_or(answer.body.len());
     let (text, mut data) = answer.body.split_at_checked(json_bytes).ok_or("the response is truncated")?;
-    let text: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let text: Value = star_core::bounded::json::parse(text, JSON_VALUES_MAX).map_err(|error| error.to_string())?;
     let mut tensors = Vec::new();
     for output in text["outputs"].as_array().ok_or("the response has no outputs")? {
         let name = output["name"].as_str().unwrap_or_default();

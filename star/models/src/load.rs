@@ -95,7 +95,7 @@ impl Triton {
             400 | 404 => Ok(None),
             _ => {
                 self.done(&answer, || format!("show the configuration of model {name:?}"))?;
-                let config: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+                let config = answer.json();
                 Ok(Some(config["parameters"][PUSH]["string_value"].as_str().unwrap_or_default().to_owned()))
             }
         }

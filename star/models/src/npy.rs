@@ -20,6 +20,9 @@ pub(crate) fn read(name: &str, file: &[u8]) -> Result<Tensor, String> {
         let (length, rest) = rest.split_first_chunk().ok_or_else(cut)?;
         (u32::from_le_bytes(*length) as usize, rest)
     };
+    if length > usize::from(u16::MAX) {
+        return Err("its header is larger than 64 KiB".to_owned());
+    }
     let (header, data) = rest.split_at_checked(length).ok_or_else(cut)?;
     let header = str::from_utf8(header).map_err(|_| cut())?;
     let field = |name: &str| header.split_once(&format!("'{name}':")).map(|(_, rest)| rest.trim_start());

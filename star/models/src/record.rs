@@ -10,6 +10,8 @@ pub(crate) const RECORDS: &str = "models/";
 /// The parts of files are under `model-parts/NAME/PUSH/FILE/PART`, the last two as numbers from 0.
 const PARTS: &str = "model-parts/";
 const NAME_BYTES_MAX: usize = 128;
+/// The limit of JSON values in a record. A file of a model takes about four.
+const VALUES_MAX: usize = 1_000_000;
 
 /// What is known of a name. Every change is a compare-and-set on the record before it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,7 +33,7 @@ pub struct Record {
 impl Record {
     /// Parses a stored record. Every record has `pushes`, so JSON without it belongs to another program, and must not be replaced.
     pub(crate) fn decode(bytes: &[u8]) -> serde_json::Result<Self> {
-        let fields: Map<String, Value> = serde_json::from_slice(bytes)?;
+        let fields: Map<String, Value> = star_core::bounded::json::parse(bytes, VALUES_MAX)?;
         if !fields.contains_key("pushes") {
             return Err(serde::de::Error::missing_field("pushes"));
         }

@@ -104,7 +104,7 @@ fn directory(path: &Path) -> Result<Parts, ModelError> {
     };
     files.remove(place);
     let file = path.join(CONFIG);
-    let text = fs::read_to_string(&file).map_err(|error| ModelError::unreadable(&file, &error))?;
+    let text = star_core::bounded::read_text(&file).map_err(|error| ModelError::unreadable(&file, &error))?;
     let mut config = pbtxt::to_json(&text).map_err(|why| {
         ModelError::wrong(format!("{}, {why}", file.display()), "correct this line; Triton would refuse it, too")
     })?;

@@ -4,6 +4,7 @@ use std::{thread, time::Duration};
 
 use bytes::Bytes;
 use serde_json::Value;
+use star_core::bounded::json;
 use tokio::sync::oneshot;
 
 use crate::ModelError;
@@ -17,6 +18,10 @@ pub(crate) const INFER_WITHIN: Duration = Duration::from_mins(10);
 pub(crate) const LOAD_WITHIN: Duration = Duration::from_mins(30);
 /// Says how long the JSON part of a body is, before tensors in binary form.
 pub(crate) const JSON_LENGTH: &str = "inference-header-content-length";
+
+/// The limits of a response: to an inference, and to any other request.
+const OUTPUTS_BYTES_MAX: u64 = 4 << 30;
+const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
 
 /// An inference server at an address. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -34,9 +39,14 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
+    /// Returns the body as JSON, or `null` if it is invalid or has too many values.
+    pub(crate) fn json(&self) -> Value {
+        json::parse(&self.body, json::DOCUMENT_VALUES_MAX).unwrap_or_default()
+    }
+
     /// The server's words about what is wrong.
     pub(crate) fn error(&self) -> String {
-        let json: Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        let json: Value = self.json();
         let text =
             json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&self.body).into_owned(), str::to_owned);
         match text.trim().trim_end_matches(';').trim_end() {
@@ -109,6 +119,7 @@ fn exchange(
         }
     };
     let json_bytes = response.headers().get(JSON_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec()?;
+    let bytes_max = if url.ends_with("/infer") { OUTPUTS_BYTES_MAX } else { DOCUMENT_BYTES_MAX };
+    let body = response.body_mut().with_config().limit(bytes_max).read_to_vec()?;
     Ok(Answer { status: response.status().as_u16(), json_bytes, body })
 }

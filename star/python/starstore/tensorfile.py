@@ -14,6 +14,7 @@ import sys
 import warnings
 from typing import Any, NamedTuple
 
+from . import bounded_json
 from .npy import check_shape
 
 ALIGN = 64
@@ -146,7 +147,7 @@ def json_object(text: str, subject: str) -> dict[str, Any]:
         return None if digits.startswith("-") else int(digits)
 
     try:
-        value = json.loads(text, object_pairs_hook=unique, parse_int=number)
+        value = bounded_json.loads(text, object_pairs_hook=unique, parse_int=number)
     except (json.JSONDecodeError, RecursionError) as error:
         raise ValueError(f"{subject} is not JSON") from error
     if not isinstance(value, dict):

@@ -81,12 +81,16 @@ pub fn register(socket: TcpStream, write_timeout: Duration) -> io::Result<impl A
     Ok(Box::pin(stream))
 }
 
+/// The most that a connection buffers of a request's URL and headers, or of its trailers.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
 /// Returns the options for [`serve`]. `header_timeout` also ends a connection that is idle between requests.
 pub fn options(header_timeout: Duration) -> http1::Builder {
     let mut options = http1::Builder::new();
     // With `half_close`, a client that disconnects does not cancel an operation between two of its writes.
     // An interrupted upload runs to its error, and releases its chunks.
     options.timer(TokioTimer::new()).header_read_timeout(header_timeout).half_close(true);
+    options.max_header_size(HEAD_BYTES_MAX);
     options
 }
 

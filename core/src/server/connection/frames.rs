@@ -6,6 +6,7 @@ use tracing::{debug, warn};
 
 use super::{Connection, Next};
 use crate::{
+    admission::{PARTS_MAX, refuse_declared_parts},
     error::ErrorCode,
     gateways,
     message::{
@@ -72,7 +73,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     fn on_json(&self, text: &[u8]) -> Next {
-        let asked = json::asked(text);
+        let asked = json::check_limits(text, self.shared.limits.value_bytes_max).and_then(|()| json::asked(text));
         if let Some(login) = asked.is_err().then(|| Login::decode(text)).flatten() {
             return self.on_login(&login);
         }
@@ -95,6 +96,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             return self.refuse_reserved_id();
         }
         self.begin_request();
+        if header.len() > PARTS_MAX
+            && let Some(refusal) = refuse_declared_parts(header)
+        {
+            self.answer(frame_id, &refusal);
+            return Next::Read;
+        }
         match Request::decode(header, tail) {
             Ok(mut request) => match self.authorize_request(frame_id, &mut request) {
                 Ok(()) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),

@@ -30,6 +30,8 @@ Examples:
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Tensors with more elements are only described to people.
 const ELEMENTS_SHOWN_MAX: usize = 1000;
+/// The limit of an input that is not a regular file, and so may be endless.
+const PIPE_BYTES_MAX: usize = 128 << 20;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -267,8 +269,10 @@ async fn infer(
     let mut values = Vec::new();
     for (input, text) in inputs {
         let value = if let Some(path) = text.strip_prefix('@') {
-            let bytes = std::fs::read(star_core::config::expand_home(path.into()))
-                .map_err(|error| CliError::new(format!("cannot read {path}: {error}")))?;
+            let file = star_core::config::expand_home(path.into());
+            let bytes =
+                if file.is_file() { std::fs::read(file) } else { star_core::bounded::read_file(&file, PIPE_BYTES_MAX) };
+            let bytes = bytes.map_err(|error| CliError::new(format!("cannot read {path}: {error}")))?;
             Input::of_file(path, bytes).map_err(failed)?
         } else if let Some(key) = text.strip_prefix("star:") {
             stored(global, (name, input, key), triton, connect).await?

@@ -293,6 +293,9 @@ fn open(path: &Path) -> Result<(File, String), CliError> {
     Ok((if found.is_file() { file } else { spool(file, &name)? }, name))
 }
 
+/// A stream must show a part of a backup within this many bytes.
+const SPOOL_PROBE_BYTES: u64 = 16 << 20;
+
 /// Copies a stream to an unlinked temporary file.
 fn spool(mut input: impl Read, name: &str) -> Result<File, CliError> {
     let path = std::env::temp_dir().join(format!("star-restore-{}", std::process::id()));
@@ -303,6 +306,14 @@ fn spool(mut input: impl Read, name: &str) -> Result<File, CliError> {
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
     let mut file = file.map_err(failed)?;
     fs::remove_file(&path).map_err(failed)?;
+    // An endless stream of something else must not fill the disk.
+    if io::copy(&mut input.by_ref().take(SPOOL_PROBE_BYTES), &mut file).map_err(failed)? == SPOOL_PROBE_BYTES
+        && let Err(error @ star_backup::Error::NotABackup { .. }) = star_backup::file::Reader::new(&file, name)
+    {
+        return Err(
+            CliError::new(error.to_string()).hint("if the start of a backup is damaged, restore it from a file")
+        );
+    }
     io::copy(&mut input, &mut file).map_err(failed)?;
     Ok(file)
 }

@@ -9,16 +9,21 @@ use std::{
 
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
-use star_core::security::Secret;
+use star_core::{bounded, security::Secret};
 use zip::{ZipArchive, result::ZipError};
 
 /// The limit for the archive, and for each file in it.
 const BYTES_MAX: usize = 16 << 20;
 /// Bounds the time of the translation. The keys' document has space for fewer.
 const ACCOUNTS_MAX: usize = 10_000;
+/// The limit of JSON values in all files together.
+const VALUES_MAX: usize = 1_000_000;
+/// The limit of records in the archive's directory. An export has about ten.
+const ZIP_RECORDS_MAX: usize = 1000;
 /// The folder of the files. The first releases with an export had none.
 const FOLDER: &str = "iam-assets";
 const USERS: &str = "users.json";
+const SERVICE_ACCOUNTS: &str = "svcaccts.json";
 
 /// Why an export cannot be read. Its text never quotes the files.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +123,12 @@ impl Export {
         if start != b"PK" {
             return Err(ExportError("it is no zip archive".to_owned()));
         }
-        let bytes = read_bounded(start.as_slice().chain(source), "it")?;
+        let bytes = bounded::read(start.as_slice().chain(source), BYTES_MAX)?;
+        // The library allocates for each entry, and tries each end of a directory that it finds.
+        let is_record = |start: &&[u8]| matches!(start, [b'P', b'K', 1, 2] | [b'P', b'K', 5 | 6, 6 | 7]);
+        if bytes.windows(4).filter(is_record).count() > ZIP_RECORDS_MAX {
+            return Err(ExportError(format!("it has more than {ZIP_RECORDS_MAX} entries")));
+        }
         let damaged =
             |error: ZipError| ExportError(format!("the archive is damaged, incomplete or encrypted: {error}"));
         let mut archive = ZipArchive::new(Cursor::new(bytes)).map_err(damaged)?;
@@ -147,12 +157,31 @@ impl Export {
 
     /// Parses the files. `read` gets a name such as `users.json`, and returns `None` if that file is missing.
     pub fn from_files(mut read: impl FnMut(&str) -> Result<Option<Vec<u8>>, ExportError>) -> Result<Self, ExportError> {
+        let mut values = 0;
+        let mut accounts = 0;
+        let mut read = |name: &str| {
+            let bytes = read(name)?;
+            let has_accounts = [USERS, SERVICE_ACCOUNTS].contains(&name);
+            // A file without a field has no entry, and builds nothing.
+            let text = bytes.as_deref().filter(|text| text.contains(&b':')).unwrap_or_default();
+            for depth in bounded::json::depths(text) {
+                values += 1;
+                accounts += usize::from(has_accounts && depth == 1);
+                if accounts > ACCOUNTS_MAX {
+                    return Err(ExportError(format!("it has more than {ACCOUNTS_MAX} users and service accounts")));
+                }
+                if values > VALUES_MAX {
+                    return Err(ExportError(format!("its files have more than {VALUES_MAX} JSON values")));
+                }
+            }
+            Ok(bytes)
+        };
         // Without any of these, a key could lose a `Deny`.
         let mut export = Self {
             policies: required(&mut read, "policies.json")?,
             users: required(&mut read, USERS)?,
             groups: required(&mut read, "groups.json")?,
-            service_accounts: required(&mut read, "svcaccts.json")?,
+            service_accounts: required(&mut read, SERVICE_ACCOUNTS)?,
             user_mappings: required(&mut read, "user_mappings.json")?,
             group_mappings: required(&mut read, "group_mappings.json")?,
             external_mappings: required(&mut read, "stsuser_mappings.json")?,
@@ -160,9 +189,6 @@ impl Export {
             uses_ldap: false,
         };
         export.uses_ldap = export.shows_ldap();
-        if export.users.len() + export.service_accounts.len() > ACCOUNTS_MAX {
-            return Err(ExportError(format!("it has more than {ACCOUNTS_MAX} users and service accounts")));
-        }
         Ok(export)
     }
 }
@@ -176,13 +202,7 @@ fn only_one<T>(mut folders: impl Iterator<Item = T>) -> Result<T, ExportError> {
 }
 
 fn read_bounded(source: impl Read, name: &str) -> Result<Vec<u8>, ExportError> {
-    let mut bytes = Vec::new();
-    let read = source.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| ExportError(format!("{name} is unreadable: {error}")))?;
-    if bytes.len() > BYTES_MAX {
-        return Err(ExportError(format!("{name} is larger than {} MiB", BYTES_MAX >> 20)));
-    }
-    Ok(bytes)
+    bounded::read(source, BYTES_MAX).map_err(|error| ExportError(format!("{name} is unreadable: {error}")))
 }
 
 fn optional<T: DeserializeOwned>(

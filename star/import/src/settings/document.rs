@@ -66,7 +66,9 @@ impl Document {
     pub(super) fn canonical(&self) -> String {
         match self {
             Self::Xml(root) => canonical_xml(root),
-            Self::Policy(text) => serde_json::from_str(text).map_or_else(|_| text.clone(), |it| canonical_json(&it)),
+            Self::Policy(text) => {
+                super::policy::parse_json(text).map_or_else(|_| text.clone(), |it| canonical_json(&it))
+            }
             Self::CannedAcl(name) => (*name).to_owned(),
         }
     }

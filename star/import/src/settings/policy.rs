@@ -117,9 +117,14 @@ fn translate_set_operators(statement: &mut Value) {
     *operators = std::mem::take(operators).into_iter().map(|(operator, keys)| (swapped(operator), keys)).collect();
 }
 
+/// Parses a policy, unless it has too many values.
+pub(crate) fn parse_json(text: &str) -> serde_json::Result<Value> {
+    star_core::bounded::json::parse(text.as_bytes(), star_core::bounded::json::DOCUMENT_VALUES_MAX)
+}
+
 /// Returns `None` if the text is no policy that `MinIO` could have.
 pub(super) fn translate(text: &str) -> Option<Translation> {
-    let mut policy: Value = serde_json::from_str(text).ok()?;
+    let mut policy: Value = parse_json(text).ok()?;
     let original = items(policy.get("Statement")?).to_vec();
     let mut translation = Translation::default();
     let mut kept = Vec::new();
@@ -169,7 +174,7 @@ pub(super) struct Statements {
 
 impl Statements {
     pub(super) fn parse(text: &str) -> Self {
-        let policy: Value = serde_json::from_str(text).unwrap_or_default();
+        let policy: Value = parse_json(text).unwrap_or_default();
         let mut statements = Self::default();
         for statement in items(&policy["Statement"]) {
             let list = if is_allow(statement) { &mut statements.allows } else { &mut statements.denies };

@@ -35,6 +35,9 @@ use self::{parse_bucket::WantedBucket, parse_key::WantedKey, reader::Node};
 /// The name of the key that `star s3 --single` adds for itself. It is neither printed nor pruned.
 pub const SINGLE_KEY: &str = "s3-single";
 
+/// Enough for 10,000 buckets with rules.
+const TOKENS_MAX: usize = 1_000_000;
+
 /// Why a file is invalid, or cannot be applied to a cluster. It never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
@@ -55,7 +58,7 @@ type Result<T, E = FileError> = std::result::Result<T, E>;
 
 /// The source of the secrets and policies that a file refers to.
 pub trait Inputs {
-    /// Reads a file. It may stop once it has more than [`FILE_BYTES_MAX`].
+    /// Reads a file, or fails if it has more than [`FILE_BYTES_MAX`].
     fn file(&self, path: &str) -> io::Result<Vec<u8>>;
 
     /// Returns an environment variable.
@@ -73,6 +76,8 @@ impl Site {
     /// Parses a file, and checks all that does not depend on a cluster.
     pub fn parse(bytes: &[u8], inputs: &dyn Inputs) -> Result<Self, FileError> {
         let text = text::decode(bytes)?;
+        star_core::bounded::toml::check(&text, TOKENS_MAX)
+            .map_err(|why| FileError::new(1, format!("{why}. Split it")))?;
         let line_ends: Vec<_> = text.match_indices('\n').map(|(offset, _)| offset).collect();
         let table = DeTable::parse(&text).map_err(|error| {
             let offset = error.span().map_or(text.len(), |span| span.start);

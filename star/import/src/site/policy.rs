@@ -1,6 +1,7 @@
 //! The JSON of the policies in the file.
 
 use serde_json::{Value, json};
+use star_core::bounded::{self, json::DOCUMENT_VALUES_MAX};
 
 use super::{FileError, Inputs, Result, reader::Node};
 use crate::settings::canonical_json;
@@ -15,7 +16,9 @@ pub(super) fn read(node: Node<'_>, inputs: &dyn Inputs) -> Result<String> {
     } else {
         node.value.as_str().ok_or_else(|| node.expected("JSON in a string, such as '''{...}'''"))?.to_owned()
     };
-    let Err(error) = serde_json::from_str::<Value>(&text) else { return Ok(without_white_space(&text)) };
+    let Err(error) = bounded::json::parse::<Value>(text.as_bytes(), DOCUMENT_VALUES_MAX) else {
+        return Ok(without_white_space(&text));
+    };
     let message = error.to_string();
     if is_file {
         return Err(node.error(format!("{} is not valid JSON: {message}", node.text()?)));

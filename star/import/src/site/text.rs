@@ -7,9 +7,6 @@ pub const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Decodes UTF-8 or UTF-16, removes a byte order mark, and turns CRLF into LF.
 pub(super) fn decode(bytes: &[u8]) -> Result<String> {
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(FileError::new(1, format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20)));
-    }
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,

@@ -8,7 +8,7 @@ mod object;
 use std::{cell::Cell, path::PathBuf, rc::Rc, time::Duration};
 
 use hyper::HeaderMap;
-use star_core::security::Secret;
+use star_core::{bounded::json, security::Secret};
 pub(crate) use star_s3::remote::header;
 use star_s3::remote::{
     self, Client, ClientOptions, DEFAULT_REGION, Element, Endpoint, FailedAttempt, Request, RequestError, Response,
@@ -182,7 +182,7 @@ impl Source {
             body => body?,
         };
         let quota: serde_json::Value =
-            serde_json::from_slice(&body).map_err(|it| SourceError::Invalid(it.to_string()))?;
+            json::parse(&body, json::DOCUMENT_VALUES_MAX).map_err(|it| SourceError::Invalid(it.to_string()))?;
         Ok(["size", "quota"].into_iter().filter_map(|name| quota[name].as_u64()).find(|bytes| *bytes > 0))
     }
 

@@ -16,6 +16,7 @@ import re
 import uuid
 from typing import Any, NamedTuple
 
+from .. import bounded_json
 from ..client import Client
 from ..errors import FormatError
 from . import migrate
@@ -112,7 +113,7 @@ def read_json(store: Client, key: str, newest_format: int) -> tuple[Any, int]:
     if found is None:
         return None, 0
     try:
-        fields = json.loads(bytes(found))
+        fields = bounded_json.loads(bytes(found))
     except (ValueError, RecursionError):
         fields = None
     match fields:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import posixpath
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
+from .. import bounded_json
 from ..errors import ModelError
 from .caller import warn
 
@@ -181,8 +181,8 @@ def read_index(origin: str, path: str, read: Callable[[str], bytes]) -> list[str
 def parse_json(origin: str, path: str, read: Callable[[str], bytes]) -> object:
     """Parses a file that holds any JSON value."""
     try:
-        return json.loads(read(path).decode())
-    except (json.JSONDecodeError, UnicodeDecodeError, RecursionError) as error:
+        return bounded_json.loads(read(path).decode())
+    except (ValueError, RecursionError) as error:
         raise ModelError(
             f"{path} of {origin} is not valid JSON ({error}): correct it, and save it as UTF-8 without a BOM"
         ) from error

@@ -14,7 +14,7 @@ from .caller import warn
 from .hashing import hash_file, in_parallel
 from .plain import PRIVATE_FILE, is_left_out, is_plain, select_all, warn_of_hidden
 from .revision import Revision
-from .selection import ADAPTER_CONFIG, LOADED_FILE, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
+from .selection import ADAPTER_CONFIG, LOADED_FILE, OTHER_FILE_BYTES_MAX, UNUSED_FOLDER, WEIGHT_FILE, Selection, select
 
 
 class Source(ABC):
@@ -51,7 +51,9 @@ class Source(ABC):
         """Raises `ModelError` if a file has changed since the source was opened."""
 
     def read_whole(self, path: str) -> bytes:
-        """Returns all bytes of a file."""
+        """Returns all bytes of a JSON file."""
+        if self.size(path) > OTHER_FILE_BYTES_MAX:
+            raise ModelError(f"{path} of {self.origin} is larger than 128 MiB, the limit of a model's JSON files")
         return bytes(self.read(path, 0, self.size(path)))
 
     def _is_plain(self) -> bool:

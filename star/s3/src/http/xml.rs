@@ -143,6 +143,8 @@ impl Element {
                 Event::End(_) => {
                     if !current.children.is_empty() {
                         current.text.clear();
+                        // A list's first allocation has space for four elements.
+                        current.children.shrink_to_fit();
                     }
                     current = parents.pop().ok_or_else(|| malformed("an end tag has no start"))?.with(current);
                 }

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use star_core::security::{Pattern, Selection};
 
+use star_core::bounded::json;
+
 use super::{Action, Actions, Effect, Policy, Statement, condition::Condition, json::Json, listed, other_actions};
 use crate::error::{Code, Result, S3Error, ensure};
 
@@ -35,7 +37,7 @@ pub(super) fn malformed(why: impl Display) -> S3Error {
 /// Removes the white space of a policy, and sorts its fields.
 pub(crate) fn compact(text: &str) -> Result<String> {
     // `Value` would hide a repeated name.
-    serde_json::from_str::<Json>(text).map_err(malformed)?;
+    json::parse::<Json>(text.as_bytes(), json::DOCUMENT_VALUES_MAX).map_err(malformed)?;
     let mut value: serde_json::Value = serde_json::from_str(text).map_err(malformed)?;
     value.sort_all_objects();
     Ok(value.to_string())

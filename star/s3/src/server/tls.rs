@@ -11,6 +11,7 @@ use rustls::{
     ServerConfig,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
+use star_core::bounded::{self, SMALL_FILE_BYTES_MAX};
 use star_core::{Clock, Time};
 use tokio_rustls::TlsAcceptor;
 use tracing::{info, warn};
@@ -65,7 +66,7 @@ pub(super) enum CertificateError {
 }
 
 fn read((chain, key): &(PathBuf, PathBuf)) -> Result<Contents, CertificateError> {
-    let text = |path: &Path| match std::fs::read(path) {
+    let text = |path: &Path| match bounded::read_file(path, SMALL_FILE_BYTES_MAX) {
         Ok(bytes) => Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec()),
         Err(error) => Err(CertificateError::Unreadable { path: path.to_owned(), cause: error.to_string() }),
     };

@@ -1,7 +1,5 @@
 //! Decodes the JSON requests for objects with attributes, expiry times or chunks.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
@@ -9,10 +7,11 @@ use super::{
     Fields, bad, flag, key_field, optional_number, optional_text, required_number, text_field, value_field, wrong,
 };
 use crate::{
+    bounded,
     error::Failure,
     ids::Version,
     message::{ObjectRequest, ReadPart, Request, WriteOptions},
-    object::{ByteRange, Expiry, Run, RunId},
+    object::{Attributes, ByteRange, Expiry, Run, RunId},
     store::Encoding,
 };
 
@@ -65,8 +64,9 @@ impl Fields<'_> {
         let mut options = WriteOptions::default();
         options.attributes.content_type = optional_text("content_type", self.get("content_type"))?.map(String::from);
         if let Some(raw) = self.get("metadata") {
-            options.attributes.metadata = serde_json::from_str::<BTreeMap<String, String>>(raw.get())
-                .map_err(|_| wrong("metadata", "an object whose values are strings", raw))?;
+            let mut input = serde_json::Deserializer::from_str(raw.get());
+            options.attributes.metadata = bounded::map::<_, { Attributes::ENTRIES_MAX }>(&mut input)
+                .map_err(|_| wrong("metadata", "an object of at most 8 KiB whose values are strings", raw))?;
         }
         options.expiry = match optional_number("ttl_ms", self.get("ttl_ms"))? {
             Some(0) => {

@@ -1,14 +1,12 @@
 //! Reads the file of `star apply`, and the secrets and policies that it names.
 
 use std::{
-    env, fmt,
-    fs::File,
-    io::{self, Read},
+    env, fmt, io,
     os::unix::ffi::OsStringExt,
     path::{Path, PathBuf},
 };
 
-use star_core::config::expand_home;
+use star_core::{bounded, config::expand_home};
 use star_import::site::{FILE_BYTES_MAX, FileError, Inputs, Site};
 
 use super::NOTHING_CHANGED;
@@ -27,8 +25,8 @@ impl SiteFile {
 
     pub(super) fn parse(&self) -> Result<Site, CliError> {
         let bytes = match &self.path {
-            Some(path) => File::open(path).and_then(read_bounded),
-            None => read_bounded(io::stdin()),
+            Some(path) => bounded::read_file(path, FILE_BYTES_MAX),
+            None => bounded::read(io::stdin(), FILE_BYTES_MAX),
         };
         let bytes = bytes.map_err(|error| CliError::usage(format!("cannot read {self}: {error}")))?;
         Site::parse(&bytes, self).map_err(|error| self.invalid(&error))
@@ -59,17 +57,10 @@ impl fmt::Display for SiteFile {
 
 impl Inputs for SiteFile {
     fn file(&self, path: &str) -> io::Result<Vec<u8>> {
-        File::open(self.resolve(path)).and_then(read_bounded)
+        bounded::read_file(&self.resolve(path), FILE_BYTES_MAX)
     }
 
     fn variable(&self, name: &str) -> Option<Vec<u8>> {
         env::var_os(name).map(OsStringExt::into_vec)
     }
-}
-
-/// Reads one byte more than the parser accepts, so that a longer file is refused instead of truncated.
-fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    source.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }

@@ -1,11 +1,12 @@
 //! The access of `star keys` to a running cluster: its list of client keys, and what its servers report.
 
-use std::{fs::File, io::Read, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use star::{StarClient, Transport};
 use star_control::{CasOutcome, ControlPlane, Plane, plane::Revision};
 use star_core::{
     Clock,
+    bounded::{self, SMALL_FILE_BYTES_MAX},
     config::Config,
     security::{
         Certificates, FolderContents, KEY_USE_DOCUMENT, KEYS_DOCUMENT, KeyFile, KeyFolder, KeyRecord, Keyring,
@@ -26,7 +27,6 @@ const STATUS_WITHIN: Duration = Duration::from_secs(2);
 /// How long a command waits for the control plane, and then for the servers to follow it.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-const FILE_BYTES_MAX: u64 = 2 << 20;
 
 pub(crate) struct Admin<'a> {
     pub(super) global: &'a GlobalArgs,
@@ -286,9 +286,7 @@ pub(super) fn security(server: &ServerLine) -> Option<&SecurityStatus> {
 
 /// Reads a certificate or an export; `-` is stdin.
 pub(crate) fn read_small(path: &Path) -> Result<Vec<u8>, CliError> {
-    let mut bytes = Vec::new();
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
-    let read = File::open(source).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
-    Ok(bytes)
+    bounded::read_file(source, SMALL_FILE_BYTES_MAX)
+        .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))
 }

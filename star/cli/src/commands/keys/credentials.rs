@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
+use star_core::bounded::json;
 use star_core::security::Secret;
 
 use super::admin::read_small;
@@ -54,7 +55,7 @@ fn parse(text: &str) -> Option<(String, String)> {
 /// Returns the named values of JSON, of a CSV file with a header, or of lines such as `name=value`.
 fn fields(text: &str, lines: &[&str]) -> Vec<(String, String)> {
     let pair = |name: &str, value: &str| (name.to_owned(), value.trim().trim_matches(['"', '\'']).to_owned());
-    match (serde_json::from_str(text), lines) {
+    match (json::parse(text.as_bytes(), json::DOCUMENT_VALUES_MAX), lines) {
         (Ok(Value::Object(map)), _) => {
             map.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
         }

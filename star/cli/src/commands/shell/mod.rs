@@ -53,8 +53,8 @@ pub(crate) fn run(global: &GlobalArgs, args: &ShellArgs) -> CliResult {
 
 fn script(runtime: &tokio::runtime::Runtime, mut session: Session) -> CliResult {
     let mut exit = Exit::Done;
-    for line in io::stdin().lines() {
-        match runtime.block_on(session.run(&line?)) {
+    while let Some(line) = star_core::bounded::read_line(&mut io::stdin().lock())? {
+        match runtime.block_on(session.run(&line)) {
             Ok(Step::Next(Exit::Done)) => {}
             Ok(Step::Next(failed)) => exit = failed,
             Ok(Step::Quit) => break,

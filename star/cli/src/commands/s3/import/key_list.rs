@@ -1,42 +1,41 @@
 //! Reads the file of `--keys`.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    fs::File,
-    io::{self, Read},
+    io,
     path::Path,
 };
 
+use star_core::bounded;
+
 use crate::error::CliError;
 
-const FILE_BYTES_MAX: u64 = 256 << 20;
+const FILE_BYTES_MAX: usize = 256 << 20;
 
 type Keys = BTreeMap<String, BTreeSet<String>>;
 
 /// Reads a file, or stdin for `-`. `buckets` are those on the command line.
 pub(super) fn read(path: &Path, buckets: &[String]) -> Result<Keys, CliError> {
-    let mut bytes = Vec::new();
-    let mut read = |input: &mut dyn Read| input.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
-    let size =
-        if path == Path::new("-") { read(&mut io::stdin()) } else { File::open(path).and_then(|mut it| read(&mut it)) };
-    let keys = match size {
-        Err(error) => Err(error.to_string()),
-        Ok(size) if size as u64 > FILE_BYTES_MAX => Err("it exceeds 256 MiB. Split it".to_owned()),
-        Ok(_) => parse(&bytes, buckets),
+    let bytes = if path == Path::new("-") {
+        bounded::read(io::stdin(), FILE_BYTES_MAX)
+    } else {
+        bounded::read_file(path, FILE_BYTES_MAX)
     };
+    let keys = bytes.map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes, buckets));
     keys.map_err(|why| CliError::usage(format!("cannot read keys from {}: {why}", path.display())))
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
-fn decode(bytes: &[u8]) -> Option<String> {
+fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
     let utf16 = |unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
-        (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok(),
+        (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<Cow<'_, str>, _>>().ok(),
         _ => None,
     };
     match bytes {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
         [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => str::from_utf8(bytes).ok().map(str::to_owned),
+        _ => str::from_utf8(bytes).ok().map(Cow::Borrowed),
     }
 }
 
@@ -44,13 +43,10 @@ fn parse(bytes: &[u8], buckets: &[String]) -> Result<Keys, String> {
     let text = decode(bytes).ok_or("it is neither UTF-8 nor UTF-16")?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     // Spaces belong to a key. With the separator NUL, so do line breaks.
-    let lines: Vec<_> = if text.contains('\0') {
-        text.split('\0').collect()
-    } else {
-        text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line)).collect()
-    };
+    let separator = if text.contains('\0') { '\0' } else { '\n' };
+    let lines = text.split(separator).map(|line| line.strip_suffix('\r').filter(|_| separator == '\n').unwrap_or(line));
     let mut keys = Keys::new();
-    for (line, number) in lines.into_iter().zip(1..).filter(|(line, _)| !line.is_empty()) {
+    for (line, number) in lines.zip(1..).filter(|(line, _)| !line.is_empty()) {
         let named = if let [bucket] = buckets { Some((bucket.as_str(), line)) } else { line.split_once('/') };
         let is_valid = |(bucket, key): &(&str, &str)| star_s3::check_bucket_name(bucket).is_ok() && !key.is_empty();
         let malformed = || format!("line {number} is not BUCKET/KEY. For plain keys, name one bucket after the URL");

@@ -1,0 +1,14 @@
+//! Limits that hold while input is read and parsed, before its memory is spent. `docs/reference/limits.md` lists their values.
+//!
+//! A limit of size alone is not enough: two bytes of JSON or TOML can become a node of several hundred.
+
+mod collections;
+pub mod json;
+mod read;
+#[cfg(feature = "server")]
+pub mod toml;
+
+pub use self::{
+    collections::{list, map},
+    read::{SMALL_FILE_BYTES_MAX, read, read_file, read_line, read_text},
+};

@@ -1,0 +1,407 @@
+"""Sends each parser of the network and of users' files an input past each limit, under caps on memory and time."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import repeat
+from pathlib import Path
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+from threading import Thread
+
+import pytest
+from checks import KIB, MIB
+from gateway import ADMIN, STAR, Gateway, single
+from memory_limit import heap_bytes, memory_limit
+from ports import free_ports
+from raw_http import Request
+from signer import UNSIGNED_TRAILER, Signer
+from times import LONG_LEASE_MS, TIMEOUT, wait_until
+
+#: The cap on each process. The kernel enforces it where the tests may create a cgroup.
+CAP_BYTES = 384 * MIB
+#: The cap on the CPU time of a refusal, in a build without optimization.
+CAP_SECONDS = 10
+#: The server's largest value is 16 MiB, so a message of this size fits a frame, but no value.
+LONG = 22 * MIB
+REQUEST, RESPONSE, PEER, CONTROL, LOCAL, GATEWAY = 1, 2, 4, 5, 8, 9
+
+
+@dataclass
+class Site:
+    """A server without keys, with its admin port, and a gateway with a store of its own."""
+
+    pid: int
+    port: int
+    admin_port: int
+    gateway: Gateway
+    directory: Path
+
+
+#: Sends an input, and returns the refusal, and the memory that it took beyond the input's own bytes on the wire.
+Attempt = Callable[[Site], tuple[bytes, int]]
+Input = Callable[[], bytes]
+
+
+def status_bytes(pid: int, name: str) -> int:
+    return int(Path(f"/proc/{pid}/status").read_text().split(f"{name}:")[1].split()[0]) * KIB
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def exchange(pid: int, port: int, data: bytes) -> tuple[bytes, int]:
+    """Sends bytes to a process, and returns the start of its response, and how far its memory grew beyond them."""
+    # This resets the peak.
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    before, began = status_bytes(pid, "VmHWM") - status_bytes(pid, "RssFile"), cpu_seconds(pid)
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT) as link:
+        # The process may refuse and close before it has read everything.
+        with suppress(ConnectionError):
+            link.sendall(data)
+        response = link.recv(4 * KIB)
+    assert cpu_seconds(pid) - began < CAP_SECONDS
+    return response, status_bytes(pid, "VmHWM") - status_bytes(pid, "RssFile") - before - len(data)
+
+
+def framed(text: bytes) -> bytes:
+    return struct.pack(">Q", len(text)) + text
+
+
+def compact(kind: int, header: bytes, frame_id: int = 1, tail_bytes: int = 0) -> bytes:
+    return struct.pack("<BBHIIQ", 0xA7, kind, 1, len(header), tail_bytes, frame_id) + header
+
+
+def many(element: bytes, count: int) -> bytes:
+    """Returns a list in postcard, whose length takes three bytes."""
+    return bytes([count & 127 | 128, count >> 7 & 127 | 128, count >> 14]) + element * count
+
+
+def filled(template: str, element: bytes, size: int) -> bytes:
+    """Replaces the `@` of a template by about `size` bytes of an element."""
+    start, _, end = template.encode().partition(b"@")
+    return start + element * (size // len(element)) + end
+
+
+def numbered(pattern: bytes, count: int) -> bytes:
+    return b"".join(pattern % number for number in range(count))
+
+
+def native(data: Input) -> Attempt:
+    return lambda site: exchange(site.pid, site.port, data())
+
+
+def message(template: str, element: bytes, size: int = LONG) -> Attempt:
+    return native(lambda: framed(filled(template, element, size)))
+
+
+def admin(method: str, headers: dict[str, str], body: bytes = b"") -> Attempt:
+    def attempt(site: Site) -> tuple[bytes, int]:
+        usual = {"host": f"127.0.0.1:{site.admin_port}", "x-star-console": "1"}
+        return exchange(site.pid, site.admin_port, Request(method, "/api/keys", usual | headers, body).head() + body)
+
+    return attempt
+
+
+def s3(make: Callable[[Signer], Request]) -> Attempt:
+    def attempt(site: Site) -> tuple[bytes, int]:
+        request = make(Signer(site.gateway))
+        return exchange(site.gateway.pid, site.gateway.port, request.head() + request.body)
+
+    return attempt
+
+
+def s3_body(method: str, target: str, template: str, element: bytes, size: int, **headers: str) -> Attempt:
+    named = {name.replace("_", "-"): value for name, value in headers.items()}
+    return s3(lambda signer: signer.request(method, target, filled(template, element, size), named))
+
+
+@contextmanager
+def stub(reply: Callable[[bytes], Iterator[bytes]]) -> Iterator[int]:
+    """Runs a server that responds to the start of each request, and provides its port."""
+
+    class Handler(BaseRequestHandler):
+        def handle(self) -> None:
+            # The client disconnects once it has refused the response.
+            with suppress(ConnectionError):
+                for piece in reply(self.request.recv(MIB)):
+                    self.request.sendall(piece)
+                self.request.shutdown(socket.SHUT_WR)
+                while self.request.recv(MIB):
+                    pass
+
+    with ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+def http(body: Input | None) -> Callable[[bytes], Iterator[bytes]]:
+    """Returns a stub's reply with this body, or with an endless one."""
+
+    def reply(_: bytes) -> Iterator[bytes]:
+        yield b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n"
+        yield from [body()] if body else repeat(b" " * MIB)
+
+    return reply
+
+
+def results(request: bytes) -> Iterator[bytes]:
+    """Responds to a compact request with a million results."""
+    yield compact(RESPONSE, b"\5" + many(b"\2\0", 1_000_000), int.from_bytes(request[12:20], "little"))
+
+
+def command(
+    line: str, file: Input = bytes, reply: Callable[[bytes], Iterator[bytes]] | None = None, name: str = "in/input"
+) -> Attempt:
+    """Runs `star` on the gateway's store, or Python for a line that begins with `import`. Its stdin is endless.
+
+    The file `name` holds `file`, and `PORT` is the port of a stub that sends `reply`.
+    """
+
+    def attempt(site: Site) -> tuple[bytes, int]:
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=site.directory)))
+            # This also makes `in` the folder of a Triton model.
+            (directory / "in/1").mkdir(parents=True)
+            (directory / "in/1/model.py").touch()
+            (directory / name).write_bytes(file())
+            words = line.replace("PORT", str(stack.enter_context(stub(reply)) if reply else 0)).split()
+            program = [STAR, *words] if words[0].startswith("--") else site.gateway.star_command(*words)
+            program = [sys.executable, "-c", line] if words[0] == "import" else program
+            limit = stack.enter_context(memory_limit(CAP_BYTES))
+            zeros, output = stack.enter_context(open("/dev/zero")), stack.enter_context(tempfile.TemporaryFile())
+            program = limit.command(*program) if limit.group else program
+            process = stack.enter_context(
+                subprocess.Popen(
+                    program, cwd=directory, env=ADMIN.environment(), stdin=zeros, stdout=output, stderr=output
+                )
+            )
+            stack.callback(process.kill)
+            peak, deadline = 0, time.monotonic() + TIMEOUT
+            while process.poll() is None:
+                # A process that has just ended has no memory.
+                with suppress(IndexError):
+                    peak = max(peak, heap_bytes(process.pid))
+                assert peak < CAP_BYTES and cpu_seconds(process.pid) < CAP_SECONDS and time.monotonic() < deadline
+                time.sleep(0.002)
+            output.seek(0)
+            refusal = output.read(4 * KIB)
+            assert process.returncode > 0, refusal
+            return refusal, peak
+
+    return attempt
+
+
+def export(name: str, content: Input, entries: int = 0) -> Attempt:
+    """Imports an IAM export in which one file has this content."""
+
+    def archive() -> bytes:
+        files = {"users.json": b"{}", "policies.json": b"{}", "groups.json": b"{}", name: content()}
+        with zipfile.ZipFile(buffer := io.BytesIO(), "w", zipfile.ZIP_DEFLATED, compresslevel=1) as writer:
+            for path, text in (files | dict.fromkeys(map(str, range(entries)), b"")).items():
+                writer.writestr(path, text)
+        return buffer.getvalue()
+
+    return command("keys import-minio in/input", archive)
+
+
+def text(template: str, element: bytes, size: int) -> Input:
+    return lambda: filled(template, element, size)
+
+
+def header_of(content: bytes) -> bytes:
+    return len(content).to_bytes(8, "little") + content
+
+
+SET, DELETE = '{"type":"SET","key":"k",', "/star?delete"
+FORM = '--b\r\ncontent-disposition: form-data; name="a"\r\n\r\n@'
+IMPORT, SMALL = "s3 import http://127.0.0.1:PORT", "larger than 2 MiB"
+REDIS = (
+    '--set cluster.servers=[{name="a",addr="127.0.0.1:PORT"}] --set control.backend=redis '
+    "--set control.redis_url=redis://127.0.0.1:PORT --set control.redis_password_file=/dev/zero"
+)
+PUSH = "import starstore.huggingface.sources as s, pathlib; s.Folder(pathlib.Path('in'), False)"
+TENSORS = "import starstore.tensorfile as t; t.decode(memoryview(open('in/input', 'rb').read()))"
+
+#: Each row has the input, a part of the refusal, and the most memory in MiB.
+TABLE: dict[str, tuple[Attempt, str, int]] = {
+    # JSON requests.
+    "json size": (native(lambda: framed(bytes(25 * MIB))), "the limit is 25165824", 0),
+    "json length": (native(lambda: struct.pack(">Q", 1 << 50)), "the limit is 25165824", 12),
+    "json keys": (message('{"type":"GET","keys":[@"k"]}', b'"k",'), "keys is 1024", 12),
+    "json entries": (message('{"type":"SET","entries":[@{}]}', b"{},"), "keys is 1024", 12),
+    "json entry as text": (message('{"type":"SET","entries":["@"]}', b"\x7f"), "more than 1 MiB", 12),
+    "json key": (message('{"type":"GET","key":"\\n@"}', b"k"), "more than 1 MiB", 12),
+    "json long keys": (message('{"type":"GET","keys":[@"k"]}', b'"%s",' % (b"k" * 60_000)), "16 MiB of them", 12),
+    "json type": (message('{"type":"@"}', b"\x7f"), "more than 1 MiB", 12),
+    "json number as text": (message('{"type":"LIST","limit":"@"}', b"\x7f"), "more than 1 MiB", 12),
+    "json shards": (message('{"type":"LIST","stars":[@0]}', b"0,"), "list elements", 12),
+    "json unknown name": (message(SET + '"\\n@":1}', b"n"), "more than 1 MiB", 12),
+    "json unknown field": (message(SET + '"x":[@0]}', b"[],"), "list elements", 12),
+    "json null fields": (message(SET + '@"value":1}', b'"x":null,'), "list elements", 12),
+    "json nesting": (message(SET + '"value":@', b"["), "levels of nesting", 12),
+    "json value": (message(SET + '"value":"\\n@"}', b"v"), "value_bytes_max", 12),
+    "json base64": (message(SET + '"value_b64":"@"}', b"AAAA"), "value_bytes_max", 12),
+    "json entry's value": (message('{"type":"SET","entries":[{"key":"k","value":"@"}]}', b"v"), "value_bytes_max", 12),
+    "json metadata": (
+        native(lambda: framed(b'{"type":"PUT","metadata":{%s"":""}}' % numbered(b'"%x":"",', 90_000))),
+        "at most 8 KiB",
+        12,
+    ),
+    # Compact frames of clients, servers and gateways.
+    "compact length": (native(lambda: compact(REQUEST, b"", tail_bytes=1 << 31)), "the limit is 25165824", 12),
+    "compact header": (native(lambda: compact(REQUEST, bytes(3 * MIB))), "the message has", 12),
+    "compact keys": (native(lambda: compact(REQUEST, b"\4" + many(b"\0", 2_000_000))), "the limit is 1024", 12),
+    "compact entries": (native(lambda: compact(REQUEST, b"\5" + many(bytes(3), 690_000))), "the limit is 1024", 12),
+    "compact metadata": (
+        native(lambda: compact(REQUEST, b"\7\0\1k\0\0" + many(b"", 250_000) + numbered(b"\6%06d\0", 250_000))),
+        "too many elements",
+        12,
+    ),
+    "local header": (native(lambda: compact(LOCAL, bytes(3 * MIB))), "the message has", 12),
+    "gateway message": (native(lambda: compact(GATEWAY, bytes(MIB))), "bytes", 12),
+    "peer length": (native(lambda: compact(PEER, b"", tail_bytes=1 << 31)), "the limit is 25165824", 12),
+    "control leases": (
+        native(lambda: compact(CONTROL, b"\0\0\1\1k\0\0" + many(b"\0", 2_000_000))),
+        "too many elements",
+        12,
+    ),
+    # The admin port and the console.
+    "admin headers": (admin("GET", {"x": "x" * 100 * KIB}), " 431 ", 12),
+    "admin header count": (admin("GET", {f"x{number}": "" for number in range(200)}), " 431 ", 12),
+    "console body": (admin("POST", {}, b"[" * 300 * KIB), "more than 262144 bytes", 12),
+    # S3.
+    "s3 headers": (s3(lambda signer: signer.request("GET", "/", headers={"x": "x" * 100 * KIB})), " 431 ", 12),
+    "s3 header count": (s3_body("GET", "/", "", b" ", 0, **{f"x{n}": "x" for n in range(300)}), " 431 ", 12),
+    "xml size": (s3_body("POST", DELETE, "@", b" ", 5 * MIB), "MaxMessageLengthExceeded", 12),
+    "xml elements": (s3_body("POST", DELETE, "<a>@</a>", b"<a>" * 14 + b"</a>" * 14, MIB), "100000 elements", 20),
+    "xml nesting": (s3_body("POST", DELETE, "@", b"<a>", MIB), "16 levels", 12),
+    "xml entities": (s3_body("POST", DELETE, '<!DOCTYPE a [<!ENTITY b "@">]><a>&b;</a>', b"b", KIB), "DTD", 12),
+    "xml keys": (s3_body("POST", DELETE, "<Delete>@</Delete>", b"<Object><Key>k</Key></Object>", MIB), "1000", 20),
+    "bucket policy size": (s3_body("PUT", "/star?policy", "[@0]", b"[0],", 3 * MIB), "at most 20480 bytes", 12),
+    "bucket policy nesting": (s3_body("PUT", "/star?policy", "@", b"[", 10 * KIB), "recursion limit", 12),
+    "sts form": (s3_body("POST", "/", "@", b"a&", MIB, content_type="application/x-www-form-urlencoded"), "65536", 12),
+    "upload form": (
+        s3_body("POST", "/star", FORM, b"a", MIB, content_type="multipart/form-data; boundary=b"),
+        "65536",
+        12,
+    ),
+    "chunked trailer": (
+        s3(lambda signer: signer.chunked("/star/k", [b"v"], UNSIGNED_TRAILER, "x-amz-checksum-crc32:" + "A" * MIB)),
+        "aws-chunked",
+        12,
+    ),
+    # Responses of other servers.
+    "client's results": (
+        command("--connect 127.0.0.1:PORT get k --timeout 2s", reply=results),
+        "too many elements",
+        64,
+    ),
+    "import response size": (command(IMPORT, reply=http(None)), "exceeds 16777216 bytes", 112),
+    "import response elements": (command(IMPORT, reply=http(text("<a>@", b"<a/>", 15 * MIB))), "100000 elements", 112),
+    "import response nesting": (command(IMPORT, reply=http(text("@", b"<a>", MIB))), "16 levels", 80),
+    "triton response size": (command("model infer m --triton 127.0.0.1:PORT", reply=http(None)), "limit", 112),
+    # Files.
+    "configuration size": (command("--config /dev/zero config"), SMALL, 64),
+    "configuration values": (command("--config in/input config", text("a=[@]", b"1,", MIB)), "tokens", 64),
+    "configuration tables": (command("--config in/input config", text("a=[@]", b"{a.a.a=1},", 40_000)), "tables", 64),
+    "configuration nesting": (command("--config in/input config", text("a=@", b"[", 4000)), "recurs", 64),
+    "key file": (command("--key-file /dev/zero get k"), SMALL, 64),
+    "redis password": (
+        command(f"--config in/input {REDIS} server drain a", reply=http(bytes)),
+        SMALL,
+        64,
+    ),
+    "certificate": (command("s3 --listen 127.0.0.1:0 --tls-cert /dev/zero --tls-key /dev/zero"), SMALL, 80),
+    "source's ca": (command("s3 import https://127.0.0.1:PORT --ca-cert /dev/zero", reply=http(bytes)), SMALL, 80),
+    "credentials": (command("keys add k --read k/ --credentials -"), SMALL, 64),
+    "export of keys": (command("keys import /dev/zero"), SMALL, 64),
+    "key policy size": (command("keys add k --policy /dev/zero"), SMALL, 64),
+    "key policy values": (command("keys add k --policy in/input", text("[@0]", b"[0],", MIB)), "100000 values", 64),
+    "passphrase": (command("repo list --repo in --passphrase-file /dev/zero"), "4096", 64),
+    "site size": (command("apply -"), "larger than 16 MiB", 80),
+    "site values": (command("apply in/input", text("a=[@]", b"1,", 15 * MIB)), "tokens", 112),
+    "site tables": (command("apply in/input", text("a=[@]", b"{a.a.a=1},", MIB)), "tables", 64),
+    "site nesting": (command("apply in/input", text("a=@", b"[", 50_000)), "recurs", 64),
+    "site's policy file": (command("apply in/input", lambda: b'buckets.abc.policy_file="/dev/zero"'), "16 MiB", 80),
+    "site's policy": (command("apply in/input", text("buckets.abc.policy='[@0]'", b"[0],", 4 * MIB)), "values", 80),
+    "iam archive size": (command("keys import-minio in/input", text("PK@", b"\0", 17 * MIB)), "16 MiB", 80),
+    "iam archive entries": (export("x", bytes, 2000), "1000 entries", 64),
+    "iam unpacked size": (export("policies.json", text("@", b" ", 64 * MIB)), "larger than 16 MiB", 80),
+    "iam values": (export("policies.json", text('{"p":[@0]}', b"[0],", 15 * MIB)), "1000000 JSON values", 80),
+    "iam unknown field": (export("users.json", text('{"u":{"x":@', b"[", 15 * MIB)), "1000000 JSON values", 80),
+    "iam nesting": (export("policies.json", text('{"p":@', b"[", 100_000)), "not valid", 64),
+    "iam accounts": (export("users.json", lambda: b'{%s"":{}}' % numbered(b'"%d":{},', 400_000)), "10000 users", 80),
+    "list of keys": (command(f"{IMPORT} --keys -", reply=http(bytes)), "larger than 256 MiB", 320),
+    "backup": (command("restore -"), "not a Star backup", 80),
+    "history": (command("check /dev/zero"), "larger than 96 MiB", 160),
+    "shell script": (command("shell"), "larger than 96 MiB", 160),
+    "model input": (command("model infer m x=@/dev/zero"), "larger than 128 MiB", 192),
+    "model configuration size": (
+        command("model push m in", text("@", b" ", 3 * MIB), name="in/config.pbtxt"),
+        SMALL,
+        64,
+    ),
+    "model configuration nesting": (
+        command("model push m in", text("@", b"a{", MIB), name="in/config.pbtxt"),
+        "nest",
+        64,
+    ),
+    "model's json": (command(PUSH, text("[@0]", b"[],", 16 * MIB), name="in/config.json"), "JSON values", 112),
+    "safetensors header": (command(TENSORS, lambda: header_of(filled("[@0]", b"[],", 16 * MIB))), "JSON values", 112),
+}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory, port = tmp_path_factory.mktemp("parsers"), free_ports(2)
+    with ExitStack() as stack:
+        shm = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+        config = f"""
+            cluster.servers = [{{ name = "a", addr = "127.0.0.1:{port}" }}]
+            admin.listen = "127.0.0.1:{port + 1}"
+            store.directory = "{shm}"
+            control.lease_ttl_ms = {LONG_LEASE_MS}
+            limits.value_bytes_max = "16 MiB"
+            limits.memory_bytes_max = "128 MiB"
+        """
+        (directory / "server.toml").write_text(config)
+        words = [STAR, "--config", "server.toml", "serve", "--name", "a", "--until-stdin-closes"]
+        program = stack.enter_context(memory_limit(CAP_BYTES)).command(*words)
+        server = stack.enter_context(subprocess.Popen(program, cwd=directory, stdin=subprocess.PIPE))
+        gateway = stack.enter_context(single(directory, "--set", "limits.memory_bytes_max=256MiB"))
+        site = Site(server.pid, port, port + 1, gateway, directory)
+        wait_until(lambda: is_serving(site))
+        yield site
+
+
+def is_serving(site: Site) -> bool:
+    with suppress(ConnectionError):
+        request = framed(json.dumps({"type": "SET", "key": "k", "value": 1}).encode())
+        return b'"OK"' in exchange(site.pid, site.port, request)[0]
+    return False
+
+
+@pytest.mark.parametrize("name", TABLE)
+def test_an_input_past_a_limit_is_refused_within_the_caps(site: Site, name: str) -> None:
+    attempt, expected, mib = TABLE[name]
+    refusal, taken = attempt(site)
+    print(f"{name}: {taken / MIB:.0f} of {mib} MiB")
+    assert expected.encode() in refusal and taken < mib * MIB, (refusal, taken // MIB)
+    assert is_serving(site) and b" 200 " in s3(lambda signer: signer.request("GET", "/"))(site)[0]
