@@ -1,6 +1,6 @@
 //! Finds what an operator should change although no request suffers. Most remedies are a rolling restart, which waits for a healthy cluster.
 
-use super::{Problem, ProblemKind, cluster::Cluster, text::list};
+use super::{Problem, ProblemKind, cluster::Cluster, copies, text::list};
 use crate::status::{ServerStatus, Warning, WarningKind};
 
 pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
@@ -14,6 +14,7 @@ pub(super) fn find(cluster: &Cluster<'_>) -> Vec<Problem> {
         }));
     }
     advice.extend(journals_in_memory(cluster));
+    advice.extend(copies::one_copy(cluster));
     advice
 }
 

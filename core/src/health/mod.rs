@@ -4,6 +4,7 @@
 
 mod advice;
 mod cluster;
+mod copies;
 mod faults;
 mod outages;
 mod problem;
@@ -162,6 +163,7 @@ pub fn assess(probes: &[Probe<'_>]) -> Assessment {
     let quorum = Quorum::of(&cluster);
     let mut problems = outages::find(&cluster, quorum.as_ref());
     faults::detect(&cluster, quorum.as_ref(), &mut problems);
+    problems.extend(copies::below_minimum(&cluster));
     problems.sort_by(|one, other| (one.rank(), &one.servers).cmp(&(other.rank(), &other.servers)));
     explain_outage_by_address(&mut problems);
     upgrade::explain_outage(&mut problems);

@@ -81,6 +81,10 @@ pub enum ProblemKind {
     Upgrade,
     /// Advice: journals are on a memory file system.
     JournalInMemory,
+    /// Shards refuse writes, because they have fewer copies than the minimum.
+    BelowMinCopies,
+    /// Advice: shards have lost their other members, and acknowledge writes on one disk.
+    OneCopy,
 }
 
 /// What ends a problem.
@@ -113,6 +117,7 @@ impl ProblemKind {
             | Self::Address
             | Self::StoreFull
             | Self::FewReplicas
+            | Self::BelowMinCopies
             | Self::Slow
             | Self::Demoted
             | Self::Gateway
@@ -121,6 +126,7 @@ impl ProblemKind {
             Self::Certificate
             | Self::Maintenance
             | Self::FewServers
+            | Self::OneCopy
             | Self::ShortLease
             | Self::Clock
             | Self::JournalInMemory => (Level::Ok, Remedy::Operator),
@@ -187,7 +193,8 @@ impl Problem {
 
     fn impact(&self) -> Impact {
         match (self.kind, self.detail) {
-            (ProblemKind::StoreFull | ProblemKind::Upgrade, _) | (_, Some(Detail::FullMember)) => Impact::WritesFail,
+            (ProblemKind::StoreFull | ProblemKind::Upgrade | ProblemKind::BelowMinCopies, _)
+            | (_, Some(Detail::FullMember)) => Impact::WritesFail,
             (ProblemKind::Gateway, _) => Impact::GatewayFails,
             // Clients retry after `OVERLOADED`. A slow server may be its cause, and comes first.
             (ProblemKind::Slow | ProblemKind::Overloaded, _) => Impact::WritesWait,

@@ -33,9 +33,15 @@ impl Tolerance {
 
         let spare_copies = cluster.views().iter().map(copies).min().unwrap_or_default().saturating_sub(1);
         let spare_voters = quorum.map_or(usize::MAX, |quorum| voters.len().saturating_sub(quorum.majority()));
+        // Any running server can take over a copy, so writes need only that many servers.
+        let spare_for_writes = cluster.state.filter(|state| state.min_copies > 1).map_or(usize::MAX, |state| {
+            let usable = state.data_servers().filter(|one| cluster.is_alive(one) && !cluster.is_drained(one));
+            state.machines(usable.map(|one| one.id)).saturating_sub(state.min_copies)
+        });
         let server_limit = stars_are(&|view| copies(view) <= 1)
             .map(|stars| format!("{stars} on only one server"))
-            .or_else(|| (spare_voters == 0).then(|| format!("the control plane needs {}", text::list(&voters))));
+            .or_else(|| (spare_voters == 0).then(|| format!("the control plane needs {}", text::list(&voters))))
+            .or_else(|| (spare_for_writes == 0).then(|| "a write needs a copy on each data server".to_owned()));
 
         let zones = cluster.zones();
         let star_limit = zones.keys().find_map(|zone| {
@@ -49,7 +55,7 @@ impl Tolerance {
         });
         let lacks_intact_copy = cluster.views().iter().any(|view| copies(view) == 0);
         Self {
-            servers: spare_copies.min(spare_voters),
+            servers: spare_copies.min(spare_voters).min(spare_for_writes),
             lacks_intact_copy,
             server_limit,
             zone_limit: star_limit.or(voter_limit),

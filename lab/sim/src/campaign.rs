@@ -53,6 +53,8 @@ pub struct Campaign {
     pub settings: bool,
     /// Whether there is one more server, which is a witness.
     pub witness: bool,
+    /// Whether there are at least three servers, and the minimum of copies is automatic instead of 1.
+    pub min_copies: bool,
     /// Whether one server is slow or keeps losing its lease. In [`Mode::Links`] nothing else breaks then.
     pub sick: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
@@ -264,6 +266,10 @@ impl Campaign {
             subject = subject.with_ring(&mut random);
             settings.servers = settings.servers.max(3);
         }
+        if self.min_copies {
+            settings.has_min_copies = true;
+            settings.servers = settings.servers.max(3);
+        }
         if self.restart_joins {
             subject.join_timeout = std::time::Duration::from_millis(random.between(20, 200));
         }
@@ -355,6 +361,7 @@ impl Campaign {
             (self.parallel_moves, " --parallel-moves"),
             (self.settings, " --settings"),
             (self.witness, " --witness"),
+            (self.min_copies, " --min-copies"),
             (self.sick, " --sick"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),

@@ -4,6 +4,7 @@ mod checkers;
 mod craq;
 mod disaster;
 mod index_rules;
+mod min_copies;
 mod mixed;
 mod moves;
 mod object_rules;

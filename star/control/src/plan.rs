@@ -4,6 +4,7 @@
 //! installs it, which demands that nobody whose life in the views it ends holds a lease: see [`ended_lives`].
 //! The rules, with their table and the reasons, are in `DESIGN/planner.md`.
 
+mod copies;
 mod damaged;
 mod demotion;
 mod disaster;
@@ -26,6 +27,7 @@ mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use copies::{awaits_replacement, next_min_copies};
 pub(crate) use damaged::replace_damaged;
 pub use demotion::DemotionBug;
 pub(crate) use demotion::next_demotion;

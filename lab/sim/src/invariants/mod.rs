@@ -13,6 +13,7 @@ mod exactly_once;
 pub(crate) mod lease_exclusion;
 pub(crate) mod one_foundation;
 mod renumbered;
+mod two_copies;
 mod version_monotone;
 
 use star_core::{
@@ -41,6 +42,7 @@ pub(crate) struct Checks {
     agreement: agreement::Agreement,
     version_monotone: version_monotone::VersionMonotone,
     exactly_once: exactly_once::ExactlyOnce,
+    pub(crate) two_copies: two_copies::TwoCopies,
     /// `None` in a run without disasters.
     renumbered: Option<renumbered::Renumbered>,
     /// By server and star: the epoch of the latest resumption that it knew when it last committed.
@@ -95,6 +97,7 @@ impl Checks {
             agreement: agreement::Agreement::new(stars),
             version_monotone: version_monotone::VersionMonotone::default(),
             exactly_once: exactly_once::ExactlyOnce::default(),
+            two_copies: two_copies::TwoCopies::default(),
             renumbered: has_disasters.then(renumbered::Renumbered::default),
             resumed: Map::default(),
             promises: 0,

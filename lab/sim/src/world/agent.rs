@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use star_control::{
     AgentConfig, AgentError, CasOutcome, ClusterState, ControlEvent, Revision, ServerRecord, StoreFacts, View,
     agent::{Agent, Answer, Call, Effect, Found, Input, JournalFacts, PlacementPolicy, ServerReport},
+    settings::{ClusterSettings, Values},
 };
 use star_core::{
     ids::{Epoch, ServerId, StarId},
@@ -75,6 +76,10 @@ impl Steward {
         let mut agent = Agent::new(me, AgentConfig { cluster: "simulated".into(), plan, lease: settings.lease });
         if follower.is_some() {
             agent.set_settings(None);
+        } else if settings.has_min_copies {
+            let replace_after = Duration::from_nanos(settings.moves.map_or(0, |moves| moves.replace_after));
+            let values = Values::new(settings.replicas, replace_after);
+            agent.set_settings(Some(ClusterSettings { values, read_after: Revision(u64::MAX), ..Default::default() }));
         }
         agent.plant_settings_bug(settings.settings_bug);
         agent.plant_witness_bug(settings.witness_bug);

@@ -6,6 +6,7 @@
 mod agent;
 mod book;
 mod client;
+mod copies;
 mod damage;
 mod disaster;
 mod disk;

@@ -68,6 +68,10 @@ impl<M> Default for Outgoing<M> {
 }
 
 impl<M> Outgoing<M> {
+    pub(crate) fn sent(&self) -> &[Sent<M>] {
+        &self.sent
+    }
+
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = Sent<M>> + '_ {
         self.sent.drain(..)
     }

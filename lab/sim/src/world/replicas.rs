@@ -76,7 +76,8 @@ impl<S: Subject> World<S> {
         let replicas = if id.0 == 0 { *first_file } else { random.between(1, *first_file as u64) as usize };
         let replace_after = Duration::from_nanos(self.settings.moves.map_or(0, |moves| moves.replace_after));
         self.occasion_in(id, 0, Occasion::Settings(SettingsStep::Poll));
-        Some(Follower { file: Values::new(Some(replicas), replace_after), ..Follower::default() })
+        let min_copies = usize::from(!self.settings.has_min_copies);
+        Some(Follower { file: Values { replicas: Some(replicas), replace_after, min_copies }, ..Follower::default() })
     }
 
     pub(super) fn on_settings_step(&mut self, id: ServerId, step: SettingsStep) {

@@ -312,9 +312,13 @@ impl<S: Subject> World<S> {
             let Some(input) = self.input(id, arrival) else { continue };
             self.steps += 1;
             let node = self.servers[at].node.as_mut().ok_or("a server that is gone takes a turn")?;
+            let is_control = matches!(input, Input::Control(_));
+            let sent = effects.sent().len();
             node.step(now, input, &mut effects);
+            self.check_copies(id, is_control, &effects.sent()[sent..])?;
             self.record_expiry_times(id);
         }
+        let sent = effects.sent().len();
         let stars = u64::from(self.settings.stars);
         // A log can be cut only after its last snapshot.
         let takes_snapshots = self.settings.sync.is_some() && !self.settings.only_cuts;
@@ -338,6 +342,7 @@ impl<S: Subject> World<S> {
                 server.disk.resolve_missing_tail();
             }
         }
+        self.check_copies(id, false, &effects.sent()[sent..])?;
         self.dispatch(id, &mut effects)?;
         self.effects = effects;
         let server = &mut self.servers[at];

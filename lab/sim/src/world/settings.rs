@@ -38,6 +38,8 @@ pub struct Settings {
     pub files_differ: bool,
     /// Whether the last server is a witness.
     pub has_witness: bool,
+    /// Whether the minimum of copies is automatic. Otherwise it is 1, so that shards also continue on one server.
+    pub has_min_copies: bool,
     /// Inputs that the protocol takes until everything is healed and the end begins.
     pub steps: u64,
     /// How long the world runs until then at most.
@@ -239,6 +241,7 @@ impl Settings {
             replicas,
             files_differ: false,
             has_witness: false,
+            has_min_copies: false,
             steps: 4_000,
             time_max: 60 * SECOND,
             delay: (random.between(10_000, 100_000), delay_max),

@@ -12,13 +12,16 @@ use star_core::{
 use super::{Agent, AgentError, Answer, Call, ControlEvent, NEVER, Purpose, ServerReport, leases, outcome};
 use crate::{
     lease::LeaseConfig,
-    plan::{advanced, stopped},
+    plan::{advanced, awaits_replacement, stopped},
     plane::{CasOutcome, Lease},
     view::{ClusterState, ServerRecord, Standing, View},
 };
 
 /// The timeout of the whole handover, in lease periods.
 const HANDOVER_LEASES: u32 = 5;
+
+/// How long a server waits for a replacement without which writes would stop. Service managers commonly allow 30 s for a stop.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(20);
 
 /// The number of lease periods without a response from the control plane after which the handover is abandoned.
 const UNANSWERED_LEASES: u32 = 2;
@@ -39,6 +42,7 @@ pub(super) enum Handover {
     NotStarted,
     /// Other servers take over, star by star.
     Transferring {
+        began: Time,
         until: Time,
         /// The time of the last response from the control plane.
         answered: Time,
@@ -80,10 +84,14 @@ impl Agent {
     pub(super) fn drive_handover(&mut self, now: Time, report: &ServerReport) {
         let lease = self.config.lease;
         if matches!(self.handover, Handover::NotStarted) && report.leaves {
-            self.handover =
-                Handover::Transferring { until: now + lease.ttl * HANDOVER_LEASES, answered: now, next: now };
+            self.handover = Handover::Transferring {
+                began: now,
+                until: now + lease.ttl * HANDOVER_LEASES,
+                answered: now,
+                next: now,
+            };
         }
-        if let Handover::Transferring { until, answered, next } = self.handover {
+        if let Handover::Transferring { began, until, answered, next } = self.handover {
             let needs_handover =
                 |state: &ClusterState| has_successor(state, self.me.id) || must_announce_stop(state, self.me.id);
             let is_needed = self.knowledge.known().is_some_and(|(_, state)| needs_handover(state));
@@ -98,7 +106,7 @@ impl Agent {
             if !is_needed || !self.knowledge.holds_lease(now) || now >= until {
                 self.handover = Handover::Settling { until: now + lease.ttl * SETTLE_LEASES, next: now };
             } else if now >= next {
-                self.handover = Handover::Transferring { until, answered, next: NEVER };
+                self.handover = Handover::Transferring { began, until, answered, next: NEVER };
                 return self.ask(Purpose::HandOver(Pending::Leases), Call::Leases, Some(lease.useful()));
             }
         }
@@ -121,9 +129,18 @@ impl Agent {
 
     /// Returns whether the server has just begun to stop, and waits for others that have received the same request to record it.
     pub(super) fn delays_handover(&self, now: Time) -> bool {
-        let lease = self.config.lease;
-        let Handover::Transferring { until, .. } = self.handover else { return false };
-        self.me.durable && now + lease.ttl * HANDOVER_LEASES < until + handover_delay(lease)
+        let Handover::Transferring { began, .. } = self.handover else { return false };
+        self.me.durable && now < began + handover_delay(self.config.lease)
+    }
+
+    /// Returns whether the server keeps serving until another one has its copies, and then postpones the handover's timeout.
+    fn waits_for_replacement(&mut self, now: Time, state: &ClusterState, alive: &BTreeSet<ServerId>) -> bool {
+        let Handover::Transferring { began, until, .. } = &mut self.handover else { return false };
+        let waits = now < *began + REPLACEMENT_WAIT && awaits_replacement(state, self.me.id, alive);
+        if waits {
+            *until = now + self.config.lease.ttl * HANDOVER_LEASES;
+        }
+        waits
     }
 
     /// Returns whether the server has finished and recorded all work in the latest views of the stars that it still holds.
@@ -156,7 +173,7 @@ impl Agent {
             }
         };
         let lease = self.config.lease;
-        let Handover::Transferring { until, answered, next } = &mut self.handover else { return };
+        let Handover::Transferring { until, answered, next, .. } = &mut self.handover else { return };
         match is_finished {
             Ok(None) => return, // Another call is in flight.
             Ok(Some(false)) => *answered = now,
@@ -180,7 +197,7 @@ impl Agent {
         let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
         let alive = self.alive(state, leases);
         let state = Arc::clone(state);
-        let (next, is_last) = if self.delays_handover(now) {
+        let (next, is_last) = if self.delays_handover(now) || self.waits_for_replacement(now, &state, &alive) {
             (marked_stopping(&state, self.me.id), false)
         } else {
             next_handover_step(&state, self.me.id, &report.ready, &alive)

@@ -6,7 +6,7 @@ use star_core::{ids::ServerId, time::Time};
 
 use super::Agent;
 use crate::{
-    plan::{Placement, PlanConfig, without_witnesses},
+    plan::{Placement, PlanConfig, next_min_copies, without_witnesses},
     plane::Revision,
     settings::ClusterSettings,
     view::ClusterState,
@@ -49,6 +49,12 @@ impl Agent {
     /// Plants a bug, so that a test can show that it is detected.
     pub fn plant_settings_bug(&mut self, bug: Option<SettingsBug>) {
         self.settings_bug = bug;
+    }
+
+    /// Returns the state with another minimum of copies, if settings that were read after `revision` call for that.
+    pub(super) fn review_min_copies(&self, revision: Revision, state: &ClusterState) -> Option<ClusterState> {
+        let Source::Cluster(settings) = &self.settings else { return None };
+        next_min_copies(state, &settings.values).filter(|_| settings.read_after >= revision)
     }
 
     /// Returns the planner's inputs for the state at `revision`.

@@ -247,6 +247,7 @@ impl Agent {
             // The planner counts these as alive. Without a measurement, every star would fit on them.
             placement.spaces.unmeasured.extend(newcomers.difference(&alive));
         }
+        let with_min_copies = self.review_min_copies(revision, &state);
         let steps: &[_] = if self.delays_handover(now) { &[] } else { &report.ready };
         let awaits_full_stop = self.tending.awaits_full_stop(now, &state, &alive, handover_delay(self.config.lease));
         self.tending.renewals.update(asked, leases);
@@ -273,6 +274,7 @@ impl Agent {
             .or_else(|| reported_copies(&state, &self.me, !copies.log_ends.is_empty()))
             .or_else(|| clear_last_holders(&state, &alive))
             .or_else(|| record_offers(&state, me, report.offers.as_deref()?))
+            .or(with_min_copies)
             .or_else(|| advanced(&state, me, steps, &alive))
             .or_else(|| reported(&state, me, &impairments))
             .or_else(|| {

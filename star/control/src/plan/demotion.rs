@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use star_core::{ids::ServerId, view::Impairment};
 
-use super::{leave::full_membership, machines};
+use super::{copies::needs_copy, leave::full_membership, machines};
 use crate::view::{ClusterState, ServerRecord, View};
 
 /// The report of one machine may be about its own link.
@@ -81,12 +81,13 @@ fn is_reported(state: &ClusterState, server: &ServerRecord, was_demoted: bool, a
         && (was_demoted || views.peek().is_none() || views.any(is_majority))
 }
 
-/// Returns whether enough other machines can hold each star.
+/// Returns whether enough other machines can hold each star, and no writes wait for a copy.
 fn is_dispensable(state: &ClusterState, machine: &str, replicas: Option<usize>, alive: &BTreeSet<ServerId>) -> bool {
     let wanted = full_membership(state, replicas);
     let others = state.data_servers().filter(|server| server.machine_name() != machine).map(|server| server.id);
     let healthy = machines(state, others.filter(|id| alive.contains(id) && state.is_active(*id)));
-    wanted > members_min(wanted) && healthy >= members_min(wanted)
+    let least = members_min(wanted).max(state.min_copies);
+    wanted > least && healthy >= least && !state.stars.iter().any(|view| needs_copy(state, view))
 }
 
 #[cfg(test)]

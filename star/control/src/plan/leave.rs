@@ -80,7 +80,7 @@ pub fn stopped(state: &ClusterState, me: ServerId, alive: &BTreeSet<ServerId>) -
 
 /// Has servers that are about to end, are demoted, or whose disks are in trouble leave all their views at once, where another serving
 /// member stays. A holder with a degraded disk leaves only if at least half of the wanted members serve without it. A demoted one needs
-/// [`members_min`].
+/// [`members_min`]. None is asked if that would stop the writes: a stopping server then decides by itself, with [`stopped`].
 pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BTreeSet<ServerId>) {
     let stopping = stopping(state);
     if !stopping.is_empty() {
@@ -90,7 +90,8 @@ pub(super) fn stop(state: &mut ClusterState, replicas: Option<usize>, alive: &BT
             (false, true) => wanted.div_ceil(2),
             (false, false) => members_min(wanted),
         };
-        let needed: BTreeMap<ServerId, usize> = stopping.iter().map(|id| (*id, needed(*id))).collect();
+        let needed: BTreeMap<ServerId, usize> =
+            stopping.iter().map(|id| (*id, needed(*id).max(state.min_copies))).collect();
         ask_all_to_leave(state, &stopping, alive, |id, staying| needed.get(&id).is_some_and(|least| staying >= *least));
     }
 }

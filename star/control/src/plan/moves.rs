@@ -59,7 +59,7 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
             _ if !neighbours(state, &staying).is_empty() => surplus(),
             Ordering::Less => None,
             // The planner that adds the replacement decides when a drained member leaves.
-            _ if goal.placement.adds_no_members => None,
+            _ if goal.placement.adds_no_members || copies < state.min_copies => None,
             Ordering::Greater if !goal.placement.keeps_surplus => {
                 view.members.iter().copied().find(|id| !state.is_active(*id)).or_else(surplus)
             }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::ids::{ServerId, StarId};
 
-use super::{fit::Spaces, join::takes_replicas, machines, named, places, reach::reaches_all_that_stay};
+use super::{
+    copies::needs_copy, fit::Spaces, join::takes_replicas, machines, named, places, reach::reaches_all_that_stay,
+};
 use crate::view::{ClusterState, Past, Standing, View};
 
 /// The planner's further input. The default replaces absent members at once, and treats all servers as equal.
@@ -47,7 +49,7 @@ impl Placement {
     }
 
     /// Returns the absent servers for which a star waits instead of being copied. It waits for nobody if that would hold up the drain
-    /// of a member. With only one copy left, it waits only for those of `no_copy`.
+    /// of a member, or its writes. With only one copy left, it waits only for those of `no_copy`.
     pub(super) fn awaited(
         &self,
         state: &ClusterState,
@@ -57,7 +59,7 @@ impl Placement {
     ) -> Vec<ServerId> {
         let Some(expected) = self.expected.as_ref().filter(|expected| !expected.is_empty()) else { return Vec::new() };
         let has_drain = view.members.iter().any(|id| is_draining(state, *id));
-        if has_drain {
+        if has_drain || needs_copy(state, view) {
             return Vec::new();
         }
         let has_more_copies =

@@ -1,0 +1,76 @@
+//! Two copies: an acknowledged write is on two servers, so that the loss of any one disk does not lose it.
+//!
+//! A copy that a fault has destroyed still counts, because that was the one lost disk. A copy that its server discards does not.
+//! A server that is fetching the shard again is exempt: a catch-up replaces its uncommitted writes.
+
+use star_core::{
+    collections::Map,
+    ids::{Epoch, Seq, ServerId, StarId},
+};
+
+use crate::subject::Glance;
+
+/// The epochs in which a shard was created and last resumed. Only seqs of one history compare.
+type History = (Epoch, Epoch);
+
+/// One server's copy of one shard.
+#[derive(Clone, Copy, Debug, Default)]
+struct Holding {
+    history: History,
+    /// The incarnation of the server, and its `ready`, at the last step.
+    last: (u64, Seq),
+    /// The last write that counts as being there.
+    counted: Seq,
+}
+
+/// The acknowledged writes of each shard, and their copies.
+#[derive(Debug, Default)]
+pub(crate) struct TwoCopies {
+    acknowledged: Map<StarId, (History, Seq)>,
+    holdings: Map<(StarId, ServerId), Holding>,
+}
+
+impl TwoCopies {
+    /// Records a server's copy after a step. `may_discard`: the step may replace the copy's last writes.
+    pub(crate) fn observe(
+        &mut self,
+        (star, server): (StarId, ServerId),
+        life: u64,
+        glance: &Glance,
+        may_discard: bool,
+    ) -> Result<(), String> {
+        let history = (glance.founded, glance.resumed);
+        let holding = self.holdings.entry((star, server)).or_default();
+        let before = *holding;
+        let is_same = before.history == history;
+        let discards = is_same && before.last.0 == life && glance.ready < before.last.1 && !may_discard;
+        let counted = if is_same && !discards { before.counted.max(glance.ready) } else { glance.ready };
+        *holding = Holding { history, last: (life, glance.ready), counted };
+        let is_needed = |(of, seq): &(History, Seq)| *of == history && (counted.next()..=before.counted).contains(seq);
+        if discards && self.acknowledged.get(&star).is_some_and(is_needed) {
+            return self.check(star, &format!("server {server} discards"));
+        }
+        Ok(())
+    }
+
+    /// Records that a server has acknowledged a write in the step after which it was [observed](Self::observe).
+    pub(crate) fn acknowledge(&mut self, star: StarId, server: ServerId, glance: &Glance) -> Result<(), String> {
+        let acknowledged = self.acknowledged.entry(star).or_default();
+        let new = ((glance.founded, glance.resumed), glance.committed);
+        if new <= *acknowledged {
+            return Ok(());
+        }
+        *acknowledged = new;
+        self.check(star, &format!("server {server} acknowledges"))
+    }
+
+    fn check(&self, star: StarId, event: &str) -> Result<(), String> {
+        let (history, seq) = self.acknowledged.get(&star).copied().unwrap_or_default();
+        let has_write = |holding: &Holding| holding.history == history && holding.counted >= seq;
+        let copies = self.holdings.iter().filter(|((of, _), holding)| *of == star && has_write(holding)).count();
+        if copies < 2 {
+            return Err(format!("two copies: {event} seq {seq} of shard {star}, which one lost disk would lose"));
+        }
+        Ok(())
+    }
+}
