@@ -5,7 +5,7 @@ use crate::layout::PAGE_BYTES;
 /// Blocks larger than this get room of their own.
 pub(super) const SMALL_BYTES_MAX: usize = PAGE_BYTES / 4;
 /// Blocks up to this size find their class in a table.
-const TABLE_BYTES_MAX: usize = 2048;
+pub(super) const TABLE_BYTES_MAX: usize = 2048;
 const STEPS: [(usize, usize); 4] = [(256, 16), (512, 32), (1024, 64), (TABLE_BYTES_MAX, 128)];
 /// The smallest block: a head of 24 bytes and a key of up to 24.
 const SMALLEST_BYTES: usize = 48;

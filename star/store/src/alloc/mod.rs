@@ -8,6 +8,7 @@ mod alone;
 mod classes;
 mod extents;
 mod growth;
+mod mixed;
 mod range_set;
 mod release;
 mod room;
@@ -22,6 +23,7 @@ pub(crate) use alone::pages_of;
 use classes::{CLASS_BYTES, CLASSES, class_of};
 use extents::{Extents, PAGE_UNITS, UNIT_BYTES};
 pub(crate) use growth::{Backing, GUARD_BYTES};
+use mixed::MixedPage;
 use range_set::RangeSet;
 use room::Emptying;
 pub(crate) use room::{Window, cost_of};
@@ -42,6 +44,8 @@ pub(crate) struct Allocator {
     /// Slabs of no page, to be used again.
     idle: Vec<u32>,
     classes: [Class; CLASSES],
+    /// The pages that hold blocks of several classes.
+    mixed: BTreeMap<usize, MixedPage>,
     /// The large blocks: first unit and units.
     large: BTreeMap<u64, u64>,
     /// The first units of the large blocks that are aligned, and so begin within that unit.
@@ -103,6 +107,7 @@ impl Allocator {
             slabs: Vec::new(),
             idle: Vec::new(),
             classes: [Class { first: NONE, spare: NONE }; CLASSES],
+            mixed: BTreeMap::new(),
             large: BTreeMap::new(),
             aligned: BTreeSet::new(),
             emptying: Vec::new(),
@@ -130,9 +135,14 @@ impl Allocator {
 
     /// Estimates the free bytes that moving blocks cannot join: each size class keeps one page that is partly filled.
     pub(crate) fn stranded_bytes(&self) -> u64 {
+        self.partly_filled().map(|(bytes, _)| bytes).sum::<u64>().min(self.stranded_bytes_limit())
+    }
+
+    /// Returns the free bytes and the number of each page from which a class allocates next, unless it is empty.
+    fn partly_filled(&self) -> impl Iterator<Item = (u64, usize)> {
         let slabs = self.classes.iter().filter_map(|class| self.slabs.get(class.first as usize));
         let free_bytes = |slab: &Slab| usize::from(slab.blocks - slab.used) * CLASS_BYTES[usize::from(slab.class)];
-        slabs.filter(|slab| slab.used > 0).map(free_bytes).sum::<usize>() as u64
+        slabs.filter(|slab| slab.used > 0).map(move |slab| (free_bytes(slab) as u64, slab.page as usize))
     }
 
     /// The most bytes that may be in use.
@@ -154,8 +164,12 @@ impl Allocator {
     pub(crate) fn allocate_beyond_limit(&mut self, bytes: usize) -> Option<usize> {
         let offset = match self.try_allocate(bytes) {
             Some(offset) => offset,
-            None if self.replenish(bytes) => self.try_allocate(bytes)?,
-            None => return None,
+            None if self.replenish(bytes)
+                && let Some(offset) = self.try_allocate(bytes) =>
+            {
+                offset
+            }
+            None => self.allocate_mixed(class_of(bytes)?)?,
         };
         self.used_bytes += rounded(bytes);
         Some(offset)
@@ -191,6 +205,9 @@ impl Allocator {
             let large = self.large.range(extents::units_of_page(page));
             return large.map(|(unit, _)| self.offset_of_large(*unit)).collect();
         };
+        if let Some(mixed) = self.mixed.get(&page) {
+            return mixed.blocks_from(bytes_min).map(|at| page * PAGE_BYTES + at).collect();
+        }
         let bytes = CLASS_BYTES[usize::from(slab.class)];
         let taken = |block: &usize| slab.map[block / 64] >> (block % 64) & 1 == 1;
         let blocks = (0..usize::from(slab.blocks)).filter(|_| bytes >= bytes_min).filter(taken);
@@ -204,7 +221,7 @@ impl Allocator {
             return false;
         }
         let claimed = match class_of(bytes) {
-            Some(class) => self.claim_small(class, offset),
+            Some(class) => self.claim_small(class, offset) || self.claim_mixed(class, offset),
             None => {
                 let (unit, lead) = ((offset / UNIT_BYTES) as u64, offset % UNIT_BYTES);
                 bytes += lead;
@@ -234,7 +251,10 @@ impl Allocator {
             slab => slab,
         };
         let found = &self.slabs[slab as usize];
-        if usize::from(found.class) != class || found.map[block / 64] >> (block % 64) & 1 == 1 {
+        if usize::from(found.class) != class
+            || self.mixed.contains_key(&page)
+            || found.map[block / 64] >> (block % 64) & 1 == 1
+        {
             return false;
         }
         self.take_block(slab, Some(block));
@@ -252,12 +272,15 @@ impl Allocator {
         };
         self.used_bytes -= rounded(bytes);
         let index = self.slab_of_page[offset / PAGE_BYTES];
+        let was_full = self.slabs[index as usize].used == self.slabs[index as usize].blocks;
+        if was_full && !self.mixed.is_empty() && self.set_mixed(offset / PAGE_BYTES, offset % PAGE_BYTES, None) {
+            return;
+        }
         let slab = &mut self.slabs[index as usize];
         let block = (offset % PAGE_BYTES) / CLASS_BYTES[class];
         debug_assert!(slab.map[block / 64] >> (block % 64) & 1 == 1, "a block is given back once");
         slab.map[block / 64] &= !(1 << (block % 64));
         slab.first_word = slab.first_word.min((block / 64) as u8);
-        let was_full = slab.used == slab.blocks;
         slab.used -= 1;
         let empty = slab.used == 0;
         if !self.emptying.is_empty() && self.is_emptying((offset / UNIT_BYTES) as u64) {

@@ -64,6 +64,30 @@ fn one_block_that_comes_and_goes_does_not_move_a_page() {
     assert_eq!(allocator.allocate(100), Some(first));
 }
 
+/// A page for each class would take all of such an area. Its blocks are then claimed in another order, as after a restart.
+#[test]
+fn a_small_area_fills_with_blocks_of_all_sizes() {
+    for (area, bytes_max) in [(1 << 20, 300), (1 << 20, 1000), (1 << 20, 16_000), (2 << 20, 4000), (AREA, 16_000)] {
+        let mut next = sizes(5);
+        let mut allocator = Allocator::new(area);
+        let mut held = fill(&mut allocator, || 48 + next(bytes_max));
+        let used = allocator.used_bytes();
+        assert!(used * 100 >= area as u64 * 75, "{used} of {area} bytes, in blocks of up to {bytes_max}");
+        held.sort_unstable();
+        let listed: Vec<usize> = (0..area / PAGE_BYTES).flat_map(|page| allocator.blocks_from(page, 0)).collect();
+        assert!(listed.iter().eq(held.iter().map(|(offset, _)| offset)));
+        assert!(held.windows(2).all(|pair| pair[0].0 + pair[0].1 <= pair[1].0), "nothing is given twice");
+
+        held.sort_by_cached_key(|_| next(1 << 20));
+        let mut again = Allocator::new(area);
+        assert!(held.iter().all(|(offset, bytes)| again.claim(*offset, *bytes) && !again.claim(*offset, *bytes)));
+        for allocator in [&mut allocator, &mut again] {
+            held.iter().for_each(|(offset, bytes)| allocator.free(*offset, *bytes));
+            assert!(allocator.allocate(area).is_some(), "all of it is one piece again");
+        }
+    }
+}
+
 /// A mix of sizes churned for a long time: what is asked for still fills most of the area before the first refusal.
 #[test]
 fn fragmentation_is_bounded() {
