@@ -293,7 +293,7 @@ impl ServerStatus {
         // A server that is in no star yet waits for its first ones, unless it is drained.
         let is_active = self.cluster.as_ref().is_some_and(|cluster| cluster.is_active(self.id));
         let wanted = if mine.is_empty() && is_active { stars.len() } else { mine.len() };
-        if serving < wanted {
+        if serving < wanted || self.cluster.as_ref().is_some_and(|cluster| cluster.lacks_guards) {
             return Readiness::Joining { serving, wanted };
         }
         Readiness::Ready { serving, leading: mine.iter().filter(|view| view.leader == self.id).count() }

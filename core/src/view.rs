@@ -33,6 +33,9 @@ pub struct ClusterState {
     pub servers: Vec<ServerRecord>,
     /// The view of each star, in the order of their ids; all of them from the first document on.
     pub stars: Vec<View>,
+    /// Whether buckets of an earlier release may lack their guards. Servers then refuse native writes that may be in a bucket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_guards: bool,
     /// The latest disaster recovery, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,

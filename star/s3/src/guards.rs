@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use star_client::StarClient;
 use tracing::warn;
 
 use crate::{S3Error, error::Code, store::Store};
@@ -15,24 +14,19 @@ const REPAIR_EVERY: Duration = Duration::from_secs(3600);
 
 /// Sets the guard of each bucket that has rules, and removes those of the others. It writes only what differs.
 ///
-/// The client needs admin rights. A bucket whose record is damaged, or has an unknown format, stays as it is.
-pub async fn repair(client: &StarClient) -> Result<(), S3Error> {
-    let store = Store::new(client.clone());
+/// A bucket whose record is damaged, or has an unknown format, stays as it is.
+async fn repair(store: &Store) -> Result<(), S3Error> {
     let names = store.bucket_names().await?;
     let results = stream::iter(&names).map(|name| store.align_guard(name)).buffer_unordered(BUCKETS_IN_FLIGHT);
     let results: Vec<_> = results.collect().await;
     results.into_iter().filter_map(Result::err).find(|error| error.code != Code::InternalError).map_or(Ok(()), Err)
 }
 
-/// Repairs the guards periodically. `after_attempt` runs after the first attempt.
-pub(crate) async fn keep_repaired(client: &StarClient, after_attempt: impl FnOnce()) {
-    let mut after_attempt = Some(after_attempt);
+/// Repairs the guards periodically.
+pub(crate) async fn keep_repaired(store: &Store) {
     let mut was_failing = false;
     loop {
-        let result = Box::pin(repair(client)).await;
-        if let Some(call) = after_attempt.take() {
-            call();
-        }
+        let result = Box::pin(repair(store)).await;
         if let Some(error) = result.as_ref().err().filter(|_| !was_failing) {
             warn!(%error, "cannot check that the servers know which buckets have rules; the gateway keeps trying");
         }

@@ -24,7 +24,7 @@ pub mod decoders;
 pub mod direct;
 pub mod embedded;
 mod error;
-pub mod guards;
+mod guards;
 mod http;
 pub mod http_server;
 pub mod import;

@@ -7,6 +7,7 @@ mod hosts;
 mod journal;
 mod key_index;
 mod local;
+mod migrate;
 mod options;
 mod peer_protocol;
 mod plane;
@@ -140,6 +141,7 @@ impl Drop for StarServer {
 fn companions(
     server: &mut Server<Node>,
     plane: ControlPlane,
+    credentials: Credentials,
     retirement: Option<Retirement>,
     index_switch: Option<IndexSwitch>,
     confirmation: Option<Confirmation>,
@@ -158,13 +160,14 @@ fn companions(
             confirmation.iter().for_each(|confirmation| confirmation.on_cluster_change(cluster));
         }
     };
+    let upgrade = migrate::guard_old_buckets(plane.client.clone(), credentials, cluster.clone());
     let follow_switch = index_switch.map(|switch| switch.follow(plane.client.clone(), cluster));
     let report = plane::report(plane, trouble, server.handle());
     let task = async move {
         if let Some(follow_switch) = follow_switch {
-            tokio::join!(report, follow_switch);
+            tokio::join!(report, upgrade, follow_switch);
         } else {
-            report.await;
+            tokio::join!(report, upgrade);
         }
     };
     Companions { listener: Box::new(listener), task: Box::pin(task) }

@@ -8,6 +8,7 @@ use std::{
 use star_control::{Claim, Plane, StoreFacts};
 use star_core::{
     gateways::Registry,
+    security::Credentials,
     server::{Server, make_room},
 };
 use star_host::{Company, ControlPlane, Host, HostError, HostOptions, OnOtherStars, PlacementOptions, new_incarnation};
@@ -183,6 +184,7 @@ impl PreparedServer {
             .clone()
             .map(|findings| -> OnOtherStars { Box::new(move |stars| Finding::Other(stars).report(&findings)) });
         let plane = self.host.plane.clone();
+        let credentials = Credentials::server(&self.host.company.security);
         let retirement = Retirement::for_host(&self.host);
         let companions = move |server: &mut Server<Node>| {
             // This is the only place that sets it, so it cannot fail.
@@ -199,7 +201,7 @@ impl PreparedServer {
             if let Some(registry) = self.gateways {
                 server.track_gateways(registry);
             }
-            companions(server, plane, retirement, self.index_switch, self.confirmation, self.findings)
+            companions(server, plane, credentials, retirement, self.index_switch, self.confirmation, self.findings)
         };
         Host::start_with_assumed_stars(self.listener, self.host, move || self.node, companions, on_other_stars)
     }

@@ -31,6 +31,7 @@ const EVERY_FIELD: &str = r#"{
         "resumed": {"epoch": 3, "seq": 6}, "resumed_order": 2, "past": [{"e": 3, "m": [0]}], "last_holders": [0],
         "may_lack_writes": true
     }],
+    "lacks_guards": true,
     "recovery": {
         "id": 5, "epoch": 3, "generation": 2, "survivors": ["a"], "awaited": ["a.1"], "accepts_loss": true,
         "stars": {"0": {"e": 2, "h": ["a"]}}
@@ -63,6 +64,7 @@ fn the_document_of_each_release_is_converted_whole() {
         let state = ClusterState::decode(line.as_bytes()).unwrap();
         let mut expected = without_levels(serde_json::from_str(line).unwrap());
         expected["format"] = json!(4);
+        expected["lacks_guards"] = json!(true);
         if release == "0.1.1" {
             expected["servers"][0]["may_be_durable"] = json!(true);
         }
@@ -89,6 +91,7 @@ fn the_marks_in_unreachable_become_fields() {
         let document =
             |format: u32| json!({"format": format, "cluster": "c-1", "servers": [record(0), record(1)], "stars": []});
         let (mut old, mut new) = (document(3), document(4));
+        new["lacks_guards"] = json!(true);
         old["servers"][1]["unreachable"] = unreachable;
         new["servers"][1].as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         assert_eq!(decode(&old), decode(&new));

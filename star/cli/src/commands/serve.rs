@@ -1,13 +1,13 @@
 //! `star serve`: one server in the foreground.
 
-use std::{convert::Infallible, io::Read, os::unix::fs::MetadataExt, time::Duration};
+use std::{io::Read, os::unix::fs::MetadataExt};
 
 use clap::Args;
-use star::{ServerOptions, StarClient, StarServer, StartError, Transport};
+use star::{ServerOptions, StarServer, StartError};
 use star_core::config::{Backend, Config, Located, is_in_memory, system_file};
 use star_journal::is_given_up;
 use tokio::sync::oneshot;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use super::server::recover::only_server;
 use crate::{
@@ -20,9 +20,6 @@ use crate::{
     settings,
     signals::Signals,
 };
-
-const GUARD_TIMEOUT: Duration = Duration::from_secs(10);
-const GUARD_RETRY_AFTER: Duration = Duration::from_millis(100);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -131,9 +128,6 @@ pub(super) fn serve(
     let admin = AdminPort::start(admin)?;
     let failure = FailureFile::new(&config.service.directory, &config.cluster.name, name);
     failure.remove();
-    // Releases without guards recorded no protocol number either.
-    let is_upgrade = options.protocol_file.as_ref().is_some_and(|file| !file.exists())
-        && options.journal.iter().chain([&options.store_path]).any(|path| path.exists());
     let started = loop {
         match StarServer::start_on(listener.try_clone()?, options.clone()) {
             Err(StartError::OtherProtocol(_)) => {}
@@ -163,31 +157,11 @@ pub(super) fn serve(
     })?;
     admin.set_started();
     options.store_path.parent().into_iter().for_each(private_files::exclude_from_git);
-    let outcome = runtime.block_on(async {
-        tokio::select! {
-            outcome = wait(&server, signals, until_stdin_closes) => outcome,
-            never = Box::pin(guard_old_buckets(config, server.addr())), if is_upgrade => match never {},
-        }
-    });
+    let outcome = runtime.block_on(wait(&server, signals, until_stdin_closes));
     let outcome = outcome.map_err(|error| failure.record(error));
     drop(admin);
     server.stop();
     outcome
-}
-
-/// Makes the servers refuse native writes in the buckets with rules that an earlier release has stored, even if no gateway starts.
-async fn guard_old_buckets(config: &Config, addr: &str) -> Infallible {
-    let mut options = connection::options(config, GUARD_TIMEOUT, Transport::Tcp);
-    options.network.credentials = config.admin_credentials();
-    let attempt = async || {
-        let client = StarClient::connect(&[addr.to_owned()], options.clone()).await?;
-        Ok::<_, CliError>(star_s3::guards::repair(&client).await?)
-    };
-    while let Err(error) = attempt().await {
-        debug!(error = error.message(), "cannot set the guards of the buckets yet");
-        tokio::time::sleep(GUARD_RETRY_AFTER).await;
-    }
-    std::future::pending().await
 }
 
 /// Gives the servers of one host consecutive ports, in the order of the configuration.

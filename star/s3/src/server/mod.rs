@@ -16,16 +16,14 @@ use std::{
     rc::Rc,
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Duration,
 };
 
-use star_client::{ClientError, Options, Spool, StarClient};
+use star_client::{ClientError, Options, Spool};
 use star_core::memory::{self, Consumer};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{Notify, mpsc, watch},
+    sync::{mpsc, watch},
     task::{LocalSet, spawn_local},
-    time::timeout,
 };
 use tracing::error;
 
@@ -40,8 +38,6 @@ use crate::{Keys, Settings, access_log::audit, api::cors, guards, http::xml::Ele
 const AUTOMATIC_THREADS_MAX: usize = 8;
 /// For each thread: those that write temporary files, and resolve names.
 const BLOCKING_THREADS_MAX: usize = 4;
-/// How long a start waits for the buckets' guards. The gateway must also serve a cluster that lacks some shards.
-const GUARDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -141,9 +137,6 @@ impl Gateway {
             let report = report.clone();
             gateway.spawn(format!("s3-{index}"), async move || {
                 let worker = Worker::connect(shared, &addrs, options).await;
-                if let (0, Ok(worker)) = (index, &worker) {
-                    start_guarding(worker.store.client.clone()).await;
-                }
                 report.send(worker.as_ref().err().cloned()).ok();
                 drop(report);
                 let Ok(worker) = worker else { return };
@@ -154,7 +147,8 @@ impl Gateway {
                     let worker = Rc::clone(&worker);
                     spawn_local(async move {
                         let expire = lifecycle::scan::run(&worker.store, worker.shared.settings.lifecycle_day);
-                        tokio::join!(Box::pin(expire), Box::pin(worker.store.keep_measuring()));
+                        let repair = guards::keep_repaired(&worker.store);
+                        tokio::join!(Box::pin(repair), Box::pin(expire), Box::pin(worker.store.keep_measuring()));
                     });
                 }
                 worker.run(accepted).await;
@@ -191,15 +185,6 @@ impl Gateway {
     pub fn stop(self) {
         drop(self);
     }
-}
-
-/// Starts to keep the buckets' guards repaired, and waits for the first attempt.
-async fn start_guarding(client: StarClient) {
-    let attempted = Rc::new(Notify::new());
-    let notifier = Rc::clone(&attempted);
-    spawn_local(async move { guards::keep_repaired(&client, || notifier.notify_one()).await });
-    // The task logs a failure.
-    timeout(GUARDS_WITHIN, attempted.notified()).await.ok();
 }
 
 impl Drop for Gateway {
