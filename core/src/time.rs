@@ -22,6 +22,22 @@ impl Time {
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+
+    /// Returns the first whole second that is over half a second away. Jobs that repeat by it share their wake-ups.
+    #[must_use]
+    pub fn next_second(self) -> Self {
+        const SECOND: u64 = 1_000_000_000;
+        Self(self.0.saturating_add(SECOND + SECOND / 2) / SECOND * SECOND)
+    }
+}
+
+/// The time of day of a cluster, in milliseconds since 1970. A minority of wrong clocks changes neither field.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterTime {
+    /// The time to store, and to count a lifetime from. In doubt it is late.
+    pub now_ms: u64,
+    /// The time to compare a deadline with: a majority of the clocks has reached it. In doubt it is early, down to 0.
+    pub reached_ms: u64,
 }
 
 impl Add<Duration> for Time {

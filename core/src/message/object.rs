@@ -133,6 +133,8 @@ pub enum ObjectRequest {
         /// Names the write, so that it takes effect once.
         request_id: RequestId,
     },
+    /// Asks for the cluster's time.
+    Time,
 }
 
 /// What a write stores beside an object's bytes.
@@ -202,7 +204,7 @@ pub enum ReadPart {
 }
 
 impl ObjectRequest {
-    /// Returns the key whose star serves the request; `None` if it is about several stars.
+    /// Returns the key whose star serves the request; `None` if it is about several stars, or none.
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::Put { key, .. }
@@ -213,7 +215,7 @@ impl ObjectRequest {
             | Self::SetGuard { key, .. }
             | Self::Read { key, .. }
             | Self::ReadChunk { key, .. } => Some(key),
-            Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } => None,
+            Self::Scan { .. } | Self::DeletePrefix { .. } | Self::ListWithin { .. } | Self::Time => None,
         }
     }
 
@@ -230,7 +232,8 @@ impl ObjectRequest {
             | Self::ReadChunk { .. }
             | Self::Scan { .. }
             | Self::DeletePrefix { .. }
-            | Self::ListWithin { .. } => None,
+            | Self::ListWithin { .. }
+            | Self::Time => None,
         }
     }
 
@@ -290,6 +293,8 @@ pub enum ObjectResponse {
         /// Whether objects with the prefix may be left.
         more: bool,
     },
+    /// The cluster's time.
+    Time(crate::time::ClusterTime),
 }
 
 impl From<ObjectResponse> for ResponseBody {

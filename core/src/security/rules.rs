@@ -159,6 +159,7 @@ fn check_object_request(caller: &Caller<'_>, request: &mut ObjectRequest) -> Dec
             caller.scope(request_id);
             ensure(rights.admin, || Forbidden::ActAsGateway)
         }
+        ObjectRequest::Time => Ok(()),
         ObjectRequest::CheckSpace { key, .. } => caller.check_read_or_add(key.as_str()),
         ObjectRequest::Read { key, .. } | ObjectRequest::ReadChunk { key, .. } => {
             caller.check(Verb::Read, key.as_str())

@@ -14,7 +14,6 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
-const SECOND: Duration = Duration::from_secs(1);
 
 /// For how long no tick is skipped after another thread has requested a turn. Paced work on the disks continues with the ticks.
 const BACKGROUND_WORK_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -54,7 +53,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
         let late = if is_due { Duration::ZERO } else { timer.tick().await.elapsed() };
         last_tick = shared.clock.now();
         if last_tick >= next_second {
-            next_second = (next_second + SECOND).max(last_tick + SECOND / 2);
+            next_second = last_tick.next_second();
             expire_connections(&shared);
             shared.each_second.notify_waiters();
         }

@@ -3,25 +3,23 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use star_control::{ClusterState, ServerRecord, View};
+use star_control::{ClusterState, ServerRecord, Standing, View};
 use star_core::{
     ids::{Epoch, Incarnation, RequestId, ServerId},
     key::Key,
     message::{Condition, ObjectRequest, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
-    object::Run,
+    object::{Expiry, Run},
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore, Store},
     time::Time,
 };
 use star_protocol::{Control, IndexBug, Message, NodeConfig, ObjectBug};
-use star_sim::{campaign::Star, world::settings::MS};
+use star_sim::{campaign::Star, subject::Subject, world::settings::MS};
 
 const VALUE: Bytes = Bytes::from_static(b"value");
 const HOUR_MS: u64 = 3_600_000;
 /// The lifetime of objects, and the delay of garbage collection.
 const SHORT_MS: u64 = 100;
-/// Longer than a server uses a report of a peer's clock.
-const REPORTS_OUTDATED_MS: u64 = 6_000;
 
 /// Three servers of one star. Server 0 leads it at first.
 pub(crate) struct Net {
@@ -30,6 +28,8 @@ pub(crate) struct Net {
     now_ms: u64,
     /// What each wall clock showed at the start.
     clocks_ms: [u64; 3],
+    /// Whether the reports of clocks get lost.
+    drops_clocks: bool,
     wire: Vec<(u16, u16, Message)>,
     /// The links whose messages stay on the wire.
     pub(crate) stalled: Vec<(u16, u16)>,
@@ -38,17 +38,17 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    fn new(object_bug: Option<ObjectBug>) -> Self {
-        Self::of(|config| Star::new(NodeConfig { object_bug, ..config }, MemoryStore::new(1, 1 << 20)))
+    fn new(object_bug: Option<ObjectBug>, drops_clocks: bool) -> Self {
+        Self::of(drops_clocks, |config| Star::new(NodeConfig { object_bug, ..config }, MemoryStore::new(1, 1 << 20)))
     }
 
     pub(crate) fn with_keys_on_disk(index_bug: Option<IndexBug>) -> Self {
-        Self::of(|config| {
+        Self::of(false, |config| {
             Star::new(NodeConfig { index_bug, ..config }, MemoryStore::new(1, 1 << 20).with_keys_on_disk())
         })
     }
 
-    fn of(node: impl Fn(NodeConfig) -> Star) -> Self {
+    fn of(drops_clocks: bool, node: impl Fn(NodeConfig) -> Star) -> Self {
         let (incarnation, garbage_delay) = (Incarnation(1), Duration::from_millis(SHORT_MS));
         let config = |id| NodeConfig { garbage_delay, ..NodeConfig::new(ServerId(id), "", incarnation, 1) };
         let record = |id| ServerRecord { id: ServerId(id), incarnation, ..ServerRecord::default() };
@@ -57,6 +57,7 @@ impl Net {
             state: ClusterState { servers: (0..3).map(record).collect(), ..ClusterState::new("x-1", 1) },
             now_ms: 1_000,
             clocks_ms: [2 * HOUR_MS; 3],
+            drops_clocks,
             wire: Vec::new(),
             stalled: Vec::new(),
             requests: 0,
@@ -77,6 +78,7 @@ impl Net {
         node.check().expect("the server's invariants hold");
         for effect in effects {
             match effect {
+                Effect::Send { message, .. } if self.drops_clocks && Star::reported_time_ms(&message).is_some() => {}
                 Effect::Send { to, message } => self.wire.push((id, to.0, message)),
                 Effect::Reply { token, body, value } => drop(self.responses.insert(token.request, (body, value))),
             }
@@ -98,6 +100,13 @@ impl Net {
             (0..3).for_each(|id| self.step(id, Input::Tick));
         }
         self.deliver();
+    }
+
+    fn pass_seconds(&mut self, seconds: u64) {
+        let end_ms = self.now_ms + seconds * 1000;
+        while self.now_ms < end_ms {
+            self.settle();
+        }
     }
 
     pub(crate) fn resume_links(&mut self) {
@@ -168,8 +177,14 @@ fn put_short_lived(net: &mut Net) {
 
 #[track_caller]
 fn check(bug: ObjectBug, is_right: impl Fn(&mut Net) -> bool) {
-    assert!(is_right(&mut Net::new(None)), "the script fails without a bug");
-    assert!(!is_right(&mut Net::new(Some(bug))), "the script does not find {bug:?}");
+    check_from_start(bug, false, is_right);
+}
+
+/// With `drops_clocks`, the servers have just started, and know only their own clocks.
+#[track_caller]
+fn check_from_start(bug: ObjectBug, drops_clocks: bool, is_right: impl Fn(&mut Net) -> bool) {
+    assert!(is_right(&mut Net::new(None, drops_clocks)), "the script fails without a bug");
+    assert!(!is_right(&mut Net::new(Some(bug), drops_clocks)), "the script does not find {bug:?}");
 }
 
 /// Lets server 0 stamp a delete that nobody receives. Server 1 then leads, stamps `write`, and gets the delete afterwards.
@@ -237,11 +252,16 @@ fn a_condition_finds_no_object_after_the_deadline() {
 #[test]
 fn a_read_of_a_due_object_waits_until_the_leader_knows_enough_clocks() {
     for server in [0, 1] {
-        check(ObjectBug::ReadNotPostponed, |net| {
-            put_short_lived(net);
-            net.now_ms += REPORTS_OUTDATED_MS;
+        check_from_start(ObjectBug::ReadNotPostponed, true, |net| {
+            let mut options = WriteOptions::default();
+            options.expiry = Expiry::AtMs(HOUR_MS);
+            let key = Key::new("k");
+            let request_id = RequestId::Unnamed;
+            let put = ObjectRequest::Put { key, options, runs: Vec::new(), condition: Condition::Always, request_id };
+            net.ask(0, put.with_value(VALUE));
             let read = net.ask(server, get());
-            net.settle();
+            net.drops_clocks = false;
+            net.pass_seconds(2);
             net.responses[&read].0 == ResponseBody::NotFound
         });
     }
@@ -263,31 +283,79 @@ fn a_member_that_learns_of_a_commit_late_does_not_return_the_due_object() {
 
 #[test]
 fn a_server_with_a_slow_clock_waits_for_other_clocks_before_it_sets_a_deadline() {
-    check(ObjectBug::DeadlineWithoutMajority, |net| {
+    check_from_start(ObjectBug::DeadlineWithoutMajority, true, |net| {
         net.clocks_ms[1] -= HOUR_MS;
-        net.now_ms += REPORTS_OUTDATED_MS;
         let write = net.ask(1, put(Some(HOUR_MS / 2), Vec::new(), Condition::Always));
-        net.settle();
+        net.drops_clocks = false;
+        net.pass_seconds(2);
         net.is_stored(write)
     });
 }
 
 #[test]
 fn a_write_with_a_lifetime_is_refused_if_no_clocks_arrive() {
-    let mut net = Net::new(None);
-    net.stalled = vec![(0, 1), (2, 1)];
-    net.now_ms += REPORTS_OUTDATED_MS;
+    let mut net = Net::new(None, true);
     let write = net.ask(1, put(Some(HOUR_MS), Vec::new(), Condition::Always));
     (0..10).for_each(|_| net.settle());
     assert!(matches!(&net.responses[&write].0, ResponseBody::Error(failure) if failure.code.retry()));
 }
 
+/// Leaves the star to server 0, and writes an object that lives for half an hour.
+fn put_at_lone_member(net: &mut Net) {
+    let epoch = net.state.stars[0].epoch.next();
+    net.install(View { epoch, founded: Epoch(1), members: vec![ServerId(0)], ..View::default() });
+    net.pass_seconds(2);
+    let write = net.ask(0, put(Some(HOUR_MS / 2), Vec::new(), Condition::Always));
+    assert!(net.is_written(write));
+}
+
+/// Sets the clocks to their first time and `ahead_ms`, and returns whether the object survives that.
+fn survives(net: &mut Net, ahead_ms: [u64; 3]) -> bool {
+    net.clocks_ms = ahead_ms.map(|ahead_ms| 2 * HOUR_MS + ahead_ms);
+    net.pass_seconds(2);
+    let read = net.ask(0, get());
+    net.responses[&read].1 == VALUE
+}
+
+#[test]
+fn the_only_member_of_a_star_expires_by_the_clocks_of_all_servers() {
+    check(ObjectBug::OnlyMembersClocks, |net| {
+        put_at_lone_member(net);
+        survives(net, [HOUR_MS, 0, 0]) && !survives(net, [0, HOUR_MS, HOUR_MS])
+    });
+}
+
+#[test]
+fn the_last_report_of_a_server_that_is_down_outvotes_a_wrong_clock() {
+    check(ObjectBug::OnlyMembersClocks, |net| {
+        put_at_lone_member(net);
+        net.stalled = vec![(2, 0), (2, 1)];
+        net.pass_seconds(10);
+        net.clocks_ms[0] = HOUR_MS;
+        put_short_lived(net);
+        net.pass_seconds(1);
+        net.nodes[0].store().header_of(&Key::new("k")).is_none()
+            && net.nodes[0].cluster_time(Time(net.now_ms * MS)).reached_ms == 2 * HOUR_MS + net.now_ms
+    });
+}
+
+#[test]
+fn a_single_server_ignores_a_jump_unless_its_clock_was_certainly_behind() {
+    check(ObjectBug::JumpFollowed, |net| {
+        net.state.servers[1..].iter_mut().for_each(|server| server.standing = Standing::Removed);
+        put_at_lone_member(net);
+        let ignores = survives(net, [HOUR_MS, 0, 0]);
+        net.nodes[0].set_earliest_time(5 * HOUR_MS / 2);
+        ignores && !survives(net, [HOUR_MS, 0, 0])
+    });
+}
+
 #[test]
 fn one_wrong_clock_does_not_change_the_time_of_a_set() {
     for wrong_ms in [HOUR_MS, 3 * HOUR_MS] {
-        let mut net = Net::new(None);
+        let mut net = Net::new(None, false);
         net.clocks_ms[1] = wrong_ms;
-        (0..4).for_each(|_| net.settle());
+        net.pass_seconds(2);
         for server in [1, 0, 2] {
             assert_eq!(time_of_set(&mut net, server), Some(2 * HOUR_MS + net.now_ms));
         }

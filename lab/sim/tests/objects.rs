@@ -33,3 +33,21 @@ fn objects_and_deadlines_survive_power_failures_and_damaged_journals() {
         60,
     );
 }
+
+/// Every run with objects checks this property. These have the faults that make views small, or change the servers.
+#[test]
+fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
+    let plain = Campaign { objects: true, mode: Mode::Turnover, ..Campaign::default() };
+    let campaigns = [
+        Campaign { witness: true, servers: Some(2), ..plain },
+        Campaign { moves: true, servers: Some(5), ..plain },
+        Campaign { sick: true, mode: Mode::Churn, ..plain },
+        Campaign { disaster: true, journals: true, ..plain },
+        Campaign { late: true, mode: Mode::Kills, ..plain },
+    ];
+    for (campaign, seed) in campaigns.iter().flat_map(|campaign| (0..8).map(move |seed| (campaign, seed))) {
+        if let Err(failure) = campaign.run(seed) {
+            panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed));
+        }
+    }
+}

@@ -22,6 +22,7 @@ use star_core::{
     message::{Condition, ObjectRequest, ObjectResponse, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::{ByteRange, CHUNK_BYTES, ObjectInfo, Run, salted},
     store::Encoding,
+    time::ClusterTime,
 };
 use tokio::task::JoinSet;
 
@@ -42,6 +43,22 @@ const PAGE_BYTES_MAX: usize = 64 << 10;
 const DELETES_IN_FLIGHT: usize = 256;
 
 impl StarClient {
+    /// Returns the cluster's time of day, whatever this machine's clock shows.
+    ///
+    /// ```no_run
+    /// # async fn example(client: star_client::StarClient, deadline_ms: u64) -> Result<(), star_client::ClientError> {
+    /// let has_passed = deadline_ms <= client.time().await?.reached_ms;
+    /// # Ok(()) }
+    /// ```
+    pub async fn time(&self) -> Result<ClusterTime, ClientError> {
+        if let ResponseBody::Object(response) = self.call(ObjectRequest::Time.into()).await?.body
+            && let ObjectResponse::Time(time) = *response
+        {
+            return Ok(time);
+        }
+        Err(ClientError::unexpected("a response without the time"))
+    }
+
     /// Stores `value` of any size under `key`, with attributes and an expiry time, if `condition` holds.
     ///
     /// # Examples

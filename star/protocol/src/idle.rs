@@ -75,13 +75,16 @@ impl<S: Store> StarNode<S> {
     }
 
     fn needs_ticks(&self, replica: &Replica) -> bool {
-        let next_tick_ms = self.shared.wall_clock.own_ms(self.shared.now + IDLE_TICK);
+        let catalog = self.store.catalog(replica.star);
+        let next_tick_ms = || self.cluster_time(self.shared.now + IDLE_TICK).reached_ms;
         !replica.is_idle()
             || !replica.view.is_settled()
             || replica.view.is_lost()
             || replica.moved.is_removing()
             || matches!(replica.disk.attachment, Attachment::Requested(_) | Attachment::Snapshotting)
             || replica.disk.value_repairs.running().next().is_some()
-            || (replica.leads(self.config.me) && self.store.catalog(replica.star).due(next_tick_ms).next().is_some())
+            || (replica.leads(self.config.me)
+                && catalog.has_deadlines()
+                && catalog.due(next_tick_ms()).next().is_some())
     }
 }

@@ -183,6 +183,7 @@ impl<S: Store> StarNode<S> {
                     }
                     self.shared.journal.cluster(&cluster);
                     self.shared.probes.set_cluster(&cluster, self.config.me);
+                    self.choose_clocks();
                     self.send_wall_clock(effects);
                 }
             }
@@ -192,7 +193,10 @@ impl<S: Store> StarNode<S> {
                     self.set_incarnation(incarnation);
                 }
             }
-            Control::Plane(plane) => self.plane = Some(plane),
+            Control::Plane(plane) => {
+                self.plane = Some(plane);
+                self.choose_clocks();
+            }
             Control::Lease { until } => {
                 let before = self.shared.lease_until;
                 let now = self.shared.now;

@@ -92,11 +92,8 @@ impl<S: Store> StarNode<S> {
         plane
             .warnings
             .extend(storage.iter().flat_map(StorageStatus::warnings).map(|text| WarningKind::Other.with(text)));
-        // The members of an embedded control plane compare their clocks themselves.
-        if plane.backend == "redis" {
-            let skew = self.shared.wall_clock.skew_warning(self.shared.now);
-            plane.warnings.extend(skew.map(|text| WarningKind::ClockSkew.with(text)));
-        }
+        let of_clocks = self.shared.wall_clock.skew_warning(self.shared.now).or_else(|| self.stalled_expiry_warning());
+        plane.warnings.extend(of_clocks.map(|text| WarningKind::ClockSkew.with(text)));
         Some(plane)
     }
 

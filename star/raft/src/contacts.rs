@@ -1,4 +1,4 @@
-//! What a member's calls have shown about the others: which respond, how long that takes, and what their clocks read.
+//! What a member's calls have shown about the others: which respond, and how long that takes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +25,6 @@ const LEASE_ROUND_TRIPS_MIN: u32 = 6;
 /// A lease of this length also outlasts an election.
 const LEASE_ROUND_TRIPS: u32 = 12;
 const LEASE_STEP_MS: u128 = 500;
-
-const SKEW_MAX: Duration = Duration::from_secs(5);
-/// How long the comparison of two clocks counts.
-const SKEW_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The extremes of the durations that were recorded in the last two periods.
 #[derive(Clone, Copy, Debug, Default)]
@@ -84,15 +80,8 @@ struct State {
     delays: Recent,
     /// By the server's name.
     round_trips: BTreeMap<String, Recent>,
-    skews: BTreeMap<String, Skew>,
     /// Why the last probe of a server failed, by its name.
     obstacles: BTreeMap<String, Obstacle>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Skew {
-    at: Time,
-    ahead_ms: i64,
 }
 
 /// Why a server does not take part in the first start of the control plane.
@@ -141,25 +130,13 @@ impl Contacts {
         self.lock().delays.record(now, delay);
     }
 
-    /// Records the response to an announcement. `ahead_ms`: this server's clock at its arrival, less the time that it carries.
+    /// Records the response to an announcement.
     ///
     /// A round trip beyond the `limit` of calls includes a stall of this process, which says nothing about later responses.
-    pub(crate) fn on_round_trip(
-        &self,
-        now: Time,
-        server: &str,
-        round_trip: Duration,
-        limit: Duration,
-        ahead_ms: Option<i64>,
-    ) {
+    pub(crate) fn on_round_trip(&self, now: Time, server: &str, round_trip: Duration, limit: Duration) {
         let mut state = self.lock();
         state.delays.record(now, round_trip.min(limit));
         entry(&mut state.round_trips, server.to_owned()).or_default().record(now, round_trip);
-        if let Some(ahead_ms) = ahead_ms {
-            // The other clock was read at an unknown moment of the round trip.
-            let ahead_ms = ahead_ms - ahead_ms.clamp(0, round_trip.as_millis() as i64);
-            entry(&mut state.skews, server.to_owned()).insert_entry(Skew { at: now, ahead_ms });
-        }
     }
 
     pub(crate) fn set_obstacle(&self, server: &str, obstacle: Option<Obstacle>) {
@@ -185,7 +162,7 @@ impl Contacts {
         self.lock().delays.longest(now).min(LIMIT_MAX)
     }
 
-    /// Returns what an operator should change: a lease that is too short for the network, or a clock.
+    /// Returns what an operator should change: a lease that is too short for the network.
     pub(crate) fn warnings(&self, now: Time, lease: Duration) -> Vec<Warning> {
         let state = self.lock();
         let round_trips = state.round_trips.iter().filter_map(|(server, recent)| Some((recent.shortest(now)?, server)));
@@ -199,19 +176,7 @@ impl Contacts {
                 round_trip.as_millis()
             )
         });
-        let current = state.skews.iter().filter(|(_, skew)| now.since(skew.at) < SKEW_VALID_FOR);
-        let largest = current.max_by_key(|(_, skew)| skew.ahead_ms.unsigned_abs());
-        let of_clock = largest.filter(|(_, skew)| u128::from(skew.ahead_ms.unsigned_abs()) > SKEW_MAX.as_millis());
-        let of_clock = of_clock.map(|(server, Skew { ahead_ms, .. })| {
-            let direction = if *ahead_ms > 0 { "ahead of" } else { "behind" };
-            format!(
-                "its clock is {} s {direction} that of {server}, which affects expiry, certificates and S3 signatures: \
-                 synchronize the clocks, as with NTP",
-                (ahead_ms.unsigned_abs() + 500) / 1000
-            )
-        });
-        let of_lease = of_lease.map(|text| WarningKind::ShortLease.with(text));
-        of_lease.into_iter().chain(of_clock.map(|text| WarningKind::ClockSkew.with(text))).collect()
+        Vec::from_iter(of_lease.map(|text| WarningKind::ShortLease.with(text)))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -229,7 +194,7 @@ mod tests {
     fn only_a_round_trip_that_is_always_long_needs_a_longer_lease() {
         let contacts = Contacts::default();
         let now = Time::ZERO + PERIOD;
-        let record = |ms| contacts.on_round_trip(now, "b", Duration::from_millis(ms), LIMIT_MAX, None);
+        let record = |ms| contacts.on_round_trip(now, "b", Duration::from_millis(ms), LIMIT_MAX);
         (1..ROUND_TRIPS_MIN).for_each(|_| record(250));
         assert!(contacts.warnings(now, LEASE).is_empty());
         record(900);
@@ -239,17 +204,5 @@ mod tests {
         record(1);
         assert!(contacts.warnings(now, LEASE).is_empty());
         assert_eq!(contacts.delay(now), Duration::from_millis(900));
-    }
-
-    #[test]
-    fn a_late_response_is_no_clock_skew() {
-        let warnings = |round_trip_s, ahead_ms| {
-            let contacts = Contacts::default();
-            contacts.on_round_trip(Time::ZERO, "b", Duration::from_secs(round_trip_s), LIMIT_MAX, Some(ahead_ms));
-            Warning::join(&contacts.warnings(Time::ZERO, LEASE)).unwrap_or_default()
-        };
-        assert_eq!(warnings(20, 20_000), "");
-        assert!(warnings(0, 20_000).contains("20 s ahead of that of b"));
-        assert!(warnings(20, -20_000).contains("20 s behind that of b"));
     }
 }

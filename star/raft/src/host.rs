@@ -200,7 +200,7 @@ impl RaftHost {
         })
     }
 
-    /// Returns what an operator should change: a lease that is too short for the network, or a clock that differs from another's.
+    /// Returns what an operator should change: a lease that is too short for the network.
     pub fn warnings(&self) -> Vec<Warning> {
         let Some(service) = self.0.current.service() else { return Vec::new() };
         service.network.contacts.warnings(PlaneClock::now(), service.options.ttl_max)

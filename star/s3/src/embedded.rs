@@ -47,6 +47,11 @@ impl Service {
         buckets::summaries(&self.worker.store.client).await
     }
 
+    /// Returns the cluster's time in milliseconds since 1970.
+    pub async fn now_ms(&self) -> Result<u64, S3Error> {
+        Ok(self.worker.store.time().await?.now_ms)
+    }
+
     /// Rolls back the next keys behind `after`, with the rights of `caller`. The first page is behind the empty text.
     pub async fn roll_back(&self, caller: &Arc<AccessKey>, rollback: &Rollback, after: &str) -> Result<Page, S3Error> {
         Box::pin(api::rollback::page(&self.worker, caller, self.client_ip, rollback, after)).await

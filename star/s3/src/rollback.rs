@@ -3,7 +3,7 @@
 
 use chrono::DateTime;
 use serde::Serialize;
-use star_core::{Clock, config::units::parse_duration};
+use star_core::config::units::parse_duration;
 
 use crate::http::text::iso_time;
 
@@ -23,9 +23,9 @@ pub struct Rollback {
 }
 
 impl Rollback {
-    /// Describes a rollback that begins now.
-    pub fn new(bucket: String, prefix: String, to_ms: u64, dry_run: bool) -> Self {
-        Self { bucket, prefix, to_ms, began_ms: Clock.unix_ms().saturating_sub(1), dry_run }
+    /// Describes a rollback that begins at the cluster's time `now_ms`.
+    pub fn new(bucket: String, prefix: String, to_ms: u64, now_ms: u64, dry_run: bool) -> Self {
+        Self { bucket, prefix, to_ms, began_ms: now_ms.saturating_sub(1), dry_run }
     }
 }
 

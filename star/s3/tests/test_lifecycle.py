@@ -163,3 +163,28 @@ def test_a_locked_version_never_expires(s3: S3) -> None:
     bucket.put_object_legal_hold(Key="k", VersionId=held, LegalHold={"Status": "OFF"})
     wait_until(lambda: held not in bucket.versions())
     assert [bucket.read("k", VersionId=version) for version in locked[:2]] == [b"data"] * 2
+
+
+def test_native_objects_from_before_a_rule_count_their_days_from_it(lifecycle_gateway: Gateway, bucket: Bucket) -> None:
+    file = lifecycle_gateway.directory / "ancient-file"
+    file.write_text("native")
+    os.utime(file, (1, 1))
+    for key in ("short/file", "long/file"):
+        lifecycle_gateway.star("cp", str(file), f"star://{bucket.name}/{key}")
+    lifecycle_gateway.native().set(f"{bucket.name}/short/value", b"native")
+    apply_rules(bucket, rule("long/", Expiration={"Days": NEVER}), rule("short/", **EXPIRE))
+    wait_until(lambda: bucket.keys() == ["long/file"])
+
+
+def test_a_lock_ends_the_lifetime_of_an_object_from_before_versioning(
+    lifecycle_gateway: Gateway, bucket: Bucket
+) -> None:
+    store = lifecycle_gateway.native()
+    for key in ("held", "retained", "untouched"):
+        store.set(f"{bucket.name}/{key}", b"native", ttl=NEVER)
+    bucket.set_versioning()
+    bucket.put_object_lock_configuration(ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    bucket.put_object_legal_hold(Key="held", LegalHold={"Status": "ON"})
+    bucket.put_object_retention(Key="retained", Retention={"Mode": "COMPLIANCE", "RetainUntilDate": from_now(days=9)})
+    infos = [store.stat(f"{bucket.name}/{key}") for key in ("held", "retained", "untouched")]
+    assert [info and info.expires is not None for info in infos] == [False, False, True]

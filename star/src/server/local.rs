@@ -184,8 +184,13 @@ impl LocalService<Node> for StoreService {
     fn end_turn(&mut self, now: Time, node: &mut Node, answer: &mut dyn FnMut(Token, &ResponseBody)) {
         self.service.follow(node);
         if now.since(self.looked) >= LOOK_EVERY {
-            self.looked = now;
+            if std::mem::replace(&mut self.looked, now) == Time::ZERO {
+                // Without that time, every jump of the clock is ignored.
+                node.set_earliest_time(program_time_ms().unwrap_or(0));
+            }
             node.set_wall_clock(Clock.now(), Clock.unix_ms());
+            let reached_ms = node.cluster_time(now).reached_ms;
+            node.store_mut().set_expiry_time(reached_ms);
             if star_core::planted::is_planted("set-without-time") {
                 node.plant_set_without_time();
             }
@@ -241,6 +246,12 @@ impl Watcher {
         missed |= !self.wants_service && !service.is_whole();
         is_due.then_some(ResponseBody::Notices { notices, missed, next })
     }
+}
+
+/// Returns when this program's file was written. A machine that has started with an earlier time has a wrong clock.
+fn program_time_ms() -> Option<u64> {
+    let modified = std::fs::metadata("/proc/self/exe").ok()?.modified().ok()?;
+    Some(modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis() as u64)
 }
 
 fn refuse(error: &RoomError) -> ResponseBody {

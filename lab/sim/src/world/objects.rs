@@ -117,10 +117,14 @@ impl<S: Subject> World<S> {
         let (Some(objects), Some(node)) = (&mut self.objects, server.node.as_mut().and_then(S::as_star_mut)) else {
             return;
         };
-        node.set_wall_clock(now, objects.clocks.time_ms(id, self.now));
-        if !self.healing {
+        let unix_ms = objects.clocks.time_ms(id, self.now);
+        if self.healing {
+            // A single server would ignore the last jump.
+            node.set_earliest_time(unix_ms);
+        } else {
             objects.reservations[usize::from(id.0)].reserve(node, server.life, &objects.settings);
         }
+        node.set_wall_clock(now, unix_ms);
     }
 
     /// Prepares for an input of a server.
@@ -143,20 +147,34 @@ impl<S: Subject> World<S> {
         }
     }
 
+    /// Returns the servers that a server knows, and the time that it takes their majority to have reached.
+    fn cluster_time(&self, id: ServerId) -> Option<(Vec<ServerId>, u64)> {
+        let server = &self.servers[usize::from(id.0)];
+        let node = server.node.as_ref().filter(|_| self.objects.is_some()).and_then(S::as_star)?;
+        let servers = node.cluster()?.present().map(|record| record.id).collect();
+        Some((servers, node.cluster_time(server.clock(self.now)).reached_ms))
+    }
+
     /// Records what a server may expire now, if it leads a star. Views change within a turn, so this follows each input.
     pub(super) fn record_expiry_times(&mut self, id: ServerId) {
+        let Some((servers, reached_ms)) = self.cluster_time(id) else { return };
         let node = self.servers[usize::from(id.0)].node.as_ref().and_then(S::as_star);
         let (Some(objects), Some(node)) = (&mut self.objects, node) else { return };
-        for view in node.replicas().iter().map(|replica| replica.view()) {
-            if view.leader == id && view.is_member(id) {
-                objects.clocks.record_view(self.now, view.star, &view.members);
-            }
-        }
+        let views = node.replicas().iter().map(|replica| replica.view());
+        let led: Vec<StarId> =
+            views.filter(|view| view.leader == id && view.is_member(id)).map(|view| view.star).collect();
+        objects.clocks.record_server(self.now, &servers, &led, reached_ms);
     }
 
     /// Checks a server's objects after its turn.
     pub(super) fn check_objects(&mut self, id: ServerId) -> Result<(), String> {
         self.record_expiry_times(id);
+        if let Some((objects, (servers, reached_ms))) = self.objects.as_ref().zip(self.cluster_time(id)) {
+            objects
+                .clocks
+                .check_reached(self.now, &servers, reached_ms)
+                .map_err(|what| format!("server {id}: {what}"))?;
+        }
         let has_lost = self.may_have_lost_writes();
         let server = &self.servers[usize::from(id.0)];
         let (Some(objects), Some(node)) = (&mut self.objects, server.node.as_ref().and_then(S::as_star)) else {

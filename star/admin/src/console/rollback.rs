@@ -12,6 +12,7 @@ pub(super) async fn page(session: &Session, request: &Request) -> Result<Value, 
         request.required("bucket")?,
         request.required("prefix")?,
         time(request.required("to_ms")?)?,
+        session.service.now_ms().await.map_err(|error| Error::unavailable(error.message()))?,
         request.required("dry_run")? != "false",
     );
     if let Some(text) = request.parameter("began_ms") {

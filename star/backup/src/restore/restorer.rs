@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use star_client::StarClient;
-use star_core::{Clock, Version};
+use star_core::Version;
 use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify, remove_receipt};
 use tokio::task::LocalSet;
 
@@ -31,6 +31,8 @@ pub struct Restorer<'a> {
     versions_bytes: u64,
     /// Whether the source is a backup that has every key that existed throughout its run.
     is_complete_backup: bool,
+    /// The time that the cluster had reached at the start. The servers delete what expires later.
+    began_ms: u64,
     totals: Totals,
     on_outcome: &'a mut dyn FnMut(&Outcome),
 }
@@ -69,6 +71,7 @@ impl<'a> Restorer<'a> {
             versions: Vec::new(),
             versions_bytes: 0,
             is_complete_backup: false,
+            began_ms: client.time().await?.reached_ms,
             totals: Totals::default(),
             on_outcome,
         })
@@ -126,7 +129,7 @@ impl<'a> Restorer<'a> {
     pub async fn add(&mut self, header: ObjectHeader, value: &impl Value) -> Result<(), Error> {
         let ObjectHeader { key, mut info } = header;
         remove_receipt(&mut info.attributes);
-        if info.expires_ms.is_some_and(|deadline| deadline <= Clock.unix_ms()) {
+        if info.expires_ms.is_some_and(|deadline| deadline <= self.began_ms) {
             self.target.merger.iter().for_each(|merger| merger.skip_object(&key));
             self.report(&Outcome::new(key, Status::Expired));
             return Ok(());

@@ -43,11 +43,15 @@ pub enum ObjectBug {
     EarlierTimesIgnored,
     /// Chunks are collected at once although a reader has just got their runs.
     ReadersNotRecorded,
+    /// Only the clocks of the shards' members count.
+    OnlyMembersClocks,
+    /// A single server follows a jump of its clock.
+    JumpFollowed,
 }
 
 impl ObjectBug {
     /// The bugs that the simulator can plant.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::ChunksNotChecked,
         Self::UncommittedDeleteIgnored,
         Self::UncommittedReferenceIgnored,
@@ -67,5 +71,6 @@ impl ObjectBug {
         Self::FenceIgnored,
         Self::TimesNotCopied,
         Self::EarlierTimesIgnored,
+        Self::OnlyMembersClocks,
     ];
 }

@@ -1,4 +1,4 @@
-//! Delays writes with a lifetime until the server knows the clocks of a majority. One wrong clock could otherwise decide a deadline.
+//! Delays writes with a lifetime until the server knows enough clocks. One wrong clock could otherwise decide a deadline.
 //!
 //! A server that has just started is ready a moment before its peers' reports arrive, so a refusal would come too early.
 
@@ -14,10 +14,11 @@ use star_core::{
     time::Time,
 };
 
+use super::ObjectBug;
 use crate::{message::Message, node::StarNode};
 
 /// How long a write waits. Peers report every second.
-const WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The most writes that wait. Their values may have `[limits] value_bytes_max` together.
 const WRITES_MAX: usize = 1024;
@@ -43,6 +44,16 @@ pub(super) fn has_lifetime(request: &ObjectRequest) -> bool {
 }
 
 impl<S: Store> StarNode<S> {
+    /// Returns whether a request needs the time, and this server knows too few clocks.
+    pub(super) fn awaits_clocks(&self, request: &ObjectRequest) -> bool {
+        let clock = &self.shared.wall_clock;
+        // A hold that ends early only fails its upload, so uploads continue while most servers are down.
+        let sets_lifetime = matches!(request, ObjectRequest::Put { .. });
+        (has_lifetime(request) || matches!(request, ObjectRequest::Time))
+            && (clock.expects_reports(self.shared.now, &self.config) || sets_lifetime && !clock.knows_enough())
+            && !self.config.has_bug(ObjectBug::DeadlineWithoutMajority)
+    }
+
     /// Keeps a write until the next tick, or refuses it.
     pub(super) fn await_clocks<E: Effects<Message>>(&mut self, effects: &mut E, write: Arrived) {
         let waiting = &mut self.shared.awaiting_clocks;
@@ -54,7 +65,7 @@ impl<S: Store> StarNode<S> {
             return waiting.push(write);
         }
         let text = format!(
-            "server {} cannot compute the write's deadline, because too few other servers have sent it their time. Try another server",
+            "server {} does not know the cluster's time, because too few servers have sent it theirs. Start the others, or remove them",
             self.config.name
         );
         effects.reply(write.token, &ResponseBody::error(ErrorCode::NotServing, text), &[]);

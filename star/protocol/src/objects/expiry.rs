@@ -42,9 +42,12 @@ impl Replica {
         trailer.and_then(Trailer::expires_ms).is_some_and(|deadline| deadline <= now_ms)
     }
 
-    /// Returns whether an object is due by this server's clock, so that a read must ask the leader.
+    /// Returns whether an object is due by this server's clock or the cluster's, so that a read must ask the leader.
     pub(crate) fn seems_due(&self, cx: &Context<'_, impl Io>, key: &Key) -> bool {
-        self.is_due(cx, key, cx.shared.wall_clock.own_ms(cx.now)) && !cx.config.has_bug(ObjectBug::DueObjectServed)
+        let clock = &cx.shared.wall_clock;
+        self.is_due(cx, key, u64::MAX)
+            && self.is_due(cx, key, clock.own_ms(cx.now).max(clock.time(cx.now, cx.config).now_ms))
+            && !cx.config.has_bug(ObjectBug::DueObjectServed)
     }
 
     /// At the leader: stamps the delete of an object if it is due.
@@ -53,12 +56,15 @@ impl Replica {
         if !self.is_due(cx, key, u64::MAX) {
             return Expiration::NotDue;
         }
-        let majority_ms = self.expiry_time_ms(cx);
-        if !self.is_due(cx, key, majority_ms.unwrap_or_else(|| cx.shared.wall_clock.own_ms(cx.now))) {
+        let time = cx.shared.wall_clock.time(cx.now, cx.config);
+        let is_due = self.is_due(cx, key, time.reached_ms);
+        let may_be_due =
+            || cx.shared.wall_clock.expects_reports(cx.now, cx.config) && self.is_due(cx, key, time.now_ms);
+        if !is_due && !may_be_due() {
             return Expiration::NotDue;
         }
         // A view change may give the version of an uncommitted write to another object, so a delete must not name it.
-        if majority_ms.is_some() && self.can_delete(cx) && !self.dirty.contains_key(key) {
+        if is_due && self.can_delete(cx) && !self.dirty.contains_key(key) {
             self.expire(cx, key.clone());
             return Expiration::Stamped;
         }
@@ -80,11 +86,12 @@ impl Replica {
     /// At the leader: stamps the deletes of the objects that have been due longest.
     pub(super) fn expire_due(&mut self, cx: &mut Context<'_, impl Io>) {
         let catalog = cx.store.catalog(self.star);
-        let Some(now_ms) = catalog.has_deadlines().then(|| self.expiry_time_ms(cx)).flatten() else { return };
-        if cx.config.has_bug(ObjectBug::ExpiredOnlyByReads) {
+        if !catalog.has_deadlines() || cx.config.has_bug(ObjectBug::ExpiredOnlyByReads) {
             return;
         }
-        let due = catalog.due(now_ms).filter(|key| !self.dirty.contains_key(*key));
+        let due = catalog
+            .due(cx.shared.wall_clock.time(cx.now, cx.config).reached_ms)
+            .filter(|key| !self.dirty.contains_key(*key));
         for key in due.take(DELETES_PER_TICK).cloned().collect::<Vec<_>>() {
             if self.can_delete(cx) && fetch_key(cx.store, &key, true) == Availability::Ready {
                 self.expire(cx, key);

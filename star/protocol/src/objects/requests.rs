@@ -104,14 +104,14 @@ impl<S: Store> StarNode<S> {
             check(refuse_request_id(request_id).or_else(|| refuse_value(value.len(), self.config.value_bytes_max)))?;
             let (replica, cx) = self.parts(star.0.into(), effects);
             check(replica.refuse_service(&cx))?;
-            now_ms = replica.median_time_ms(&cx);
+            now_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
             // A deadline depends on the clocks alone.
             if !has_lifetime(&request) {
                 now_ms = replica.write_clock.advance(now_ms);
             }
-            if has_lifetime(&request) && !replica.knows_time(&cx) {
-                return Ok(Step::AwaitClocks { request, value });
-            }
+        }
+        if self.awaits_clocks(&request) {
+            return Ok(Step::AwaitClocks { request, value });
         }
         let extended = Operation::Set(StoredEncoding::Extended);
         Ok(match request {
@@ -152,6 +152,13 @@ impl<S: Store> StarNode<S> {
             ObjectRequest::CheckSpace { value_bytes, .. } => {
                 let (replica, cx) = self.parts(star.0.into(), effects);
                 Step::Reply(replica.check_space(&cx, value_bytes))
+            }
+            ObjectRequest::Time => {
+                // A server that is cut off may never have learnt the time of the others.
+                ensure(self.has_lease(self.shared.now), ErrorCode::NoLease, || {
+                    "this server holds no lease, so it may not know the cluster's time; try another server".into()
+                })?;
+                Step::Reply(ObjectResponse::Time(self.cluster_time(self.shared.now)).into())
             }
             ObjectRequest::Read { key, part, if_version } => Step::Read(key, ReadKind::Object { part, if_version }),
             ObjectRequest::ReadChunk { run, index, range, .. } => {

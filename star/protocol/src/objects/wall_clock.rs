@@ -1,30 +1,29 @@
-//! The wall-clock time of a star (shard): the latest time that the clocks of a majority of its members have reached.
+//! The cluster's time of day: the latest time that the clocks of a majority of the voters have reached.
 //!
-//! One wrong clock therefore neither expires objects early, nor gives new ones a deadline in the past.
+//! It does not depend on the members of a shard, so a view of one or two servers gives no clock more weight.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
+use std::collections::{BTreeMap, BTreeSet};
+
+use star_core::{
+    ClusterState,
+    ids::{Epoch, ServerId},
+    protocol::Effects,
+    store::Store,
+    time::{ClusterTime, Time},
 };
 
-use star_core::{ids::ServerId, protocol::Effects, store::Store, time::Time};
-
-use super::ObjectBug;
+use super::{ObjectBug, clock_wait::WAIT_MAX};
 use crate::{
-    context::{Context, Io},
+    config::NodeConfig,
     message::{Body, Message},
     node::StarNode,
-    replica::Replica,
 };
 
-/// How often a server sends its time to the other members of its stars.
-const SEND_EVERY: Duration = Duration::from_secs(1);
-
-/// How long such a report counts.
-const VALID_FOR: Duration = Duration::from_secs(5);
-
-/// The largest difference from the other servers' clocks that is not reported, in milliseconds.
+/// Clocks that differ by no more than this agree. A smaller step of a clock is no jump.
 const SKEW_MAX_MS: u64 = 5000;
+
+/// With fewer voters, the clocks of all servers count.
+const VOTERS_MIN: usize = 3;
 
 /// A wall-clock time in milliseconds since 1970, and this server's monotonic time when it was read or received.
 #[derive(Clone, Copy, Debug)]
@@ -40,22 +39,49 @@ impl Reading {
     }
 }
 
+/// The machines whose clocks count.
+#[derive(Debug, Default)]
+struct Electorate {
+    /// Their number. A voter may not have registered yet.
+    size: usize,
+    includes_own: bool,
+    peers: Vec<ServerId>,
+}
+
 /// What a server knows of its own wall clock and those of its peers.
 #[derive(Debug, Default)]
 pub(crate) struct WallClock {
     own: Option<Reading>,
+    /// The own clock without its jumps ahead, if no other clock counts. Otherwise the own clock.
+    steady: Option<Reading>,
+    /// A clock that shows less is certainly behind.
+    earliest_ms: u64,
+    /// The last report of each peer. It counts on while that peer is down.
     peers: BTreeMap<ServerId, Reading>,
-    /// The peers that have been sent this server's time since `round_began`.
+    electorate: Electorate,
+    /// When the first reports of all running peers must have arrived.
+    complete_at: Option<Time>,
+    /// The peers that have been sent this server's time in this round.
     informed: BTreeSet<ServerId>,
-    round_began: Time,
+    next_round: Time,
     /// See [`StarNode::plant_set_without_time`].
     pub(super) omits_set_times: bool,
 }
 
 impl WallClock {
     /// Returns this server's time; 0 if it has not been set.
-    pub(crate) fn own_ms(&self, now: Time) -> u64 {
-        self.own.map_or(0, |own| own.at(now))
+    pub(super) fn own_ms(&self, now: Time) -> u64 {
+        self.steady.map_or(0, |own| own.at(now))
+    }
+
+    fn set_own(&mut self, config: &NodeConfig, own: Reading) {
+        let steady_ms = self.own_ms(own.taken_at);
+        let has_jumped = own.unix_ms > steady_ms.saturating_add(SKEW_MAX_MS) || own.unix_ms < self.earliest_ms;
+        let is_ignored = self.electorate.size == 1 && has_jumped && steady_ms >= self.earliest_ms.max(1);
+        if !is_ignored || config.has_bug(ObjectBug::JumpFollowed) {
+            self.steady = Some(own);
+        }
+        self.own = Some(own);
     }
 
     pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64) {
@@ -67,100 +93,154 @@ impl WallClock {
         self.informed.remove(&peer);
     }
 
-    /// Returns whether this server knows its own clock and those of all `peers`.
-    pub(super) fn knows_all(&self, peers: &[ServerId]) -> bool {
-        self.own.is_some() && peers.iter().all(|peer| self.peers.contains_key(peer))
+    /// Counts one clock for each of the `voters`, or else for each machine. Write threads share the clock of their first.
+    fn set_electorate(&mut self, now: Time, config: &NodeConfig, cluster: &ClusterState, voters: &[String]) {
+        let has_voters = voters.len() >= VOTERS_MIN;
+        let is_member = |id| cluster.stars.iter().any(|view| view.is_member(id));
+        let machines = cluster.present().filter(|server| {
+            server.machine.is_empty()
+                && (!has_voters || voters.contains(&server.name))
+                && (!config.has_bug(ObjectBug::OnlyMembersClocks) || is_member(server.id))
+        });
+        let thread = cluster.server(config.me).filter(|me| !me.machine.is_empty());
+        let own_id = thread.and_then(|me| cluster.server_named(&me.machine)).map_or(config.me, |first| first.id);
+        let (own, peers): (Vec<_>, Vec<_>) = machines.map(|server| server.id).partition(|id| *id == own_id);
+        let size = if has_voters { voters.len() } else { own.len() + peers.len() };
+        self.electorate = Electorate { size, includes_own: !own.is_empty(), peers };
+        self.complete_at.get_or_insert(now + WAIT_MAX);
     }
 
-    /// Returns a warning if this server's clock is far from those of more than half of the peers that have reported lately.
+    fn reports(&self) -> impl Iterator<Item = &Reading> {
+        self.electorate.peers.iter().filter_map(|peer| self.peers.get(peer))
+    }
+
+    fn readings(&self) -> impl Iterator<Item = &Reading> {
+        self.reports().chain(self.steady.iter().filter(|_| self.electorate.includes_own))
+    }
+
+    /// Returns the cluster's time. A missing report may be any time, so it delays expiry and prolongs new lifetimes.
+    pub(crate) fn time(&self, now: Time, config: &NodeConfig) -> ClusterTime {
+        let mut times: Vec<u64> = self.readings().map(|reading| reading.at(now)).collect();
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        let half = self.electorate.size / 2;
+        let latest = times.get(times.len().saturating_sub(half + 1));
+        let latest = latest.filter(|_| !config.has_bug(ObjectBug::DeadlineByOwnClock));
+        let reached_ms = times.get(half).copied().unwrap_or(0);
+        ClusterTime {
+            now_ms: latest.copied().unwrap_or_else(|| self.own_ms(now)),
+            reached_ms: if config.has_bug(ObjectBug::OwnClockTrusted) { self.own_ms(now) } else { reached_ms },
+        }
+    }
+
+    /// Returns whether one of the known clocks is right, if only a minority is wrong.
+    pub(super) fn knows_enough(&self) -> bool {
+        self.own.is_some() && 2 * self.readings().count() >= self.electorate.size
+    }
+
+    /// Returns whether this server has just started, and a report that may still arrive could change the time.
+    pub(super) fn expects_reports(&self, now: Time, config: &NodeConfig) -> bool {
+        let is_uncertain = |time: ClusterTime| time.now_ms.saturating_sub(time.reached_ms) > SKEW_MAX_MS;
+        self.complete_at.is_none_or(|complete_at| now < complete_at)
+            && self.readings().count() < self.electorate.size.max(1)
+            && (self.own.is_none() || is_uncertain(self.time(now, config)))
+    }
+
+    /// Returns a warning if this server's clock has jumped, or is far from those of more than half of its peers.
     pub(crate) fn skew_warning(&self, now: Time) -> Option<String> {
         let own_ms = self.own?.at(now);
-        let valid = self.peers.values().filter(|report| now.since(report.taken_at) < VALID_FOR);
-        let mut ahead_ms: Vec<i64> = valid.filter_map(|report| own_ms.checked_signed_diff(report.at(now))).collect();
-        ahead_ms.sort_unstable_by_key(|ahead_ms| ahead_ms.unsigned_abs());
-        let median = *ahead_ms.get(ahead_ms.len().checked_sub(1)? / 2)?;
-        let direction = if median > 0 { "ahead of" } else { "behind" };
-        let seconds = (median.unsigned_abs() + 500) / 1000;
-        (median.unsigned_abs() > SKEW_MAX_MS).then(|| {
-            format!(
-                "its clock is {seconds} s {direction} those of the other servers: synchronize the clocks, as with NTP"
-            )
-        })
-    }
-
-    /// Returns the times of this server and of those `peers` that have reported lately, the latest first.
-    fn times(&self, now: Time, peers: &[ServerId]) -> Vec<u64> {
-        let reports = peers.iter().filter_map(|peer| self.peers.get(peer));
-        let valid = reports.filter(|report| now.since(report.taken_at) < VALID_FOR).chain(&self.own);
-        let mut times: Vec<u64> = valid.map(|reading| reading.at(now)).collect();
-        times.sort_unstable_by(|one, other| other.cmp(one));
-        times
-    }
-}
-
-impl Replica {
-    /// Returns the time by which the leader deletes objects. `None` while it knows the clocks of no majority.
-    pub(super) fn expiry_time_ms(&self, cx: &Context<'_, impl Io>) -> Option<u64> {
-        if cx.config.has_bug(ObjectBug::OwnClockTrusted) {
-            return Some(cx.shared.wall_clock.own_ms(cx.now));
+        let ahead_ms = |other: &Reading| own_ms.checked_signed_diff(other.at(now));
+        let describe = |ahead_ms: i64, [ahead, behind]: [&str; 2]| {
+            let direction = if ahead_ms > 0 { ahead } else { behind };
+            let distance_ms = ahead_ms.unsigned_abs();
+            (distance_ms > SKEW_MAX_MS).then(|| format!("{} s {direction}", (distance_ms + 500) / 1000))
+        };
+        if let Some(jump) = describe(ahead_ms(&self.steady?)?, ["ahead", "back"]) {
+            return Some(format!(
+                "its clock has jumped {jump}, which the server ignores: correct the clock, or restart the server if it is right now"
+            ));
         }
-        cx.shared.wall_clock.times(cx.now, &self.peers).get(self.view.members.len() / 2).copied()
-    }
-
-    /// Returns the median of the known clocks, or the later of two medians, so that doubt prolongs a lifetime.
-    pub(super) fn median_time_ms(&self, cx: &Context<'_, impl Io>) -> u64 {
-        let peers = if cx.config.has_bug(ObjectBug::DeadlineByOwnClock) { &[][..] } else { &self.peers };
-        let times = cx.shared.wall_clock.times(cx.now, peers);
-        times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
-    }
-
-    /// Returns whether this server knows enough clocks to compute a deadline.
-    pub(super) fn knows_time(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.expiry_time_ms(cx).is_some() || cx.config.has_bug(ObjectBug::DeadlineWithoutMajority)
+        // An old report may have been delayed, so it is no evidence by itself.
+        let mut recent = self.reports().filter(|report| report.at(now) - report.unix_ms < SKEW_MAX_MS);
+        recent.find(|report| report.at(now).abs_diff(own_ms) > SKEW_MAX_MS)?;
+        let mut skews: Vec<i64> = self.reports().filter_map(ahead_ms).collect();
+        skews.sort_unstable_by_key(|skew| skew.unsigned_abs());
+        let skew = describe(*skews.get(skews.len().checked_sub(1)? / 2)?, ["ahead of", "behind"])?;
+        Some(format!("its clock is {skew} those of the other servers: synchronize the clocks, as with NTP"))
     }
 }
 
 impl<S: Store> StarNode<S> {
     /// Tells the protocol that the wall clock showed `unix_ms`, in milliseconds since 1970, at `now`. Without this nothing expires.
     pub fn set_wall_clock(&mut self, now: Time, unix_ms: u64) {
-        self.shared.wall_clock.own = Some(Reading { unix_ms, taken_at: now });
+        self.shared.wall_clock.set_own(&self.config, Reading { unix_ms, taken_at: now });
     }
 
-    /// Sends this server's time to each peer once in [`SEND_EVERY`], and at once to a new one.
+    /// Sets a time that has certainly passed. A single server follows a jump of its clock only if that was behind this time.
+    pub fn set_earliest_time(&mut self, unix_ms: u64) {
+        self.shared.wall_clock.earliest_ms = unix_ms;
+    }
+
+    /// Returns the cluster's time, as far as this server knows it.
+    pub fn cluster_time(&self, now: Time) -> ClusterTime {
+        self.shared.wall_clock.time(now, &self.config)
+    }
+
+    /// Chooses the clocks that count, after a change of the servers or of the voters.
+    pub(crate) fn choose_clocks(&mut self) {
+        let Some(cluster) = &self.shared.cluster else { return };
+        let voters = self.plane.as_ref().map_or(&[][..], |plane| &plane.voters);
+        self.shared.wall_clock.set_electorate(self.shared.now, &self.config, cluster, voters);
+    }
+
+    /// Returns a warning if objects seem due, and nothing can expire.
+    pub(crate) fn stalled_expiry_warning(&self) -> Option<String> {
+        let now = self.shared.now;
+        let time = self.cluster_time(now);
+        let has_due = self.replicas.iter().any(|one| self.store.catalog(one.star).due(time.now_ms).next().is_some());
+        (has_due && time.reached_ms == 0 && !self.shared.wall_clock.expects_reports(now, &self.config)).then(|| {
+            "nothing expires, because it knows the clocks of no majority: start the other servers, or remove them"
+                .into()
+        })
+    }
+
+    /// Sends this server's time to each other server once in a second, and at once to a new one.
+    ///
+    /// Links send their keep-alives in the same ticks, so the reports wake no server.
     pub(crate) fn send_wall_clock<E: Effects<Message>>(&mut self, effects: &mut E) {
         let now = self.shared.now;
         let clock = &mut self.shared.wall_clock;
-        let Some(own) = clock.own.filter(|_| self.shared.cluster.is_some()) else { return };
-        if now.since(clock.round_began) >= SEND_EVERY {
+        let Some((own, cluster)) = clock.own.zip(self.shared.cluster.as_ref()) else { return };
+        if now >= clock.next_round {
             clock.informed.clear();
-            clock.round_began = now;
+            clock.next_round = now.next_second();
         }
-        for replica in &self.replicas {
-            for peer in &replica.peers {
-                if clock.informed.insert(*peer) {
-                    effects.send(*peer, &replica.message(Body::WallClock { unix_ms: own.at(now) }));
-                }
-            }
+        for peer in cluster.present().filter(|peer| peer.id != self.config.me && clock.informed.insert(peer.id)) {
+            let report = self.replicas[0].message(Body::WallClock { unix_ms: own.at(now) });
+            // It must count before the shard has a view.
+            effects.send(peer.id, &Message { epoch: Epoch(1), ..report });
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn only_the_server_whose_clock_differs_from_most_reports_it() {
         let warning = |own_s: u64, peers_s: &[u64], now| {
             let own = Some(Reading { unix_ms: own_s * 1000, taken_at: Time::ZERO });
-            let mut clock = WallClock { own, ..WallClock::default() };
+            let mut clock = WallClock { own, steady: own, ..WallClock::default() };
+            clock.electorate.peers = (0..3).map(ServerId).collect();
             (0..).zip(peers_s).for_each(|(id, peer_s)| clock.record(Time::ZERO, ServerId(id), peer_s * 1000));
             clock.skew_warning(now).unwrap_or_default()
         };
         assert!(warning(160, &[100, 100], Time::ZERO).contains("60 s ahead of"));
         assert!(warning(100, &[160], Time::ZERO).contains("60 s behind"));
         assert_eq!(warning(100, &[160, 101], Time::ZERO), "");
-        assert_eq!(warning(160, &[100, 100], Time::ZERO + VALID_FOR), "");
+        assert_eq!(warning(160, &[100, 100], Time::ZERO + Duration::from_millis(SKEW_MAX_MS)), "");
         assert_eq!(warning(160, &[], Time::ZERO), "");
     }
 }

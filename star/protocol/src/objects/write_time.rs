@@ -1,4 +1,4 @@
-//! Gives each write its modification time at its origin: the median clock of the star (shard), but no less than that of earlier writes.
+//! Gives each write its modification time at its origin: the cluster's median clock, but no less than that of earlier writes.
 //!
 //! The members' medians differ by the delays of their reports. A completed write has reached every member, so the lower bound keeps
 //! a later write from getting an earlier time.
@@ -85,9 +85,9 @@ impl Replica {
             self.write_clock.median = CachedMedian::Disabled;
             return None;
         }
-        let unix_ms = self.median_time_ms(cx);
+        let unix_ms = cx.shared.wall_clock.time(cx.now, cx.config).now_ms;
         // A report that is still missing must count as soon as it arrives.
-        if cx.shared.wall_clock.knows_all(&self.peers) {
+        if !cx.shared.wall_clock.expects_reports(cx.now, cx.config) {
             self.write_clock.median = CachedMedian::Valid(Reading { unix_ms, taken_at: cx.now });
         }
         Some(unix_ms)

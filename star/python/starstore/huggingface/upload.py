@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -83,9 +82,10 @@ def publish(store: Client, name: str, state: State, files: Source, plans: dict[s
             raise TooLargeError(f"cannot store {path!r} of {files.origin}: {error}") from error
 
     sizes = {path: plan.size for path, plan in plans.items()}
-    revision = Published(
-        files.id, upload, sizes, files.selection.weights, files.repository, time.time(), digests, reused
-    )
+    # A rollback compares these times. That of the lock is the cluster's, and this machine's clock may be wrong.
+    lock = store.stat(key_of(name, "lock"))
+    pushed = lock.modified.timestamp() if lock and lock.modified else None
+    revision = Published(files.id, upload, sizes, files.selection.weights, files.repository, pushed, digests, reused)
     revision = revision._replace(executables=sorted(files.executables), fingerprints=files.fingerprints)
     make_current(store, name, state, revision, keep, write_files)
 

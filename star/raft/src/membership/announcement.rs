@@ -39,8 +39,6 @@ pub(crate) struct Announcement {
     pub(crate) ttl: Duration,
     /// The address of the Raft leader, which may be its own.
     pub(crate) leader: Option<String>,
-    /// Its wall-clock time.
-    pub(crate) unix_ms: u64,
 }
 
 impl Announcement {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use star_control::{ClusterState, clock::PlaneClock, document::CLUSTER_KEY, embedded::CarryError};
-use star_core::{Clock, Time};
+use star_core::Time;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::warn;
 
@@ -110,7 +110,6 @@ pub(crate) fn announcement(service: &Service) -> Announcement {
         addr: options.own_addr().to_owned(),
         ttl: options.ttl_max,
         leader: if service.leads().is_ok() { Some(options.own_addr().to_owned()) } else { service.leader_addr() },
-        unix_ms: Clock.unix_ms(),
     }
 }
 
@@ -245,9 +244,8 @@ async fn announce_to(
         if from.identity.cluster != cluster || to.is_some_and(|to| to != from.name) {
             network.carrier.on_wrong_peer(addr);
         } else {
-            let ahead_ms = Clock.unix_ms().checked_signed_diff(from.unix_ms);
             let now = PlaneClock::now();
-            network.contacts.on_round_trip(now, &from.name, now.since(began), network.limit, ahead_ms);
+            network.contacts.on_round_trip(now, &from.name, now.since(began), network.limit);
         }
     }
     Ok(response)

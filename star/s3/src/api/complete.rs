@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, rc::Rc};
 
-use star_core::Clock;
-
 use super::{Call, attributes::with_checksum, call::Target, headers::VERSION_ID, multipart::upload_id, put};
 use crate::{
     body::{
@@ -52,7 +50,7 @@ pub(super) async fn upload(call: &Rc<Call>, target: &Target, source: &mut Source
     let list = call.read_xml(source).await?;
     let mut upload = call.store().upload(&target.name, upload_id(call)).await?;
     let named = parse(list)?;
-    let early = put::announce(target, &mut upload.object);
+    let early = put::announce(target, &mut upload.object, call.store().time().await?.now_ms);
     let call = Rc::clone(call);
     let target = target.clone();
     let work = async move {
@@ -122,7 +120,8 @@ async fn join_parts(
     let sources: Vec<_> = parts.into_iter().map(|part| (part.key, part.object.info.version)).collect();
     let staged = store.client.concatenate(name.as_str(), &sources).await?;
     // From here on, an abort is refused.
-    let is_marked = store.set_upload_state(name, upload, UploadState::Completing { since_ms: Clock.unix_ms() }).await?;
+    let since_ms = store.time().await?.now_ms;
+    let is_marked = store.set_upload_state(name, upload, UploadState::Completing { since_ms }).await?;
     ensure!(is_marked, SlowDown, "another request completes or aborts the upload");
     if let Err(error) = store.put(name, &staged, &mut object, target.preconditions(&call.request)).await {
         if error.is_refusal() || error.is_no_space {

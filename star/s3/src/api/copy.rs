@@ -132,7 +132,7 @@ async fn prepare(call: &Call, target: &Target, copy: &mut Object) -> Result<(Fou
 }
 
 pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response> {
-    let mut copy = headers::new_object(&call.request, &target.bucket)?;
+    let mut copy = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
     copy.meta.receipt = receipt(call, target, &copy);
     let prepared = Box::pin(prepare(call, target, &mut copy)).await;
     // An earlier attempt may be why that has failed: it may have filled the quota, or replaced its own source.
@@ -142,7 +142,7 @@ pub(super) async fn object(call: &Rc<Call>, target: &Target) -> Result<Response>
         return Ok(result("CopyObjectResult", None, &earlier));
     }
     let (mut source, algorithm) = prepared?;
-    let early = put::announce(target, &mut copy);
+    let early = put::announce(target, &mut copy, call.store().time().await?.now_ms);
     let call = Rc::clone(call);
     let target = target.clone();
     let work = async move {

@@ -18,7 +18,7 @@ const METADATA_PREFIX: &str = "x-amz-meta-";
 const METADATA_BYTES_MAX: usize = 2 << 10;
 
 /// Returns the description that a request gives its new object.
-pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
+pub(super) fn new_object(request: &Request, bucket: &Bucket, reached_ms: u64) -> Result<Object> {
     let mut object = Object::default();
     let attributes = &mut object.info.attributes;
     for (header, name) in
@@ -40,7 +40,7 @@ pub(super) fn new_object(request: &Request, bucket: &Bucket) -> Result<Object> {
             object.meta.headers.insert(name.to_owned(), value.trim().to_owned());
         }
     }
-    object.meta.labels = lock::from_headers(request, bucket)?;
+    object.meta.labels = lock::from_headers(request, bucket, reached_ms)?;
     object.meta.labels.tags = tagging::from_header(request)?;
     bucket.access.set_acl_of(&mut object.meta.labels, acl::from_header(request, bucket)?);
     object.check_size().map(|()| object)

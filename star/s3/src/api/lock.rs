@@ -1,7 +1,5 @@
 //! The operations and headers of object lock.
 
-use star_core::Clock;
-
 use super::{Call, call::Target};
 use crate::{
     body::Source,
@@ -25,7 +23,12 @@ fn check_enabled(bucket: &Bucket) -> Result<()> {
     Ok(())
 }
 
-fn parse_retention(mode: Option<&str>, until: Option<&str>, invalid: Code) -> Result<Option<Retention>> {
+fn parse_retention(
+    mode: Option<&str>,
+    until: Option<&str>,
+    invalid: Code,
+    reached_ms: u64,
+) -> Result<Option<Retention>> {
     if mode.or(until).is_none() {
         return Ok(None);
     }
@@ -33,7 +36,7 @@ fn parse_retention(mode: Option<&str>, until: Option<&str>, invalid: Code) -> Re
     let (mode, until_ms) = parsed.ok_or_else(|| {
         invalid.because("a retention needs the mode GOVERNANCE or COMPLIANCE, and a date in ISO 8601")
     })?;
-    ensure!(until_ms > Clock.unix_ms(), InvalidArgument, "a retention must end in the future");
+    ensure!(until_ms > reached_ms, InvalidArgument, "a retention must end in the future");
     Ok(Some(Retention { mode, until_ms }))
 }
 
@@ -48,8 +51,8 @@ fn parse_status(text: &str, invalid: Code) -> Result<bool> {
         .ok_or_else(|| invalid.because("a legal hold is ON or OFF"))
 }
 
-pub(super) fn from_headers(request: &Request, bucket: &Bucket) -> Result<Labels> {
-    let retention = parse_retention(request.header(MODE), request.header(UNTIL), Code::InvalidArgument)?;
+pub(super) fn from_headers(request: &Request, bucket: &Bucket, reached_ms: u64) -> Result<Labels> {
+    let retention = parse_retention(request.header(MODE), request.header(UNTIL), Code::InvalidArgument, reached_ms)?;
     let legal_hold = request.header(LEGAL_HOLD).map(|text| parse_status(text, Code::InvalidArgument)).transpose()?;
     if retention.is_some() || legal_hold.is_some() {
         check_enabled(bucket)?;
@@ -137,10 +140,11 @@ pub(super) async fn retention(call: &Call, target: &Target) -> Result<Response> 
 
 pub(super) async fn set_retention(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
     let body = call.read_xml(source).await?;
-    let new = parse_retention(body.text_of("Mode"), body.text_of("RetainUntilDate"), Code::MalformedXML)?;
+    let reached_ms = call.store().time().await?.reached_ms;
+    let new = parse_retention(body.text_of("Mode"), body.text_of("RetainUntilDate"), Code::MalformedXML, reached_ms)?;
     let change = |labels: &mut Labels| {
         let old = std::mem::replace(&mut labels.retention, new);
-        old.map_or(Ok(()), |old| old.check_change(new, call.bypasses_governance(target), Clock.unix_ms()))
+        old.map_or(Ok(()), |old| old.check_change(new, call.bypasses_governance(target), reached_ms))
     };
     write(call, target, &Labels { retention: new, ..Labels::default() }, change).await
 }

@@ -31,7 +31,7 @@ pub(super) async fn create(call: &Call, target: &Target) -> Result<Response> {
         }
         _ => return Err(Code::InvalidRequest.because("the checksum's type does not suit its algorithm")),
     };
-    let object = headers::new_object(&call.request, bucket)?;
+    let object = headers::new_object(&call.request, bucket, call.store().time().await?.reached_ms)?;
     call.authorize_labels(target, &object.meta.labels)?;
     call.store().reserve_object(bucket, name, 0).await?;
     let id = call.store().create_upload(name, object, checksum, call.key_id()).await?;

@@ -81,7 +81,7 @@ pub(super) async fn upload(
     inputs::check(&request)?;
     let call = Call::new(worker, request, identity, record.clone());
     let target = call.target(Action::PutObject, &call.request.bucket, &key).await?;
-    let mut object = headers::new_object(&call.request, &target.bucket)?;
+    let mut object = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
     if let Some(document) = fields.get("tagging") {
         let document = Element::parse(document.as_bytes())?;
         elements::check("PutObjectTagging", &document)?;

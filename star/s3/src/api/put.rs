@@ -93,7 +93,7 @@ async fn check_quota(call: &Call, target: &Target, length: u64, receipt: Option<
 }
 
 pub(super) async fn object(call: &Call, target: &Target, source: &mut Source) -> Result<Response> {
-    let mut object = headers::new_object(&call.request, &target.bucket)?;
+    let mut object = headers::new_object(&call.request, &target.bucket, call.store().time().await?.reached_ms)?;
     call.authorize_labels(target, &object.meta.labels)?;
     let call_id = call.request.header(INVOCATION_ID).filter(|id| !id.is_empty());
     let receipt = call_id.and_then(|id| begin_receipt(call, target, id, &object));
@@ -116,7 +116,7 @@ pub(super) fn written(object: &Object) -> Response {
 }
 
 /// Proposes a version id, and returns a response that names it, for an operation whose headers may have to precede its result.
-pub(super) fn announce(target: &Target, object: &mut Object) -> Response {
-    object.meta.version_id = target.bucket.propose_version_id();
+pub(super) fn announce(target: &Target, object: &mut Object, now_ms: u64) -> Response {
+    object.meta.version_id = target.bucket.propose_version_id(now_ms);
     Response::default().with_optional(headers::VERSION_ID, object.meta.version_id.as_ref())
 }

@@ -64,7 +64,8 @@ async fn run_page(run: Run<'_>, after: &str) -> Result<Page> {
     listing.authorize(found.as_deref(), Action::ListBucketVersions, name)?;
     let bucket = found.ok_or_else(|| Bucket::missing(name))?;
     let rights = list::listing_rights(&listing, &bucket, Action::ListBucketVersions, prefix)?;
-    check(&bucket, rollback.to_ms)?;
+    let now_ms = worker.store.time().await?.now_ms;
+    check(&bucket, rollback.to_ms, now_ms)?;
     let query = Query { bucket: &bucket, rights, prefix, delimiter: "", after, limit: PAGE_KEYS };
     let keys = worker.store.list_past_keys(query).await?;
 
@@ -93,14 +94,13 @@ async fn run_page(run: Run<'_>, after: &str) -> Result<Page> {
         checked: visited.iter().flatten().count() as u64,
         keys: visited.into_iter().flatten().flatten().collect(),
         next: keys.last().filter(|_| keys.len() == PAGE_KEYS && stopped.is_none()).cloned(),
-        warning: warning(&bucket, rollback.to_ms),
+        warning: warning(&bucket, rollback.to_ms, now_ms),
         stopped,
     })
 }
 
-fn check(bucket: &Bucket, to_ms: u64) -> Result<()> {
+fn check(bucket: &Bucket, to_ms: u64, now_ms: u64) -> Result<()> {
     let name = &bucket.name;
-    let now_ms = Clock.unix_ms();
     ensure!(to_ms <= now_ms, InvalidArgument, "{} is in the future: it is {} now", iso_time(to_ms), iso_time(now_ms));
     ensure!(
         bucket.is_versioned(),
@@ -117,8 +117,8 @@ fn check(bucket: &Bucket, to_ms: u64) -> Result<()> {
     Ok(())
 }
 
-fn warning(bucket: &Bucket, to_ms: u64) -> Option<String> {
-    if bucket.may_have_forgotten(to_ms) {
+fn warning(bucket: &Bucket, to_ms: u64, now_ms: u64) -> Option<String> {
+    if bucket.may_have_forgotten(to_ms, now_ms) {
         return Some(format!("keys that lost all their versions over {REMOVALS_KEPT_DAYS} days ago cannot be listed"));
     }
     (to_ms < bucket.created_ms).then(|| format!("the bucket was created later, at {}", iso_time(bucket.created_ms)))
@@ -145,8 +145,8 @@ impl Run<'_> {
     }
 
     /// Limits the time that the caller has chosen, because lifecycle rules count from it.
-    fn began_ms(&self) -> u64 {
-        self.rollback.began_ms.max(Clock.unix_ms().saturating_sub(DAY_MS))
+    async fn began_ms(&self) -> Result<u64> {
+        Ok(self.rollback.began_ms.max(self.worker.store.time().await?.now_ms.saturating_sub(DAY_MS)))
     }
 
     /// Returns `None` if the key has its state of that time already.
@@ -159,7 +159,7 @@ impl Run<'_> {
             && !matches!(plan.step, Step::Copy(_))
             && self.call(Method::DELETE).authorize(Some(bucket), Action::DeleteObject, name.as_str()).is_ok()
         {
-            Box::pin(self.worker.store.record_native_change(bucket, &name, self.began_ms())).await?;
+            Box::pin(self.worker.store.record_native_change(bucket, &name, self.began_ms().await?)).await?;
         }
         let outcome = |status, reason: Option<&str>| KeyOutcome {
             status,
@@ -216,6 +216,6 @@ impl Run<'_> {
         if self.rollback.dry_run {
             return Ok(());
         }
-        Box::pin(call.store().roll_back(&target.bucket, name, old, conditions, self.began_ms())).await
+        Box::pin(call.store().roll_back(&target.bucket, name, old, conditions, self.began_ms().await?)).await
     }
 }

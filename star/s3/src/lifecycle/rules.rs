@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use star_core::Clock;
-
 use crate::{
     error::{Code, Result, ensure},
     http::{
@@ -153,6 +151,12 @@ impl Rule {
             .filter(|_| self.covers(key, object.info.size, &object.meta.labels.tags))
     }
 
+    /// Returns the days after which an object expires, if the time of its write is unknown.
+    pub(super) fn days_of_undated(&self, key: &str, object: &Object) -> Option<u64> {
+        self.days
+            .filter(|_| object.written_ms().is_none() && self.covers(key, object.info.size, &object.meta.labels.tags))
+    }
+
     fn covers_entry(&self, key: &str, entry: &Entry) -> bool {
         self.covers(key, entry.content.as_ref().map_or(0, |content| content.size), &entry.labels.tags)
     }
@@ -172,16 +176,14 @@ impl Rule {
     ) -> bool {
         self.noncurrent_days.is_some_and(|days| days == 0 || after_days(replaced_ms, days, day_ms) <= now_ms)
             && self.covers_entry(key, entry)
-            && entry.check_unlocked(false).is_ok()
+            && entry.check_unlocked(false, now_ms).is_ok()
     }
 
     /// Returns whether it may have removed a version of this key that became noncurrent at `replaced_ms`.
-    pub(crate) fn may_have_removed(&self, key: &str, replaced_ms: u64) -> bool {
+    pub(crate) fn may_have_removed(&self, key: &str, replaced_ms: u64, now_ms: u64) -> bool {
         // A gateway that knows rules without days also records its removals.
         key.starts_with(&self.prefix)
-            && self
-                .noncurrent_days
-                .is_some_and(|days| days > 0 && after_days(replaced_ms, days, DAY_MS) <= Clock.unix_ms())
+            && self.noncurrent_days.is_some_and(|days| days > 0 && after_days(replaced_ms, days, DAY_MS) <= now_ms)
     }
 
     /// Returns whether an entry is a delete marker that has expired, if it is the key's only entry.

@@ -3,19 +3,22 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use star_client::{CasOutcome, Condition, WriteOptions};
-use star_core::Clock;
+use star_client::{CasOutcome, Condition, Expiry, WriteOptions};
+use tokio::sync::OnceCell;
 use tracing::warn;
 
 use super::rules::{self, Rule, after_days};
 use crate::{
     error::{Result, ensure},
+    http::text::DAY_MS,
     store::{Bucket, Listed, Name, Object, Query, Records, Space, Store},
 };
 
 const SCANS_PER_DAY: u32 = 24;
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const DELETES_IN_FLIGHT: usize = 16;
+/// How long the record of a first scan outlasts the objects that it dates.
+const FIRST_SCAN_KEPT_MS: u64 = 7 * DAY_MS;
 
 pub(crate) async fn run(store: &Store, day: Duration) {
     let interval = (day / SCANS_PER_DAY).max(INTERVAL_MIN);
@@ -34,12 +37,19 @@ pub(crate) async fn run(store: &Store, day: Duration) {
 async fn scan_bucket(store: &Store, name: &str, day: Duration, interval: Duration) -> Result<()> {
     let Some(bucket) = store.find_bucket(name).await? else { return Ok(()) };
     let Some(configuration) = &bucket.lifecycle else { return Ok(()) };
-    // One gateway scans in each interval. The record's time is the servers', so that a gateway's wrong clock deletes nothing early.
+    // One gateway scans in each interval.
     let key = Records::Expiry.key(name, "");
+    let time = store.time().await?;
+    let interval_ms = interval.as_millis() as u64;
+    // A claim that lasts longer has come from clocks that were ahead.
+    let claim = store.client.stat(&key).await?.unwrap_or_default();
+    if claim.expires_ms.is_some_and(|end_ms| end_ms <= time.now_ms + interval_ms + DAY_MS / u64::from(SCANS_PER_DAY)) {
+        return Ok(());
+    }
     let options = Space::Reserve.apply(WriteOptions::default().ttl(interval * 9 / 10));
-    let CasOutcome::Written(_) = store.client.put(&key, "", options, Condition::IfAbsent).await? else { return Ok(()) };
-    let Some(cluster_ms) = store.client.stat(&key).await?.and_then(|info| info.modified_ms) else { return Ok(()) };
-    let now_ms = cluster_ms.min(Clock.unix_ms());
+    let claimed = store.client.put(&key, "", options, Condition::IfVersion(claim.version)).await?;
+    let CasOutcome::Written(_) = claimed else { return Ok(()) };
+    let now_ms = time.reached_ms;
     let day_ms = (day.as_millis() as u64).max(1);
     for rule in &rules::parse(configuration)? {
         Scan { store, bucket: &bucket, rule, now_ms, day_ms }.apply().await?;
@@ -52,6 +62,7 @@ pub(super) struct Scan<'a> {
     pub(super) store: &'a Store,
     pub(super) bucket: &'a Bucket,
     pub(super) rule: &'a Rule,
+    /// What a majority of the clocks has reached.
     pub(super) now_ms: u64,
     pub(super) day_ms: u64,
 }
@@ -60,9 +71,18 @@ impl Scan<'_> {
     async fn apply(&self) -> Result<()> {
         let Self { store, bucket, rule, now_ms, day_ms } = *self;
         if rule.expires_objects() {
-            let expire = async |name: &Name, object: Object| match rule.deadline_ms(name.key(), &object, day_ms) {
-                Some(deadline) if deadline <= now_ms => store.expire(bucket, name, &object).await,
-                _ => Ok(()),
+            let first_scan = OnceCell::new();
+            let expire = async |name: &Name, object: Object| {
+                let mut deadline_ms = rule.deadline_ms(name.key(), &object, day_ms);
+                if let Some(days) = rule.days_of_undated(name.key(), &object) {
+                    let since_ms = *first_scan.get_or_try_init(|| self.first_scan_ms(days)).await?;
+                    let own_ms = object.info.modified_ms.filter(|own_ms| *own_ms <= now_ms);
+                    deadline_ms = Some(after_days(since_ms.max(own_ms.unwrap_or(0)), days, day_ms));
+                }
+                match deadline_ms {
+                    Some(deadline_ms) if deadline_ms <= now_ms => store.expire(bucket, name, &object).await,
+                    _ => Ok(()),
+                }
             };
             self.for_each(async |query| store.list_objects(query).await, expire).await?;
         }
@@ -77,6 +97,17 @@ impl Scan<'_> {
             self.for_each(async |query| store.list_uploads(query, None).await, abort).await?;
         }
         Ok(())
+    }
+
+    /// Returns when a scan first met a native object under the bucket's present settings. Servers have refused native writes since.
+    async fn first_scan_ms(&self, days: u64) -> Result<u64> {
+        let Self { store, bucket, day_ms, .. } = *self;
+        let key = Records::Expiry.key(&bucket.name, &format!("{}-{days}", bucket.version.0));
+        let now_ms = store.time().await?.now_ms;
+        let mut options = Space::Reserve.apply(WriteOptions::default());
+        options.expiry = Expiry::AtMs(after_days(now_ms, days, day_ms).saturating_add(FIRST_SCAN_KEPT_MS));
+        store.client.put(&key, "", options, Condition::IfAbsent).await?;
+        Ok(store.client.stat(&key).await?.and_then(|info| info.modified_ms).unwrap_or(now_ms))
     }
 
     async fn for_each<T>(

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use star_client::Version;
-use star_core::{Clock, object::SYSTEM_PREFIX, planted::test_variable};
+use star_core::{object::SYSTEM_PREFIX, planted::test_variable};
 
 use super::{
     Access, Backoff, DefaultRetention, FormatTwo, NULL_VERSION, Name, Position, Quota, Records, Restriction, Space,
@@ -97,8 +97,8 @@ impl Bucket {
     }
 
     /// Returns an id for a version that is announced before it is written.
-    pub(crate) fn propose_version_id(&self) -> Option<String> {
-        self.fixed_version_id().is_none().then(|| Position::MIN.next().id())
+    pub(crate) fn propose_version_id(&self, now_ms: u64) -> Option<String> {
+        self.fixed_version_id().is_none().then(|| Position::MIN.next(now_ms).id())
     }
 
     /// Returns the settings for the bucket `name`, without a delete in progress.
@@ -166,7 +166,7 @@ impl Store {
         }
         let versioning = if has_object_lock { Versioning::Enabled } else { Versioning::Never };
         let bucket = Bucket { region, versioning, has_object_lock, ..Bucket::default() };
-        let mut bucket = bucket.created_at(Clock.unix_ms()).reopened(name);
+        let mut bucket = bucket.created_at(self.time().await?.now_ms).reopened(name);
         bucket.set_author(Restriction::ObjectLock, is_admin || !has_object_lock);
         let kept = self.kept_restrictions(name).await?;
         if let Some(kept) = &kept {

@@ -1,7 +1,5 @@
 //! Compares a key's current version with the one in a backup, and makes that current by adding a version.
 
-use star_core::Clock;
-
 use super::{Acl, Change, Entry, History, Labels, NULL_VERSION, Name, Object, Position, Store, position::hash};
 use crate::{
     error::{Code, Result},
@@ -75,7 +73,7 @@ impl SavedVersion {
                 break;
             }
         }
-        labels.retention.take_if(|retention| retention.until_ms <= Clock.unix_ms());
+        labels.retention.take_if(|retention| retention.until_ms <= history.time.reached_ms);
         Ok(labels)
     }
 }
@@ -143,7 +141,7 @@ impl Store {
         let key = name.content(content_id);
         let mut object = self.stat(&key).await?.ok_or_else(missing)?;
         let staged = self.stage_copy(name, &key, &object).await?.ok_or_else(missing)?;
-        let now_ms = Clock.unix_ms();
+        let now_ms = self.time().await?.now_ms;
         labels.retention = labels.retention.or(bucket.default_retention.map(|default| default.starting_at(now_ms)));
         object.info.modified_ms = Some(now_ms);
         object.meta.labels = labels;

@@ -127,7 +127,11 @@ impl Store {
             for delete in deletes {
                 let id = delete.version_id.unwrap_or_default();
                 let entry = history.find(id).await?.filter(|entry| !change.removed.contains(entry));
-                let check_lock = || entry.iter().try_for_each(|entry| entry.check_unlocked(delete.bypasses_governance));
+                let check_lock = || {
+                    entry
+                        .iter()
+                        .try_for_each(|entry| entry.check_unlocked(delete.bypasses_governance, history.time.reached_ms))
+                };
                 let checked = delete.check(bucket, entry.as_ref()).and_then(|()| check_lock());
                 let is_marker = entry.as_ref().is_some_and(|entry| entry.content.is_none());
                 change.removed.extend(entry.filter(|_| checked.is_ok()));

@@ -239,7 +239,7 @@ fn noncurrent_version(name: &Name, saved: &Object, saved_ms: u64) -> Result<Nonc
     saved.check_size()?;
     let id = noncurrent_id(saved);
     let added_ms = saved_ms + 1;
-    let marker = Entry { added_ms, ..Entry::marker(id.clone(), Position::MIN.next_for(&id, added_ms)) };
+    let marker = Entry::marker(id.clone(), Position::MIN.next_for(&id, added_ms), added_ms);
     let mut info = saved.info.clone();
     info.attributes = saved.options().attributes;
     info.expires_ms = None;

@@ -137,7 +137,7 @@ impl Store {
         let mut needed = match self.find_bucket(name).await? {
             Some(bucket) if suffices(&bucket) => return Ok((Merged::Unchanged, bucket)),
             Some(bucket) => Rc::unwrap_or_clone(bucket),
-            None => Bucket::default().created_at(star_core::Clock.unix_ms()),
+            None => Bucket::default().created_at(self.time().await?.now_ms),
         };
         needed.versioning = Versioning::Enabled;
         needed.has_object_lock |= needs_lock;

@@ -2,6 +2,7 @@
 
 mod access;
 mod buckets;
+mod clock;
 mod current;
 mod delete;
 mod format;
@@ -32,9 +33,8 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duratio
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Serialize, de::DeserializeOwned};
 use star_client::{CasOutcome, Condition, StarClient, Version, WriteOptions};
-use star_core::session::random_number;
+use star_core::{session::random_number, time::ClusterTime};
 
-use self::format::FormatTwo;
 pub(crate) use self::{
     access::{Access, Acl, Ownership, PublicAccessBlock},
     buckets::{Bucket, Versioning},
@@ -56,6 +56,7 @@ pub(crate) use self::{
     uploads::{Completed, Part, Upload, UploadState, is_upload_of},
     versions::{Entry, NULL_VERSION},
 };
+use self::{clock::ClusterClock, format::FormatTwo};
 pub use self::{
     names::check_bucket_name,
     quota::{Quota, Usage},
@@ -94,16 +95,27 @@ pub(crate) struct Store {
     buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
     /// Without it, writes neither obey quotas nor count.
     ledger: Option<Arc<Ledger>>,
+    clock: ClusterClock,
 }
 
 impl Store {
     pub(crate) fn new(client: StarClient) -> Self {
-        Self { client: client.following_bucket_rules(), buckets: RefCell::default(), ledger: None }
+        Self {
+            client: client.following_bucket_rules(),
+            buckets: RefCell::default(),
+            ledger: None,
+            clock: ClusterClock::default(),
+        }
     }
 
     /// Returns a store that enforces quotas. It must be used inside a `LocalSet`.
     pub(crate) fn with_quotas(self, ledger: Arc<Ledger>) -> Self {
         Self { ledger: Some(ledger), ..self }
+    }
+
+    /// Returns the cluster's time. This machine's clock may be wrong.
+    pub(crate) async fn time(&self) -> Result<ClusterTime> {
+        self.clock.read(&self.client).await
     }
 
     async fn read_record<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(Version, T)>> {

@@ -80,7 +80,7 @@ impl Records {
         let (bucket, rest) = key.strip_prefix(SYSTEM_PREFIX)?.split_once("/#")?;
         let (kind, rest) = Self::NAMES.iter().find_map(|(kind, name)| Some((*kind, rest.strip_prefix(name)?)))?;
         let object = match kind {
-            Self::Bucket | Self::Expiry | Self::Restrictions | Self::Usage if !rest.is_empty() => return None,
+            Self::Bucket | Self::Restrictions | Self::Usage if !rest.is_empty() => return None,
             Self::Bucket | Self::Expiry | Self::Parts | Self::Restrictions | Self::Usage => None,
             Self::FirstSeen | Self::Histories | Self::Removals => Some(rest),
             Self::Aliases | Self::Index | Self::Uploads => Some(rest.rsplit_once('\0')?.0),

@@ -173,7 +173,7 @@ impl Object {
         self.info.modified_ms.unwrap_or(bucket.created_ms)
     }
 
-    /// Returns the time of the write, if that is known.
+    /// Returns the time of the write, if that is known. A native writer may have chosen its object's time.
     pub(crate) fn written_ms(&self) -> Option<u64> {
         self.info.modified_ms.filter(|_| !self.meta.is_native)
     }

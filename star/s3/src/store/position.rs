@@ -1,7 +1,7 @@
 //! The order of a key's versions.
 
 use serde::{Deserialize, Serialize};
-use star_core::{Clock, session::random_number};
+use star_core::session::random_number;
 
 /// The distance between imported versions with equal times. A later import may have to put one between them.
 const IMPORT_GAP: u64 = 1 << 20;
@@ -28,8 +28,8 @@ impl Position {
     }
 
     /// Returns a new position above this one, even if the clock is behind.
-    pub(super) fn next(self) -> Self {
-        Self::new((Clock.unix_ms() * 1000).max(self.micros().saturating_add(1)), random_number())
+    pub(super) fn next(self, now_ms: u64) -> Self {
+        Self::new(now_ms.saturating_mul(1000).max(self.micros().saturating_add(1)), random_number())
     }
 
     /// Returns a position above this one for a version that has none. The same arguments give the same result.
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn positions_and_their_ids_grow_although_the_clock_is_behind() {
         let future = Position::new(u64::MAX / 2, u64::MAX);
-        let next = future.next();
+        let next = future.next(1);
         assert!(next > future && next.id() > future.id() && next.sort_key() < future.sort_key());
         assert_eq!(Position::of_id(&next.id()), Some(next));
         assert!(next.next_for("foreign", 1) > next && next.next_for(&future.id(), 1) > next);

@@ -1,6 +1,6 @@
 //! Finds what a key was at an earlier time, and makes that current again by adding a version or a delete marker.
 
-use star_core::{Clock, planted::is_planted};
+use star_core::planted::is_planted;
 
 use super::{
     Acl, Bucket, Change, Entry, History, Labels, NULL_VERSION, Name, Position, REMOVALS_KEPT_DAYS, Store,
@@ -107,15 +107,15 @@ async fn neighbors(history: &History<'_>, time_ms: u64) -> Result<Neighbors> {
 
 impl Bucket {
     /// Returns whether a key that existed at this time may have vanished with its record of removals.
-    pub(crate) fn may_have_forgotten(&self, time_ms: u64) -> bool {
-        time_ms.max(self.created_ms) + REMOVALS_KEPT_DAYS * DAY_MS <= Clock.unix_ms()
+    pub(crate) fn may_have_forgotten(&self, time_ms: u64, now_ms: u64) -> bool {
+        time_ms.max(self.created_ms) + REMOVALS_KEPT_DAYS * DAY_MS <= now_ms
     }
 }
 
 /// Returns why a key without an entry up to `time_ms` may have had an object then. `oldest` is its oldest entry.
 fn doubt_absence(
     bucket: &Bucket,
-    name: &Name,
+    history: &History<'_>,
     oldest: Option<&Entry>,
     removals: &[Removal],
     time_ms: u64,
@@ -126,8 +126,10 @@ fn doubt_absence(
         return Some(UNVERSIONED);
     }
     let oldest = oldest?;
+    let now_ms = history.time.now_ms;
     // A key may lack the record of what the rules have removed.
-    let may_have_expired = || bucket.rules().iter().any(|rule| rule.may_have_removed(name.key(), oldest.added_ms));
+    let may_have_expired =
+        || bucket.rules().iter().any(|rule| rule.may_have_removed(history.name.key(), oldest.added_ms, now_ms));
     if time_ms < bucket.created_ms {
         Some(BEFORE_BUCKET)
     } else if oldest.id == NULL_VERSION {
@@ -135,7 +137,7 @@ fn doubt_absence(
     } else if may_have_expired() {
         Some(MAY_HAVE_EXPIRED)
     } else {
-        bucket.may_have_forgotten(time_ms).then_some(TOO_OLD)
+        bucket.may_have_forgotten(time_ms, now_ms).then_some(TOO_OLD)
     }
 }
 
@@ -165,7 +167,7 @@ impl Store {
             _ if native_next.is_some() => Step::Unknown(CHANGED_NATIVELY),
             (Some(Removed::Marker), _) => absent,
             (None, None) => {
-                doubt_absence(bucket, name, next.as_ref(), &removals, time_ms).map_or(absent, Step::Unknown)
+                doubt_absence(bucket, &history, next.as_ref(), &removals, time_ms).map_or(absent, Step::Unknown)
             }
             (None, Some(_)) if is_undated => Step::Unknown(UNDATED),
             (None, Some(old)) if old.content.is_none() => absent,

@@ -6,7 +6,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use star_client::{Condition, Expiry, ListEntry, Staged, Version, WriteOptions};
-use star_core::Clock;
 
 use super::{
     Backoff, Changes, Listed, Name, Object, Query, Records, Store, Usage, WRITES_IN_FLIGHT, encode,
@@ -133,7 +132,7 @@ impl Store {
         checksum: Option<Method>,
         key_id: Option<&str>,
     ) -> Result<String> {
-        let began_ms = Clock.unix_ms();
+        let began_ms = self.time().await?.now_ms;
         let id = upload_id(&format!("{began_ms:012x}{}", random_id()), key_id);
         let mut upload = Upload { id, began_ms, object, checksum, ..Upload::default() };
         self.set_upload_state(name, &mut upload, UploadState::Open).await?;
@@ -161,7 +160,7 @@ impl Store {
         options.expiry = Expiry::AtMs(upload.began_ms + LIFETIME_MS);
         let is_completed = matches!(state, UploadState::Completed(_));
         if is_completed {
-            options.expiry = Expiry::AtMs(Clock.unix_ms() + RESULT_LIFETIME_MS);
+            options.expiry = Expiry::AtMs(self.time().await?.now_ms + RESULT_LIFETIME_MS);
             condition = Condition::Always;
             options = options.content_type(COMPLETED);
         }
@@ -183,7 +182,7 @@ impl Store {
             let upload = self.unfinished_upload(name, id).await?;
             if let UploadState::Completing { since_ms } = upload.state {
                 ensure!(
-                    Clock.unix_ms() > since_ms + COMPLETION_MS_MAX,
+                    self.time().await?.now_ms > since_ms + COMPLETION_MS_MAX,
                     OperationAborted,
                     "the upload is being completed"
                 );
@@ -222,7 +221,7 @@ impl Store {
         part: &mut Object,
     ) -> Result<()> {
         part.info.size = staged.size();
-        part.info.modified_ms = Some(Clock.unix_ms());
+        part.info.modified_ms = Some(self.time().await?.now_ms);
         part.info.expires_ms = Some(upload.began_ms + LIFETIME_MS);
         let key = self.client.colocated_key(format!("{}{number:05}", name.parts(&upload.id)), name.as_str())?;
         let bucket = self.bucket(name.bucket()).await?;

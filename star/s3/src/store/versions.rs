@@ -1,7 +1,7 @@
 //! A version's description, and how it relates to the key's object in Star.
 
 use serde::{Deserialize, Serialize};
-use star_core::{Clock, planted::is_planted};
+use star_core::planted::is_planted;
 
 use super::{Labels, Object, Position, object::is_default};
 use crate::error::{Code, Result, S3Error, ensure};
@@ -36,13 +36,14 @@ pub(crate) struct Content {
 }
 
 impl Entry {
-    pub(super) fn marker(id: String, position: Position) -> Self {
-        Self { id, position, added_ms: Clock.unix_ms(), content: None, labels: Labels::default() }
+    pub(super) fn marker(id: String, position: Position, added_ms: u64) -> Self {
+        Self { id, position, added_ms, content: None, labels: Labels::default() }
     }
 
     /// Returns the only version of an object in a bucket without versioning.
     pub(super) fn null(object: &Object) -> Self {
-        Self::marker(NULL_VERSION.to_owned(), Position::MIN).with_content(None, object)
+        Self::marker(NULL_VERSION.to_owned(), Position::MIN, object.info.modified_ms.unwrap_or(0))
+            .with_content(None, object)
     }
 
     pub(super) fn with_content(self, content_id: Option<String>, Object { info, meta }: &Object) -> Self {
@@ -77,14 +78,12 @@ impl Entry {
         object
     }
 
-    pub(crate) fn check_unlocked(&self, bypasses_governance: bool) -> Result<()> {
+    pub(crate) fn check_unlocked(&self, bypasses_governance: bool, reached_ms: u64) -> Result<()> {
         if is_planted("ignore-lock") {
             return Ok(());
         }
         ensure!(self.labels.legal_hold != Some(true), AccessDenied, "the version is under a legal hold");
-        self.labels
-            .retention
-            .map_or(Ok(()), |retention| retention.check_change(None, bypasses_governance, Clock.unix_ms()))
+        self.labels.retention.map_or(Ok(()), |retention| retention.check_change(None, bypasses_governance, reached_ms))
     }
 }
 

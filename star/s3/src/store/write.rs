@@ -1,7 +1,6 @@
 //! Writes objects, and changes their labels.
 
 use star_client::{Condition, Staged};
-use star_core::Clock;
 
 use super::{
     Backoff, Bucket, Change, Changes, Entry, History, Labels, NULL_VERSION, Name, Object, Space, Store, Usage,
@@ -53,7 +52,7 @@ impl Store {
         object: &mut Object,
         conditions: Preconditions<'_>,
     ) -> Result<()> {
-        let now_ms = Clock.unix_ms();
+        let now_ms = self.time().await?.now_ms;
         object.info.size = staged.size();
         object.info.modified_ms = Some(now_ms);
         // The bytes of an upload count since its parts were written.

@@ -64,6 +64,8 @@ pub(crate) struct ColdKeys {
     last_turn: (u64, Time),
     /// Whether a snapshot is copying an object, and so records the location that it gives the value.
     pub(super) is_copying: bool,
+    /// The time by which objects are due; `None` for this machine's clock.
+    pub(super) expiry_time_ms: Option<u64>,
     /// `None` during a replay.
     pub(super) reader: Option<IndexReader>,
     pub(super) cache: Cache,

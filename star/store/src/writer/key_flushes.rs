@@ -56,6 +56,11 @@ impl MappedStore {
         if self.cold.needs_turn(self.occupancy()) { self.maintain_indexes(now) } else { None }
     }
 
+    /// Sets the time up to which the keys of due objects are loaded from disk, in milliseconds since 1970.
+    pub fn set_expiry_time(&mut self, unix_ms: u64) {
+        self.cold.expiry_time_ms = Some(unix_ms);
+    }
+
     #[inline(never)]
     fn maintain_indexes(&mut self, now: Time) -> Option<StarId> {
         let journaling = self.journaling.as_ref()?;

@@ -24,6 +24,7 @@ pub(super) fn write(
         }
         ObjectResponse::Entries { entries, more } => write_entries(entries, *more, out),
         ObjectResponse::Deleted { count, more } => write_text(out, &format!(r#""deleted":{count},"more":{more}"#)),
+        ObjectResponse::Time(time) => write_text(out, &format!(r#""now_ms":{}"#, time.now_ms)),
     }
     out.push(b'}');
 }

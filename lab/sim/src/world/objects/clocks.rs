@@ -7,7 +7,7 @@ use star_core::{
 
 use crate::{
     random::Random,
-    world::settings::{ClockFaults, MS, SECOND, Settings},
+    world::settings::{ClockFaults, MS, Settings},
 };
 
 /// The true time at the start of a run, in milliseconds since 1970.
@@ -21,9 +21,6 @@ const WILD_MS: i64 = 3_600_000;
 
 /// More than any skew and any delay of a message, and much less than [`WILD_MS`].
 const COARSE_TOLERANCE_MS: u64 = 120_000;
-
-/// How long a server uses a peer's report at most, by the true time.
-const REPORT_LIFETIME: u64 = 6 * SECOND;
 
 /// Returns the true time in milliseconds since 1970.
 pub(super) fn true_ms(now: u64) -> u64 {
@@ -44,14 +41,18 @@ pub(super) struct Clocks {
     random: Random,
     /// By server: the error of its clock, and the highest one so far. Reports outlive a jump.
     offsets_ms: Vec<(i64, i64)>,
-    /// The server whose clock may be wildly wrong.
-    wild: usize,
-    /// Whether that server was ever the only member of a star, so that its clock alone counted.
-    was_wild_alone: bool,
-    /// The error from rounding, and from extrapolating a report with a monotonic clock that drifts.
-    error_ms: u64,
+    /// The servers whose clocks may be wildly wrong: a minority, or one of two.
+    wild: Vec<usize>,
+    /// Whether they were ever no minority of the servers in a cluster state.
+    were_wild_many: bool,
+    /// When a leader last knew the clocks of no majority, so that nothing expired.
+    stalled_at: Option<u64>,
+    /// The most that a monotonic clock drifts, in millionths.
+    drift_max: u64,
+    /// The time of the last check.
+    checked_at: u64,
     reports: Vec<Report>,
-    /// By star, in the order of time: upper bounds of what the clocks of a majority of a leader's view had reached.
+    /// By star, in the order of time: upper bounds of what the clocks of a majority of the servers had reached.
     reached_ms: Vec<Vec<Reached>>,
 }
 
@@ -65,13 +66,17 @@ struct Reached {
 impl Clocks {
     pub(super) fn new(faults: ClockFaults, world: &Settings, mut random: Random) -> Self {
         let servers = usize::from(world.servers);
+        let first = random.below(servers as u64) as usize;
+        let count = if faults == ClockFaults::OneWild { ((servers - 1) / 2).max(1) } else { 0 };
         let mut clocks = Self {
             faults,
-            wild: random.below(servers as u64) as usize,
+            wild: (first..first + count).map(|server| server % servers).collect(),
             random,
             offsets_ms: vec![(0, i64::MIN); servers],
-            was_wild_alone: false,
-            error_ms: 2 + world.clock_drift_max * (REPORT_LIFETIME / MS) / 1_000_000,
+            were_wild_many: false,
+            stalled_at: None,
+            drift_max: world.clock_drift_max,
+            checked_at: 0,
             reports: Vec::new(),
             reached_ms: vec![Vec::new(); world.stars.into()],
         };
@@ -93,7 +98,7 @@ impl Clocks {
     fn jump(&mut self, server: usize) -> i64 {
         let offset_ms = match self.faults {
             ClockFaults::Skewed => self.random.between(0, 2 * SKEW_MS as u64) as i64 - SKEW_MS,
-            ClockFaults::OneWild if server == self.wild => *self.random.pick(&[-WILD_MS, WILD_MS]),
+            ClockFaults::OneWild if self.wild.contains(&server) => *self.random.pick(&[-WILD_MS, WILD_MS]),
             ClockFaults::None | ClockFaults::OneWild => 0,
         };
         self.set(server, offset_ms);
@@ -119,16 +124,43 @@ impl Clocks {
             previous.used_until = previous.used_until.min(now);
         }
         let delay_ms = true_ms(now).saturating_sub(unix_ms);
-        self.reports.push(Report { link, used_until: now + REPORT_LIFETIME, delay_ms });
+        self.reports.push(Report { link, used_until: u64::MAX, delay_ms });
     }
 
-    /// Records the members of a view in which a leader acts now.
-    pub(super) fn record_view(&mut self, now: u64, star: StarId, members: &[ServerId]) {
-        self.was_wild_alone |= self.faults == ClockFaults::OneWild && members == [ServerId(self.wild as u16)];
-        let mut offsets_ms: Vec<i64> = members.iter().map(|member| self.offsets_ms[usize::from(member.0)].1).collect();
+    /// Returns the error from rounding, and from extrapolating a report with a monotonic clock that drifts.
+    fn error_ms(&self) -> u64 {
+        3 + self.drift_max * (self.checked_at / MS) / 1_000_000
+    }
+
+    /// Returns an upper bound of the time that the clocks of a majority of `servers` have reached.
+    fn majority_ms(&self, now: u64, servers: &[ServerId]) -> u64 {
+        let mut offsets_ms: Vec<i64> = servers.iter().map(|server| self.offsets_ms[usize::from(server.0)].1).collect();
         offsets_ms.sort_unstable();
-        let reached_ms = true_ms(now).saturating_add_signed(offsets_ms[(members.len() - 1) / 2]) + self.error_ms;
-        self.reached_ms[usize::from(star.0)].push(Reached { at: now, unix_ms: reached_ms });
+        true_ms(now).saturating_add_signed(offsets_ms[(servers.len() - 1) / 2]) + self.error_ms()
+    }
+
+    /// Records the servers of a cluster state, and the stars that one of them leads with the time `reached_ms`.
+    pub(super) fn record_server(&mut self, now: u64, servers: &[ServerId], led: &[StarId], reached_ms: u64) {
+        self.checked_at = now;
+        let wild = servers.iter().filter(|server| self.wild.contains(&usize::from(server.0))).count();
+        self.were_wild_many |= 2 * wild >= servers.len();
+        for star in led {
+            let unix_ms = self.majority_ms(now, servers);
+            self.reached_ms[usize::from(star.0)].push(Reached { at: now, unix_ms });
+            if reached_ms == 0 {
+                self.stalled_at = Some(now);
+            }
+        }
+    }
+
+    /// Checks the time by which a server expires objects, and which it gives to gateways for their rules and locks.
+    pub(super) fn check_reached(&self, now: u64, servers: &[ServerId], reached_ms: u64) -> Result<(), String> {
+        match reached_ms.saturating_sub(self.majority_ms(now, servers)) {
+            0 => Ok(()),
+            early_ms => Err(format!(
+                "nothing expires early while a minority of clocks is wrong: its time is {early_ms} ms ahead of the majority's"
+            )),
+        }
     }
 
     /// Returns the first moment from `written` on at which a leader was allowed to expire a key's object with this deadline.
@@ -140,11 +172,12 @@ impl Clocks {
     /// Returns by how much a server's idea of a star's time may have been wrong since `since`. `None` unless all clocks are correct.
     pub(super) fn tolerance_ms(&self, since: u64) -> Option<u64> {
         let delays = self.reports.iter().filter(|report| report.used_until >= since).map(|report| report.delay_ms);
-        (self.faults == ClockFaults::None).then(|| delays.max().unwrap_or(0) + 2 * self.error_ms)
+        (self.faults == ClockFaults::None && self.stalled_at < Some(since))
+            .then(|| delays.max().unwrap_or(0) + 2 * self.error_ms())
     }
 
     /// Returns the earliest time that a write which was sent at `call` may count its lifetime from.
     pub(super) fn earliest_write_ms(&self, call: u64) -> u64 {
-        if self.was_wild_alone { 0 } else { true_ms(call) - self.tolerance_ms(call).unwrap_or(COARSE_TOLERANCE_MS) }
+        if self.were_wild_many { 0 } else { true_ms(call) - self.tolerance_ms(call).unwrap_or(COARSE_TOLERANCE_MS) }
     }
 }

@@ -10,6 +10,7 @@ use star_admin::format::counted;
 use star_core::{
     Clock,
     damage::shell_quoted,
+    object::Expiry,
     security::{KeyFile, Secret},
 };
 use star_s3::{
@@ -62,14 +63,13 @@ pub(super) struct RollbackArgs {
 }
 
 impl RollbackArgs {
-    fn rollback(&self) -> Result<Rollback, CliError> {
+    fn rollback(&self, now_ms: u64) -> Result<Rollback, CliError> {
         let location = self.location.strip_prefix("s3://").unwrap_or(&self.location);
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         let bucket = parse_bucket(bucket).map_err(|error| CliError::usage(error.message()))?;
         if self.prefix.is_some() && !prefix.is_empty() {
             return Err(CliError::usage("the prefix is given twice").hint("use either BUCKET/PREFIX or --prefix"));
         }
-        let now_ms = Clock.unix_ms();
         let to_ms = parse_time(&self.to, now_ms).ok_or_else(|| {
             CliError::usage(format!("{:?} is not a time since 1970", self.to))
                 .hint("use a form such as 2027-01-01, '2027-01-01 18:00', 2027-01-01T18:00:00+01:00 or '2 hours ago'")
@@ -78,7 +78,7 @@ impl RollbackArgs {
             let text = format!("{} is in the future: it is {} now", format_time(to_ms), format_time(now_ms));
             return Err(CliError::usage(text).hint("a time without a zone is in UTC. Add yours, such as +01:00"));
         }
-        Ok(Rollback::new(bucket, self.prefix.as_deref().unwrap_or(prefix).to_owned(), to_ms, self.dry_run))
+        Ok(Rollback::new(bucket, self.prefix.as_deref().unwrap_or(prefix).to_owned(), to_ms, now_ms, self.dry_run))
     }
 }
 
@@ -104,13 +104,16 @@ struct Report<'a> {
 }
 
 pub(super) fn run(global: &GlobalArgs, args: &RollbackArgs) -> CliResult {
-    let rollback = args.rollback()?;
+    // A usage error needs no cluster.
+    args.rollback(Expiry::TIME_MS_MAX)?;
     let runtime = connection::runtime()?;
-    LocalSet::new().block_on(&runtime, Box::pin(roll_back(global, &args.connect, &rollback)))
+    LocalSet::new().block_on(&runtime, Box::pin(roll_back(global, args)))
 }
 
-async fn roll_back(global: &GlobalArgs, connect: &ConnectArgs, rollback: &Rollback) -> CliResult {
-    let (service, caller) = Box::pin(open(global, connect)).await?;
+async fn roll_back(global: &GlobalArgs, args: &RollbackArgs) -> CliResult {
+    let (service, caller) = Box::pin(open(global, &args.connect)).await?;
+    let now_ms = service.now_ms().await.map_err(|error| CliError::new(error.message()))?;
+    let rollback = &args.rollback(now_ms)?;
     let mut signals = Signals::new()?;
     let age = output::uptime(Duration::from_millis(rollback.began_ms.saturating_sub(rollback.to_ms) + 1));
     output::note(format!("the time to return to is {} (UTC), {age} ago", format_time(rollback.to_ms)));

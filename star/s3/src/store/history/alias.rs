@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use star_client::Expiry;
-use star_core::{Clock, planted::is_planted};
+use star_core::planted::is_planted;
 
 use super::History;
 use crate::{
@@ -22,8 +22,8 @@ impl Alias {
         Self { format: FormatTwo, position }
     }
 
-    pub(super) fn expiry_after_delete() -> Expiry {
-        Expiry::AtMs(Clock.unix_ms() + DAY_MS)
+    pub(super) fn expiry_after_delete(now_ms: u64) -> Expiry {
+        Expiry::AtMs(now_ms + DAY_MS)
     }
 }
 

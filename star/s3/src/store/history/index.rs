@@ -209,7 +209,8 @@ impl Intent {
             }
         }
         for (id, position) in retired {
-            records.push((store.alias_key(name, id)?, encode(&Alias::at(*position)), Alias::expiry_after_delete()));
+            let expiry = Alias::expiry_after_delete(store.time().await?.now_ms);
+            records.push((store.alias_key(name, id)?, encode(&Alias::at(*position)), expiry));
         }
         let write = async |(key, value, expiry): (String, String, Expiry)| {
             let mut options = space.record_options();

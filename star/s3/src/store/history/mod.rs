@@ -36,6 +36,8 @@ pub(crate) struct History<'a> {
     pub(super) object: Option<Object>,
     /// A write or delete that the record does not know: one of a native client, or from before versioning. It is the newest entry.
     pub(super) unrecorded: Option<Entry>,
+    /// The time of that moment.
+    pub(super) time: star_core::time::ClusterTime,
 }
 
 impl Store {
@@ -60,7 +62,8 @@ impl Store {
             }
             let head = Box::new(head);
             let object = self.stat(name.as_str()).await?;
-            let mut history = History { store: self, name, revision, head, object, unrecorded: None };
+            let time = self.time().await?;
+            let mut history = History { store: self, name, revision, head, object, unrecorded: None, time };
             history.unrecorded = history.find_unrecorded().await?;
             if history.is_current().await? {
                 return Ok(history);
@@ -103,8 +106,9 @@ impl History<'_> {
     /// Returns a marker above all entries. Without an `id`, it gets one that names its position.
     pub(super) fn next_entry(&self, id: Option<&str>) -> Entry {
         let newest = self.newest().map_or(Position::MIN, |entry| entry.position);
-        let position = id.and_then(Position::of_id).filter(|own| *own > newest).unwrap_or_else(|| newest.next());
-        Entry::marker(id.map_or_else(|| position.id(), str::to_owned), position)
+        let now_ms = self.time.now_ms;
+        let position = id.and_then(Position::of_id).filter(|own| *own > newest).unwrap_or_else(|| newest.next(now_ms));
+        Entry::marker(id.map_or_else(|| position.id(), str::to_owned), position, now_ms)
     }
 
     pub(crate) async fn find(&self, id: &str) -> Result<Option<Entry>> {
@@ -153,7 +157,7 @@ impl History<'_> {
     /// Returns the change that adds the newest entry. A null version replaces the previous one.
     pub(super) async fn push(&self, entry: Entry) -> Result<Change> {
         let replaced = if entry.id == NULL_VERSION { self.find(NULL_VERSION).await? } else { None };
-        replaced.iter().try_for_each(|old| old.check_unlocked(false))?;
+        replaced.iter().try_for_each(|old| old.check_unlocked(false, self.time.reached_ms))?;
         Ok(Change { added: vec![entry], removed: Vec::from_iter(replaced), ..Change::default() })
     }
 

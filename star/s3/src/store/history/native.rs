@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use star_client::{Condition, Version};
-use star_core::{Clock, planted::is_planted};
+use star_core::planted::is_planted;
 
 use super::{Change, History};
 use crate::{
@@ -42,7 +42,7 @@ impl History<'_> {
         let stored = self.store.read_record::<FirstSeen>(&key).await?;
         let expected = stored.as_ref().map_or(Version(0), |(version, _)| *version);
         let earlier = stored.map(|(_, seen)| seen).filter(|seen| self.still_holds(seen));
-        let since_ms = earlier.as_ref().map_or_else(|| Clock.unix_ms(), |seen| seen.since_ms);
+        let since_ms = earlier.as_ref().map_or(self.time.now_ms, |seen| seen.since_ms);
         let seen = FirstSeen { format: FormatTwo, since_ms, revision: self.revision, object_version };
         if earlier.as_ref() != Some(&seen) && !is_planted("native-change-stays-young") {
             self.store.write_record(&key, &seen, expected, Space::Reserve).await?;

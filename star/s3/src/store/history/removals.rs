@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use star_client::{Condition, Expiry, Version};
-use star_core::Clock;
 
 use super::{Change, History};
 use crate::{
@@ -78,7 +77,7 @@ impl History<'_> {
             let is_replaced = old.id != NULL_VERSION && change.added.iter().any(|new| new.id == old.id);
             !(is_replaced || is_copy && self.unrecorded.as_ref() == Some(*old))
         });
-        let until_ms = Clock.unix_ms();
+        let until_ms = self.time.now_ms;
         let removals = lost.map(|old| Removal {
             kind: if old.content.is_some() { Removed::Version } else { Removed::Marker },
             position: old.position,
@@ -107,7 +106,7 @@ impl Store {
             Err(error) if error.is_damaged => self.client.stat(&key).await?.unwrap_or_default().version,
             Err(error) => return Err(error),
         };
-        let until_ms = Clock.unix_ms();
+        let until_ms = self.time().await?.now_ms;
         let any = Removal { kind: Removed::Several, position: Position::MAX, from_ms: 0, until_ms, is_null: false };
         Ok((version, vec![any]))
     }
@@ -122,7 +121,7 @@ impl Store {
             let record = RemovalsRecord { format: FormatTwo, removals: with_added(listed, &pending.removals) };
             let mut options = Space::Reserve.record_options();
             if pending.leaves_no_entry {
-                options.expiry = Expiry::AfterMs(REMOVALS_KEPT_DAYS * DAY_MS);
+                options.expiry = Expiry::AtMs(self.time().await?.now_ms + REMOVALS_KEPT_DAYS * DAY_MS);
             }
             if written(self.client.put(&key, encode(&record), options, Condition::IfVersion(version)).await?).is_some()
             {

@@ -1,7 +1,5 @@
 //! Compares the versions that a source lists for a key with those in Star.
 
-use star_core::Clock;
-
 use super::{Result, Target};
 use crate::{
     error::{self, Code, ensure},
@@ -138,7 +136,7 @@ impl Target {
             slots.push(Slot { version, state, name: name.clone(), position: Position::MIN, existing });
         }
         keep_place_of_null(&mut slots, &mut fixed);
-        let next = Cursor(assign_positions(&mut slots, &fixed, cursor.0));
+        let next = Cursor(assign_positions(&mut slots, &fixed, cursor.0, self.store.time().await?.now_ms));
         Ok(Comparison { slots, next, has_others })
     }
 
@@ -192,7 +190,9 @@ impl Target {
                 let explain = |why: &str| {
                     format!("the source has deleted or replaced it, but in Star {why}. It stays until that lock ends")
                 };
-                return entry.check_unlocked(false).map_err(|error| error.map_message(explain));
+                return entry
+                    .check_unlocked(false, self.store.clock.reached_ms())
+                    .map_err(|error| error.map_message(explain));
             }
         };
         Err(Code::OperationAborted.because(format!("{why}. {ADVICE}")))
@@ -233,8 +233,7 @@ fn keep_place_of_null(slots: &mut [Slot], fixed: &mut [Option<Position>]) {
 }
 
 /// Gives each slot a position near its time, in the source's order. `fixed` has those of existing entries. Returns the lowest.
-fn assign_positions(slots: &mut [Slot], fixed: &[Option<Position>], mut ceiling: Position) -> Position {
-    let now_ms = Clock.unix_ms();
+fn assign_positions(slots: &mut [Slot], fixed: &[Option<Position>], mut ceiling: Position, now_ms: u64) -> Position {
     for (index, slot) in slots.iter_mut().enumerate() {
         slot.position = match fixed[index] {
             Some(position) if position < ceiling => position,

@@ -1,7 +1,6 @@
 //! Adds, updates and removes imported versions.
 
 use star_client::{Condition, ObjectWriter, Staged, WriteOptions};
-use star_core::Clock;
 
 use super::{Description, Digest, Result, Slot, Target, Version};
 use crate::{
@@ -48,7 +47,7 @@ fn changed_meanwhile() -> S3Error {
 }
 
 fn marker(slot: &Slot) -> Entry {
-    Entry { added_ms: slot.version.modified_ms, ..Entry::marker(slot.version.id.clone(), slot.position) }
+    Entry::marker(slot.version.id.clone(), slot.position, slot.version.modified_ms)
 }
 
 impl Target {
@@ -169,6 +168,7 @@ impl Target {
             Some(origin) if origin.labels == fingerprint => return Ok(Refreshed::Unchanged),
             _ => {}
         }
+        let reached_ms = self.store.time().await?.reached_ms;
         let change = |labels: &mut Labels| {
             if labels.origin != existing.labels.origin {
                 return Err(changed_meanwhile());
@@ -178,7 +178,7 @@ impl Target {
             let why =
                 "a client has set other tags, another lock or another ACL in Star. They stay. Make both sides equal";
             let origin = origin.ok_or_else(|| Code::OperationAborted.because(why))?;
-            labels.retention.map_or(Ok(()), |old| old.check_change(wanted.retention, true, Clock.unix_ms()))?;
+            labels.retention.map_or(Ok(()), |old| old.check_change(wanted.retention, true, reached_ms))?;
             *labels = wanted.clone().imported_from(origin.source, origin.description);
             Ok(())
         };

@@ -54,12 +54,13 @@ impl Store {
         let interval = (Clock.now().since(start) * INTERVAL_FACTOR).max(INTERVAL_MIN);
         // The gateways report the changes that the scan may have seen.
         tokio::time::sleep(REPORT_EVERY * 3 / 2).await;
+        let now_ms = self.time().await?.now_ms;
         let correct = |record: &mut UsageRecord| {
             // The scan has seen an unknown part of these changes. A count that is possible stays as it is.
             let during = record.changes.minus(before);
             let at_least = record.used.combine(scanned - during.removed, u64::max);
             record.used = at_least.combine(scanned + during.added, u64::min);
-            record.due_ms = Clock.unix_ms() + interval.as_millis() as u64;
+            record.due_ms = now_ms + interval.as_millis() as u64;
             true
         };
         let used = self.update_usage(name, correct).await?.used;
@@ -84,10 +85,11 @@ impl Store {
         if self.find_bucket(name).await?.is_none_or(|bucket| bucket.quota.is_none()) {
             return Ok(());
         }
+        let now_ms = self.time().await?.now_ms;
         let mut is_claimed = false;
         let claim = |record: &mut UsageRecord| {
-            is_claimed = record.due_ms <= Clock.unix_ms();
-            record.due_ms = Clock.unix_ms() + CLAIMED_FOR.as_millis() as u64;
+            is_claimed = record.due_ms <= now_ms;
+            record.due_ms = now_ms + CLAIMED_FOR.as_millis() as u64;
             is_claimed
         };
         self.update_usage(name, claim).await?;

@@ -27,7 +27,8 @@ pub(super) struct DueScan {
     position: Vec<u8>,
     /// Whether the position has moved back since the read in flight began.
     is_rewound: bool,
-    is_in_flight: bool,
+    /// The time up to which the read in flight looks.
+    in_flight_ms: Option<u64>,
     next_read: Time,
 }
 
@@ -35,7 +36,7 @@ impl DueScan {
     /// Moves back to the deadline of an object that becomes cold.
     pub(super) fn on_eviction(&mut self, header: &Header<'_>) {
         let Some(deadline) = header.trailer.and_then(Trailer::expires_ms) else { return };
-        self.is_rewound |= self.is_in_flight && deadline <= Clock.unix_ms();
+        self.is_rewound |= self.in_flight_ms.is_some_and(|until_ms| deadline <= until_ms);
         if deadline.to_be_bytes()[..] < self.position[..] {
             self.position = deadline.to_be_bytes().into();
         }
@@ -48,15 +49,15 @@ impl ColdKeys {
         let Some(reader) = self.reader.as_ref().filter(|_| has_space) else { return };
         for (star, index) in self.stars.iter_mut().filter(|(_, index)| index.cold.deadlines > 0) {
             let due = &mut index.due;
-            let Some(tree) = index.tree.as_ref().filter(|_| !due.is_in_flight && now >= due.next_read) else {
+            let Some(tree) = index.tree.as_ref().filter(|_| due.in_flight_ms.is_none() && now >= due.next_read) else {
                 continue;
             };
-            let now_ms = Clock.unix_ms();
+            let now_ms = self.expiry_time_ms.unwrap_or_else(|| Clock.unix_ms());
             if catalogs[usize::from(star.0)].due(now_ms).nth(DUE_KEYS_MAX).is_some() {
                 due.next_read = now + PAUSE / 50;
                 continue;
             }
-            due.is_in_flight = true;
+            due.in_flight_ms = Some(now_ms);
             reader.submit(self.generation, IndexJob::Due(Arc::clone(tree), due.position.clone(), now_ms));
         }
     }
@@ -65,7 +66,7 @@ impl ColdKeys {
     pub(crate) fn end_due_read(&mut self, star: StarId, position: Vec<u8>, is_complete: bool) {
         let Some(index) = self.stars.get_mut(&star) else { return };
         let due = &mut index.due;
-        due.is_in_flight = false;
+        due.in_flight_ms = None;
         if !is_complete || position == due.position {
             due.next_read = Clock.now() + PAUSE;
         }

@@ -1,0 +1,226 @@
+"""Tests that one wrong clock deletes, unlocks and postpones nothing. Servers, gateways and commands run with shifted clocks."""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+import starstore
+from buckets import Bucket, Upload
+from checks import from_now, refused
+from gateway import ADMIN, FLAGS, STAR, Gateway, run, running, single
+from ports import free_ports
+from times import TIMEOUT, wait_until
+
+DAY = 86_400
+#: The error of a gateway's clock. Signatures tolerate it.
+SKEW = 600
+KEYS = range(6)
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("clock") / "wrong_clock.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", path, Path(__file__).with_name("wrong_clock.c")], check=True)
+    return path
+
+
+class Clock:
+    """The wall clock of the processes that have its `variables`."""
+
+    def __init__(self, library: Path, file: Path) -> None:
+        self.file = file
+        self.variables = {"LD_PRELOAD": str(library), "CLOCK_FILE": str(file)}
+        file.write_bytes(bytes(8))
+
+    def shift(self, ahead_seconds: int) -> None:
+        with self.file.open("r+b") as file:
+            file.write(struct.pack("q", ahead_seconds))
+
+
+@pytest.fixture
+def clock(library: Path, tmp_path: Path) -> Clock:
+    return Clock(library, tmp_path / "clock")
+
+
+class Servers(ExitStack):
+    """A cluster in which the server `a` has the wrong clock, and `w` is a witness."""
+
+    def __init__(self, directory: Path, clock: Clock, names: str, settings: list[str]) -> None:
+        super().__init__()
+        self.directory = directory
+        self.clock = clock
+        self.addrs = {name: f"127.0.0.1:{free_ports(2)}" for name in names}
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        shm = self.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+        listed = ", ".join(
+            f'{{ name = "{name}", addr = "{addr}", witness = {json.dumps(name == "w")} }}'
+            for name, addr in self.addrs.items()
+        )
+        lines = [f"cluster.servers = [{listed}]", f'store.directory = "{shm}"', 'store.capacity_bytes = "64 MiB"']
+        lines += ['admin.listen = "off"', 'control.lease_ttl_ms = "3 s"', *settings]
+        (directory / "config.toml").write_text("\n".join(lines))
+
+    def start(self, names: str) -> None:
+        for name in names:
+            environment = {**os.environ, **(self.clock.variables if name == "a" else {})}
+            with (self.directory / f"{name}.log").open("a") as log:
+                command = [STAR, "--config", "config.toml", "serve", "--name", name]
+                process = subprocess.Popen(command, cwd=self.directory, env=environment, stderr=log)
+            self.processes[name] = self.enter_context(process)
+            self.callback(process.kill)
+        wait_until(lambda: self.status("--check").returncode == 0)
+
+    def stop(self, name: str) -> None:
+        self.processes[name].terminate()
+        self.processes[name].wait(TIMEOUT)
+
+    def status(self, *flags: str) -> subprocess.CompletedProcess[str]:
+        command = [STAR, "--config", "config.toml", "status", *flags]
+        return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=TIMEOUT)
+
+    def wrong_clocks(self) -> list[str]:
+        problems = json.loads(self.status("--json").stdout)["health"].get("advice", [])
+        return [name for problem in problems if problem["kind"] == "clock" for name in problem["servers"]]
+
+    def connect(self) -> starstore.Client:
+        return starstore.connect(self.addrs["a"], timeout=TIMEOUT)
+
+
+def is_now(moment: datetime | None) -> bool:
+    return moment is not None and abs(moment.timestamp() - time.time()) < SKEW / 2
+
+
+def check_lifetimes(store: starstore.Client, round_name: str) -> None:
+    """Checks that short lifetimes end, and that long ones neither end nor get a wrong deadline."""
+    for key in KEYS:
+        store.set(f"long/{round_name}/{key}", b"", ttl=SKEW / 4)
+        store.set(f"short/{key}", b"", ttl=0.2)
+        info = store.stat(f"long/{round_name}/{key}")
+        assert info and is_now(info.modified) and is_now(info.expires)
+    wait_until(lambda: not list(store.keys("short/")))
+    assert all(f"long/{name}/{key}" in store for name in ("first", round_name) for key in KEYS)
+
+
+@pytest.mark.parametrize(
+    ("names", "settings", "error"),
+    [
+        ("abw", [], 400 * DAY),
+        ("abw", [], -400 * DAY),
+        ("abc", ["cluster.replicas = 1"], 400 * DAY),
+    ],
+    ids=["witness-ahead", "witness-behind", "one-replica"],
+)
+def test_one_wrong_clock_changes_no_lifetime(
+    tmp_path: Path, clock: Clock, names: str, settings: list[str], error: int
+) -> None:
+    with Servers(tmp_path, clock, names, settings) as servers:
+        servers.start(names)
+        store = servers.connect()
+        check_lifetimes(store, "first")
+        servers.stop("a")
+        clock.shift(error)
+        servers.start("a")
+        wait_until(lambda: servers.wrong_clocks() == ["a"])
+        check_lifetimes(store, "wrong")
+        if "w" in names:
+            servers.stop("w")
+            check_lifetimes(store, "without the witness")
+        clock.shift(0)
+        wait_until(lambda: not servers.wrong_clocks())
+        check_lifetimes(store, "corrected")
+
+
+def test_a_single_server_ignores_a_jump_ahead(tmp_path: Path, clock: Clock) -> None:
+    with Servers(tmp_path, clock, "a", []) as servers:
+        servers.start("a")
+        store = servers.connect()
+        check_lifetimes(store, "first")
+        clock.shift(400 * DAY)
+        wait_until(lambda: servers.wrong_clocks() == ["a"])
+        check_lifetimes(store, "wrong")
+        clock.shift(0)
+        servers.stop("a")
+        servers.start("a")
+        check_lifetimes(store, "corrected")
+
+
+def test_a_single_server_that_starts_in_the_past_accepts_the_correction(tmp_path: Path, clock: Clock) -> None:
+    clock.shift(-3650 * DAY)
+    with Servers(tmp_path, clock, "a", []) as servers:
+        servers.start("a")
+        store = servers.connect()
+        clock.shift(0)
+        wait_until(lambda: store.set("probe", b"") and (info := store.stat("probe")) and is_now(info.modified))
+        check_lifetimes(store, "first")
+
+
+@pytest.fixture(scope="module")
+def right(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gateway]:
+    """A gateway with the right clock. It applies lifecycle rules only at its start."""
+    with single(tmp_path_factory.mktemp("right")) as gateway:
+        yield gateway
+
+
+@pytest.mark.parametrize("error", [SKEW, -SKEW])
+def test_a_gateway_uses_the_time_of_the_cluster(right: Gateway, clock: Clock, error: int) -> None:
+    clock.shift(error)
+    environment = {**os.environ, **clock.variables, "STAR_S3_ACCESS_KEY": ADMIN.id, "STAR_S3_SECRET_KEY": ADMIN.secret}
+    with running(right.star_command("s3", *FLAGS, "--lifecycle-day", "1s"), right.directory, environment) as wrong:
+        bucket = Bucket.create(wrong.client(), ObjectLockEnabledForBucket=True)
+        lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": from_now(seconds=SKEW / 2)}
+        locked = bucket.put("k", **lock)["VersionId"]
+        with refused(403):
+            bucket.delete("k", VersionId=locked)
+        with refused(403):
+            bucket.put_object_retention(Key="k", VersionId=locked, Retention={})
+        with refused(400):
+            bucket.put("k", **{**lock, "ObjectLockRetainUntilDate": from_now(seconds=-60)})
+        bucket.put("k")
+        bucket.put("young")
+        bucket.put("~")
+        upload = Upload(bucket, "upload")
+        upload.part(1)
+        assert is_now(bucket.head("young")["LastModified"])
+        assert is_now(bucket.list_multipart_uploads()["Uploads"][0]["Initiated"])
+        days = SKEW // 2
+        actions = [
+            ("k", {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}),
+            ("young", {"Expiration": {"Days": days}}),
+            ("upload", {"AbortIncompleteMultipartUpload": {"DaysAfterInitiation": days}}),
+            ("~", {"Expiration": {"Days": 3}}),
+        ]
+        rules = [{"Status": "Enabled", "Filter": {"Prefix": prefix}, **action} for prefix, action in actions]
+        bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": rules})
+        wait_until(lambda: bucket.keys() == ["k", "young"])
+        assert locked in bucket.versions(Prefix="k") and len(bucket.uploads()) == 1
+        assert is_now(bucket.list_object_versions()["DeleteMarkers"][0]["LastModified"])
+
+
+def test_commands_use_the_time_of_the_cluster(right: Gateway, clock: Clock, tmp_path: Path) -> None:
+    def star(*words: str) -> str:
+        return run(right.star_command(*words), right.directory, {**os.environ, **clock.variables})
+
+    store = right.native()
+    store.set("saved/key", b"value", ttl=SKEW / 2)
+    backup = str(tmp_path / "backup")
+    right.star("backup", backup, "--prefix", "saved/")
+    store.delete("saved/key")
+    clock.shift(SKEW)
+    star("restore", backup)
+    assert "saved/key" in store
+
+    bucket = Bucket.create(right.client()).set_versioning()
+    bucket.put("k")
+    clock.shift(-SKEW)
+    star("s3", "rollback", bucket.name, "--to", "0s")
+    assert bucket.keys() == ["k"]
