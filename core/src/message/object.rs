@@ -96,6 +96,7 @@ pub enum ObjectRequest {
     /// A `List` or a `Scan` of only some parts of its prefix. A server makes it from the request of a client that may read only those.
     ListWithin {
         /// The parts: longer prefixes in ascending order, of which none contains another.
+        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 16 }>")]
         within: Vec<CompactString>,
         /// What the keys begin with.
         prefix: CompactString,
@@ -282,6 +283,7 @@ pub enum ObjectResponse {
     /// A page of a listing.
     Entries {
         /// Objects and common prefixes, in order.
+        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 16 }>")]
         entries: Vec<ListEntry>,
         /// Whether more may follow.
         more: bool,

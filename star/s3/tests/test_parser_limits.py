@@ -269,6 +269,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "compact header": (native(lambda: compact(REQUEST, bytes(3 * MIB))), "the message has", 12),
     "compact keys": (native(lambda: compact(REQUEST, b"\4" + many(b"\0", 2_000_000))), "the limit is 1024", 12),
     "compact entries": (native(lambda: compact(REQUEST, b"\5" + many(bytes(3), 690_000))), "the limit is 1024", 12),
+    "compact prefixes": (native(lambda: compact(REQUEST, b"\7\7" + many(b"\0", 2_000_000))), "too many elements", 12),
     "compact metadata": (
         native(lambda: compact(REQUEST, b"\7\0\1k\0\0" + many(b"", 250_000) + numbered(b"\6%06d\0", 250_000))),
         "too many elements",
