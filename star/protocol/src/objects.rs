@@ -59,11 +59,12 @@ impl Replica {
         condition: Condition,
     ) -> Option<ResponseBody> {
         let guards = self.guards(cx.store, cx.config.stars);
-        if !guards.may_exist() || matches!(condition, Condition::Restore { .. }) {
+        let is_upgrading = cx.shared.cluster.as_ref().is_some_and(|cluster| cluster.lacks_guards);
+        if !(guards.may_exist() || is_upgrading) || matches!(condition, Condition::Restore { .. }) {
             return None;
         }
         // The guards of a server that does not serve the shard may be outdated.
-        guards.refuse(key).map(|refusal| self.refuse_service(cx).unwrap_or(refusal))
+        guards.refuse(key, is_upgrading).map(|refusal| self.refuse_service(cx).unwrap_or(refusal))
     }
 
     /// Returns the last stamped write that changes a key, unless it is committed.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -14,10 +15,11 @@ import starstore
 from buckets import Bucket
 from checks import KIB, MIB, data
 from cluster import closed_cluster
-from gateway import Gateway, single, unique_name
+from gateway import STAR, Gateway, single, unique_name
 from migrate_data import unpack
 from policies import NativeConnection
-from times import TIMEOUT
+from ports import free_ports
+from times import TIMEOUT, wait_until
 
 REASON = "has versioning, object lock, a quota or lifecycle rules"
 PROBES = 24
@@ -126,6 +128,42 @@ def test_the_buckets_of_an_earlier_release_get_guards(tmp_path: Path) -> None:
     unpack(tmp_path)
     with single(tmp_path, "--data", "data") as gateway:
         assert [accepted(gateway.native(), name) for name in ("history", "suspended", "locked")] == [0, 0, 0]
+
+
+@contextmanager
+def server_alone(data: Path, bug: str) -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
+    """Serves a data directory of `--single` without a gateway. Yields `star` with a writer's key."""
+    address = f"127.0.0.1:{free_ports(1)}"
+    settings = [f'cluster.servers=[{{name="a",addr="{address}"}}]', "store.directory=store"]
+    settings += [
+        "store.capacity_bytes=256MiB",
+        "journal.sync=always",
+        "control.directory=control",
+        "journal.directory=journal",
+    ]
+    star = [STAR, "--config=config.toml", *(f"--set={setting}" for setting in settings)]
+
+    def run(*words: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([*star, *words], cwd=data, capture_output=True, text=True, timeout=TIMEOUT)
+
+    command = [*star, "serve", "--name=a", "--until-stdin-closes"]
+    with subprocess.Popen(command, cwd=data, env={**os.environ, "STAR_PLANTED_BUG": bug}, stdin=subprocess.PIPE):
+        wait_until(lambda: run("get", "plain/k").stdout == "plain")
+        name = unique_name()
+        assert run("keys", "add", name, "--write", "").returncode == 0
+        yield lambda *words: run("--key-file", f"{name}.key", *words)
+
+
+def test_no_native_write_passes_before_an_upgrade_has_set_the_guards(tmp_path: Path) -> None:
+    unpack(tmp_path)
+    # It stops before it has set any guard.
+    with server_alone(tmp_path / "data", "upgrade-sets-no-guards") as star:
+        assert star("put", "outside of buckets", "v").returncode == 0
+        assert "after an upgrade" in star("put", "locked/k", "v", "--timeout=2s").stderr
+    with server_alone(tmp_path / "data", "") as star:
+        for name in ("history", "suspended", "locked"):
+            assert REASON in star("put", f"{name}/k", "v").stderr
+        assert star("put", "plain/k", "v").returncode == 0
 
 
 def test_commands_keep_versions_and_apply_the_retention(gateway: Gateway, tmp_path: Path) -> None:

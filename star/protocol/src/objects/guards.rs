@@ -51,10 +51,14 @@ impl Guards<'_> {
         self.uncommitted(guard).is_none().then(|| self.catalog.is_referenced(guard.run()))
     }
 
-    /// Returns the response to a native write of `key`, if a guard forbids that.
+    /// Returns the response to a native write of `key`, if a guard forbids that. While `is_upgrading`, any guard may be missing.
     #[inline(never)]
-    pub(crate) fn refuse(self, key: &Key) -> Option<ResponseBody> {
+    pub(crate) fn refuse(self, key: &Key, is_upgrading: bool) -> Option<ResponseBody> {
         let guard = Guard::of(key.as_str())?;
+        if is_upgrading {
+            let text = "after an upgrade, the servers must first read the rules of the S3 buckets, which needs all shards. Try again";
+            return Some(ResponseBody::error(ErrorCode::NotServing, text));
+        }
         let exists = self.uncommitted(guard).unwrap_or_else(|| self.catalog.is_referenced(guard.run()));
         exists.then(|| refusal(guard.bucket))
     }
