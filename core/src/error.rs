@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::network::Cause;
+use crate::{ids::StarId, network::Cause};
 
 /// The kinds of refusal. Each says by itself whether the same request may succeed later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -114,6 +114,15 @@ pub enum FailureKind {
     IndexDamaged,
     /// The key is in a bucket with rules, which only the S3 gateway's library applies.
     BucketHasRules,
+    /// The shard does not accept the client's id, and offers another.
+    UnknownClient {
+        /// The shard.
+        star: StarId,
+        /// The number of shards.
+        stars: u16,
+        /// The [`ClientId::born`](crate::ClientId::born) for further writes to that shard.
+        born: u64,
+    },
 }
 
 /// A refusal: its kind, and a sentence for people (what happened, why, what to do next).

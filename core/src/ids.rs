@@ -109,21 +109,20 @@ pub struct WriteId {
     pub number: u64,
 }
 
-/// A typed client, for as long as the process that drew it lives.
+/// The id under which a typed client writes to one shard.
 ///
-/// Later ones are greater, as far as dates go. A star that has to forget a client refuses from then on every client that
-/// it does not know and that is not greater: so it never takes an old client's request for a new client's first one.
-/// Nothing rests on the date but how often a client is refused without need and has to draw another id.
+/// A shard that has evicted a client refuses every unknown id that is not born later, so it never takes a retry for a new write.
+/// It also refuses an id from beyond its order, so no client can push that bound ahead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId {
-    /// When it was drawn, in microseconds since 1970; from 1 to [`ClientId::BORN_MAX`].
+    /// A position that the shard's order had reached before the client first used this id; from 1 to [`ClientId::BORN_MAX`].
     pub born: u64,
-    /// Tells apart those that were drawn at the same time.
-    pub draw: u32,
+    /// A random number that tells clients apart.
+    pub draw: u64,
 }
 
 impl ClientId {
-    /// The latest date that is taken from a client.
+    /// The highest `born` that is well-formed.
     pub const BORN_MAX: u64 = 1 << 62;
 }
 

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::ids::{Epoch, Incarnation, Seq, Version};
 
 /// How far a star's objects in a store go. Between two epochs it is written as a whole; within one epoch only `ready`,
-/// `committed`, `version_floor` and `youngest` change, and they only grow.
+/// `committed` and `version_floor` change, and they only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Note {
     /// Which cluster this is about, by [`cluster_mark`].
@@ -27,8 +27,6 @@ pub struct Note {
     /// No deleted key ever had a higher version. Every new version is also beyond the beginning of this one's round
     /// ([`Version::round`]).
     pub version_floor: Version,
-    /// No typed client of which a write is applied was born later.
-    pub youngest: u64,
     /// The store holds nothing but what the order up to `committed` makes, perhaps with the effect of writes right after it
     /// that were committed and of which nobody was told.
     pub whole: bool,

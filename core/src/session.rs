@@ -1,13 +1,15 @@
-//! What a typed client needs to name its writes: an id of its own, and the numbers that it has not done with.
+//! What a typed client needs to name its writes: an id for each shard, and the numbers that it has not done with.
 
 use std::{
     collections::VecDeque,
     hash::{BuildHasher, Hasher, RandomState},
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use crate::{
-    ids::{ClientId, RequestId},
+    error::{Failure, FailureKind},
+    ids::{ClientId, RequestId, StarId},
+    key::Key,
+    message::RequestBody,
     time::Clock,
 };
 
@@ -19,16 +21,69 @@ pub fn random_number() -> u64 {
     hasher.finish()
 }
 
-impl ClientId {
-    /// A new client, born now.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "a client's date is the machines' common one; nothing safe rests on it"
-    )]
-    pub fn draw() -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let born = u64::try_from(now.as_micros()).unwrap_or(Self::BORN_MAX).clamp(1, Self::BORN_MAX);
-        Self { born, draw: random_number() as u32 }
+/// A client's ids, one for each shard. It begins with `born` 1, which a shard accepts until it first evicts a client.
+#[derive(Clone, Debug)]
+pub struct ClientIds {
+    draw: u64,
+    /// By shard. Empty until a server has offered an id.
+    born: Vec<u64>,
+}
+
+impl ClientIds {
+    /// Returns the ids of a new client, whose `draw` no other client may have.
+    pub fn new(draw: u64) -> Self {
+        Self { draw, born: Vec::new() }
+    }
+
+    /// Returns the ids of a new client with a random `draw`.
+    pub fn random() -> Self {
+        // Servers decode up to 63 bits on their fast path.
+        Self::new(random_number() >> 1)
+    }
+
+    /// Returns the ids of another client that has had the same offers.
+    #[must_use]
+    pub fn with_draw(&self, draw: u64) -> Self {
+        Self { draw, born: self.born.clone() }
+    }
+
+    /// Returns the id for a write to `key`.
+    #[inline]
+    pub fn of(&self, key: &Key) -> ClientId {
+        let born = if self.born.is_empty() { 1 } else { self.born[usize::from(key.star(self.born.len() as u16).0)] };
+        ClientId { born, draw: self.draw }
+    }
+
+    /// Gives a write its request id. Leaves other requests as they are.
+    pub fn assign(&self, body: &mut RequestBody, number: u64, behind: u64) {
+        let client = match body {
+            RequestBody::SetMany { entries, .. } => {
+                entries.iter_mut().for_each(|entry| entry.born = self.of(&entry.key).born);
+                Some(ClientId { born: 1, draw: self.draw })
+            }
+            _ => body.key().map(|key| self.of(key)),
+        };
+        if let (Some(client), Some(id)) = (client, body.request_id_mut()) {
+            *id = RequestId::Counted { client, number, behind };
+        }
+    }
+
+    /// Takes the id that a refusal offers. Returns false if it offers none.
+    pub fn renew(&mut self, refusal: &Failure) -> bool {
+        let FailureKind::UnknownClient { star, stars, born } = refusal.kind else { return false };
+        self.born_mut(star, stars).map(|own| *own = born).is_some()
+    }
+
+    /// Takes the id that a server's status offers, unless this client has had an offer for that shard.
+    pub fn offer(&mut self, star: StarId, stars: u16, born: u64) {
+        if let Some(own @ 1) = self.born_mut(star, stars) {
+            *own = born;
+        }
+    }
+
+    fn born_mut(&mut self, star: StarId, stars: u16) -> Option<&mut u64> {
+        self.born.resize(stars.into(), 1);
+        self.born.get_mut(usize::from(star.0))
     }
 }
 
@@ -103,8 +158,21 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_born_one_after_another() {
-        let (first, second) = (ClientId::draw(), ClientId::draw());
-        assert!(first != second && first.born <= second.born + 60_000_000, "{first} {second}");
+    fn an_offer_changes_only_the_id_for_its_shard() {
+        let keys = || (0..).map(|number| Key::new(format!("{number}")));
+        let keys = [0, 1].map(|star| keys().find(|key| key.star(2) == StarId(star)).unwrap());
+        let born = |ids: &ClientIds| keys.each_ref().map(|key| ids.of(key).born);
+        let refusal = |star| {
+            let kind = FailureKind::UnknownClient { star: StarId(star), stars: 2, born: 7 };
+            Failure::new(crate::ErrorCode::Forgotten, "").with_kind(kind)
+        };
+        let mut ids = ClientIds::random();
+        assert_ne!(ids.of(&keys[0]), ClientIds::random().of(&keys[0]));
+        assert_eq!(born(&ids), [1, 1]);
+        assert!(ids.renew(&refusal(1)) && !ids.renew(&refusal(2)));
+        assert_eq!(born(&ids), [1, 7]);
+        ids.offer(StarId(0), 2, 30);
+        ids.offer(StarId(1), 2, 40);
+        assert_eq!(born(&ids), [30, 7], "the shard may know this client by its present id");
     }
 }

@@ -138,6 +138,9 @@ pub struct StarStatus {
     pub dirty: usize,
     /// Clients whose results are remembered.
     pub sessions: usize,
+    /// The [`ClientId::born`](crate::ClientId::born) that it offers new clients, once it has evicted one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_born: Option<u64>,
     /// Who leads it.
     pub leader: ServerId,
     /// While this server scans all keys of the star to catch up: how many objects it has copied or found to be current.

@@ -207,8 +207,8 @@ pub trait Store {
     /// it before the next [`Store::note_progress`], so a store that has such readers remembers it.
     fn note_applying(&mut self, _star: StarId, _seq: Seq, _key: &Key, _version: Option<Version>) {}
 
-    /// Raises the bounds of a star's note, before what makes them higher is applied.
-    fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64);
+    /// Raises the version floor of a star's note, before what makes it higher is applied.
+    fn note_version_floor(&mut self, star: StarId, version_floor: Version);
 
     /// What is noted of a star.
     fn noted(&self, star: StarId) -> Option<Note>;

@@ -50,7 +50,7 @@ fn any_json() -> impl Strategy<Value = Value> {
 
 fn any_id() -> impl Strategy<Value = RequestId> {
     prop_oneof![
-        (any::<u64>(), any::<u32>(), any::<u64>(), any::<u64>()).prop_map(|(born, draw, number, behind)| {
+        (any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(born, draw, number, behind)| {
             RequestId::Counted { client: ClientId { born, draw }, number, behind }
         }),
         Just(RequestId::Unnamed),
@@ -94,10 +94,12 @@ fn any_request() -> impl Strategy<Value = RequestBody> {
             }
         ),
         vec(any_key(), 0..5).prop_map(|keys| RequestBody::GetMany { keys }),
-        (vec((any_key(), any_encoding(), any::<u32>()), 0..5), any_id()).prop_map(|(parts, request_id)| {
-            let entry = |(key, encoding, value_bytes)| SetEntry { key, encoding, value_bytes };
-            RequestBody::SetMany { entries: parts.into_iter().map(entry).collect(), request_id }
-        }),
+        (vec((any_key(), any_encoding(), any::<u32>(), any::<u64>()), 0..5), any_id()).prop_map(
+            |(parts, request_id)| {
+                let entry = |(key, encoding, value_bytes, born)| SetEntry { key, encoding, value_bytes, born };
+                RequestBody::SetMany { entries: parts.into_iter().map(entry).collect(), request_id }
+            }
+        ),
         Just(RequestBody::Status),
     ]
 }

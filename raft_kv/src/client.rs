@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::Value;
 use star_core::{
-    ClientId, Clock, ErrorCode, Key, RequestId, Version,
+    Clock, ErrorCode, Key, RequestId, Version,
     message::{Condition, Request, RequestBody, Response, ResponseBody},
     network::{ClientOptions, TcpClient},
-    session::Numbers,
+    session::{ClientIds, random_number},
     store::Encoding,
 };
 
@@ -23,8 +23,9 @@ pub struct KvClient {
     servers: Vec<TcpClient>,
     /// The one that answered last.
     leader: usize,
-    id: ClientId,
-    numbers: Numbers,
+    ids: ClientIds,
+    /// The number of its latest request.
+    number: u64,
     give_up_after: Duration,
 }
 
@@ -49,9 +50,9 @@ impl KvClient {
     pub fn new(servers: &[String], id: u32, give_up_after: Duration) -> Self {
         let options = ClientOptions { pool_size: 1, ..ClientOptions::default() };
         let servers = servers.iter().map(|addr| TcpClient::new(addr.clone(), options.clone())).collect();
-        // The date tells this life of the client from an earlier one of the same number.
-        let id = ClientId { draw: id, ..ClientId::draw() };
-        Self { servers, leader: 0, id, numbers: Numbers::default(), give_up_after }
+        // The random part tells this client from an earlier one of the same number.
+        let ids = ClientIds::new(random_number() ^ u64::from(id));
+        Self { servers, leader: 0, ids, number: 0, give_up_after }
     }
 
     /// Makes `value` the key's value; its version. Takes effect once, however often it has to be sent.
@@ -60,13 +61,9 @@ impl KvClient {
             Value::String(text) => (Encoding::Raw, text.clone()),
             other => (Encoding::Json, other.to_string()),
         };
-        let (number, behind) =
-            self.numbers.take(1).ok_or_else(|| KvClientError::Refused("too many requests are in flight".to_owned()))?;
-        let request_id = RequestId::Counted { client: self.id, number, behind };
+        let request_id = RequestId::Unnamed;
         let body = RequestBody::Set { key: key_of(key), encoding, condition: Condition::Always, request_id };
-        let answer = self.call(Request { body, value: Bytes::from(value) }).await;
-        self.numbers.finish(number, 1);
-        match answer?.body {
+        match self.call(Request { body, value: Bytes::from(value) }).await?.body {
             ResponseBody::Written { version } => Ok(version),
             other => Err(unexpected(other)),
         }
@@ -96,7 +93,10 @@ impl KvClient {
         said
     }
 
-    async fn call(&mut self, request: Request) -> Result<Response, KvClientError> {
+    async fn call(&mut self, mut request: Request) -> Result<Response, KvClientError> {
+        self.number += 1;
+        self.ids.assign(&mut request.body, self.number, 0);
+        let mut may_be_done = false;
         let ends = Clock.now() + self.give_up_after;
         loop {
             let mut last = "no server was contacted".to_owned();
@@ -104,15 +104,22 @@ impl KvClient {
                 match self.servers[self.leader].call(&request).await {
                     Ok(Response { body: ResponseBody::Error(failure), .. }) if failure.code.retry() => {
                         last = format!("{}: {}", self.servers[self.leader].addr(), failure.message);
+                        may_be_done |= failure.code == ErrorCode::Unfinished;
                         if failure.code == ErrorCode::NoSpace {
                             return Err(KvClientError::Refused(last));
                         }
                     }
                     Ok(Response { body: ResponseBody::Error(failure), .. }) => {
-                        return Err(KvClientError::Refused(failure.message));
+                        if !self.ids.renew(&failure) || may_be_done {
+                            return Err(KvClientError::Refused(failure.message));
+                        }
+                        self.ids.assign(&mut request.body, self.number, 0);
                     }
                     Ok(answer) => return Ok(answer),
-                    Err(error) => last = error.to_string(),
+                    Err(error) => {
+                        may_be_done |= error.may_have_been_done();
+                        last = error.to_string();
+                    }
                 }
                 self.leader = (self.leader + 1) % self.servers.len();
                 if Clock.now() > ends {

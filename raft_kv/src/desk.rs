@@ -106,7 +106,7 @@ impl Desk {
                 for (place, entry) in entries.iter().enumerate() {
                     let bytes = value.split_to(value.len().min(entry.value_bytes as usize));
                     let change = Change::Put { encoding: entry.encoding, value: bytes };
-                    let request_id = request_id.part(place as u64);
+                    let request_id = entry.request_id(&request_id, place as u64);
                     let write = Write { key: entry.key.clone(), change, condition: Condition::Always, request_id };
                     if let Err(refusal) = self.write(write) {
                         // All of it or nothing.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use star_core::{
-    ErrorCode, Key, RequestId, Version,
+    ErrorCode, Failure, FailureKind, Key, RequestId, StarId, Version,
     message::{Condition, ResponseBody},
     store::Encoding,
 };
@@ -59,8 +59,8 @@ pub(crate) enum Outcome {
     Conflict(Version),
     NotFound,
     NoSpace,
-    /// It was done with before, or its client is forgotten.
-    Forgotten,
+    /// It was done with before, or its client is forgotten. Holds the `born` of the id that is offered instead.
+    Forgotten(u64),
 }
 
 /// An object.
@@ -96,7 +96,7 @@ impl Machine {
 
     fn write(&mut self, write: Write) -> Outcome {
         let Write { key, change, condition, request_id } = write;
-        if let Some(before) = self.sessions.outcome(&request_id) {
+        if let Some(before) = self.sessions.outcome(&request_id, self.writes + 1) {
             return before;
         }
         self.writes += 1;
@@ -169,10 +169,13 @@ impl From<Outcome> for ResponseBody {
             Outcome::Conflict(version) => Self::Conflict { version },
             Outcome::NotFound => Self::NotFound,
             Outcome::NoSpace => Self::error(ErrorCode::NoSpace, "the store is full. Delete objects"),
-            Outcome::Forgotten => Self::error(
-                ErrorCode::Forgotten,
-                "the server no longer has a record of this request id or client, so this attempt was not applied. \
+            Outcome::Forgotten(born) => Self::Error(
+                Failure::new(
+                    ErrorCode::Forgotten,
+                    "the server no longer has a record of this request id or client, so this attempt was not applied. \
                  An earlier attempt may have been applied",
+                )
+                .with_kind(FailureKind::UnknownClient { star: StarId(0), stars: 1, born }),
             ),
         }
     }
@@ -237,7 +240,7 @@ mod tests {
         assert_eq!(machine.get(&Key::new("k")).map(|object| object.value.as_ref()), Some(&b"two"[..]));
         // It has said that it will not send number 0 again, so that is forgotten, and never done.
         machine.apply(Batch(vec![put("k", "three", counted(1, 1, 0))]));
-        assert_eq!(machine.apply(Batch(vec![put("k", "one", counted(1, 0, 0))])), [Outcome::Forgotten]);
+        assert_eq!(machine.apply(Batch(vec![put("k", "one", counted(1, 0, 0))])), [Outcome::Forgotten(4)]);
     }
 
     #[test]

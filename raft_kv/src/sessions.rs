@@ -16,7 +16,7 @@ const TEXTS_MAX: usize = 65_536;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sessions {
     clients: BTreeMap<ClientId, Window>,
-    /// The birth of the youngest client that was forgotten: none that is as old and unknown can be told from it.
+    /// No evicted id was born later. Ids are born at a count of writes.
     forgotten: u64,
     texts: BTreeMap<String, Outcome>,
     /// The names in `texts`, oldest first.
@@ -34,13 +34,15 @@ struct Window {
 }
 
 impl Sessions {
-    /// What came of this request, if it must not be done (again).
-    pub(crate) fn outcome(&self, request_id: &RequestId) -> Option<Outcome> {
+    /// What came of this request, if it must not be done (again). `next` is the count that its write would get.
+    pub(crate) fn outcome(&mut self, request_id: &RequestId, next: u64) -> Option<Outcome> {
+        // Earlier releases stored a date.
+        self.forgotten = self.forgotten.min(next - 1);
         match request_id {
             RequestId::Counted { client, number, .. } => match self.clients.get(client) {
-                Some(window) if *number < window.floor => Some(Outcome::Forgotten),
+                Some(window) if *number < window.floor => Some(Outcome::Forgotten(next)),
                 Some(window) => window.outcomes.get(number).copied(),
-                None => (client.born <= self.forgotten).then_some(Outcome::Forgotten),
+                None => (client.born <= self.forgotten || client.born > next).then_some(Outcome::Forgotten(next)),
             },
             RequestId::Text(text) => self.texts.get(text.as_str()).copied(),
             RequestId::Unnamed => None,
@@ -96,7 +98,9 @@ mod tests {
             sessions.remember(&of(born), written(born), born);
         }
         assert_eq!(sessions.clients.len(), CLIENTS_MAX);
-        assert_eq!([1, 2].map(|born| sessions.outcome(&of(born))), [Some(Outcome::Forgotten), Some(written(2))]);
+        let refused = Some(Outcome::Forgotten(5000));
+        let outcomes = [1, 2, 5000, 5001].map(|born| sessions.outcome(&of(born), 5000));
+        assert_eq!(outcomes, [refused, Some(written(2)), None, refused]);
         for text in 0..=TEXTS_MAX {
             sessions.remember(&RequestId::Text(text.to_string().into()), written(text as u64), 0);
         }

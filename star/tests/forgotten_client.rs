@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use star::ClientError;
-use star_core::{ClientId, ErrorCode, RequestId, Version, message::ResponseBody};
+use star_core::{ClientId, ErrorCode, Failure, FailureKind, RequestId, StarId, Version, message::ResponseBody};
 
 use crate::mock_server::{Asked, client};
 
-fn forgotten() -> ResponseBody {
-    ResponseBody::error(ErrorCode::Forgotten, "as told")
+fn forgotten(writes_before: usize) -> ResponseBody {
+    let kind = FailureKind::UnknownClient { star: StarId(0), stars: 1, born: 2 + writes_before as u64 };
+    ResponseBody::Error(Failure::new(ErrorCode::Forgotten, "as told").with_kind(kind))
 }
 
 fn clients(asked: &Asked) -> Vec<ClientId> {
@@ -22,7 +23,7 @@ fn clients(asked: &Asked) -> Vec<ClientId> {
 #[tokio::test]
 async fn a_write_that_was_sent_once_is_done_as_another_client() {
     let (client, asked) = client(|_, _, before| match before {
-        0..3 => forgotten(),
+        0..3 => forgotten(before),
         _ => ResponseBody::Written { version: Version(7) },
     })
     .await;
@@ -37,7 +38,7 @@ async fn a_write_that_was_sent_once_is_done_as_another_client() {
 async fn a_write_that_may_have_been_done_is_not_sent_as_another() {
     let (client, asked) = client(|_, _, before| match before {
         0 => ResponseBody::error(ErrorCode::Unfinished, "as told"),
-        _ => forgotten(),
+        _ => forgotten(before),
     })
     .await;
     let refused = client.set("k", "v").await;
@@ -52,7 +53,7 @@ async fn a_write_that_may_have_been_done_is_not_sent_as_another() {
 #[tokio::test]
 async fn only_the_parts_that_were_refused_are_done_again() {
     let (client, asked) = client(|_, part, before| match before {
-        0 if part % 2 == 1 => forgotten(),
+        0 if part % 2 == 1 => forgotten(before),
         _ => ResponseBody::Written { version: Version((10 * before + part) as u64) },
     })
     .await;
@@ -60,6 +61,19 @@ async fn only_the_parts_that_were_refused_are_done_again() {
     let versions = client.set_many(&objects).await.expect("the writes");
     assert_eq!(versions, [0, 10, 2, 11, 4].map(Version));
     assert_eq!(asked.lock().unwrap().iter().map(|(_, parts)| *parts).collect::<Vec<_>>(), vec![5, 2]);
+}
+
+#[tokio::test]
+async fn many_refusals_in_a_row_need_no_stack() {
+    let (client, _) = client(|_, part, before| match before {
+        0 if part == 1 => ResponseBody::Written { version: Version(1) },
+        1 if part == 0 => ResponseBody::Written { version: Version(2) },
+        ..3_000 => forgotten(before),
+        _ => ResponseBody::Written { version: Version(3) },
+    })
+    .await;
+    let objects = ["a", "b", "c"].map(|key| (key, Bytes::from("value")));
+    assert_eq!(client.set_many(&objects).await, Ok([2, 1, 3].map(Version).to_vec()));
 }
 
 #[tokio::test]

@@ -148,7 +148,7 @@ fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
     net.nodes = (0..3).map(node_of_small_parts).collect();
     net.view(0, &[0, 1], 0, &[], &[2]);
     net.tell_all();
-    let named = |number, behind| RequestId::Counted { client: ClientId { born: 7, draw: 7 }, number, behind };
+    let named = |number, behind| RequestId::Counted { client: ClientId { born: 1, draw: 7 }, number, behind };
     net.set(0, 1, "a", vec![1], "r1");
     net.settle(50);
     assert_eq!(net.nodes[2].may_advance().len(), 1, "the planner may act on this at any time from now on");

@@ -59,6 +59,40 @@ async fn an_unavailable_server_does_not_hide_an_attempt_without_a_result() {
 }
 
 #[tokio::test]
+async fn a_timeout_of_the_last_attempt_keeps_the_reason_and_the_unknown_outcome() {
+    let (unfinished, no_lease, not_serving) = tokio::join!(
+        failed_set(|_, _, before| if before == 0 {
+            ResponseBody::error(ErrorCode::Unfinished, "the reason")
+        } else {
+            SILENCE
+        }),
+        failed_set(|_, _, before| if before == 0 { refusal(ErrorCode::NoLease) } else { SILENCE }),
+        failed_set(|_, _, before| if before == 0 { refusal(ErrorCode::NotServing) } else { SILENCE }),
+    );
+    assert_unknown(&unfinished);
+    for (error, code) in [(no_lease, ErrorCode::NoLease), (not_serving, ErrorCode::NotServing)] {
+        assert!(error.has_code(code) && error.to_string().starts_with(&format!("{code}: the reason")), "{error}");
+        assert_eq!(warnings(&error), 1, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_stopped_server_does_not_hide_the_reason_of_another() {
+    let refusing = MockServer::start(|_, _, _| refusal(ErrorCode::Overloaded)).await;
+    let mut stopped = MockServer::start(|_, _, _| SILENCE).await;
+    stopped.stop().await;
+    let options = Options { give_up_after: TIMEOUT, only_given: true, ..Options::default() };
+    let client = StarClient::connect(&[refusing.addr, stopped.addr], options).await.unwrap();
+    let mut writes = tokio::task::JoinSet::new();
+    for client in vec![client; 8] {
+        writes.spawn(async move { client.set("k", "v").await.unwrap_err() });
+    }
+    for error in writes.join_all().await {
+        assert!(error.to_string().ends_with("the reason"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn an_unreachable_server_warns_only_of_a_write_that_was_sent() {
     let mut server = MockServer::start(|_, _, _| SILENCE).await;
     let options = Options { give_up_after: TIMEOUT, ..Options::one_server() };

@@ -87,6 +87,43 @@ pub struct SetEntry {
     pub encoding: Encoding,
     /// The value's length in the request's tail.
     pub value_bytes: u32,
+    /// With a counted request id: the [`ClientId::born`] for this key's shard. Otherwise 0.
+    pub born: u64,
+}
+
+impl SetEntry {
+    /// Returns the id of this write, which is part `index` of the request with the id `whole`.
+    pub fn request_id(&self, whole: &RequestId, index: u64) -> RequestId {
+        let mut id = whole.part(index);
+        if let RequestId::Counted { client, .. } = &mut id {
+            client.born = self.born;
+        }
+        id
+    }
+}
+
+impl RequestBody {
+    /// Returns the key of a request that is about one.
+    #[inline]
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            Self::Get { key } | Self::Set { key, .. } | Self::Delete { key, .. } => Some(key),
+            Self::Object(request) => request.key(),
+            _ => None,
+        }
+    }
+
+    /// Returns the request id of a write.
+    #[inline]
+    pub fn request_id_mut(&mut self) -> Option<&mut RequestId> {
+        match self {
+            Self::Set { request_id, .. } | Self::Delete { request_id, .. } | Self::SetMany { request_id, .. } => {
+                Some(request_id)
+            }
+            Self::Object(request) => request.request_id_mut(),
+            Self::Get { .. } | Self::GetMany { .. } | Self::List { .. } | Self::Status => None,
+        }
+    }
 }
 
 /// When a write is to be done.
@@ -166,7 +203,7 @@ fn decode_set(header: &[u8]) -> Option<RequestBody> {
         _ => return None,
     };
     rest = after;
-    let client = ClientId { born: number(&mut rest)?, draw: number(&mut rest)?.try_into().ok()? };
+    let client = ClientId { born: number(&mut rest)?, draw: number(&mut rest)? };
     let request_id = RequestId::Counted { client, number: number(&mut rest)?, behind: number(&mut rest)? };
     let key = Key::new(str::from_utf8(key).ok()?);
     rest.is_empty().then_some(RequestBody::Set { key, encoding, condition: Condition::Always, request_id })
@@ -205,7 +242,7 @@ mod tests {
         };
         let sets = [
             set("k", Encoding::Raw, 1, 0, 0, 0),
-            set(&"ä".repeat(200), Encoding::Json, u64::MAX >> 1, u32::MAX, 1 << 40, 8191),
+            set(&"ä".repeat(200), Encoding::Json, u64::MAX >> 1, u64::MAX >> 1, 1 << 40, 8191),
         ];
         for body in &sets {
             let mut header = Vec::new();

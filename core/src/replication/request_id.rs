@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::{
     admission::refuse_request_id,
     ids::RequestId,
-    message::{Request, RequestBody, to_postcard},
+    message::{Request, to_postcard},
     planted::is_planted,
 };
 
@@ -16,7 +16,7 @@ use crate::{
 /// A write that reuses an id for another key, value, condition or kind then has an id of its own, and is applied.
 #[inline]
 pub(super) fn bind_to_content(request: &mut Request) {
-    if matches!(id_of(&mut request.body), Some(RequestId::Text(_))) {
+    if matches!(request.body.request_id_mut(), Some(RequestId::Text(_))) {
         replace_by_hash(request);
     }
 }
@@ -27,21 +27,10 @@ fn replace_by_hash(request: &mut Request) {
     let mut content = xxh3_128(&request.value).to_le_bytes().to_vec();
     to_postcard(&request.body, &mut content);
     // An invalid id stays, and is refused later.
-    if let Some(id) = id_of(&mut request.body)
+    if let Some(id) = request.body.request_id_mut()
         && refuse_request_id(id).is_none()
         && !is_planted("id-ignores-content")
     {
         *id = RequestId::Text(STANDARD_NO_PAD.encode(&digest(&SHA256, &content).as_ref()[..16]).as_str().into());
-    }
-}
-
-#[inline]
-fn id_of(body: &mut RequestBody) -> Option<&mut RequestId> {
-    match body {
-        RequestBody::Set { request_id, .. }
-        | RequestBody::Delete { request_id, .. }
-        | RequestBody::SetMany { request_id, .. } => Some(request_id),
-        RequestBody::Object(request) => request.request_id_mut(),
-        RequestBody::Get { .. } | RequestBody::GetMany { .. } | RequestBody::List { .. } | RequestBody::Status => None,
     }
 }

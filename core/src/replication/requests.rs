@@ -235,11 +235,12 @@ pub trait Requests<M> {
         }
         let gather = self.gathers().open(token, entries.len(), 0);
         let mut offset = 0;
-        for (index, SetEntry { key, encoding, value_bytes }) in entries.into_iter().enumerate() {
+        for (index, entry) in entries.into_iter().enumerate() {
+            let request_id = entry.request_id(request_id, index as u64);
+            let SetEntry { key, encoding, value_bytes, .. } = entry;
             let value = values.slice(offset..offset + value_bytes as usize);
             offset += value_bytes as usize;
             let (operation, condition) = (Operation::Set(encoding.into()), Condition::Always);
-            let request_id = request_id.part(index as u64);
             let write = NewWrite { key, operation, condition, request_id, value, is_admitted: true };
             self.write(effects, Asker::Part { gather, index: index as u32 }, write);
         }

@@ -2,7 +2,10 @@
 
 use std::{future::pending, io, rc::Rc, time::Duration};
 
-use star_core::{ClientId, ErrorCode, Key, RequestId, Time, session::Numbers};
+use star_core::{
+    ErrorCode, Key, RequestId, Time,
+    session::{ClientIds, Numbers},
+};
 use star_objstore::Reader;
 
 use crate::{
@@ -34,6 +37,7 @@ pub(crate) struct Client {
     /// Since when more can be begun: until then the window was full, or the connection.
     room_since: Time,
     writes: u64,
+    ids: ClientIds,
     numbers: Numbers,
     value: Vec<u8>,
     mapped_value: Vec<u8>,
@@ -93,6 +97,7 @@ impl Client {
             free: (0..options.pipeline).collect(),
             room_since: shared.begin,
             writes: 0,
+            ids: ClientIds::random(),
             numbers: Numbers::default(),
             value: vec![b'x'; options.value_bytes],
             mapped_value: Vec::new(),
@@ -208,10 +213,10 @@ impl Client {
         self.writes += 1;
         let number = self.numbers.take(1);
         // Without one a very slow write keeps the others from theirs. None is sent again anyway.
-        let request_id = number.map_or(RequestId::Unnamed, |(number, behind)| {
-            let client =
-                ClientId { draw: self.shared.client.draw.wrapping_add(self.number as u32), ..self.shared.client };
-            RequestId::Counted { client, number, behind }
+        let request_id = number.map_or(RequestId::Unnamed, |(number, behind)| RequestId::Counted {
+            client: self.ids.of(&name),
+            number,
+            behind,
         });
         let number = number.map(|(number, _)| number);
         let write = options.record.then(|| {
@@ -250,6 +255,9 @@ impl Client {
             if let Some(number) = under_way.number {
                 self.numbers.finish(number, 1);
             }
+            if let Outcome::UnknownClient(refusal) = &answer.outcome {
+                self.ids.renew(refusal);
+            }
             self.count(&under_way, &answer.outcome, &answer.value, now);
         }
     }
@@ -260,6 +268,8 @@ impl Client {
             Outcome::Refused { code, unknown } => (Some(code), *unknown, None),
             Outcome::Written(version) | Outcome::Found(version) => (None, false, *version),
             Outcome::NotFound => (None, false, None),
+            // It was sent only once, so nothing has happened. Star's own clients would send it again.
+            Outcome::UnknownClient(_) => return,
         };
         tally.ops += 1;
         if let Some(code) = failed {

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use star_core::{ClientId, Clock, ErrorCode, Key, RequestId, Time, session::Numbers};
+use star_core::{
+    Clock, ErrorCode, Key, RequestId, Time,
+    session::{ClientIds, Numbers},
+};
 use tokio::net::TcpStream;
 
 use crate::{
@@ -41,7 +44,7 @@ async fn fill_at(options: &Options, target: usize) -> Result<(), BenchError> {
     let mut filling = Filling {
         target,
         value: vec![b'.'; options.value_bytes],
-        client: ClientId::draw(),
+        ids: ClientIds::random(),
         numbers: Numbers::default(),
         next: 0,
         under_way: BTreeSet::new(),
@@ -64,7 +67,7 @@ struct Filling {
     /// The place of the server that is written to.
     target: usize,
     value: Vec<u8>,
-    client: ClientId,
+    ids: ClientIds,
     numbers: Numbers,
     /// The first key that was not sent yet.
     next: u64,
@@ -106,6 +109,9 @@ impl Filling {
                 // A key that was written in an earlier answer.
                 Outcome::Written(_) => {}
                 other => {
+                    if let Outcome::UnknownClient(refusal) = &other {
+                        self.ids.renew(refusal);
+                    }
                     again.push(id);
                     refusal = Some(other);
                 }
@@ -138,7 +144,8 @@ impl Filling {
     }
 
     fn queue(&self, connection: &mut Connection, number: u64, behind: u64) {
-        let request_id = RequestId::Counted { client: self.client, number, behind };
-        connection.queue_set(number, &Key::new(key_text(number)), &self.value, request_id);
+        let key = Key::new(key_text(number));
+        let request_id = RequestId::Counted { client: self.ids.of(&key), number, behind };
+        connection.queue_set(number, &key, &self.value, request_id);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use star_core::{ClientId, Clock, Key, Time};
+use star_core::{Clock, Key, Time};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::{
@@ -36,8 +36,6 @@ pub(crate) struct Shared {
     has_tls: bool,
     /// The keys, made once: a load generator must not spend its time on that.
     names: Vec<Key>,
-    /// The first client of this run in request ids.
-    pub(crate) client: ClientId,
     pub(crate) begin: Time,
     pub(crate) counted: Interval,
     pub(crate) tally: RefCell<Tally>,
@@ -93,7 +91,6 @@ async fn run_local(
         names,
         clock,
         has_tls: connections.iter().flat_map(|client| &client.all).all(Connection::has_tls),
-        client: ClientId::draw(),
         begin,
         counted,
         tally: RefCell::new(Tally::new()),

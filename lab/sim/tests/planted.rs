@@ -11,7 +11,7 @@ use star_sim::{
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
-const STATED: [(Bug, Mode, &str, u64); 42] = [
+const STATED: [(Bug, Mode, &str, u64); 43] = [
     (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not recorded as dirty", 5),
     (Bug::Star(Star::DirtyReadAtOnce), Mode::Turnover, "not linearizable", 10),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "version monotone", 5),
@@ -35,6 +35,7 @@ const STATED: [(Bug, Mode, &str, u64); 42] = [
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Turnover, "and then", 100),
     (Bug::Star(Star::SessionsLostAtTakeover), Mode::Churn, "remembers other results", 20),
     (Bug::Star(Star::SessionsLostAtCatchUp), Mode::Churn, "remembers other results", 10),
+    (Bug::Star(Star::FutureIdAccepted), Mode::Turnover, "exactly once", 120),
     (Bug::Star(Star::FloorIgnored), Mode::Turnover, "exactly once", 200),
     (Bug::Star(Star::KeptUncompared), Mode::Churn, "clean means latest", 60),
     (Bug::Star(Star::KeptThoughDeleted), Mode::Churn, "clean means latest", 60),

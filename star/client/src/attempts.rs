@@ -1,6 +1,6 @@
 //! One request at one server after another, until it is answered.
 
-use std::{pin::Pin, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use star_core::{
     Clock, ErrorCode, FailureKind, Key, Time,
@@ -18,7 +18,7 @@ use super::{
 };
 
 /// The last answer, and whether the request may have been done before it.
-type Outcome = (Result<Response, ClientError>, bool);
+pub(super) type Outcome = (Result<Response, ClientError>, bool);
 
 /// A request with a large value is sent so often at most after the time for it was up: bytes that moved gave it more.
 const BULK_ATTEMPTS_MAX: usize = 8;
@@ -39,8 +39,30 @@ struct Course {
     may_read_chunks: bool,
     /// Whether an attempt that has ended may have been applied.
     may_be_done: bool,
-    /// The error of the previous attempt, if that was `OVERLOADED`.
-    overload: Option<Box<ClientError>>,
+    /// The latest refusal and its server, unless that server has failed since.
+    refusal: Option<Box<(Arc<Server>, ClientError)>>,
+}
+
+impl Course {
+    /// Records the error of an attempt that is not the last.
+    fn record(&mut self, server: &Arc<Server>, error: &ClientError) {
+        if let ClientError::Refused(_) = error {
+            self.refusal = Some(Box::new((Arc::clone(server), error.clone())));
+        } else {
+            self.refusal.take_if(|refusal| refusal.0.name == server.name);
+        }
+    }
+
+    /// Returns the outcome after the last attempt. A server's reason explains more than the absence of another server, or than
+    /// the timeout of an attempt that had only the rest of the time.
+    fn end(self, server: &Server, last: ClientError) -> Outcome {
+        let error = match (last, self.refusal) {
+            (ClientError::Network(NetworkError::TimedOut { .. }), Some(refusal)) => refusal.1,
+            (ClientError::Network(error), Some(refusal)) if error.retry() && refusal.0.name != server.name => refusal.1,
+            (last, _) => last,
+        };
+        (Err(error), self.may_be_done)
+    }
 }
 
 impl StarClient {
@@ -69,7 +91,7 @@ impl StarClient {
             alone,
             may_read_chunks,
             may_be_done: false,
-            overload: None,
+            refusal: None,
         };
         let began = Clock.now();
         let outcome = self.go(request, course).await;
@@ -88,7 +110,7 @@ impl StarClient {
         loop {
             let directory = servers.directory();
             directory.look_after_silent();
-            let star = one_key(&request.body).and_then(|key| directory.star_of(key));
+            let star = request.body.key().and_then(|key| directory.star_of(key));
             let server = directory.choose(star, course.attempt);
             let began = Clock.now();
             self.refresh_if_due(server, began);
@@ -101,7 +123,7 @@ impl StarClient {
                 };
                 match heard {
                     Some(answer) => answer,
-                    None => return self.go_on_elsewhere(asked, request, course).await,
+                    None => return self.go_on_elsewhere(asked, server, request, course).await,
                 }
             };
             let error = match answer {
@@ -123,13 +145,9 @@ impl StarClient {
                 || Clock.now() + course.pause >= course.deadline
                 || self.awaits_operator(&error, star, &mut blocked_since)
             {
-                return match (error, course.overload) {
-                    // The last attempt had only the rest of the time, so the refusal before it is the better explanation.
-                    (ClientError::Network(NetworkError::TimedOut { .. }), Some(overload)) => (Err(*overload), true),
-                    (error, _) => (Err(error), course.may_be_done),
-                };
+                return course.end(server, error);
             }
-            course.overload = error.has_code(ErrorCode::Overloaded).then(|| Box::new(error.clone()));
+            course.record(server, &error);
             // An answer may be so large that it takes longer than a request may: alone it is seen to come.
             course.alone |=
                 is_read(&request.body) && matches!(&error, ClientError::Network(NetworkError::TimedOut { .. }));
@@ -150,6 +168,7 @@ impl StarClient {
     async fn go_on_elsewhere(
         &self,
         mut asked: Pin<&mut impl Future<Output = Result<Response, ClientError>>>,
+        server: &Arc<Server>,
         request: &Request,
         mut course: Course,
     ) -> Outcome {
@@ -158,7 +177,7 @@ impl StarClient {
         course.patience *= 2;
         loop {
             let directory = servers.directory();
-            let star = one_key(&request.body).and_then(|key| directory.star_of(key));
+            let star = request.body.key().and_then(|key| directory.star_of(key));
             if !directory.choose(star, course.attempt).health.is_silent() {
                 break;
             }
@@ -168,6 +187,10 @@ impl StarClient {
                 Ok(Ok(response)) => return (Ok(response), true),
                 Ok(Err(error)) => {
                     course.may_be_done |= may_have_applied(request, &error);
+                    if Clock.now() >= course.deadline {
+                        return course.end(server, error);
+                    }
+                    course.record(server, &error);
                     return self.go_boxed(request, course).await;
                 }
                 Err(_) => {}
@@ -181,13 +204,17 @@ impl StarClient {
             },
             outcome = &mut elsewhere => match &outcome.0 {
                 // Only the first attempt's result can confirm that.
-                Err(error) if error.claims_not_applied() && names::is_write(&request.body) => (asked.await, outcome),
+                Err(error) if (error.claims_not_applied() || error.has_code(ErrorCode::Forgotten)) && names::is_write(&request.body) => (asked.await, outcome),
                 _ => return (outcome.0, true),
             },
         };
         match first {
             Ok(response) => (Ok(response), true),
-            Err(error) => (answer, may_be_done || may_have_applied(request, &error)),
+            Err(error) => {
+                let may_be_done = may_be_done || may_have_applied(request, &error);
+                let has_reason = matches!((&error, &answer), (ClientError::Refused(_), Err(ClientError::Network(_))));
+                (if has_reason { Err(error) } else { answer }, may_be_done)
+            }
         }
     }
 
@@ -241,13 +268,4 @@ impl StarClient {
 /// Returns whether an attempt that ended with this error may have applied the request, or a part of it.
 fn may_have_applied(request: &Request, error: &ClientError) -> bool {
     error.has_unknown_outcome() || (matches!(error, ClientError::Refused(_)) && many::has_text_id(&request.body))
-}
-
-/// The key of a request that is about one.
-fn one_key(body: &RequestBody) -> Option<&Key> {
-    match body {
-        RequestBody::Get { key } | RequestBody::Set { key, .. } | RequestBody::Delete { key, .. } => Some(key),
-        RequestBody::Object(request) => request.key(),
-        _ => None,
-    }
 }

@@ -10,7 +10,7 @@ use star_core::{
 /// The error of a client operation.
 ///
 /// The client has already retried transient failures. `OVERLOADED` and `NO_SPACE` mean that no attempt of a single write was applied.
-/// Other errors describe only the last attempt, so an earlier one may have been applied: read the key to find out.
+/// Other errors describe only one attempt, so another may have been applied: read the key to find out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// A server, or the client itself, rejected the operation. [`Failure::code`] gives the reason.
@@ -83,12 +83,14 @@ impl ClientError {
                 return Self::refused(ErrorCode::Unfinished, text);
             }
             // These texts describe only the last attempt, which had no effect.
-            Self::Network(NetworkError::Unreachable { reason: text, .. })
-            | Self::Refused(Failure {
-                code: ErrorCode::NoLease | ErrorCode::NotServing | ErrorCode::Stopping,
-                message: text,
-                ..
-            }) if !text.ends_with(EARLIER_ATTEMPT) => text.push_str(EARLIER_ATTEMPT),
+            Self::Network(NetworkError::Unreachable { reason: text, .. }) if !text.ends_with(EARLIER_ATTEMPT) => {
+                text.push_str(EARLIER_ATTEMPT);
+            }
+            Self::Refused(Failure { code, message, .. })
+                if code.retry() && *code != ErrorCode::Unfinished && !message.ends_with(EARLIER_ATTEMPT) =>
+            {
+                *message = format!("{}{EARLIER_ATTEMPT}", reason(message));
+            }
             _ => {}
         }
         self

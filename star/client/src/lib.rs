@@ -51,6 +51,7 @@ use std::{
     time::Duration,
 };
 
+use attempts::Outcome;
 pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
 use bytes::Bytes;
 pub use cache::{Cache, CacheError, CacheUsage};
@@ -60,7 +61,6 @@ pub use error::ClientError;
 pub use list::{Listing, Page};
 use mapped::MappedRead;
 pub use mapped::ObjectRef;
-use names::{Names, Ticket};
 pub use objects::{ObjectReader, ObjectWriter, Spool, SpoolingWriter, Staged};
 pub use options::{Options, Transport};
 pub use room::Room;
@@ -123,7 +123,6 @@ pub struct StarClient {
 struct Inner {
     servers: Servers,
     options: Options,
-    names: Names,
     /// Requests that are under way.
     under_way: AtomicUsize,
     refresh: Throttle,
@@ -189,11 +188,11 @@ impl StarClient {
     pub async fn connect(addrs: &[String], mut options: Options) -> Result<Self, ClientError> {
         let addrs = options.resolve_key(addrs)?;
         let servers = Servers::discover(&addrs, &options).await?;
-        let (names, under_way) = (Names::new(), AtomicUsize::new(0));
+        let under_way = AtomicUsize::new(0);
         let (refresh, no_space) = (Throttle::due_at(Clock.now() + refresh::INTERVAL), objects::RetryQueue::default());
         let no_space_in_reserve = objects::RetryQueue::default();
         let pacer = objects::Pacer::default();
-        let inner = Inner { servers, options, names, under_way, refresh, no_space, no_space_in_reserve, pacer };
+        let inner = Inner { servers, options, under_way, refresh, no_space, no_space_in_reserve, pacer };
         Ok(Self { inner: Arc::new(inner), follows_bucket_rules: false })
     }
 
@@ -388,58 +387,37 @@ impl StarClient {
     /// A write with [`RequestId::Unnamed`] gets a request id first. Any other request is sent unchanged.
     pub async fn call(&self, mut request: Request) -> Result<Response, ClientError> {
         let deadline = Clock.now() + self.inner.options.give_up_after;
-        match names::request_id(&mut request.body) {
-            Some((RequestId::Unnamed, _)) => self.write_unnamed(request, deadline).await,
+        match request.body.request_id_mut() {
+            Some(RequestId::Unnamed) => self.write_unnamed(request, deadline).await.0,
             _ => self.call_named(&request, deadline).await.0,
         }
     }
 
-    async fn write_unnamed(&self, mut request: Request, deadline: Time) -> Result<Response, ClientError> {
-        let Some((request_id, count)) = names::request_id(&mut request.body) else {
-            return Err(ClientError::unexpected("the request is not a write"));
-        };
-        let ticket = self.inner.names.take(count, deadline).await?;
-        *request_id = ticket.request_id();
-        let (answer, may_be_done) = self.call_named(&request, deadline).await;
-        self.finish_write(request, &ticket, answer, may_be_done, deadline).await
-    }
-
-    /// What is to be told of a write after its last answer; one whose name the servers do not know gets another.
-    async fn finish_write(
-        &self,
-        request: Request,
-        ticket: &Ticket,
-        answer: Result<Response, ClientError>,
-        may_be_done: bool,
-        deadline: Time,
-    ) -> Result<Response, ClientError> {
-        let response = match answer {
-            Err(ClientError::Refused(failure)) if failure.code == ErrorCode::Forgotten => {
-                Response { body: ResponseBody::Error(failure), value: Bytes::new() }
+    /// Sends a write under a new request id. If a shard refuses this client's id, sends the refused parts again under the offered one.
+    async fn write_unnamed(&self, mut request: Request, deadline: Time) -> Outcome {
+        let names = &self.inner.servers.names;
+        let mut batch = many::ResentBatch::default();
+        loop {
+            let _ticket = match names.assign(&mut request.body, deadline).await {
+                Ok(ticket) => ticket,
+                Err(error) => return (Err(error), false),
+            };
+            let outcome = self.call_named(&request, deadline).await;
+            if !names.renew(&outcome, deadline) {
+                return match outcome {
+                    (Ok(response), may_be_done) => (Ok(batch.finish(response)), may_be_done),
+                    (Err(error), true) => (Err(error.with_unknown_outcome()), true),
+                    refused => refused,
+                };
             }
-            Ok(response) => response,
-            Err(error) if may_be_done => return Err(error.with_unknown_outcome()),
-            Err(error) => return Err(error),
-        };
-        let is_forgotten = match &response.body {
-            ResponseBody::Many(parts) => parts.iter().any(|part| names::is_forgotten(&part.body)),
-            body => names::is_forgotten(body),
-        };
-        if is_forgotten {
-            self.inner.names.renew(ticket);
-        }
-        match response.body {
-            // One that was sent before may have been done then.
-            _ if is_forgotten && !may_be_done && Clock.now() < deadline => {
-                Box::pin(self.ask_as_another(request, response, deadline)).await
+            if let Ok(response) = outcome.0 {
+                batch.keep_refused(&mut request, response);
             }
-            ResponseBody::Error(failure) => Err(ClientError::Refused(failure)),
-            _ => Ok(response),
         }
     }
 
     /// Sends a request as it is; says, too, whether it may have been done before its last answer.
-    async fn call_named(&self, request: &Request, deadline: Time) -> (Result<Response, ClientError>, bool) {
+    async fn call_named(&self, request: &Request, deadline: Time) -> Outcome {
         let (answer, may_be_done) = self.call_whole(request, deadline).await;
         match answer {
             Ok(response) if many::is_refused_in_part(&response.body) => {

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use super::{
     ClientError, Object, StarClient,
     mapped::{ManyRead, MappedRead},
-    names, object,
+    object,
 };
 
 /// [`StarClient::get_leading`] stops copying from a mapped store at this many bytes.
@@ -112,7 +112,7 @@ impl StarClient {
         let mut entries = Vec::with_capacity(objects.len());
         for (key, bytes) in objects {
             let value_bytes = u32::try_from(bytes.len()).map_err(|_| ClientError::unexpected("a value over 4 GiB"))?;
-            entries.push(SetEntry { key: Key::new(*key), encoding: Encoding::Raw, value_bytes });
+            entries.push(SetEntry { key: Key::new(*key), encoding: Encoding::Raw, value_bytes, born: 0 });
             value.extend_from_slice(bytes);
         }
         let body = RequestBody::SetMany { entries, request_id: RequestId::Unnamed };
@@ -163,36 +163,52 @@ impl StarClient {
         }
         (Ok(joined(answers)), may_be_done)
     }
+}
 
-    /// Does again what servers have refused, and so not done, because they did not know this client.
-    pub(super) async fn ask_as_another(
-        &self,
-        request: Request,
-        refused: Response,
-        deadline: Time,
-    ) -> Result<Response, ClientError> {
-        let (RequestBody::SetMany { entries, .. }, ResponseBody::Many(mut answers)) = (&request.body, refused.body)
+/// The results of a `SetMany` of which some parts are sent again, because their shards have refused the client's id.
+#[derive(Default)]
+pub(super) struct ResentBatch {
+    /// The latest result of each part of the first request. Empty until a part is refused.
+    results: Vec<ManyEntry>,
+}
+
+impl ResentBatch {
+    /// Records a response, and reduces its request to the parts that got `FORGOTTEN`.
+    pub(super) fn keep_refused(&mut self, request: &mut Request, response: Response) {
+        let (RequestBody::SetMany { entries, .. }, ResponseBody::Many(parts)) = (&mut request.body, response.body)
         else {
-            return self.write_unnamed(request, deadline).await;
+            return;
         };
-        let (mut parts, mut places, mut value) = (Vec::new(), Vec::new(), Vec::new());
-        let mut rest = request.value.clone();
-        for (place, (entry, answer)) in entries.iter().zip(&answers).enumerate() {
-            let bytes = rest.split_to((entry.value_bytes as usize).min(rest.len()));
-            if names::is_forgotten(&answer.body) {
-                parts.push(entry.clone());
-                places.push(place);
-                value.extend_from_slice(&bytes);
-            }
-        }
-        let body = RequestBody::SetMany { entries: parts, request_id: RequestId::Unnamed };
-        let again = self.write_unnamed(Request { body, value: value.into() }, deadline).await?;
-        let ResponseBody::Many(again) = again.body else { return Err(ClientError::unexpected(&again.body)) };
-        for (place, answer) in places.into_iter().zip(again) {
-            answers[place] = answer;
-        }
-        Ok(Response { body: ResponseBody::Many(answers), value: Bytes::new() })
+        let mut values = Vec::new();
+        let mut refused = parts.iter().map(is_forgotten);
+        entries.retain(|entry| {
+            let value = request.value.split_to((entry.value_bytes as usize).min(request.value.len()));
+            refused.next().is_some_and(|is_refused| is_refused).then(|| values.extend_from_slice(&value)).is_some()
+        });
+        request.value = values.into();
+        self.record(parts);
     }
+
+    /// Returns the response to the first request, given that to the last one.
+    pub(super) fn finish(mut self, mut response: Response) -> Response {
+        if let ResponseBody::Many(parts) = &mut response.body {
+            self.record(std::mem::take(parts));
+            *parts = self.results;
+        }
+        response
+    }
+
+    fn record(&mut self, parts: Vec<ManyEntry>) {
+        if self.results.is_empty() {
+            self.results = parts;
+        } else {
+            self.results.iter_mut().filter(|result| is_forgotten(result)).zip(parts).for_each(|(old, new)| *old = new);
+        }
+    }
+}
+
+fn is_forgotten(part: &ManyEntry) -> bool {
+    matches!(&part.body, ResponseBody::Error(failure) if failure.code == ErrorCode::Forgotten)
 }
 
 /// Whether parts of an answer are refusals for a passing reason.
@@ -231,7 +247,7 @@ fn singles(request: &Request) -> impl Iterator<Item = Request> {
             key: entry.key.clone(),
             encoding: entry.encoding,
             condition: Condition::Always,
-            request_id: whole_id.map_or(RequestId::Unnamed, |id| id.part(index)),
+            request_id: whole_id.map_or(RequestId::Unnamed, |id| entry.request_id(id, index)),
         },
         value: rest.split_to((entry.value_bytes as usize).min(rest.len())),
     });

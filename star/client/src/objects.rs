@@ -112,16 +112,12 @@ impl StarClient {
     ) -> Result<CasOutcome, ClientError> {
         if value.len() <= self.value_bytes_max() {
             let deadline = Clock.now() + self.inner.options.give_up_after;
-            let ticket = self.inner.names.take(1, deadline).await?;
-            let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: ticket.request_id() };
-            let request = Request { body, value: value.clone() };
-            let (answer, may_be_done) = self.call_named(&request, deadline).await;
-            // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt of the
-            // first may have taken effect. That is unknown if `finish_write` sends it again under a new id.
-            let is_unapplied = !may_be_done && answer.as_ref().is_err_and(|error| error.has_code(ErrorCode::NoSpace));
-            match self.finish_write(request, &ticket, answer, may_be_done, deadline).await {
-                Err(_) if is_unapplied => {}
-                response => return outcome(response?.body),
+            let body = RequestBody::Set { key: key.clone(), encoding, condition, request_id: RequestId::Unnamed };
+            match self.write_unnamed(Request { body, value: value.clone() }, deadline).await {
+                // A value needs memory in one piece, but chunks can go to disk one by one. They are a second write, so no attempt
+                // of the first may have taken effect.
+                (Err(error), false) if error.has_code(ErrorCode::NoSpace) => {}
+                (response, _) => return outcome(response?.body),
             }
         }
         let mut options = WriteOptions::default();

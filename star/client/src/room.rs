@@ -9,8 +9,8 @@ use std::{
 
 use bytes::Bytes;
 use star_core::{
-    Clock, ErrorCode, Failure, Key, Time, Version,
-    message::{Capacity, ChunkId, Condition, Local, Request, RequestBody, Response, ResponseBody},
+    Clock, ErrorCode, Failure, Key, RequestId, Time, Version,
+    message::{Capacity, ChunkId, Condition, Local, Request, RequestBody, ResponseBody},
     store::Encoding,
 };
 use star_objstore::{Claim, ROOM_BYTES_MIN};
@@ -145,27 +145,29 @@ impl Room {
             Value::Buffer(value) => return client.compare_and_set(key.as_str(), condition, value).await,
             Value::InPlace { room, id, server } => (room, id, server),
         };
-        let ticket = client.inner.names.take(1, deadline).await?;
-        let request_id = ticket.request_id();
-        let body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id: request_id.clone() };
+        let names = &client.inner.servers.names;
+        let mut body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id: RequestId::Unnamed };
+        let _ticket = names.assign(&mut body, deadline).await?;
+        let request_id = body.request_id_mut().expect("a SET has a request id").clone();
         let question = Local::Seal { room: id, condition, request_id };
         let began = Clock.now();
-        let (answer, mut may_be_done) = client.seal_in_place(&server, &question, deadline, room.len()).await;
+        let (answer, may_be_done) = client.seal_in_place(&server, &question, deadline, room.len()).await;
         // Others get the time that the large value has taken here.
         let deadline = if room.len() >= BULK_BYTES { deadline + Clock.now().since(began) } else { deadline };
         // The bytes stay where and as they are while they are sent, if they must be: the room is kept as long.
         let request = Request { body, value: Bytes::from_owner(room) };
-        let answer = match answer {
-            Ok(body) => Ok(body.into()),
+        let mut sent = match answer {
+            Ok(ResponseBody::Error(failure)) => (Err(ClientError::Refused(failure)), false),
+            Ok(body) => return outcome(body),
             // Another server may do it, or this one without the room. It is the same write, by its id.
-            Err(_) => {
-                let (answer, sent_may_be_done) = client.call_named(&request, deadline).await;
-                may_be_done |= sent_may_be_done;
-                answer
-            }
+            Err(_) => client.call_named(&request, deadline).await,
         };
-        let response: Response = client.finish_write(request, &ticket, answer, may_be_done, deadline).await?;
-        outcome(response.body)
+        sent.1 |= may_be_done;
+        if names.renew(&sent, deadline) {
+            sent = client.write_unnamed(request, deadline).await;
+        }
+        let (answer, may_be_done) = sent;
+        outcome(answer.map_err(|error| if may_be_done { error.with_unknown_outcome() } else { error })?.body)
     }
 
     /// Discards the room, and waits for the server to confirm. Dropping a room also frees its space, slightly later.

@@ -26,6 +26,7 @@ use super::{
     exchange::{exchange, understand},
     health::Pace,
     mapped::{LocalRead, ManyRead, Mapped, MappedRead, ObjectRef, copy_of},
+    names::Names,
     throttle::Throttle,
 };
 
@@ -51,6 +52,7 @@ pub(super) struct Servers {
     reload_at: Throttle,
     options: Options,
     pub(super) pace: Pace,
+    pub(super) names: Names,
     /// The cluster's name; `None` before its first view.
     cluster: Option<String>,
     next: AtomicUsize,
@@ -136,7 +138,7 @@ impl Servers {
         let transport = if is_restricted { Transport::Tcp } else { options.transport };
         let servers = Self::new(given, status.cluster.as_ref(), &Options { transport, ..options.clone() })?;
         servers.pace.note(took);
-        servers.record_limit(&status);
+        servers.record_status(&status);
         Ok(servers)
     }
 
@@ -162,6 +164,7 @@ impl Servers {
             reload_at: Throttle::default(),
             options: options.clone(),
             pace: Pace::default(),
+            names: Names::new(),
             next: AtomicUsize::new(star_core::session::random_number() as usize),
             ask_at: Throttle::default(),
             value_bytes_max: AtomicU64::new(u64::MAX),
@@ -174,7 +177,8 @@ impl Servers {
         }
     }
 
-    fn record_limit(&self, status: &ServerStatus) {
+    fn record_status(&self, status: &ServerStatus) {
+        self.names.take_offers(status);
         // A CRAQ server reports none.
         if status.value_bytes_max > 0 {
             self.value_bytes_max.fetch_min(status.value_bytes_max, Ordering::Relaxed);
@@ -284,7 +288,7 @@ impl Servers {
         if self.cluster.as_ref().is_some_and(|name| name != cluster.name()) {
             return;
         }
-        self.record_limit(status);
+        self.record_status(status);
         let mut given = self.given.write();
         let mut directory = self.directory.write();
         let advertised = |cluster: &ClusterState, name: &str| Some(cluster.server_named(name)?.addr.clone());

@@ -105,7 +105,7 @@ impl Replica {
     /// Ends a write whose version the leader cannot know. Its stamp is a refusal, which no replica remembers.
     fn refuse_unreadable_write(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
         let Some(write) = self.buffer.get_mut(&id) else { return };
-        let stamp = self.sessions.judge(&write.head, None).refusal(id);
+        let stamp = self.sessions.judge(&write.head, || self.log.last().next(), None).refusal(id);
         if let Some(asker) = write.asker.take_if(|_| stamp.outcome == Outcome::NoSpace) {
             cx.answer(asker, &self.index_damage_error(cx), &[]);
         }

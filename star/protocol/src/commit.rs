@@ -213,7 +213,7 @@ impl Replica {
             self.missing.remove(&stamp.write);
         }
         if stamp.effect().is_some() {
-            self.record_bounds(cx);
+            self.record_version_floor(cx);
         }
         let Some(write) = self.buffer.get(&stamp.write) else {
             if stamp.is_remembered() {
@@ -244,31 +244,28 @@ impl Replica {
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);
         if let Some(asker) = asker {
-            let response = result(stamp.outcome, || self.no_space_error(cx, stamp.write, value_bytes));
+            let response = self.result(cx, stamp, value_bytes);
             if stamp.outcome == Outcome::NoSpace {
                 cx.shared.overload.record_leader_refusal(&response, charged_bytes(value_bytes));
             }
             cx.answer(asker, &response, &[]);
         }
     }
-}
 
-/// What the client is told.
-fn result(outcome: Outcome, no_space: impl FnOnce() -> ResponseBody) -> ResponseBody {
-    match outcome {
-        Outcome::Written(version) => ResponseBody::Written { version },
-        Outcome::Conflict(version) => ResponseBody::Conflict { version },
-        Outcome::NotFound => ResponseBody::NotFound,
-        Outcome::NoSpace => no_space(),
-        Outcome::Forgotten => {
-            let text = "the star no longer has a record of this request id or client, so this attempt was not applied. \
-                        An earlier attempt may have been applied: read the key to find out";
-            ResponseBody::error(ErrorCode::Forgotten, text)
-        }
-        Outcome::Incomplete => {
-            let text = "the object was not written: chunks of its upload are missing, or have other sizes. The servers delete the \
-                        chunks of an upload whose hold is not renewed, for example while its process is suspended. Upload it again";
-            ResponseBody::error(ErrorCode::Incomplete, text)
+    /// Returns the response to the write that was just committed.
+    #[inline]
+    fn result(&self, cx: &Context<'_, impl Io>, stamp: &Stamp, value_bytes: u32) -> ResponseBody {
+        match stamp.outcome {
+            Outcome::Written(version) => ResponseBody::Written { version },
+            Outcome::Conflict(version) => ResponseBody::Conflict { version },
+            Outcome::NotFound => ResponseBody::NotFound,
+            Outcome::NoSpace => self.no_space_error(cx, stamp.write, value_bytes),
+            Outcome::Forgotten => self.sessions.refusal(self.star, cx.config.stars, self.committed),
+            Outcome::Incomplete => {
+                let text = "the object was not written: chunks of its upload are missing, or have other sizes. The servers delete the \
+                            chunks of an upload whose hold is not renewed, for example while its process is suspended. Upload it again";
+                ResponseBody::error(ErrorCode::Incomplete, text)
+            }
         }
     }
 }

@@ -300,11 +300,13 @@ pub enum Bug {
     ResumedSessionsNew,
     /// A learner advances over the changes that it fetches during its scan, without applying them.
     ChangesLostInScan,
+    /// A client's id is accepted although it is born beyond the shard's order.
+    FutureIdAccepted,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 30] = [
         Self::OlderSourceTaken,
         Self::AckBeforeDirty,
         Self::DirtyReadAtOnce,
@@ -334,5 +336,6 @@ impl Bug {
         Self::WholeIgnored,
         Self::ResumedSessionsNew,
         Self::ChangesLostInScan,
+        Self::FutureIdAccepted,
     ];
 }

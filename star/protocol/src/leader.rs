@@ -28,7 +28,7 @@ impl Replica {
             return;
         }
         let (value_bytes, mut hint) = (u64::from(write.head.value_bytes), write.hint);
-        let stamp = match self.sessions.judge(&write.head, cx.config.planted_bug()) {
+        let stamp = match self.sessions.judge(&write.head, || self.log.last().next(), cx.config.planted_bug()) {
             Standing::Done(outcome) => Stamp { write: id, outcome, repeat: true },
             Standing::Forgotten => Stamp { write: id, outcome: Outcome::Forgotten, repeat: false },
             Standing::New => {
@@ -87,7 +87,7 @@ impl Replica {
 
     /// Refuses a write for which this leader has no room. Nobody needs its value for that.
     pub(crate) fn refuse_unheld(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead) {
-        let stamp = self.sessions.judge(head, cx.config.planted_bug()).refusal(head.id);
+        let stamp = self.sessions.judge(head, || self.log.last().next(), cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);
         self.advance(cx);

@@ -505,17 +505,25 @@ pub struct DoneText {
 /// Which typed clients were forgotten, because there were too many results: those that had been silent longest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evicted {
-    /// Nobody younger was forgotten: a client that is unknown, and not younger, may have been.
-    pub youngest: ClientId,
+    /// No evicted id was born later: an unknown id that is not born later may have been evicted.
+    pub youngest: u64,
+    /// What is added to a seq to get its position, in which ids are born. It rises when a loss makes the shard use seqs again.
+    pub offset: u64,
     /// All typed clients that have written after this seq, and no others, are remembered.
     pub last: Seq,
 }
 
 impl Evicted {
-    /// Both together.
-    #[must_use]
-    pub fn max(self, other: Self) -> Self {
-        Self { youngest: self.youngest.max(other.youngest), last: self.last.max(other.last) }
+    /// Returns the position of a seq. No id that is born later may write at that seq.
+    #[inline]
+    pub(crate) fn position(&self, seq: Seq) -> u64 {
+        self.offset.wrapping_add(seq.0)
+    }
+
+    /// Records the eviction of a client whose last write has this seq.
+    pub(crate) fn add(&mut self, born: u64, last: Seq) {
+        self.youngest = self.youngest.max(born.min(self.position(last)));
+        self.last = self.last.max(last);
     }
 }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use star_core::{
     admission::no_lease,
     error::ErrorCode,
-    ids::ServerId,
+    ids::{ClientId, Seq, ServerId},
     key::Key,
     message::ResponseBody,
     protocol::Effects,
@@ -61,7 +61,11 @@ impl Replica {
     /// Returns why this star takes no write from this server now, if so.
     #[inline]
     pub(crate) fn refuse_write(&self, cx: &Context<'_, impl Io>, write: &NewWrite) -> Option<ResponseBody> {
-        self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id))
+        self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id)).or_else(|| {
+            // If only the leader refused it, a late copy could be stamped once the order has reached the id.
+            (self.sessions.is_ahead(&write.request_id, self.ready) && !cx.config.has_bug(Bug::FutureIdAccepted))
+                .then(|| self.sessions.refusal(self.star, cx.config.stars, self.committed))
+        })
     }
 
     /// Places the value of an admitted write, and sends the write out.
@@ -154,7 +158,7 @@ impl Replica {
         // The leader answers a repeated request; to everyone else its write is nothing new.
         let is_finished = head.id.origin == me
             || head.id.number < *finished_below
-            || (!self.leads(me) && self.sessions.judge(head, None) != Standing::New);
+            || (!self.leads(me) && self.sessions.judge(head, || Seq(ClientId::BORN_MAX), None) != Standing::New);
         if is_finished { Arrival::Finished } else { Arrival::New }
     }
 

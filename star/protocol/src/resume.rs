@@ -9,7 +9,7 @@
 
 use star_core::{
     ClusterState, View,
-    ids::{ClientId, Epoch, Incarnation, Seq, ServerId, Version},
+    ids::{Epoch, Incarnation, Seq, ServerId, Version},
     note::Note,
     store::Store,
     view::{Claim, Offer},
@@ -20,7 +20,6 @@ use super::{
     config::Bug,
     context::{Context, Io},
     journal::{Attachment, JournalBug},
-    message::Evicted,
     recovered_tail::Renumbering,
     replica::Replica,
     sessions::Sessions,
@@ -77,11 +76,10 @@ impl Replica {
         let ready = self.ready;
         let committed = self.ready;
         let life = Incarnation(0);
-        let youngest = self.sessions.youngest();
         // Each write raises the highest version by at most one.
         let highest_possible = Version(self.version_floor.round().0.saturating_add(ready.0));
         let version_floor = self.version_floor.max(highest_possible);
-        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
+        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, whole };
         cx.store.note(self.star, &record);
         let (record, turn) = (Some(record), cx.shared.journal.turn);
         self.disk.recorded =
@@ -216,8 +214,7 @@ impl Replica {
         let is_certain = !view.may_lack_writes && record.is_exact();
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {
-            let youngest = ClientId { born: record.youngest, draw: u32::MAX };
-            self.sessions = Sessions::after(Evicted { youngest, last: record.committed });
+            self.sessions = Sessions::after(record.committed, self.version_floor);
         }
         self.disk.recorded.may_resume = false;
         self.disk.recorded.is_complete = true;
@@ -353,26 +350,22 @@ impl Replica {
             return;
         }
         let version_floor = self.version_floor;
-        let youngest = self.sessions.youngest();
         let life = cx.config.incarnation;
         let base = self.base;
         let committed = self.committed;
-        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, youngest, whole };
+        let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, whole };
         cx.store.note(self.star, &record);
         self.disk.recorded.record = Some(record);
         self.disk.recorded.is_from_journal = false;
     }
 
-    /// Records the version floor and the youngest client before a write is applied.
-    pub(crate) fn record_bounds(&mut self, cx: &mut Context<'_, impl Io>) {
-        let version_floor = self.version_floor;
-        let youngest = self.sessions.youngest();
+    /// Records the version floor before a write is applied.
+    pub(crate) fn record_version_floor(&mut self, cx: &mut Context<'_, impl Io>) {
         if let Some(record) = &mut self.disk.recorded.record
-            && (record.version_floor < version_floor || record.youngest < youngest)
+            && record.version_floor < self.version_floor
         {
-            record.version_floor = record.version_floor.max(version_floor);
-            record.youngest = record.youngest.max(youngest);
-            cx.store.note_bounds(self.star, record.version_floor, record.youngest);
+            record.version_floor = self.version_floor;
+            cx.store.note_version_floor(self.star, record.version_floor);
         }
     }
 }

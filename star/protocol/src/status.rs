@@ -117,6 +117,7 @@ impl<S: Store> StarNode<S> {
             buffered: replica.buffer.len(),
             dirty: replica.dirty.len(),
             sessions: replica.sessions.len(),
+            next_born: replica.sessions.next_born(replica.committed).filter(|_| replica.serves(self.config.me)),
             leader: replica.view.leader,
             objects_scanned: replica.copy.learner.objects_scanned(),
             writes_behind: replica.copy.learner.writes_behind(),

@@ -5,10 +5,10 @@
 //! sent as a separate message.
 //!
 //! ```text
-//!  byte 0      1          3            5        13       17             25             29       37        41
+//!  byte 0      1          3            5        13       17             25             33       41        45
 //!  +-----------+----------+------------+--------+--------+--------------+--------------+--------+---------+-----+-------+
 //!  | operation | key      | value      | number | behind | client born  | client draw  | number | behind  | key | value |
-//!  |           | bytes u16| bytes u16  | u64    | u32    | u64          | u32          | u64    | u32     |     |       |
+//!  |           | bytes u16| bytes u16  | u64    | u32    | u64          | u64          | u64    | u32     |     |       |
 //!  +-----------+----------+------------+--------+--------+--------------+--------------+--------+---------+-----+-------+
 //!                                       `-- of the write --'`-- of the request; `client born` is 0 if it has no id  --'
 //! ```
@@ -36,7 +36,7 @@ pub(crate) const VALUE_BYTES_MAX: usize = 4 << 10;
 /// The size at which a batch is sent before the turn ends.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// The size of the fixed fields before a key.
-const HEADER_BYTES: usize = 41;
+const HEADER_BYTES: usize = 45;
 
 /// The first byte of an entry that changes the time.
 const TIME: u8 = 4;
@@ -133,9 +133,9 @@ fn encode(out: &mut BytesMut, time: &mut Modified, head: &WriteHead, value: &[u8
     header[5..13].copy_from_slice(&head.id.number.to_le_bytes());
     header[13..17].copy_from_slice(&head.behind.to_le_bytes());
     header[17..25].copy_from_slice(&client.born.to_le_bytes());
-    header[25..29].copy_from_slice(&client.draw.to_le_bytes());
-    header[29..37].copy_from_slice(&number.to_le_bytes());
-    header[37..41].copy_from_slice(&u32::try_from(behind).ok()?.to_le_bytes());
+    header[25..33].copy_from_slice(&client.draw.to_le_bytes());
+    header[33..41].copy_from_slice(&number.to_le_bytes());
+    header[41..45].copy_from_slice(&u32::try_from(behind).ok()?.to_le_bytes());
     let before = if out.is_empty() { Modified::NONE } else { *time };
     *time = head.modified;
     if *time != before {
@@ -175,10 +175,10 @@ fn decode(origin: ServerId, batch: &[u8], mut at: usize, time: &mut Modified) ->
     if value.end > batch.len() {
         return None;
     }
-    let client = ClientId { born: u64_at(17), draw: u32_at(25) };
+    let client = ClientId { born: u64_at(17), draw: u64_at(25) };
     let request_id = match client.born {
         0 => RequestId::Unnamed,
-        _ => RequestId::Counted { client, number: u64_at(29), behind: u32_at(37).into() },
+        _ => RequestId::Counted { client, number: u64_at(33), behind: u32_at(41).into() },
     };
     let head = WriteHead {
         id: WriteId { origin, number: u64_at(5) },

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use star_core::{
     Incarnation, StarId, Version,
-    ids::{ClientId, Epoch, Seq},
+    ids::{Epoch, Seq},
     note::Note,
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -49,7 +49,6 @@ mod word {
     pub(super) const READY: usize = 7;
     pub(super) const COMMITTED: usize = 8;
     pub(super) const FLOOR: usize = 9;
-    pub(super) const YOUNGEST: usize = 10;
 }
 
 /// Values of the word that says whether the star's store is whole. Programs that do not know the last take it for the first.
@@ -89,7 +88,6 @@ impl<'a> Notes<'a> {
         self.memory.store(slot + word::READY, note.ready.0, Relaxed);
         self.memory.store(slot + word::COMMITTED, note.committed.0, Relaxed);
         self.memory.store(slot + word::FLOOR, note.version_floor.0, Relaxed);
-        self.memory.store(slot + word::YOUNGEST, note.youngest, Relaxed);
         self.memory.store(at, next as u64, Release);
         if note.epoch == Epoch(0) {
             // Nothing is noted any more; the next seqs are of another order.
@@ -132,10 +130,9 @@ impl<'a> Notes<'a> {
         }
     }
 
-    pub(crate) fn set_bounds(self, star: StarId, version_floor: Version, youngest: u64) {
+    pub(crate) fn set_version_floor(self, star: StarId, version_floor: Version) {
         if let Some(slot) = self.current(star) {
             self.memory.store(slot + word::FLOOR, version_floor.0, Release);
-            self.memory.store(slot + word::YOUNGEST, youngest, Release);
         }
     }
 
@@ -155,7 +152,6 @@ impl<'a> Notes<'a> {
             ready: Seq(get(word::READY).max(get(word::COMMITTED))),
             committed: Seq(get(word::COMMITTED)),
             version_floor: Version(get(word::FLOOR)),
-            youngest: get(word::YOUNGEST),
             whole: whole == WHOLE,
         };
         let is_sound = get(word::CHECKSUM) == checksum(&fixed) && note.founded <= note.epoch && note.epoch > Epoch(0);
@@ -164,25 +160,23 @@ impl<'a> Notes<'a> {
 
     /// The file is of another boot. The system may have written some of its pages later than others, so no note is certain,
     /// not even one that says that a store is not whole.
-    pub(crate) fn doubt_all(self, highest: &[Version], opened_by: Incarnation) {
+    pub(crate) fn doubt_all(self, highest: &[Version]) {
         let has_any = |star: &StarId| self.read(*star).is_some() || highest[usize::from(star.0)] > Version(0);
         let stars: Vec<StarId> = (0..self.stars).map(StarId).filter(has_any).collect();
-        self.doubt(&stars, highest, opened_by);
+        self.doubt(&stars, highest);
     }
 
     /// Says of these stars that their objects may be older or newer than the note. `highest`: the highest version among each
     /// star's objects, from which a note is made where none can be read.
-    pub(crate) fn doubt(self, stars: &[StarId], highest: &[Version], opened_by: Incarnation) {
+    pub(crate) fn doubt(self, stars: &[StarId], highest: &[Version]) {
         for star in stars {
             let highest = highest[usize::from(star.0)];
             // Each write raises the highest version by one at most, so there were at least so many.
             let committed = Seq((highest.0 - highest.round().0).max(1));
             let unknown = Note { epoch: Epoch(1), ready: committed, committed, ..Note::default() };
             let note = self.read(*star).unwrap_or(unknown);
-            // A life is named by the milliseconds since 1970. Any client that was born before may have written.
-            let youngest = note.youngest.max(opened_by.0.saturating_mul(1000).min(ClientId::BORN_MAX));
             let version_floor = note.version_floor.max(highest);
-            let note = Note { life: Incarnation(0), version_floor, youngest, ..note };
+            let note = Note { life: Incarnation(0), version_floor, ..note };
             self.put(*star, &note, WHOLE_BUT_FOR_DAMAGE);
         }
     }

@@ -73,8 +73,7 @@ fn the_notes_stay_and_say_that_they_are_uncertain() {
         for (star, before) in (0..).map(StarId).zip(&notes) {
             let found = store.noted(star).expect("a note");
             let version_floor = highest(&store, star);
-            let youngest = LATER * 1000;
-            assert_eq!(found, Note { life: Incarnation(0), whole: false, version_floor, youngest, ..*before });
+            assert_eq!(found, Note { life: Incarnation(0), whole: false, version_floor, ..*before });
             assert!(!found.is_exact() && store.is_whole_but_for_damage(star));
         }
     }

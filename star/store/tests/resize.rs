@@ -30,7 +30,6 @@ fn note(star: u16) -> Note {
         ready: Seq(OBJECTS + 20 + star),
         committed: Seq(OBJECTS + 10 + star),
         version_floor: Version(9 + star),
-        youngest: 1234 + star,
         whole: star % 3 != 0,
     }
 }

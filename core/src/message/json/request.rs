@@ -191,7 +191,7 @@ impl Fields<'_> {
                 Failure::new(ErrorCode::TooLarge, format!("entry {index}: the value must be smaller than 4 GiB"))
             })?;
             values.extend_from_slice(&value);
-            entries.push(SetEntry { key, encoding, value_bytes });
+            entries.push(SetEntry { key, encoding, value_bytes, born: 0 });
         }
         let request_id = self.request_id()?;
         Ok(Request { body: RequestBody::SetMany { entries, request_id }, value: Bytes::from(values) })

@@ -163,10 +163,9 @@ impl Store for MemoryStore {
         }
     }
 
-    fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64) {
+    fn note_version_floor(&mut self, star: StarId, version_floor: Version) {
         if let Some(note) = self.notes.get_mut(&star) {
             note.version_floor = version_floor;
-            note.youngest = youngest;
         }
     }
 

@@ -93,6 +93,8 @@ pub(crate) struct Answer {
 /// What came of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
+    /// Star did not apply the write, and offers another client id.
+    UnknownClient(Box<star_core::Failure>),
     /// Written, with the version that was made where the system has versions.
     Written(Option<u64>),
     /// Found, with its version where the system has versions.

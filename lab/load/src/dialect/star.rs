@@ -56,6 +56,9 @@ impl From<ResponseBody> for Outcome {
             ResponseBody::Written { version } => Self::Written(Some(version.0)),
             ResponseBody::Value { version, .. } => Self::Found(Some(version.0)),
             ResponseBody::NotFound => Self::NotFound,
+            ResponseBody::Error(failure) if matches!(failure.kind, star_core::FailureKind::UnknownClient { .. }) => {
+                Self::UnknownClient(Box::new(failure))
+            }
             ResponseBody::Error(failure) => {
                 Self::Refused { code: failure.code.name().to_owned(), unknown: failure.code.retry() }
             }

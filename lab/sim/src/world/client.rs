@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
 use star_core::{
-    error::ErrorCode,
+    error::{ErrorCode, Failure},
     ids::{ClientId, RequestId, ServerId, Version},
     message::{Request, RequestBody, ResponseBody},
     protocol::Token,
+    session::ClientIds,
 };
 
 use super::{Event, World, foundations::Place, parcel::digest, server::Arrival, settings::MS, workload::Asked};
@@ -32,8 +33,7 @@ pub(crate) struct Client {
     operations: u64,
     /// If set, it only asks this server.
     pub(crate) bound_to: Option<ServerId>,
-    /// When its id was drawn; it draws another where it is forgotten.
-    born: u64,
+    ids: ClientIds,
 }
 
 /// A request on its way to one server.
@@ -73,16 +73,24 @@ impl Client {
             last_attempt: 0,
             operations: 0,
             bound_to: None,
-            born: 1,
+            ids: ClientIds::new(number.into()),
         }
     }
 
     /// The id of a write. Nothing earlier is sent again, which the client says at once or later; from time to time it
     /// goes on as another client, as a process that was started anew.
     pub(crate) fn request_id(&mut self, number: u64) -> RequestId {
-        self.born += u64::from(self.random.chance(40_000));
-        let client = ClientId { born: self.born, draw: self.number };
-        RequestId::Counted { client, number, behind: self.random.below(4).min(number) }
+        if self.random.chance(40_000) {
+            self.ids = self.ids.with_draw(number << 32 | u64::from(self.number));
+        }
+        RequestId::Counted { client: ClientId::default(), number, behind: self.random.below(4).min(number) }
+    }
+
+    /// Completes a counted request id with the client's present id for each shard.
+    fn assign_ids(&self, body: &mut RequestBody) {
+        if let Some(&mut RequestId::Counted { number, behind, .. }) = body.request_id_mut() {
+            self.ids.assign(body, number, behind);
+        }
     }
 
     pub(crate) fn attempt(&mut self, attempt: u64) -> Option<&mut Attempt> {
@@ -103,11 +111,19 @@ impl<S: Subject> World<S> {
         self.ask(client, asked, request);
     }
 
-    pub(super) fn ask(&mut self, client: u32, asked: Asked, request: Request) {
+    pub(super) fn ask(&mut self, client: u32, asked: Asked, mut request: Request) {
         let call = self.now;
         let resumed = self.resumed;
         let me = &mut self.clients[client as usize];
         me.operations += 1;
+        me.assign_ids(&mut request.body);
+        // Where shards evict clients, some ids are dates, as a faulty client would send them.
+        if let Some(RequestId::Counted { client, .. }) = request.body.request_id_mut()
+            && !self.settings.writes_again
+            && me.operations.is_multiple_of(8)
+        {
+            client.born = 1_700_000_000_000_000;
+        }
         let (operation, asked) = (me.operations, Rc::new(asked));
         me.under_way = Some(UnderWay { asked, request, call, attempt: 0, attempts: 0, operation, resumed });
         self.attempt(client);
@@ -121,7 +137,7 @@ impl<S: Subject> World<S> {
         me.last_attempt += 1;
         (under_way.attempt, under_way.attempts) = (me.last_attempt, under_way.attempts + 1);
         let (operation, call, asked) = (under_way.operation, under_way.call, Rc::clone(&under_way.asked));
-        let has_text = matches!(request_id(&mut under_way.request.body), Some(RequestId::Text(_)));
+        let has_text = matches!(under_way.request.body.request_id_mut(), Some(RequestId::Text(_)));
         let text_again = (has_text && under_way.attempts > 1).then_some(under_way.resumed);
         me.attempts.insert(me.last_attempt, Attempt { operation, call, asked, places: Vec::new(), text_again });
         let server = me.bound_to.unwrap_or_else(|| ServerId(me.random.below(servers) as u16));
@@ -157,7 +173,7 @@ impl<S: Subject> World<S> {
         let me = &mut self.clients[client as usize];
         let Some(under_way) = &mut me.under_way else { return };
         under_way.attempt = 0;
-        let may_again = match request_id(&mut under_way.request.body) {
+        let may_again = match under_way.request.body.request_id_mut() {
             // A text is remembered in no store, and no number says that it is of the time before.
             Some(RequestId::Text(_)) => writes_again && under_way.resumed == resumed,
             Some(RequestId::Unnamed) => false,
@@ -210,6 +226,7 @@ impl<S: Subject> World<S> {
         let (operation, places) = (*operation, places.clone());
         let mut late = me.under_way.take_if(|asked| asked.operation == operation);
         if is_forgotten(body) {
+            refusals(body).for_each(|refusal| _ = me.ids.renew(refusal));
             if let Some(asked) = late {
                 self.forgotten(client, asked, body);
             }
@@ -256,14 +273,11 @@ impl<S: Subject> World<S> {
     /// The servers do not know this client any more. A write that was sent only once was not done then.
     fn forgotten(&mut self, client: u32, mut asked: UnderWay, body: &ResponseBody) {
         self.forgotten += 1;
-        let now = self.now;
         let me = &mut self.clients[client as usize];
-        me.born = (me.born + 1).max(now / 1000);
-        let id = ClientId { born: me.born, draw: me.number };
-        if let (1, ResponseBody::Error(_), Some(RequestId::Counted { client: before, .. })) =
-            (asked.attempts, body, request_id(&mut asked.request.body))
+        if let (1, ResponseBody::Error(_), Some(RequestId::Counted { .. })) =
+            (asked.attempts, body, asked.request.body.request_id_mut())
         {
-            *before = id;
+            me.assign_ids(&mut asked.request.body);
             let Asked::Parts(_) = &*asked.asked else { return };
             me.operations += 1;
             (asked.attempt, asked.attempts, asked.operation) = (0, 0, me.operations);
@@ -307,23 +321,18 @@ impl<S: Subject> World<S> {
     }
 }
 
-/// The request id of a write; of all its parts, if it has many.
-fn request_id(body: &mut RequestBody) -> Option<&mut RequestId> {
-    match body {
-        RequestBody::Set { request_id, .. }
-        | RequestBody::Delete { request_id, .. }
-        | RequestBody::SetMany { request_id, .. } => Some(request_id),
+/// Returns the refusals of a request, or of its parts.
+fn refusals(body: &ResponseBody) -> impl Iterator<Item = &Failure> {
+    let parts = if let ResponseBody::Many(parts) = body { parts.as_slice() } else { &[] };
+    parts.iter().map(|part| &part.body).chain([body]).filter_map(|body| match body {
+        ResponseBody::Error(failure) => Some(failure),
         _ => None,
-    }
+    })
 }
 
 /// Whether a request, or a part of it, was refused because its client is forgotten.
 fn is_forgotten(body: &ResponseBody) -> bool {
-    match body {
-        ResponseBody::Error(failure) => failure.code == ErrorCode::Forgotten,
-        ResponseBody::Many(parts) => parts.iter().any(|entry| is_forgotten(&entry.body)),
-        _ => false,
-    }
+    refusals(body).any(|refusal| refusal.code == ErrorCode::Forgotten)
 }
 
 /// Whether a refusal may be gone after a while; the error is one that these clients never deserve.

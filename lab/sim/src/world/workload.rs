@@ -238,7 +238,7 @@ impl Workload {
             let (_, value) = self.new_write(client, values.len());
             let part = Part { value: Some(value.clone()), ..self.part(Op::Write, number) };
             let (key, value_bytes) = (part.key.clone(), value.len() as u32);
-            entries.push(SetEntry { key, encoding: Encoding::Raw, value_bytes });
+            entries.push(SetEntry { key, encoding: Encoding::Raw, value_bytes, born: 0 });
             values += &value;
             parts.push(part);
         }

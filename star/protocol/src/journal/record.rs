@@ -134,7 +134,7 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
         encoder.put_varint(head.id.number);
         encoder.put(COUNTED);
         encoder.put_varint(client.born);
-        encoder.put_varint(client.draw.into());
+        encoder.put_varint(client.draw);
         encoder.put_varint(number);
         encoder.put_varint(behind);
         encoder.put_str(head.key.as_str());
@@ -154,7 +154,7 @@ pub(super) fn put_ready(star: StarId, stamp: &Stamp, head: Option<&WriteHead>, o
 }
 
 /// An upper bound on the size of a [`Change::Ready`] record without its key.
-const OVERHEAD_BYTES_MAX: usize = 112;
+const OVERHEAD_BYTES_MAX: usize = 117;
 
 /// An encoder that writes directly into the output buffer. Copying bytes that were just stored one by one would stall until all earlier
 /// stores complete.
@@ -222,7 +222,7 @@ mod tests {
     fn the_fast_encoder_matches_postcard() {
         let id = WriteId { origin: ServerId(2), number: (7 << 60) + 3 };
         let counted = |number| {
-            let client = ClientId { born: number, draw: number as u32 };
+            let client = ClientId { born: number, draw: number };
             RequestId::Counted { client, number: number / 3, behind: number % 200 }
         };
         let plain = WriteHead {
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn the_largest_field_values_fit_the_buffer() {
         let id = WriteId { origin: ServerId(u16::MAX), number: u64::MAX };
-        let client = ClientId { born: u64::MAX, draw: u32::MAX };
+        let client = ClientId { born: u64::MAX, draw: u64::MAX };
         let head = WriteHead {
             id,
             request_id: RequestId::Counted { client, number: u64::MAX, behind: u64::MAX },

@@ -175,7 +175,7 @@ struct WriteIdFormat {
 #[serde(remote = "ClientId")]
 struct ClientIdFormat {
     born: u64,
-    draw: u32,
+    draw: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -245,7 +245,7 @@ struct DoneTextFormat {
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Evicted")]
 pub(super) struct EvictedFormat {
-    #[serde(with = "ClientIdFormat")]
-    youngest: ClientId,
+    youngest: u64,
+    offset: u64,
     last: Seq,
 }

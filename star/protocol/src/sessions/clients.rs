@@ -3,13 +3,13 @@
 //! A client's numbers are spread over the stars, so a window is a list with gaps. It begins at the lowest number that
 //! the client may still send again, which every request names; what is below is forgotten and never done again. When
 //! there are too many results, those clients go that have been silent longest, counted in seqs; from then on no client
-//! that is unknown and not younger than all that have gone is taken for a new one.
+//! that is unknown and not born later than all that have gone is taken for a new one.
 
 use std::collections::VecDeque;
 
 use star_core::{
     collections::Map,
-    ids::{ClientId, Seq, ServerId},
+    ids::{ClientId, Seq, ServerId, Version},
 };
 
 use super::{Change, Counted, Standing};
@@ -22,8 +22,6 @@ pub(super) struct Clients {
     /// Settled results of typed clients, which are bounded.
     settled: usize,
     evicted: Evicted,
-    /// When the youngest typed client was born of which there ever was a result; never falls.
-    youngest: u64,
 }
 
 /// What is remembered of one client.
@@ -41,13 +39,18 @@ pub(crate) struct Window {
     highest: u64,
 }
 
-/// An origin as a client: younger than all others, so never taken for one that was forgotten.
+/// Returns the id of an origin as a client. No typed client has such an id, and it is never evicted.
 pub(super) fn origin(server: ServerId) -> ClientId {
     ClientId { born: u64::MAX, draw: server.0.into() }
 }
 
 fn is_typed(client: ClientId) -> bool {
     client.born <= ClientId::BORN_MAX
+}
+
+/// Returns whether an id without a settled result cannot have been evicted, and may write at `seq`.
+fn is_accepted(client: ClientId, evicted: &Evicted, seq: Seq) -> bool {
+    !is_typed(client) || (evicted.youngest < client.born && client.born <= evicted.position(seq))
 }
 
 impl Window {
@@ -84,22 +87,14 @@ impl Window {
 }
 
 impl Clients {
-    /// Knows nobody, and takes nobody for new who was born by then.
+    /// Returns a table that knows no client, and refuses the ids that `evicted` covers.
     pub(super) fn after(evicted: Evicted) -> Self {
-        Self { evicted, youngest: evicted.youngest.born, ..Self::default() }
+        Self { evicted, ..Self::default() }
     }
 
-    pub(super) fn youngest(&self) -> u64 {
-        self.youngest.max(self.evicted.youngest.born)
-    }
-
-    fn note_birth(&mut self, client: ClientId) {
-        if is_typed(client) {
-            self.youngest = self.youngest.max(client.born);
-        }
-    }
-
-    pub(super) fn judge(&self, Counted { client, number, .. }: Counted) -> Standing {
+    /// `seq` returns the highest seq that the write can get.
+    #[inline]
+    pub(super) fn judge(&self, Counted { client, number, .. }: Counted, seq: impl FnOnce() -> Seq) -> Standing {
         let window = self.windows.get(&client);
         if let Some(window) = window {
             if let Ok(place) = window.place(number) {
@@ -110,11 +105,10 @@ impl Clients {
             }
         }
         let is_known = window.is_some_and(|window| window.last > Seq(0));
-        if is_known || client > self.evicted.youngest { Standing::New } else { Standing::Forgotten }
+        if is_known || is_accepted(client, &self.evicted, seq()) { Standing::New } else { Standing::Forgotten }
     }
 
     pub(super) fn insert(&mut self, Counted { client, number, .. }: Counted, seq: Seq, outcome: Outcome) {
-        self.note_birth(client);
         let window = self.windows.entry(client).or_default();
         if let (Err(place), true) = (window.place(number), number >= window.lowest && seq > window.last) {
             window.insert(place, DoneNumber { number, seq, outcome });
@@ -138,10 +132,8 @@ impl Clients {
     pub(super) fn settle(&mut self, counted: Counted, seq: Seq, outcome: Outcome, max: usize) {
         let Counted { client, number, lowest } = counted;
         let window = self.windows.entry(client).or_default();
-        if window.last == Seq(0) && client <= self.evicted.youngest {
-            // Forgotten between its stamp and here.
-            self.windows.remove(&client);
-            return;
+        if window.last == Seq(0) && !is_accepted(client, &self.evicted, seq) {
+            return self.evict_at_once(client, seq);
         }
         if seq <= window.last {
             return; // What this server has caught up with is later than this.
@@ -170,6 +162,15 @@ impl Clients {
         }
     }
 
+    /// Drops a client that was evicted between its stamp and the commit, or whose id is a date from the journal of an earlier release.
+    #[cold]
+    fn evict_at_once(&mut self, client: ClientId, seq: Seq) {
+        self.windows.remove(&client);
+        if client.born > self.evicted.position(seq) {
+            self.evicted.add(client.born, seq);
+        }
+    }
+
     /// Forgets the clients that have been silent longest until at most `keep` results are left. Many at a time, because
     /// to find them takes a look at all.
     fn evict(&mut self, keep: usize) {
@@ -184,7 +185,7 @@ impl Clients {
             if let Some(window) = self.windows.remove(&client) {
                 self.settled = self.settled.saturating_sub(window.count_settled());
             }
-            self.evicted = self.evicted.max(Evicted { youngest: client, last });
+            self.evicted.add(client.born, last);
         }
     }
 
@@ -202,7 +203,6 @@ impl Clients {
     }
 
     pub(super) fn take(&mut self, ClientWindow { client, lowest, last, results }: ClientWindow) {
-        self.note_birth(client);
         let known = self.windows.entry(client).or_default();
         if known.last >= last {
             return;
@@ -217,7 +217,14 @@ impl Clients {
 
     /// Those who have written last are known, so whoever has not since a client that was forgotten is forgotten, too.
     pub(super) fn take_evicted(&mut self, evicted: Evicted) {
-        self.evicted = self.evicted.max(evicted);
+        // Earlier releases stored a random number of 32 bits as the offset, and dates as ids. `add` lowers those to a position.
+        self.evicted.offset = self.evicted.offset.max(Version(evicted.offset).round().0);
+        self.evicted.add(evicted.youngest, evicted.last);
+        for (client, window) in &self.windows {
+            if is_typed(*client) && window.last > Seq(0) && client.born > self.evicted.position(window.last) {
+                self.evicted.add(client.born, window.last);
+            }
+        }
         let last = self.evicted.last;
         let settled = &mut self.settled;
         self.windows.retain(|client, window| {
@@ -237,8 +244,6 @@ impl Clients {
 
 #[cfg(test)]
 mod tests {
-    use star_core::Version;
-
     use super::*;
 
     const MAX: usize = 8;
@@ -249,6 +254,10 @@ mod tests {
 
     fn request(born: u64, number: u64, lowest: u64) -> Counted {
         Counted { client: client(born), number, lowest }
+    }
+
+    fn judge(clients: &Clients, request: Counted) -> Standing {
+        clients.judge(request, || Seq(2_000))
     }
 
     fn outcome(seq: u64) -> Outcome {
@@ -272,13 +281,13 @@ mod tests {
         for seq in 3..1000 {
             done(&mut clients, seq, request(2, seq, seq));
         }
-        assert_eq!(clients.judge(request(1, 3, 3)), Standing::Done(outcome(1)));
-        assert_eq!(clients.judge(request(1, 5, 3)), Standing::New, "numbers have gaps");
+        assert_eq!(judge(&clients, request(1, 3, 3)), Standing::Done(outcome(1)));
+        assert_eq!(judge(&clients, request(1, 5, 3)), Standing::New, "numbers have gaps");
         done(&mut clients, 1000, request(1, 7, 6));
-        assert_eq!(clients.judge(request(1, 3, 3)), Standing::Forgotten);
-        assert_eq!(clients.judge(request(1, 5, 3)), Standing::Forgotten, "below the floor, though it never was done");
-        assert_eq!(clients.judge(request(1, 7, 6)), Standing::Done(outcome(1000)));
-        assert_eq!(clients.judge(request(1, 9, 6)), Standing::Done(outcome(2)));
+        assert_eq!(judge(&clients, request(1, 3, 3)), Standing::Forgotten);
+        assert_eq!(judge(&clients, request(1, 5, 3)), Standing::Forgotten, "below the floor, though it never was done");
+        assert_eq!(judge(&clients, request(1, 7, 6)), Standing::Done(outcome(1000)));
+        assert_eq!(judge(&clients, request(1, 9, 6)), Standing::Done(outcome(2)));
         assert_eq!((clients.len(), clients.settled), (3, 3));
     }
 
@@ -286,18 +295,40 @@ mod tests {
     fn whoever_was_silent_longest_goes_and_is_never_taken_for_new() {
         let mut clients = Clients::default();
         for seq in 1..=8 {
-            done(&mut clients, seq, request(10 * seq, 1, 1));
+            done(&mut clients, seq, request(seq, 1, 1));
         }
-        done(&mut clients, 9, request(10, 2, 2));
+        done(&mut clients, 9, request(1, 2, 2));
         assert_eq!(clients.evicted(), Evicted::default());
-        done(&mut clients, 10, request(200, 1, 1));
-        let known = |clients: &Clients, born| clients.judge(request(born, 2, 1));
-        assert_eq!(clients.evicted(), Evicted { youngest: client(30), last: Seq(3) });
-        assert_eq!((known(&clients, 20), known(&clients, 30)), (Standing::Forgotten, Standing::Forgotten));
-        assert_eq!(clients.judge(request(20, 1, 1)), Standing::Forgotten, "not done again");
-        assert_eq!(known(&clients, 25), Standing::Forgotten, "it may have been forgotten");
-        assert_eq!((known(&clients, 35), known(&clients, 40)), (Standing::New, Standing::New));
-        assert_eq!(known(&clients, 10), Standing::Done(outcome(9)));
+        done(&mut clients, 10, request(10, 1, 1));
+        let known = |clients: &Clients, born| judge(clients, request(born, 2, 1));
+        assert_eq!(clients.evicted(), Evicted { youngest: 3, offset: 0, last: Seq(3) });
+        assert_eq!((known(&clients, 2), known(&clients, 3)), (Standing::Forgotten, Standing::Forgotten));
+        assert_eq!(judge(&clients, request(2, 1, 1)), Standing::Forgotten, "not done again");
+        let stranger = Counted { client: ClientId { born: 3, draw: 8 }, number: 0, lowest: 0 };
+        assert_eq!(judge(&clients, stranger), Standing::Forgotten, "it may have been forgotten");
+        assert_eq!((known(&clients, 4), known(&clients, 9)), (Standing::New, Standing::New));
+        assert_eq!(known(&clients, 1), Standing::Done(outcome(9)));
+        assert_eq!((known(&clients, 2_000), known(&clients, 2_001)), (Standing::New, Standing::Forgotten));
+    }
+
+    /// One member has the writes in its snapshot, and the other in its log.
+    #[test]
+    fn dates_of_an_earlier_release_become_the_same_position_on_all_members() {
+        for date in [1_700_000_000_000_000, ClientId::BORN_MAX] {
+            let stored = Evicted { youngest: date, offset: u32::MAX.into(), last: Seq(5) };
+            let mut from_snapshot = Clients::default();
+            from_snapshot.take(ClientWindow { client: client(date), lowest: 0, last: Seq(9), results: Vec::new() });
+            from_snapshot.take_evicted(stored);
+            let mut from_log = Clients::default();
+            from_log.take_evicted(stored);
+            done(&mut from_log, 9, request(date, 1, 1));
+            for clients in [from_snapshot, from_log] {
+                assert_eq!(clients.evicted(), Evicted { youngest: 9, offset: 0, last: Seq(9) });
+                assert_eq!(clients.settled(), []);
+                assert_eq!(judge(&clients, request(date, 1, 1)), Standing::Forgotten);
+                assert_eq!(judge(&clients, request(10, 1, 1)), Standing::New);
+            }
+        }
     }
 
     #[test]
@@ -307,14 +338,14 @@ mod tests {
         let before = clients.settled();
         ready(&mut clients, 2, request(1, 2, 2));
         ready(&mut clients, 3, request(5, 1, 1));
-        assert_eq!(clients.judge(request(5, 1, 1)), Standing::Done(outcome(3)), "a copy that comes meanwhile");
-        assert_eq!(clients.judge(request(1, 1, 1)), Standing::Done(outcome(1)), "the floor waits for the commit");
+        assert_eq!(judge(&clients, request(5, 1, 1)), Standing::Done(outcome(3)), "a copy that comes meanwhile");
+        assert_eq!(judge(&clients, request(1, 1, 1)), Standing::Done(outcome(1)), "the floor waits for the commit");
         clients.take_back(request(1, 2, 2), Seq(2));
         clients.take_back(request(5, 1, 1), Seq(3));
         assert_eq!((clients.settled(), clients.windows.len()), (before, 1));
-        assert_eq!(clients.judge(request(5, 1, 1)), Standing::New);
+        assert_eq!(judge(&clients, request(5, 1, 1)), Standing::New);
         clients.take_back(request(1, 1, 1), Seq(2));
-        assert_eq!(clients.judge(request(1, 1, 1)), Standing::Done(outcome(1)), "done elsewhere in the order");
+        assert_eq!(judge(&clients, request(1, 1, 1)), Standing::Done(outcome(1)), "done elsewhere in the order");
     }
 
     /// A joining member has results from a member that is ahead of the leader, gets their stamps from the leader, and the
@@ -332,7 +363,7 @@ mod tests {
         }
         ready(&mut joining, 74, request(1, 11, 11));
         joining.take_back(request(1, 11, 11), Seq(74));
-        assert_eq!(joining.judge(request(1, 11, 11)), Standing::Done(outcome(74)), "not done twice");
+        assert_eq!(judge(&joining, request(1, 11, 11)), Standing::Done(outcome(74)), "not done twice");
         done(&mut joining, 74, request(1, 11, 11));
         assert_eq!(joining.settled(), ahead.settled());
     }
@@ -341,13 +372,13 @@ mod tests {
     fn a_client_that_is_forgotten_while_its_write_is_under_way_stays_forgotten() {
         let mut clients = Clients::default();
         for seq in 1..=8 {
-            done(&mut clients, seq, request(10 * seq, 1, 1));
+            done(&mut clients, seq, request(seq, 1, 1));
         }
-        ready(&mut clients, 10, request(10, 2, 2));
-        done(&mut clients, 9, request(200, 1, 1));
-        clients.settle(request(10, 2, 2), Seq(10), outcome(10), MAX);
-        assert_eq!(clients.judge(request(10, 2, 2)), Standing::Forgotten);
-        assert_eq!(clients.judge(request(10, 3, 3)), Standing::Forgotten);
+        ready(&mut clients, 10, request(1, 2, 2));
+        done(&mut clients, 9, request(9, 1, 1));
+        clients.settle(request(1, 2, 2), Seq(10), outcome(10), MAX);
+        assert_eq!(judge(&clients, request(1, 2, 2)), Standing::Forgotten);
+        assert_eq!(judge(&clients, request(1, 3, 3)), Standing::Forgotten);
     }
 
     /// Both copies, in parts and with what was done meanwhile, are what the order makes of it.
@@ -364,12 +395,12 @@ mod tests {
             learner.take_evicted(source.evicted());
         };
         for seq in 1..=7 {
-            done(&mut source, seq, request(10 * seq, 1, 1));
+            done(&mut source, seq, request(seq, 1, 1));
         }
         catch_up(&source, &mut learner, 0);
         for seq in 8..=40 {
-            let born = 10 * (seq % 11);
-            if source.judge(request(born + 1, seq, seq)) == Standing::New {
+            let born = if seq % 3 == 0 { seq - 1 } else { seq % 8 };
+            if judge(&source, request(born + 1, seq, seq)) == Standing::New {
                 done(&mut source, seq, request(born + 1, seq, seq - seq % 3));
             }
             done(&mut source, 100 + seq, Counted { client: origin(ServerId(1)), number: seq, lowest: seq - 1 });
@@ -378,8 +409,8 @@ mod tests {
         catch_up(&source, &mut learner, 7);
         assert_eq!(learner.settled(), source.settled());
         assert_eq!((learner.settled, learner.evicted()), (source.settled, source.evicted()));
-        ready(&mut source, 500, request(1_000, 1, 1));
+        ready(&mut source, 500, request(500, 1, 1));
         catch_up(&source, &mut learner, 0);
-        assert_eq!(learner.judge(request(1_000, 1, 1)), Standing::New, "what is not committed stays where it is");
+        assert_eq!(judge(&learner, request(500, 1, 1)), Standing::New, "what is not committed stays where it is");
     }
 }

@@ -10,13 +10,17 @@
 //! every member; what is not can be taken back.
 
 mod clients;
+#[cfg(test)]
+mod tests;
 mod texts;
 
 use std::time::Duration;
 
 use clients::Clients;
 use star_core::{
-    ids::{ClientId, RequestId, Seq},
+    ErrorCode, Failure, FailureKind,
+    ids::{ClientId, RequestId, Seq, StarId, Version},
+    message::ResponseBody,
     time::Time,
 };
 use texts::Texts;
@@ -81,23 +85,47 @@ fn name(head: &WriteHead) -> Name<'_> {
 }
 
 impl Sessions {
-    /// A table that has forgotten everything up to a seq, and everybody who was born by then.
-    pub(crate) fn after(evicted: Evicted) -> Self {
+    /// Returns the table of a shard that has lost its results, and resumes after the seq `last`. It refuses all earlier ids.
+    ///
+    /// If the store may hold writes beyond `last`, the version floor has skipped a generation. Positions then skip it too.
+    pub(crate) fn after(last: Seq, version_floor: Version) -> Self {
+        let mut evicted = Evicted { offset: version_floor.round().0, ..Evicted::default() };
+        evicted.add(u64::MAX, last);
         Self { clients: Clients::after(evicted), ..Self::default() }
     }
 
-    /// No typed client that is known here, or was, is younger than this.
-    pub(crate) fn youngest(&self) -> u64 {
-        self.clients.youngest()
+    /// Returns whether a request's id is born beyond the position that follows the seq `last`.
+    #[inline]
+    pub(crate) fn is_ahead(&self, id: &RequestId, last: Seq) -> bool {
+        matches!(id, RequestId::Counted { client, .. } if client.born > self.evicted().position(last.next()))
     }
 
-    /// What is known of a request.
+    /// Returns the `born` for a new client, once the seq `committed` is applied. `None` while the shard accepts `born` 1.
+    pub(crate) fn next_born(&self, committed: Seq) -> Option<u64> {
+        (self.evicted().youngest > 0).then(|| self.evicted().position(committed.next()))
+    }
+
+    /// Returns the response to a write that is [`Standing::Forgotten`]. It offers an id that is born after all committed writes.
+    #[cold]
+    pub(crate) fn refusal(&self, star: StarId, stars: u16, committed: Seq) -> ResponseBody {
+        let text = "the shard no longer has a record of this request id or client, so this attempt was not applied. \
+                    An earlier attempt may have been applied: read the key to find out";
+        let kind = FailureKind::UnknownClient { star, stars, born: self.evicted().position(committed.next()) };
+        ResponseBody::Error(Failure::new(ErrorCode::Forgotten, text).with_kind(kind))
+    }
+
+    /// Returns what is known of a request. `seq` returns the highest seq that its write can get.
     #[inline]
-    pub(crate) fn judge(&self, head: &WriteHead, bug: Option<Bug>) -> Standing {
+    pub(crate) fn judge(&self, head: &WriteHead, seq: impl FnOnce() -> Seq, bug: Option<Bug>) -> Standing {
         match name(head) {
             _ if bug == Some(Bug::RequestIdForgotten) => Standing::New,
-            Name::Counted(counted) => match self.clients.judge(counted) {
+            Name::Counted(counted) => match self.clients.judge(counted, seq) {
                 Standing::Forgotten if bug == Some(Bug::FloorIgnored) => Standing::New,
+                Standing::Forgotten
+                    if bug == Some(Bug::FutureIdAccepted) && counted.client.born > self.evicted().youngest =>
+                {
+                    Standing::New
+                }
                 standing => standing,
             },
             Name::Text(text) => self.texts.get(text).map_or(Standing::New, Standing::Done),

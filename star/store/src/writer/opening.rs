@@ -223,9 +223,9 @@ impl MappedStore {
         let notes = Notes::new(&memory, &geometry);
         recovered.unreadable_notes = notes.mend();
         if header.is_of(boot) {
-            notes.doubt(&recovered.unreadable_notes, &highest, options.incarnation);
+            notes.doubt(&recovered.unreadable_notes, &highest);
         } else {
-            notes.doubt_all(&highest, options.incarnation);
+            notes.doubt_all(&highest);
         }
         notes.drop_damaged(&torn);
         let mut limbo = Limbo::new(&geometry);

@@ -250,8 +250,8 @@ impl Store for MappedStore {
         Notes::new(&self.memory, &self.geometry).set_applying(star, Applying { seq, key_hash: key.hash(), version });
     }
 
-    fn note_bounds(&mut self, star: StarId, version_floor: Version, youngest: u64) {
-        Notes::new(&self.memory, &self.geometry).set_bounds(star, version_floor, youngest);
+    fn note_version_floor(&mut self, star: StarId, version_floor: Version) {
+        Notes::new(&self.memory, &self.geometry).set_version_floor(star, version_floor);
     }
 
     fn noted(&self, star: StarId) -> Option<Note> {

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use star_core::{
     error::ErrorCode,
-    ids::{ClientId, RequestId, ServerId, Version},
+    ids::{RequestId, ServerId, Version},
     message::{Request, ResponseBody},
     protocol::Token,
+    session::ClientIds,
 };
 
 use super::{FIRST_CONNECTION, ObjectEvent, tasks::Step};
@@ -31,7 +32,7 @@ pub(super) struct Client {
     /// When the last renewal of its upload's hold was sent, if that hold has certainly existed without a gap.
     pub(super) held_since: Option<u64>,
     call: Option<Call>,
-    born: u64,
+    ids: ClientIds,
     last_request: u64,
     last_attempt: u64,
 }
@@ -66,7 +67,7 @@ impl Client {
             versions: BTreeMap::new(),
             held_since: None,
             call: None,
-            born: 1,
+            ids: ClientIds::new(FIRST_CONNECTION + index as u64),
             last_request: 0,
             last_attempt: 0,
         }
@@ -91,9 +92,8 @@ impl<S: Subject> World<S> {
                     objects.ledger.writes[write].called = Some(self.now);
                 }
                 client.last_request += 1;
-                let id = ClientId { born: client.born, draw: client.number };
-                let request_id = RequestId::Counted { client: id, number: client.last_request, behind: 0 };
-                let request = step.request(&objects.ledger, request_id);
+                let mut request = step.request(&objects.ledger, RequestId::Unnamed);
+                client.ids.assign(&mut request.body, client.last_request, 0);
                 client.call = Some(Call { step, request, began: self.now, first_attempt: client.last_attempt + 1 });
                 self.send_attempt(index);
             }
@@ -147,6 +147,7 @@ impl<S: Subject> World<S> {
             ErrorCode::NoSpace | ErrorCode::Forgotten => {
                 objects.ledger.counts.no_space += u64::from(failure.code == ErrorCode::NoSpace);
                 let is_only_attempt = call.first_attempt == client.last_attempt;
+                client.ids.renew(failure);
                 self.end_call(index, if is_only_attempt { Outcome::Refused } else { Outcome::Unknown })
             }
             code if code.retry() || is_injected_damage => {
@@ -167,7 +168,7 @@ impl<S: Subject> World<S> {
         } else {
             // It continues as a new process, so its last request can still be applied.
             client.steps.clear();
-            client.born = (client.born + 1).max(self.now / 1000);
+            client.ids = client.ids.with_draw(client.last_request << 32 | u64::from(client.number));
             self.unknown += u64::from(matches!(outcome, Outcome::Unknown));
         }
         let pause = client.random.between(0, self.settings.workload.think_max);

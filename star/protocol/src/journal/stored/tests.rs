@@ -21,7 +21,7 @@ use crate::{
 const STAR: StarId = StarId(300);
 const WRITE: WriteId = WriteId { origin: ServerId(2), number: 1 << 60 };
 const CLIENT: ClientId = ClientId { born: 1_700_000_000_000_000, draw: 70_000 };
-const EVICTED: Evicted = Evicted { youngest: ClientId { born: 27, draw: 28 }, last: Seq(29) };
+const EVICTED: Evicted = Evicted { youngest: 27, offset: 28, last: Seq(29) };
 
 fn checked_in(name: &str) -> Vec<u8> {
     let mut lines = include_str!("records.txt").lines().filter_map(|line| line.split_once(' '));

@@ -1,0 +1,124 @@
+//! Runs the clients' ids against the leader's table, without the network between them.
+
+use star_core::{
+    Key,
+    ids::ServerId,
+    message::{Condition, RequestBody},
+    session::{ClientIds, Numbers},
+    store::Modified,
+};
+
+use super::*;
+use crate::message::{Operation, PassOn};
+
+/// A shard whose table holds one result.
+#[derive(Default)]
+struct Shard {
+    sessions: Sessions,
+    committed: Seq,
+    applied: u64,
+}
+
+impl Shard {
+    fn commit(&mut self, head: &WriteHead) -> ResponseBody {
+        if !self.sessions.is_ahead(&head.request_id, self.committed) {
+            self.committed = self.committed.next();
+            if self.sessions.judge(head, || self.committed, None) == Standing::New {
+                self.applied += 1;
+                self.sessions.settle(self.committed, head, Outcome::NotFound, 1);
+                return ResponseBody::NotFound;
+            }
+        }
+        self.sessions.refusal(StarId(0), 1, self.committed)
+    }
+}
+
+struct Client {
+    ids: ClientIds,
+    numbers: Numbers,
+    body: RequestBody,
+    /// The last attempt.
+    head: WriteHead,
+}
+
+impl Client {
+    fn new(draw: u64) -> Self {
+        let head = WriteHead {
+            id: WriteId { origin: ServerId(0), number: 1 },
+            request_id: RequestId::Unnamed,
+            key: Key::new("k"),
+            operation: Operation::Delete,
+            condition: Condition::Always,
+            value_bytes: 0,
+            behind: 0,
+            modified: Modified::NONE,
+            uses_reserve: false,
+            pass_on: PassOn::No,
+        };
+        let body =
+            RequestBody::Delete { key: Key::new("k"), condition: head.condition, request_id: RequestId::Unnamed };
+        Self { ids: ClientIds::new(draw), numbers: Numbers::default(), body, head }
+    }
+
+    /// Returns the number of round trips.
+    fn write(&mut self, shard: &mut Shard) -> u64 {
+        for round_trips in 1..=2 {
+            let (number, behind) = self.numbers.take(1).unwrap();
+            self.ids.assign(&mut self.body, number, behind);
+            self.head.request_id = self.body.request_id_mut().unwrap().clone();
+            let response = shard.commit(&self.head);
+            self.numbers.finish(number, 1);
+            let ResponseBody::Error(refusal) = response else { return round_trips };
+            assert!(self.ids.renew(&refusal));
+        }
+        panic!("the id that the shard has offered was refused");
+    }
+}
+
+#[test]
+fn a_client_that_is_evicted_a_million_times_writes_in_two_round_trips() {
+    let mut shard = Shard::default();
+    let mut client = Client::new(1);
+    let mut other = Client::new(2).head;
+    assert_eq!(client.write(&mut shard), 1);
+    for draw in 2..1_000_002 {
+        let born = shard.committed.0 + 1;
+        other.request_id = RequestId::Counted { client: ClientId { born, draw }, number: 0, behind: 0 };
+        shard.commit(&other);
+        assert_eq!(client.write(&mut shard), 2);
+    }
+    assert_eq!(shard.applied, 2_000_001);
+    assert_eq!(Client::new(0).write(&mut shard), 2);
+}
+
+#[test]
+fn no_id_of_one_client_moves_the_bound_for_others() {
+    let mut shard = Shard::default();
+    let mut client = Client::new(1);
+    let mut bad = Client::new(2).head;
+    for born in [0, 1_000, 1_700_000_000_000_000, ClientId::BORN_MAX, u64::MAX] {
+        bad.request_id = RequestId::Counted { client: ClientId { born, draw: 2 }, number: 0, behind: 0 };
+        assert!(matches!(shard.commit(&bad), ResponseBody::Error(_)), "{born}");
+        assert_eq!(client.write(&mut shard), 1);
+    }
+}
+
+/// After a reboot, a store may hold writes beyond its progress record. Their seqs are used again.
+#[test]
+fn an_id_from_before_a_loss_is_refused_when_the_order_passes_its_seq() {
+    let mut shard = Shard::default();
+    let mut clients = [1, 2].map(Client::new);
+    let mut write_in_turn = |shard: &mut Shard, count| {
+        for turn in 0..count {
+            clients[turn % 2].write(shard);
+        }
+        clients[0].head.clone()
+    };
+    let lost = write_in_turn(&mut shard, 5);
+    shard = Shard { sessions: Sessions::after(Seq(1), Version(3).after_loss()), committed: Seq(1), applied: 0 };
+    for _ in 0..20 {
+        assert!(matches!(shard.commit(&lost), ResponseBody::Error(_)));
+        write_in_turn(&mut shard, 1);
+    }
+    assert_eq!(shard.applied, 20);
+}
