@@ -245,6 +245,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "json size": (native(lambda: framed(bytes(25 * MIB))), "the limit is 25165824", 0),
     "json length": (native(lambda: struct.pack(">Q", 1 << 50)), "the limit is 25165824", 12),
     "json keys": (message('{"type":"GET","keys":[@"k"]}', b'"k",'), "keys is 1024", 12),
+    "json keys, short": (message('{"type":"GET","keys":[@"k"]}', b'"k",', 1000 * KIB), "the limit is 1024", 12),
     "json entries": (message('{"type":"SET","entries":[@{}]}', b"{},"), "keys is 1024", 12),
     "json entry as text": (message('{"type":"SET","entries":["@"]}', b"\x7f"), "more than 1 MiB", 12),
     "json key": (message('{"type":"GET","key":"\\n@"}', b"k"), "more than 1 MiB", 12),

@@ -18,6 +18,8 @@ use serde_json::value::RawValue;
 
 use super::not_an_object;
 use crate::{
+    admission::PARTS_MAX,
+    bounded,
     error::{ErrorCode, Failure},
     ids::{RequestId, StarId, Version},
     key::Key,
@@ -320,7 +322,7 @@ struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
     // The text is valid JSON already, so only escapes need the parser.
     let inner = raw.get().strip_prefix('"')?.strip_suffix('"')?;
-    if inner.contains('\\') {
+    if memchr::memchr(b'\\', inner.as_bytes()).is_some() {
         serde_json::from_str::<Text<'_>>(raw.get()).ok().map(|Text(text)| text)
     } else {
         Some(inner.into())
@@ -352,7 +354,14 @@ fn list_field<'a, T: Deserialize<'a>>(name: &str, raw: &'a RawValue) -> Result<V
     if !raw.get().starts_with('[') {
         return Err(wrong(name, "a list", raw));
     }
-    serde_json::from_str(raw.get()).map_err(|error| bad(format!("field {name:?}: {error}")))
+    bounded::list::<_, _, PARTS_MAX>(&mut serde_json::Deserializer::from_str(raw.get())).map_err(|error| {
+        match bounded::json::depths(raw.get().as_bytes()).filter(|depth| *depth == 1).count() {
+            parts if parts > PARTS_MAX => {
+                Failure::new(ErrorCode::TooLarge, format!("the request has {parts} keys; the limit is {PARTS_MAX}"))
+            }
+            _ => bad(format!("field {name:?}: {error}")),
+        }
+    })
 }
 
 fn bad(message: impl Into<String>) -> Failure {
