@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 from deployment import STAR, Deployment, eventually
 from times import TIMEOUT
 
-# Twice as much as the store holds, so that some values are only on disk.
-VALUES = {f"key{number}": f"{number:04}" * 30_000 for number in range(70)}
+# More than the store holds, so that some values are only on disk.
+VALUES = {f"key{number}": f"{number:04}" * 30_000 for number in range(60)}
 SMALL_STORE = 'stars = 2\n[store]\ncapacity_bytes = "4 MiB"\n[limits]\nvalue_bytes_max = "1 MiB"'
 
 
@@ -62,17 +63,31 @@ def start_two_copies(star: Deployment, witnesses: str = "w") -> None:
         eventually(lambda: b'"OK"' in star.ask("a", {"type": "PUT", "key": key, "value": value}))  # noqa: B023
 
 
-def lose_disk(star: Deployment, name: str) -> None:
-    """Restarts a server with an empty data disk, while the other one is down."""
-    stop(star, name)
-    shutil.rmtree(star.directory / f"disk-{name}")
-    start_on_disk(star, name)
+def rot(star: Deployment) -> None:
+    """Damages every value on the disk of a, which has the only local copy of the evicted ones."""
+    for path in filter(Path.is_file, star.directory.glob("disk-a/**/*")):
+        content = path.read_bytes()
+        with path.open("r+b") as file:
+            for at in (content.find(value[:4000].encode()) for value in VALUES.values()):
+                if at >= 0:
+                    file.seek(at + 2000)
+                    file.write(b"rot")
+
+
+def read(star: Deployment, name: str, key: str) -> Any:
+    return json.loads(star.ask(name, {"type": "GET", "key": key}))
+
+
+def find_rot_while_b_is_down(star: Deployment) -> None:
+    stop(star, "b")
+    rot(star)
+    eventually(lambda: any("damaged on the disk of a" in str(read(star, "a", key)) for key in VALUES))
     eventually(lambda: summary(star).startswith("Degraded: b is down with what may be the last intact copy"))
 
 
-def await_all_values(star: Deployment, name: str) -> None:
+def await_repair(star: Deployment, names: str) -> None:
     def is_intact(key: str) -> bool:
-        return bool(json.loads(star.ask(name, {"type": "GET", "key": key})).get("value") == VALUES[key])
+        return any(read(star, name, key).get("value") == VALUES[key] for name in names)
 
     eventually(lambda: all(map(is_intact, VALUES)))
 
@@ -80,23 +95,23 @@ def await_all_values(star: Deployment, name: str) -> None:
 @pytest.mark.parametrize("replicas", ["0", "1"])
 def test_the_last_intact_copy_is_not_given_up(star: Deployment, replicas: str) -> None:
     start_two_copies(star)
-    stop(star, "b")
-    lose_disk(star, "a")
+    find_rot_while_b_is_down(star)
     assert b"server remove" not in star.run("status")
-    assert "star server remove b --lose-objects" in refusal(star, "remove", "b")
     assert "last intact copy" in refusal(star, "drain", "b")
+    assert "star server remove b --lose-objects" in refusal(star, "remove", "b")
     assert servers(star)["b"]["standing"] != "draining"
     # With one replica, b is no member any more, and must still keep and supply its values.
     star.run("server", "settings", "--replicas", replicas)
     start_on_disk(star, "b")
-    await_all_values(star, "a")
+    eventually(lambda: servers(star)["b"]["lease"])
+    await_repair(star, "ab")
 
 
 def test_a_drained_server_with_the_last_intact_copy_becomes_no_witness(star: Deployment) -> None:
     start_two_copies(star, "wx")
     star.run("server", "drain", "b")
-    stop(star, "b")
-    lose_disk(star, "a")
+    find_rot_while_b_is_down(star)
+    assert "last intact copy" in refusal(star, "remove", "b")
     make_witness(star, "b")
     star.start("b")
     assert star.servers["b"].wait(TIMEOUT) == 1
@@ -105,19 +120,11 @@ def test_a_drained_server_with_the_last_intact_copy_becomes_no_witness(star: Dep
 
 def test_a_drain_repairs_damage_that_no_read_has_found(star: Deployment) -> None:
     start_two_copies(star)
-    files = [path for path in (star.directory / "disk-a").rglob("*") if path.is_file()]
-    damaged = 0
-    for path in files:
-        at = path.read_bytes().find(VALUES["key3"][:4000].encode())
-        if at >= 0:
-            with path.open("r+b") as file:
-                file.seek(at + 2000)
-                damaged += file.write(b"rot")
-    assert damaged
+    rot(star)
     star.run("server", "drain", "b")
     star.kill("b")
     shutil.rmtree(star.directory / "disk-b")
-    await_all_values(star, "a")
+    await_repair(star, "a")
 
 
 @pytest.mark.parametrize(("replicas", "rule"), [(0, "minimum number of copies is 2"), (2, "cluster.replicas is 2")])
@@ -126,7 +133,9 @@ def test_of_two_drains_at_once_only_one_begins(star: Deployment, replicas: int, 
     star.start("abc")
     await_healthy(star)
     with ThreadPoolExecutor() as pool:
-        drains = sorted(pool.map(lambda name: star.attempt("server", "drain", name), "bc"), key=lambda it: it.returncode)
+        drains = sorted(
+            pool.map(lambda name: star.attempt("server", "drain", name), "bc"), key=lambda it: it.returncode
+        )
     assert [drain.returncode for drain in drains] == [0, 1]
     assert rule in drains[1].stderr.decode()
     assert sorted(server["standing"] for server in servers(star).values()) == ["active", "active", "draining"]

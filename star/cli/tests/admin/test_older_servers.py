@@ -29,7 +29,9 @@ def await_healthy(star: Deployment) -> None:
     eventually(lambda: star.attempt("status").stdout.startswith(b"All is well"))
 
 
-def start_older_majority(star: Deployment, restarts: bool = False, keeps_running: bool = False, changes_views: bool = False) -> None:
+def start_older_majority(
+    star: Deployment, restarts: bool = False, keeps_running: bool = False, changes_views: bool = False
+) -> None:
     """Leaves a and b serving "yesterday". Server c has "today", and is killed, or paused if it `keeps_running`.
 
     If the cluster `restarts` or `changes_views` after the copy, the control plane is older too. Otherwise only the logs differ.
@@ -84,7 +86,9 @@ def test_a_proof_stops_all_servers_until_the_newer_data_is_recovered(star: Deplo
 
 
 @pytest.mark.parametrize("changes_views", [False, True])
-def test_a_running_server_refuses_older_servers_that_have_passed_its_epochs(star: Deployment, changes_views: bool) -> None:
+def test_a_running_server_refuses_older_servers_that_have_passed_its_epochs(
+    star: Deployment, changes_views: bool
+) -> None:
     start_older_majority(star, keeps_running=True, changes_views=changes_views)
     # These changes take the revision and the epochs beyond all that c has seen.
     star.run("server", "settings", "--min-copies", "1")
