@@ -123,6 +123,11 @@ pub fn is_match(key: &str, prefix: &str) -> bool {
     }
 }
 
+/// Returns whether `prefix` selects only some keys of a bucket.
+pub fn is_part_of_bucket(prefix: &str) -> bool {
+    prefix.split_once('/').is_some_and(|(_, rest)| !rest.is_empty())
+}
+
 /// Returns the id of the version whose bytes are under `key`, if that has the role [`Role::Content`]. It writes nothing.
 pub async fn version_of_content(client: &StarClient, key: &str) -> Result<Option<String>, S3Error> {
     let record = Records::parse(key).filter(|record| record.kind == Records::Versions);

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from applying import apply
+from applying import apply, listed_keys
 from buckets import Bucket
 from gateway import Gateway, single
 from restoring import attempt
@@ -125,6 +125,21 @@ def test_the_status_and_a_restore_know_that_the_last_run_is_damaged_or_gone(site
     fails(site, f"has lost the later run {last}", "restore", "--overwrite")
     verify("missing")
     assert site.star("get", "k") == "new"
+
+
+def test_the_restore_of_a_site_stops_at_a_later_run_that_is_unreadable(site: Gateway, tmp_path: Path) -> None:
+    site.star("keys", "add", "app", "--read", "photos/")
+    site.star("repo", "init")
+    first = back_up(site)
+    site.star("keys", "revoke", "app")
+    second = back_up(site)
+    move(f"runs/{second}.end.*", tmp_path / "repo", tmp_path / "lost")
+    site.star("repo", "site", "new/data", "--run", first)
+    with single(tmp_path / "new", "--data", "data") as new:
+        fails(new, f"which keys the later run {second} has revoked", "restore", "--site", "--run", first)
+        assert not listed_keys(new)
+        new.star("restore", "--site", "--run", first, "--allow-revoked")
+        assert list(listed_keys(new)) == ["app"]
 
 
 def test_a_site_file_reduces_history_only_with_a_flag(site: Gateway) -> None:

@@ -21,7 +21,7 @@ use star_backup::{
     restore::{CheckedFile, Options, Outcome, Restorer, Source, Status},
 };
 use star_core::{Version, object::is_system};
-use star_s3::restore::{Role, classify, is_match, is_selected};
+use star_s3::restore::{Role, classify, is_match, is_part_of_bucket, is_selected};
 
 use self::{journal::JournalSource, report::Finished};
 use super::{
@@ -62,6 +62,7 @@ From a damaged or incomplete backup, all intact objects are restored, and the ot
 Restored objects get versions higher than any in the backup. Objects that are not in the backup are kept.
 S3 versions are merged with those in the cluster. No version is removed, not even with --overwrite.
 A newer version or delete marker stays current, and its key is listed. --make-current adds a copy of the backup's version above it.
+If --prefix selects a part of an existing bucket, its settings stay as they are.
 Attributes, modification times and expiry times are restored. Objects that have expired are not.
 A damaged object is replaced if the backup has the same version of it.
 After an interruption, run the command again to restore the rest.
@@ -112,6 +113,9 @@ pub(crate) struct RestoreArgs {
     /// First restore the cluster's settings and client keys. Only for a new cluster
     #[arg(long, conflicts_with_all = ["prefix", "bucket", "damaged"], help_heading = "Repository options")]
     site: bool,
+    /// With --site, restore the client keys although a later run is unreadable, and may have revoked some
+    #[arg(long, requires = "site", help_heading = "Repository options")]
+    allow_revoked: bool,
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
@@ -124,6 +128,10 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
         dry_run: args.dry_run,
         timeout: args.connect.timeout,
     };
+    if args.all_settings && is_part_of_bucket(&options.prefix) {
+        return Err(CliError::usage("--all-settings needs a whole bucket, and --prefix selects a part of one")
+            .hint("use --bucket to restore the settings, or omit --all-settings to keep them"));
+    }
     let Some(path) = &args.file else {
         if args.place.is_given() {
             return repository::run(global, args, &options);

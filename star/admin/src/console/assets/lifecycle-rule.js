@@ -3,7 +3,7 @@
 import { html, update, userText } from "./dom.js";
 import { bytes, count } from "./format.js";
 import { checkbox, columns, field, note } from "./forms.js";
-import { all, element, ensureChild, set, text } from "./xml-tree.js";
+import { all, element, ensureChild, indented, set, text } from "./xml-tree.js";
 
 /** @typedef {import("./xml-tree.js").Tree} Tree */
 /** @typedef {import("./dom.js").Child} Child */
@@ -35,7 +35,7 @@ export function expiresWholeBucket(rule) {
 export function deletesMoreVersions(rule, earlier) {
   const limits = ["NoncurrentDays", "NewerNoncurrentVersions"];
   const deletes = (/** @type {Tree} */ one) => isEnabled(one) && limits.some((name) => number(one, name));
-  const filter = (/** @type {Tree} */ one) => JSON.stringify([prefixElement(one)?.text, all(one, "Filter")]);
+  const filter = (/** @type {Tree} */ one) => JSON.stringify([prefixElement(one)?.text, all(one, "Filter").map((tree) => indented(tree))]);
   const keepsNoMore = (/** @type {Tree} */ old) => deletes(old) && filter(old) === filter(rule) && limits.every((name) => number(old, name) <= number(rule, name));
   return deletes(rule) && !earlier.some(keepsNoMore);
 }
