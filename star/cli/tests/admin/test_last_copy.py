@@ -74,8 +74,8 @@ def rot(star: Deployment) -> None:
                     file.write(b"rot")
 
 
-def read(star: Deployment, name: str, key: str) -> Any:
-    return json.loads(star.ask(name, {"type": "GET", "key": key}))
+def read(star: Deployment, name: str, key: str) -> dict[str, Any]:
+    return dict(json.loads(star.ask(name, {"type": "GET", "key": key})))
 
 
 def find_rot_while_b_is_down(star: Deployment) -> None:

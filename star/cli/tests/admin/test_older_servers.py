@@ -34,7 +34,7 @@ def start_older_majority(
 ) -> None:
     """Leaves a and b serving "yesterday". Server c has "today", and is killed, or paused if it `keeps_running`.
 
-    If the cluster `restarts` or `changes_views` after the copy, the control plane is older too. Otherwise only the logs differ.
+    With `restarts` or `changes_views` after the copy, the control plane is older too, and not only the logs.
     """
     star.configure("abc", 'stars = 2\n[service]\ndirectory = "data"')
     star.start("abc")
