@@ -156,6 +156,8 @@ pub struct MergeOptions {
     pub overwrite: bool,
     /// Whether `overwrite` includes settings that widen access, lift a limit or expire objects.
     pub all_settings: bool,
+    /// Whether an existing bucket stays as it is in any case, because only some of its keys are restored.
+    pub keeps_settings: bool,
     /// Whether to add a version to each key whose current version is not the backup's.
     pub make_current: bool,
     /// Whether to report only what would change.
@@ -332,6 +334,15 @@ impl Merger {
     /// Returns the names of the settings that the last call of [`Self::bucket`] has left out without [`MergeOptions::all_settings`].
     pub fn take_withheld_settings(&self) -> Vec<&'static str> {
         self.withheld.take()
+    }
+
+    /// Returns whether `key` is a record of versions that its bucket cannot take without a change of its settings.
+    pub async fn needs_versioning(&self, key: &str) -> Result<bool, S3Error> {
+        let is_of_versions = |record: &KeyInfo| self.options.keeps_settings && record.object.is_some();
+        let Some(name) = Some(classify(key)).filter(is_of_versions).and_then(|record| record.bucket) else {
+            return Ok(false);
+        };
+        Ok(self.store.find_bucket(&name).await?.is_some_and(|bucket| !bucket.is_versioned()))
     }
 
     /// Says that the backup has an object under `key` which is not restored, so that the key does not count as deleted.

@@ -82,7 +82,8 @@ def test_the_console_passes_on_the_address_of_its_connection(gateway: Gateway, v
     versioned.put("k")
     login = base64.b64encode(f"{ADMIN.id}:{ADMIN.secret}".encode()).decode()
     headers = {"x-star-console": "1", "x-star-key": login, "x-forwarded-for": CLIENT}
-    targets = [("GET", "/api/s3?key=k"), ("POST", "/api/rollback?prefix=&to_ms=1&dry_run=true")]
+    to_ms = round(versioned.listed("list_object_versions", "Versions", "LastModified")[0].timestamp() * 1000)
+    targets = [("GET", "/api/s3?key=k"), ("POST", f"/api/rollback?prefix=&to_ms={to_ms}&dry_run=true")]
     with gateway.another("--set", "admin.listen=127.0.0.1:0") as second:
         console = Gateway(second.pid, second.directory, {"endpoint": second.ready["console"]})
         for allowed in (PEER, CLIENT):

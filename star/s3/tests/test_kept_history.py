@@ -12,7 +12,7 @@ import pytest
 from applying import apply, listed_keys
 from buckets import Bucket
 from gateway import Gateway, single
-from restoring import attempt
+from restoring import attempt, bodies
 from times import wait_until
 
 
@@ -125,6 +125,30 @@ def test_the_status_and_a_restore_know_that_the_last_run_is_damaged_or_gone(site
     fails(site, f"has lost the later run {last}", "restore", "--overwrite")
     verify("missing")
     assert site.star("get", "k") == "new"
+
+
+@pytest.mark.parametrize("had_versions", [False, True])
+def test_the_restore_of_a_file_changes_no_setting(site: Gateway, had_versions: bool) -> None:
+    bucket = Bucket.create(site.client(), "shop", ObjectLockEnabledForBucket=had_versions)
+    for body in (b"older", b"good"):
+        bucket.put("prices", body)
+    site.star("backup", "file")
+    for version in bucket.versions():
+        bucket.delete("prices", VersionId=version)
+    bucket.delete_bucket()
+    apply(site, '[buckets.shop]\npublic_read = ["img/"]\ntags = { team = "web" }\nquota = "1 GiB"\n')
+    settings = site.star("apply", "--print")
+
+    site.star("restore", "file", "--prefix", "shop/prices")
+    bucket.put("prices", b"bad")
+    site.star("restore", "file", "--prefix", "shop/prices", "--overwrite")
+    assert (bucket.read("prices"), site.star("apply", "--print")) == (b"good", settings)
+    fails(site, "needs a whole bucket", "restore", "file", "--prefix", "shop/prices", "--overwrite", "--all-settings")
+    bucket.set_versioning().put("prices", b"newer")
+    assert bodies(bucket, "prices") == [b"newer", b"good"]
+    for version in bucket.versions():
+        bucket.delete("prices", VersionId=version)
+    bucket.delete_bucket()
 
 
 def test_the_restore_of_a_site_stops_at_a_later_run_that_is_unreadable(site: Gateway, tmp_path: Path) -> None:

@@ -51,6 +51,11 @@ def roll_back(gateway: Gateway, location: str, to: str, *flags: str, bug: str = 
     return Result(done.returncode, {line["key"]: line["status"] for line in lines}, last)
 
 
+def is_too_early(gateway: Gateway, location: str, to: str) -> bool:
+    done = attempt(gateway, location, "--to", to)
+    return done.returncode == 1 and "has kept versions only since" in done.stderr
+
+
 def check_changes(gateway: Gateway, before_rollback: Callable[[], None] = lambda: None) -> None:
     bucket, native = Bucket.create(gateway.client()), gateway.native()
     bucket.put("null", b"before versioning")
@@ -118,7 +123,7 @@ def test_keys_without_their_old_version_are_listed_also_after_a_restore(
     start = now()
     bucket.put("unversioned", b"new")
     bucket.set_versioning()
-    assert roll_back(gateway, bucket.name, start)[:2] == (1, {"unversioned": "UNKNOWN"})
+    assert is_too_early(gateway, bucket.name, start)
     for key in ("middle", "removed before", "null"):
         bucket.put(key, b"older")
     ids = {
@@ -174,14 +179,21 @@ def test_an_expired_version_is_listed_until_its_bucket_is_deleted(tmp_path: Path
         assert roll_back(gateway, bucket.name, then)[:2] == (1, {"deleted later": "LOST"})
         bucket.delete_bucket()
         Bucket.create(gateway.client(), bucket.name).set_versioning()
-        done = roll_back(gateway, bucket.name, then)
-        assert done[:2] == (0, {}) and "created later" in done.last["warning"]
+        assert is_too_early(gateway, bucket.name, then)
 
 
-def test_a_time_before_the_bucket_deletes_nothing(gateway: Gateway, versioned: Bucket) -> None:
-    versioned.put("k")
-    assert roll_back(gateway, versioned.name, "2020-01-01")[:2] == (1, {"k": "UNKNOWN"})
-    assert versioned.keys() == ["k"]
+def test_a_time_before_versioning_is_refused(gateway: Gateway, bucket: Bucket) -> None:
+    bucket.put("deleted")
+    bucket.put("k")
+    then = now()
+    bucket.delete("deleted")
+    bucket.set_versioning()
+    assert is_too_early(gateway, bucket.name, "2020-01-01") and is_too_early(gateway, bucket.name, then)
+    assert bucket.keys() == ["k"]
+    # A suspension keeps the earlier versions.
+    then = now()
+    bucket.set_versioning("Suspended").set_versioning().put("k", b"later")
+    assert roll_back(gateway, bucket.name, then)[:2] == (0, {"k": "RESTORED"})
 
 
 @pytest.mark.usefixtures("unguarded")
@@ -272,6 +284,9 @@ def test_times_and_refusals(gateway: Gateway, bucket: Bucket) -> None:
         done = attempt(gateway, *words)
         assert (done.returncode, done.stdout) == (code, "") and text in done.stderr, done
 
+    def understood(text: str) -> str:
+        return attempt(gateway, bucket.name, "--to", text).stderr.partition("the time to return to is ")[2].split()[0]
+
     fails(1, "does not exist", unique_name(), "--to", "1h")
     fails(1, "has no versioning", bucket.name, "--to", "1h")
     fails(1, "Status=Enabled", bucket.set_versioning("Suspended").name, "--to", "1h")
@@ -287,11 +302,11 @@ def test_times_and_refusals(gateway: Gateway, bucket: Bucket) -> None:
         "2020-01-02 18:00 +01:00": "17:00:00.000",
         "2020-01-02T18:00:05.123456-0130": "19:30:05.123",
     }.items():
-        assert roll_back(gateway, bucket.name, text).last["to"] == f"2020-01-02T{meaning}Z"
+        assert understood(text) == f"2020-01-02T{meaning}Z"
     for text in ("2h", "2 hours ago"):
         earliest = from_now(hours=-2)
-        understood = datetime.fromisoformat(roll_back(gateway, bucket.name, text).last["to"].replace("Z", "+00:00"))
-        assert earliest <= understood <= from_now(hours=-2, seconds=1)
+        moment = datetime.fromisoformat(understood(text).replace("Z", "+00:00"))
+        assert earliest <= moment <= from_now(hours=-2, seconds=1)
 
     bucket.put("k", b"first")
     now()

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use star_client::StarClient;
 use star_core::Version;
-use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify, remove_receipt};
+use star_s3::restore::{MergeOptions, Merger, MissingObjects, Role, classify, is_part_of_bucket, remove_receipt};
 use tokio::task::LocalSet;
 
 use super::{
@@ -53,7 +53,8 @@ impl<'a> Restorer<'a> {
         }
         let state = cluster_state::current(client, options.timeout).await?;
         let Options { overwrite, all_settings, make_current, dry_run, .. } = *options;
-        let merge_options = MergeOptions { overwrite, all_settings, make_current, dry_run };
+        let keeps_settings = is_part_of_bucket(&options.prefix);
+        let merge_options = MergeOptions { overwrite, all_settings, keeps_settings, make_current, dry_run };
         let merges = !options.only_damaged && !replaces_history();
         let target = Rc::new(Target {
             client: client.clone(),
@@ -136,6 +137,8 @@ impl<'a> Restorer<'a> {
         }
         let target = Rc::clone(&self.target);
         match (classify(&key).role, &target.merger) {
+            // If the bucket's record cannot be read, the merge reports that.
+            (_, Some(merger)) if merger.needs_versioning(&key).await.unwrap_or(false) => {}
             (Role::Bucket, Some(merger)) => {
                 let bytes = value.read_all(info.size)?;
                 self.report(&merge_bucket(&target, merger, &(key, info, bytes)).await?);

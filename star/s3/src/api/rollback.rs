@@ -114,6 +114,16 @@ fn check(bucket: &Bucket, to_ms: u64, now_ms: u64) -> Result<()> {
         "versioning is suspended in the bucket {name}, so a write may destroy a version. Enable it in the console, or with \
          `aws s3api put-bucket-versioning --bucket {name} --versioning-configuration Status=Enabled`, and try again"
     );
+    // A time in the future has come from a wrong clock, and would refuse every rollback.
+    let since_ms = bucket.versioned_since_ms().filter(|since_ms| *since_ms <= now_ms).unwrap_or(0);
+    ensure!(
+        since_ms <= to_ms,
+        InvalidArgument,
+        "the bucket {name} has kept versions only since {}, so its state at {} is unknown. Choose a later time, or restore a \
+         backup with `star restore`",
+        iso_time(since_ms),
+        iso_time(to_ms)
+    );
     Ok(())
 }
 

@@ -46,6 +46,9 @@ pub(crate) struct Bucket {
     is_closing: bool,
     pub(crate) region: Option<String>,
     pub(crate) versioning: Versioning,
+    /// When it began to keep versions. Without this time, it may have kept them since its creation.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) versioned_ms: Option<u64>,
     /// Implies that versioning is enabled.
     pub(crate) has_object_lock: bool,
     pub(crate) default_retention: Option<DefaultRetention>,
@@ -84,6 +87,12 @@ impl Bucket {
 
     pub(crate) fn is_versioned(&self) -> bool {
         self.versioning != Versioning::Never
+    }
+
+    /// Returns the time before which it has no history; `None` if it has no versioning. Imported versions may have any time.
+    pub(crate) fn versioned_since_ms(&self) -> Option<u64> {
+        let since_ms = if self.imported.is_empty() { self.versioned_ms.unwrap_or(self.created_ms) } else { 0 };
+        self.is_versioned().then_some(since_ms)
     }
 
     /// Returns whether a native write would skip a rule. Object lock implies versioning.
@@ -191,6 +200,9 @@ impl Store {
             let old = self.bucket(name).await?;
             let mut bucket = Bucket::clone(&old).reopened(name);
             change(&mut bucket)?;
+            if bucket.is_versioned() && !old.is_versioned() {
+                bucket.versioned_ms = Some(Box::pin(self.time()).await?.now_ms);
+            }
             ensure!(
                 encode(&bucket).len() <= RECORD_BYTES_MAX,
                 InvalidRequest,

@@ -30,6 +30,12 @@ fn merged_settings(live: &Bucket, saved: &Bucket, overwrites: bool) -> Bucket {
         (_, Versioning::Enabled) if overwrites => Versioning::Enabled,
         (kept, _) => kept,
     };
+    // The restored versions may be older than the bucket.
+    merged.versioned_ms = match (live.versioned_since_ms(), saved.versioned_since_ms()) {
+        (Some(own), Some(other)) if other < own => Some(other),
+        (None, other) => other,
+        _ => live.versioned_ms,
+    };
     merged.not_by_admin.clone_from(&live.not_by_admin);
     // An earlier generation would publish objects that are private on one side.
     merged.access.acl_generation = live.access.acl_generation.max(saved.access.acl_generation);
@@ -67,6 +73,9 @@ fn withhold(merged: &mut Bucket, live: &Bucket) -> Vec<&'static str> {
 
 /// Merges the settings of a bucket that exists.
 fn merge_existing(live: &Bucket, saved: &Bucket, options: MergeOptions) -> MergedBucket {
+    if options.keeps_settings {
+        return MergedBucket { outcome: Merged::Unchanged, bucket: live.clone(), withheld: Vec::new() };
+    }
     let mut bucket = merged_settings(live, saved, options.overwrite);
     let wanted = merged_settings(live, saved, true).created_at(bucket.created_ms);
     let is_careful = options.overwrite && !options.all_settings && !is_planted("restore-widens-access");
