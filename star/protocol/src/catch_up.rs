@@ -93,6 +93,11 @@ impl Replica {
     ) {
         let facts = cx.facts(self.star, &self.view, self.committed);
         let Some(decision) = decide(&mut self.copy.learner, &facts) else { return };
+        let has_kept_writes = self.ready > self.committed && !self.view.is_member(cx.me());
+        if has_kept_writes && !matches!(decision, Decision::Send(..) | Decision::Poll) {
+            // A source has replied, and its order replaces the writes that `leave_view` has kept.
+            self.leave(cx);
+        }
         match decision {
             Decision::Send(to, request) => self.send(cx, to, request),
             Decision::Poll => self.tend_catch_up(cx),

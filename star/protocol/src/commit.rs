@@ -16,6 +16,7 @@ use super::{
     invariants::Invariant,
     journal::JournalBug,
     message::{Operation, Outcome, Stamp},
+    min_copies,
     replica::Replica,
 };
 
@@ -244,6 +245,11 @@ impl Replica {
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);
         if let Some(asker) = asker {
+            // An earlier view has ordered the write, and its other holders may not have stored it.
+            if self.copy_shortage.exists() && seq <= self.base && !cx.config.has_bug(Bug::AcknowledgedBelowMinimum) {
+                let refusal = min_copies::refusal(cx.shared.cluster.as_deref(), &self.view, true);
+                return cx.answer(asker, &refusal, &[]);
+            }
             let response = self.result(cx, stamp, value_bytes);
             if stamp.outcome == Outcome::NoSpace {
                 cx.shared.overload.record_leader_refusal(&response, charged_bytes(value_bytes));

@@ -254,6 +254,12 @@ pub enum Bug {
     EpochMissingFromAcks,
     /// A write is applied and answered when a majority, not every member, has it.
     MajorityCommits,
+    /// The leader orders writes while the view has fewer holders than the minimum.
+    OrderedBelowMinimum,
+    /// A write of an earlier view is acknowledged in a view with fewer holders than the minimum.
+    AcknowledgedBelowMinimum,
+    /// A removed member discards its uncommitted writes while the shard lacks copies.
+    SecondCopyDiscarded,
     /// A member installs the leader's stamps but keeps its own after `from` as well.
     InstallKeepsOwnStamps,
     /// A read is answered without a look at the lease.
@@ -306,7 +312,7 @@ pub enum Bug {
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 33] = [
         Self::OlderSourceTaken,
         Self::AckBeforeDirty,
         Self::DirtyReadAtOnce,
@@ -314,6 +320,9 @@ impl Bug {
         Self::RequestIdForgotten,
         Self::EpochMissingFromAcks,
         Self::MajorityCommits,
+        Self::OrderedBelowMinimum,
+        Self::AcknowledgedBelowMinimum,
+        Self::SecondCopyDiscarded,
         Self::InstallKeepsOwnStamps,
         Self::LeaseIgnored,
         Self::EarlyPromotion,

@@ -9,14 +9,16 @@ use super::{
     config::Bug,
     context::{Context, Io},
     message::{Operation, Outcome, Stamp, WriteHead, WriteId},
+    min_copies,
     replica::{Buffered, Replica},
     sessions::Standing,
 };
 
 impl Replica {
-    /// Stamps a write that is complete here, unless it has a stamp or must wait for keys, a learner or space. Only called at the leader, once installed.
+    /// Stamps a write that is complete here, unless it has a stamp or must wait for copies, keys, a learner or space. Only called at the
+    /// leader, once installed.
     pub(crate) fn stamp(&mut self, cx: &mut Context<'_, impl Io>, id: WriteId) {
-        if !self.has_keys_for(cx, id) {
+        if self.awaits_copies(cx, id) || !self.has_keys_for(cx, id) {
             return;
         }
         if cx.store.catalog(self.star).has_deadlines() {
@@ -49,6 +51,33 @@ impl Replica {
         self.outgoing.stamps_due.push(stamp);
         // `ready` follows at once, because the decision about the next write rests on the dirty marks of this one.
         self.advance_ready(cx);
+    }
+
+    /// Returns whether a write must wait, because the view has too few holders. The leader's own deletes continue: no client waits for
+    /// them, any other copy would repeat them, and reads wait for an expiry.
+    #[inline]
+    fn awaits_copies(&self, cx: &Context<'_, impl Io>, id: WriteId) -> bool {
+        self.copy_shortage.exists()
+            && !cx.config.has_bug(Bug::OrderedBelowMinimum)
+            && self.buffer.get(&id).is_none_or(|write| !write.is_own || write.asker.is_some())
+    }
+
+    /// Refuses this origin's writes that wait for copies, once the shortage has lasted.
+    pub(crate) fn refuse_without_copies(&mut self, cx: &mut Context<'_, impl Io>) {
+        if !self.copy_shortage.has_lasted(cx.now) || !self.installed {
+            return;
+        }
+        let leads = self.leads(cx.me());
+        for id in self.buffer.ids_where(|write| write.seq.is_none() && write.asker.is_some()) {
+            let Some(write) = self.buffer.get_mut(&id) else { continue };
+            // Another leader may have stamped the write, or may still do so.
+            let may_be_applied = !leads || write.epoch < self.view.epoch;
+            if let Some(asker) = write.asker.take() {
+                let refusal = min_copies::refusal(cx.shared.cluster.as_deref(), &self.view, may_be_applied);
+                cx.answer(asker, &refusal, &[]);
+            }
+            self.drop_write(cx, id);
+        }
     }
 
     /// What comes of a write that is next in the order. `hint` becomes the place of its key in the store.
@@ -87,6 +116,9 @@ impl Replica {
 
     /// Refuses a write for which this leader has no room. Nobody needs its value for that.
     pub(crate) fn refuse_unheld(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead) {
+        if self.awaits_copies(cx, head.id) {
+            return; // The stamp of a retry would acknowledge it.
+        }
         let stamp = self.sessions.judge(head, || self.log.last().next(), cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
         self.outgoing.stamps_due.push(stamp);

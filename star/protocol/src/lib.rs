@@ -24,6 +24,7 @@ mod leader;
 mod linger;
 mod list;
 pub mod message;
+mod min_copies;
 mod moved;
 mod node;
 mod objects;

@@ -17,6 +17,7 @@ use super::{
     config::{Bug, Route},
     context::{Context, Io},
     message::{Body, Message, PassOn, WriteHead, WriteId},
+    min_copies,
     replica::{Buffered, Replica},
     sessions::Standing,
     space::{Allowance, free_entries_advice, free_memory_advice},
@@ -61,7 +62,16 @@ impl Replica {
     /// Returns why this star takes no write from this server now, if so.
     #[inline]
     pub(crate) fn refuse_write(&self, cx: &Context<'_, impl Io>, write: &NewWrite) -> Option<ResponseBody> {
-        self.refuse_service(cx).or_else(|| self.refuse_while_blocked(cx, &write.request_id)).or_else(|| {
+        if let Some(refusal) = self.refuse_service(cx) {
+            // A client reports its last refusal, whichever server that came from.
+            let is_short = self.copy_shortage.has_lasted(cx.now) && cx.lease_valid() && !self.view.members.is_empty();
+            return Some(if is_short {
+                min_copies::refusal(cx.shared.cluster.as_deref(), &self.view, false)
+            } else {
+                refusal
+            });
+        }
+        self.refuse_while_blocked(cx, &write.request_id).or_else(|| {
             // If only the leader refused it, a late copy could be stamped once the order has reached the id.
             (self.sessions.is_ahead(&write.request_id, self.ready) && !cx.config.has_bug(Bug::FutureIdAccepted))
                 .then(|| self.sessions.refusal(self.star, cx.config.stars, self.committed))

@@ -26,6 +26,7 @@ use super::{
     context::{Context, Io, Shared},
     invariants::Watermarks,
     message::{Body, Message, Stamp, WriteHead, WriteId},
+    min_copies::CopyShortage,
     moved::DropProgress,
     objects::{Collector, GuardChanges, WriteClock},
     peer_batch::Section,
@@ -48,6 +49,8 @@ pub struct Replica {
     pub(crate) peers: Vec<ServerId>,
     /// Whether this server has taken over the order of this view: nothing is stamped, acked or counted before.
     pub(crate) installed: bool,
+    /// Whether the view has fewer holders than a write needs.
+    pub(crate) copy_shortage: CopyShortage,
 
     /// The stamps in `(committed, last]`, without a gap.
     pub(crate) log: Log<Stamp>,
@@ -319,6 +322,7 @@ impl Replica {
         self.release_writes(cx);
         self.maintain_space(cx);
         self.answer_while_blocked(cx);
+        self.refuse_without_copies(cx);
         self.retransmit(cx);
         self.ask_reads_again(cx);
         self.handle_index_damage(cx);

@@ -129,7 +129,7 @@ impl Replica {
     /// Gives up resuming from this server's copy, on which the star does not depend.
     pub(crate) fn end_doubt(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.recorded.may_resume = false;
-        self.leave(cx);
+        self.leave_view(cx);
     }
 
     /// Returns whether the star may still resume from the recorded state.

@@ -34,8 +34,11 @@ impl Replica {
             // The journal has only the epochs of a view. A repair needs its last holders, and a damaged star its members.
             self.view = View { resumed: self.view.resumed, ..view.clone() };
         }
-        if view.epoch <= self.view.epoch || self.disk.attachment == Attachment::Failed {
+        if self.disk.attachment == Attachment::Failed {
             return;
+        }
+        if view.epoch <= self.view.epoch {
+            return self.review_copies(cx);
         }
         let me = cx.me();
         // A server that comes with the objects of an earlier life offers them when it catches up. A member from the
@@ -90,6 +93,7 @@ impl Replica {
             self.journal_resumed(cx);
         }
         self.installed = false;
+        self.review_copies(cx);
         self.recount_promised(cx);
         self.outgoing.write_batch.clear();
         self.outgoing.stamps_due.clear();
@@ -118,7 +122,7 @@ impl Replica {
                 self.record_journal_progress(cx, cx.shared.cluster_mark);
             }
             if !self.is_in_doubt() {
-                self.leave(cx);
+                self.leave_view(cx);
             }
             if view.is_lost() && !cx.config.is_durable {
                 self.allow_resume();
@@ -128,6 +132,16 @@ impl Replica {
         self.update_attachment(cx);
         for (from, message) in self.early.take() {
             self.on_message(cx, from, message);
+        }
+    }
+
+    /// Compares the view with the cluster's minimum of copies, which may also change within an epoch.
+    fn review_copies(&mut self, cx: &mut Context<'_, impl Io>) {
+        let was_short = self.copy_shortage.exists();
+        self.copy_shortage.update(cx.now, cx.shared.cluster.as_deref(), &self.view);
+        if was_short && !self.copy_shortage.exists() && self.installed && self.leads(cx.me()) {
+            self.stamp_waiting(cx);
+            self.advance(cx);
         }
     }
 
@@ -374,6 +388,22 @@ impl Replica {
         if !cx.config.has_bug(IndexBug::RequestNumbersReused) {
             self.copy.learner = learner.for_new_copy();
         }
+    }
+
+    /// Acts on a view in which this server is no member. While the shard lacks copies, the ready writes stay in the journal: another
+    /// origin may have acknowledged them, and this is their second copy. A catch-up or a view with enough holders discards them.
+    pub(crate) fn leave_view(&mut self, cx: &mut Context<'_, impl Io>) {
+        if !cx.config.is_durable || !self.copy_shortage.exists() || cx.config.has_bug(Bug::SecondCopyDiscarded) {
+            return self.leave(cx);
+        }
+        self.discard_after(cx, self.ready);
+        for id in self.buffer.ids_where(|write| write.is_own) {
+            let Some(own) = self.buffer.get_mut(&id) else { continue };
+            let kept = Buffered { head: own.head.clone(), place: own.place.take(), is_own: false, asker: None, ..*own };
+            self.drop_write(cx, id);
+            self.buffer.insert(kept);
+        }
+        self.refuse_reads(cx);
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
