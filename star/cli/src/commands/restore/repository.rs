@@ -45,8 +45,8 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     total_bytes.set(source.total_bytes());
     require_match(options, source.has_matches(), &format!("run {id}"))?;
     progress.bar.suspend(|| check_access(global, args, site::is_of_open_cluster(record.site.as_deref())))?;
-    let runs = if args.site { repository.runs()? } else { Vec::new() };
-    let newer_keys = progress.bar.suspend(|| site::later_keys(&runs, id, &record, args.allow_revoked))?;
+    let later_keys = || site::later_keys(&repository.runs()?, id, &record, args.allow_revoked);
+    let newer_keys = if args.site { progress.bar.suspend(later_keys)? } else { Vec::new() };
     let site_error = progress.bar.suspend(|| restore_site(global, args, &record, &newer_keys))?;
     // Some reads of the repository block this thread, which then notices no signal.
     let interrupt = Interrupt::on_signals_with_forced_exit()?;
