@@ -24,12 +24,13 @@ def test_a_small_store_fills_with_values_of_many_sizes(star: Deployment, mib: in
         objects[f"key-{len(objects)}"] = bytes([len(objects) % 256]) * size
         left -= size
     keys = list(objects)
+    batch = 64_000 // size_max
 
     star.start("a")
     star.await_ready("a")
     with starstore.connect(star.addrs["a"], timeout=TIMEOUT) as store:
-        for start in range(0, len(keys), 4):
-            store.set_many({key: objects[key] for key in keys[start : start + 4]})
+        for start in range(0, len(keys), batch):
+            store.set_many({key: objects[key] for key in keys[start : start + batch]})
     star.kill("a")
     star.start("a")
     star.await_ready("a")
