@@ -17,8 +17,8 @@ from times import TIMEOUT, wait_until
 
 VALUE = bytes(10_000)
 
-# Release 0.3.0 wrote these files, with and without a journal. Three clients evicted each other until their ids, and the stored
-# bound, had the largest value. It then refused most new clients.
+# Release 0.3.0 wrote these files, with and without a journal. Three clients evicted each other until their ids,
+# and the stored bound, had the largest value. It then refused most new clients.
 FAR_AHEAD = Path(__file__).parents[1] / "data/client-ids-far-ahead.tar.xz"
 BOOT_ID_AT = 17 * 8
 
@@ -96,7 +96,7 @@ def test_the_first_write_of_a_new_client_is_not_refused_after_evictions(star: De
     for _ in range(9):
         star.run("set", "k", "v")
         seqs.append(json.loads(star.ask("a", {"type": "STATUS"}))["server"]["stars"][0]["committed"])
-    # The second client evicts the first. From then on, a refusal would take a second seq, as a retry on a slow machine does.
+    # The second client evicts the first. From then on, each refusal would take a seq. So does a retry, if any.
     assert 1 in [after - before for before, after in zip(seqs[1:], seqs[2:])], seqs
 
 
