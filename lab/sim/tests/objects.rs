@@ -1,7 +1,8 @@
 //! Simulates clients that upload objects in chunks, stall and die, and give objects lifetimes, while wall clocks are wrong.
 
+use star_protocol::ObjectBug;
 use star_sim::{
-    campaign::{Campaign, Mode},
+    campaign::{Bug, Campaign, Mode},
     world::{ObjectCounts, Summary},
 };
 
@@ -49,5 +50,15 @@ fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
         if let Err(failure) = campaign.run(seed) {
             panic!("seed {seed} fails {failure}\nrun it again: {}", campaign.replay(seed));
         }
+    }
+}
+
+#[test]
+fn a_server_that_counts_too_few_clocks_is_found_to_expire_early() {
+    for bug in [ObjectBug::OwnClockTrusted, ObjectBug::OnlyMembersClocks] {
+        let plain = Campaign { objects: true, witness: true, mode: Mode::Churn, ..Campaign::default() };
+        let campaign = Campaign { servers: Some(2), bug: Some(Bug::Object(bug)), ..plain };
+        let finds = |seed| campaign.run(seed).is_err_and(|failure| failure.what.contains("nothing expires early"));
+        assert!((0..100).any(finds), "{bug:?} was not found");
     }
 }

@@ -120,7 +120,7 @@ const WITH_OBJECTS: [(Bug, Mode, &str, u64); 11] = [
     (Bug::Object(Object::GarbageKept), Mode::Turnover, "an unreferenced chunk is left", 5),
     (Bug::Object(Object::ExpiredOnlyByReads), Mode::Turnover, "is left at server", 5),
     (Bug::Object(Object::ExpiredByOwnClock), Mode::Turnover, "not linearizable", 20),
-    (Bug::Object(Object::OwnClockTrusted), Mode::Turnover, "not linearizable", 60),
+    (Bug::Object(Object::OwnClockTrusted), Mode::Turnover, "nothing expires early", 60),
     (Bug::Object(Object::DueObjectServed), Mode::Turnover, "no read after the deadline", 20),
     (Bug::Object(Object::DeadlineByOwnClock), Mode::Turnover, "a deadline follows from the lifetime", 40),
     (Bug::Object(Object::TimesNotCopied), Mode::Turnover, "replicas agree on times", 20),

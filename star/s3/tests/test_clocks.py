@@ -1,4 +1,4 @@
-"""Tests that one wrong clock deletes, unlocks and postpones nothing. Servers, gateways and commands run with shifted clocks."""
+"""Tests that one wrong clock of a server, a gateway or a command deletes, unlocks and postpones nothing."""
 
 from __future__ import annotations
 
@@ -178,13 +178,13 @@ def test_a_gateway_uses_the_time_of_the_cluster(right: Gateway, clock: Clock, er
     with running(right.star_command("s3", *FLAGS, "--lifecycle-day", "1s"), right.directory, environment) as wrong:
         bucket = Bucket.create(wrong.client(), ObjectLockEnabledForBucket=True)
         lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": from_now(seconds=SKEW / 2)}
-        locked = bucket.put("k", **lock)["VersionId"]
+        locked = bucket.put("k", b"", **lock)["VersionId"]
         with refused(403):
             bucket.delete("k", VersionId=locked)
         with refused(403):
             bucket.put_object_retention(Key="k", VersionId=locked, Retention={})
         with refused(400):
-            bucket.put("k", **{**lock, "ObjectLockRetainUntilDate": from_now(seconds=-60)})
+            bucket.put("k", b"", **{**lock, "ObjectLockRetainUntilDate": from_now(seconds=-60)})
         bucket.put("k")
         bucket.put("young")
         bucket.put("~")

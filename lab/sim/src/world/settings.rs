@@ -149,8 +149,8 @@ pub enum ClockFaults {
     None,
     /// All are wrong by about the lifetime of an object.
     Skewed,
-    /// One is wrong by an hour.
-    OneWild,
+    /// A minority, or one of two, is wrong by an hour.
+    WildMinority,
 }
 
 /// A link that is cut in one direction.
@@ -429,7 +429,8 @@ impl Settings {
     /// Replaces all but one of the clients by clients of objects with chunks and lifetimes.
     #[must_use]
     pub fn with_objects(mut self, random: &mut Random) -> Self {
-        let clocks = *random.pick(&[ClockFaults::None, ClockFaults::None, ClockFaults::Skewed, ClockFaults::OneWild]);
+        let clocks =
+            *random.pick(&[ClockFaults::None, ClockFaults::None, ClockFaults::Skewed, ClockFaults::WildMinority]);
         if clocks == ClockFaults::None {
             // Servers extrapolate their peers' times, so drift would blur the checks of deadlines.
             self.clock_drift_max = self.clock_drift_max.min(200);

@@ -4,10 +4,7 @@ use std::fs::File;
 
 use futures_util::future::join_all;
 use star_client::{ErrorCode, StarClient};
-use star_core::{
-    Clock,
-    object::{SYSTEM_PREFIX, is_system},
-};
+use star_core::object::{SYSTEM_PREFIX, is_system};
 use star_s3::restore::{is_match, is_selected, last_backup_prefix};
 
 use super::{Options, Summary};
@@ -53,6 +50,7 @@ impl Replaced {
         let cluster = Origin::hash_of(&cluster_state::current(client, options.timeout).await?.cluster);
         // The backup itself reports any other error.
         let is_narrow = client.list(SYSTEM_PREFIX, None, 1).await.is_err_and(|it| it.has_code(ErrorCode::Forbidden));
+        let reached_ms = client.time().await.map_err(Error::from)?.reached_ms;
         let mut found = Self::default();
         let mut unchecked = Vec::new();
         let mut missing = 0;
@@ -66,7 +64,7 @@ impl Replaced {
                 return Err(Loss::ForbiddenBuckets);
             }
             found.has_matches |= is_match(&key, &options.prefix);
-            if is_system(&key) || record.header.info.expires_ms.is_some_and(|time_ms| time_ms <= Clock.unix_ms()) {
+            if is_system(&key) || record.header.info.expires_ms.is_some_and(|time_ms| time_ms <= reached_ms) {
                 continue;
             }
             found.objects += 1;

@@ -67,7 +67,7 @@ impl Clocks {
     pub(super) fn new(faults: ClockFaults, world: &Settings, mut random: Random) -> Self {
         let servers = usize::from(world.servers);
         let first = random.below(servers as u64) as usize;
-        let count = if faults == ClockFaults::OneWild { ((servers - 1) / 2).max(1) } else { 0 };
+        let count = if faults == ClockFaults::WildMinority { ((servers - 1) / 2).max(1) } else { 0 };
         let mut clocks = Self {
             faults,
             wild: (first..first + count).map(|server| server % servers).collect(),
@@ -98,8 +98,8 @@ impl Clocks {
     fn jump(&mut self, server: usize) -> i64 {
         let offset_ms = match self.faults {
             ClockFaults::Skewed => self.random.between(0, 2 * SKEW_MS as u64) as i64 - SKEW_MS,
-            ClockFaults::OneWild if self.wild.contains(&server) => *self.random.pick(&[-WILD_MS, WILD_MS]),
-            ClockFaults::None | ClockFaults::OneWild => 0,
+            ClockFaults::WildMinority if self.wild.contains(&server) => *self.random.pick(&[-WILD_MS, WILD_MS]),
+            ClockFaults::None | ClockFaults::WildMinority => 0,
         };
         self.set(server, offset_ms);
         offset_ms
