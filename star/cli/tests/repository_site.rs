@@ -295,3 +295,19 @@ fn a_deleted_single_process_site_comes_back_with_its_keys_and_its_port() {
     with_config(&["keys", "revoke", "app"]).expect(0);
     repository.assert_refuses(&place, &["--config", "data/config.toml"], "may have revoked these: app");
 }
+
+#[test]
+fn an_older_run_of_a_single_process_site_brings_back_no_revoked_admin_key() {
+    let repository = Repository::create();
+    let place = Place::empty();
+    let with_config = |args: &[&str]| repository.run(&place, &[&["--config", "data/config.toml"], args].concat());
+    let gateway = Gateway::start(&place, &["--single", "--data", "data"], &[]);
+    let admin = gateway.generated_key();
+    let first: Value = serde_json::from_str(&with_config(&["backup", "--json"]).expect(0).stdout).unwrap();
+    with_config(&["keys", "revoke", "--all"]).expect(0);
+    with_config(&["backup"]).expect(0);
+
+    let written = repository.run(&place, &["repo", "site", "old", "--run", first["run"].as_str().unwrap()]).expect(0);
+    assert!(!written.stdout.contains(&admin[0]), "{written:#?}");
+    assert!(["s3-key.json", "client.key"].iter().all(|file| !place.path().join("old").join(file).exists()));
+}

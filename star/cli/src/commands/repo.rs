@@ -97,8 +97,12 @@ fn init(global: &GlobalArgs, place: &PlaceArgs) -> CliResult {
 }
 
 fn write_site(global: &GlobalArgs, repository: &Repository, run: Option<&str>, directory: &Path) -> CliResult {
-    let (_, record) = choose_site_run(repository, run)?;
-    site::write_files(global, record.site.as_deref(), directory)
+    let (id, record) = choose_site_run(repository, run)?;
+    let later = site::later_keys(&repository.runs()?, id, &record, false);
+    // If a later run is unreadable, it may have revoked any secret. `star restore --site` reports that.
+    let is_revoked =
+        |secret: &_| later.as_ref().map_or(true, |all| all.iter().any(|keys| keys.revoked.contains(secret)));
+    site::write_files(global, record.site.as_deref(), directory, is_revoked)
 }
 
 /// Returns the named run, or else the latest one with all keys of `prefix`. Prints which run that is.

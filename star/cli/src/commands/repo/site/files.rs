@@ -7,6 +7,7 @@ use std::{
 
 use serde_json::json;
 use star_core::config::FILE_NAME;
+use star_core::security::Secret;
 
 use super::{FOLDER_FILES, LIMITS, STARS, Site, config_file};
 use crate::{
@@ -23,8 +24,16 @@ const KEY_FOLDER: &str = "keys";
 pub(super) const EXPORT_FILE: &str = "client-keys.bak";
 
 /// Writes the key folder and the configuration. If one of the files exists with other content, it writes nothing.
-pub(crate) fn write_files(global: &GlobalArgs, saved: Option<&[u8]>, directory: &Path) -> CliResult {
-    let site = Site::decode(saved)?;
+pub(crate) fn write_files(
+    global: &GlobalArgs,
+    saved: Option<&[u8]>,
+    directory: &Path,
+    is_revoked: impl Fn(&Secret) -> bool,
+) -> CliResult {
+    let mut site = Site::decode(saved)?;
+    if let Some(single) = &mut site.single {
+        single.remove_keys(is_revoked);
+    }
     let mut files = contents(&site)?;
     files.iter_mut().for_each(|(path, _)| *path = directory.join(&*path));
     let exists = |path: &Path| path.symlink_metadata().is_ok();

@@ -3,7 +3,7 @@
 use std::{fs, io::ErrorKind};
 
 use serde::{Deserialize, Serialize};
-use star_core::security::{KeyFile, KeyFolder, Keyring};
+use star_core::security::{KeyFile, KeyFolder, Keyring, Secret};
 
 use super::{
     AdminKey, KEY_FILE, client_key, config,
@@ -42,6 +42,12 @@ impl SingleSite {
         Ok(Some(Self { s3_key, client_key: is_valid.then_some(file) }))
     }
 
+    /// Removes the keys with revoked secrets, so that the first start generates others.
+    pub(crate) fn remove_keys(&mut self, is_revoked: impl Fn(&Secret) -> bool) {
+        self.s3_key.take_if(|key| is_revoked(&key.secret));
+        self.client_key.take_if(|file| is_revoked(&file.secret));
+    }
+
     /// Returns the names and contents of the files that make a new data directory. The marker is last, so a start refuses a partial one.
     pub(crate) fn files(&self) -> Result<Vec<(&'static str, String)>, CliError> {
         let mut files = Vec::new();
@@ -64,6 +70,9 @@ impl SingleSite {
         if ids.is_empty() {
             return environment.to_owned();
         }
-        format!("These admin keys work again, even if you have replaced them since: {}. {environment}", ids.join(" "))
+        format!(
+            "These admin keys work again, even if you have replaced them since the last backup: {}. {environment}",
+            ids.join(" ")
+        )
     }
 }
