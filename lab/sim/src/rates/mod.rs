@@ -276,7 +276,7 @@ impl<S: Subject> World<S> {
         client.number += 1;
         client.asked_at = self.now;
         let request = if client.is_write {
-            let id = ClientId { born: 1, draw: at as u64 };
+            let id = ClientId { born: 1, draw: at };
             let request_id = RequestId::Counted { client: id, number: client.number, behind: 0 };
             let (encoding, condition) = (Encoding::Raw, Condition::Always);
             let body = RequestBody::Set { key, encoding, condition, request_id };

@@ -15,7 +15,7 @@ from times import LONG_LEASE_MS, TIMEOUT
 ON_DISK = '[service]\ndirectory = "data"'
 
 
-def status(star: Deployment) -> Any:
+def status(star: Deployment) -> Any:  # noqa: ANN401
     return json.loads(star.attempt("status", "--json").stdout)
 
 
@@ -23,7 +23,7 @@ def kinds(star: Deployment, part: str) -> list[str]:
     return [one["kind"] for one in status(star)["health"].get(part, [])]
 
 
-def ask(star: Deployment, name: str, **message: object) -> Any:
+def ask(star: Deployment, name: str, **message: object) -> Any:  # noqa: ANN401
     return json.loads(star.ask(name, message))
 
 

@@ -90,7 +90,9 @@ def execute(store: Client, options: argparse.Namespace) -> None:
 
     name = options.name
     if options.action == "push":
-        chosen = {key: getattr(options, key) for key in ("revision", "keep", "all_files", "reinstate", "reduce_history")}
+        chosen = {
+            key: getattr(options, key) for key in ("revision", "keep", "all_files", "reinstate", "reduce_history")
+        }
         pushed = push(store, name, options.source, **chosen)
         show(pushed, {"id": pushed})
     elif options.action == "rollback":

@@ -238,7 +238,7 @@ def _check_keep(name: str, state: State, request: Request) -> None:
     """Raises `ModelError` if a push would lower the number of kept revisions without saying so."""
     if request.keep is not None and request.keep < state.keep and not request.reduce_history:
         raise ModelError(
-            f"{name!r} is unchanged, because it keeps up to {state.keep} revisions, and would keep only {request.keep}. "
+            f"{name!r} is unchanged: it keeps up to {state.keep} revisions, and would keep only {request.keep}. "
             "Omit keep, or give up the older revisions with reduce_history=True"
         )
 
