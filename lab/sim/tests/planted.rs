@@ -168,6 +168,13 @@ const WITH_SICK_SERVER: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Demotion(DemotionBug::MinimumIgnored), Mode::Links, "a demotion keeps a majority", 200),
 ];
 
+/// The bugs of the minimum of copies.
+const WITH_MIN_COPIES: [(Bug, Mode, &str, u64); 3] = [
+    (Bug::Star(Star::OrderedBelowMinimum), Mode::Churn, "two copies", 60),
+    (Bug::Star(Star::AcknowledgedBelowMinimum), Mode::Churn, "two copies", 100),
+    (Bug::Star(Star::SecondCopyDiscarded), Mode::Churn, "two copies", 300),
+];
+
 /// The bugs of parallel moves.
 const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Move(MoveBug::SpaceIgnored), Mode::Links, "a move fits", 20),
@@ -305,6 +312,11 @@ fn each_planted_bug_of_demotions_is_found_by_its_check() {
 }
 
 #[test]
+fn each_planted_bug_of_the_minimum_of_copies_is_found_by_its_check() {
+    are_found(&WITH_MIN_COPIES, Campaign { min_copies: true, journals: true, servers: Some(3), ..Campaign::default() });
+}
+
+#[test]
 fn each_planted_bug_of_moves_is_found_by_its_check() {
     are_found(&WITH_PARALLEL_MOVES, Campaign { parallel_moves: true, ..Campaign::default() });
 }
@@ -325,6 +337,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_SETTINGS)
         .chain(&WITH_WITNESS)
         .chain(&WITH_SICK_SERVER)
+        .chain(&WITH_MIN_COPIES)
         .chain(&WITH_PARALLEL_MOVES)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)
