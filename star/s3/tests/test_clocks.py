@@ -206,6 +206,18 @@ def test_a_gateway_uses_the_time_of_the_cluster(right: Gateway, clock: Clock, er
         assert is_now(bucket.list_object_versions()["DeleteMarkers"][0]["LastModified"])
 
 
+def test_a_gateway_that_trusts_its_own_clock_ends_a_lock_early(right: Gateway, clock: Clock) -> None:
+    clock.shift(SKEW)
+    environment = {**os.environ, **clock.variables, "STAR_S3_ACCESS_KEY": ADMIN.id, "STAR_S3_SECRET_KEY": ADMIN.secret}
+    environment["STAR_PLANTED_BUG"] = "gateway-trusts-own-clock"
+    bucket = Bucket.create(right.client(), ObjectLockEnabledForBucket=True)
+    until = from_now(seconds=SKEW / 2)
+    locked = bucket.put("k", b"", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until)["VersionId"]
+    with running(right.star_command("s3", *FLAGS), right.directory, environment) as wrong:
+        wrong.client().delete_object(Bucket=bucket.name, Key="k", VersionId=locked)
+    assert locked not in bucket.versions(Prefix="k")
+
+
 def test_commands_use_the_time_of_the_cluster(right: Gateway, clock: Clock, tmp_path: Path) -> None:
     def star(*words: str) -> str:
         return run(right.star_command(*words), right.directory, {**os.environ, **clock.variables})
