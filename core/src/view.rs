@@ -259,7 +259,7 @@ pub enum Standing {
     Stopping,
     /// It leaves its views as others take its place in them, and comes into none. Its next life is draining too.
     Draining,
-    /// It was forgotten: nobody links to it, and its number stays taken. Its next life is active again, unless it is barred.
+    /// It was removed: no server connects to it, and its number stays taken. Its next start makes it active, unless it is barred.
     Removed,
 }
 

@@ -67,8 +67,8 @@ pub enum Event<'a> {
 
 /// Writes a backup of all readable objects to `out`, and returns `out` unsynced. `name` is its name in errors.
 ///
-/// Check [`Summary::is_complete`] and [`Replaced`] before the backup replaces an earlier one. If the cluster fails during the run, the backup keeps the
-/// objects so far, and is incomplete.
+/// Check [`Summary::is_complete`] and [`Replaced`] before the backup replaces an earlier one. If the cluster fails during the run,
+/// the backup keeps the objects so far, and is incomplete.
 pub async fn write<W: Write + Send + 'static>(
     client: &StarClient,
     options: &Options,

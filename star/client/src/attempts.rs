@@ -196,6 +196,9 @@ impl StarClient {
                 Err(_) => {}
             }
         }
+        let denies_write = |error: &ClientError| {
+            (error.claims_not_applied() || error.has_code(ErrorCode::Forgotten)) && names::is_write(&request.body)
+        };
         let mut elsewhere = self.go_boxed(request, course);
         let (first, (answer, may_be_done)) = tokio::select! {
             first = asked.as_mut() => match first {
@@ -204,7 +207,7 @@ impl StarClient {
             },
             outcome = &mut elsewhere => match &outcome.0 {
                 // Only the first attempt's result can confirm that.
-                Err(error) if (error.claims_not_applied() || error.has_code(ErrorCode::Forgotten)) && names::is_write(&request.body) => (asked.await, outcome),
+                Err(error) if denies_write(error) => (asked.await, outcome),
                 _ => return (outcome.0, true),
             },
         };

@@ -50,7 +50,8 @@ def test_a_backup_replaces_neither_a_wider_one_nor_a_foreign_file(site: Gateway,
         fails(gateway, reason, "backup", str(file), *flags)
         assert file.read_bytes() == before
 
-    file, native = tmp_path / "file", site.native()
+    file = tmp_path / "file"
+    native = site.native()
     native.set_many({"shop/cart": b"1", **{f"pay/{number}": b"2" for number in range(5)}})
     file.write_text("a thesis")
     stays("is not a Star backup")
@@ -108,7 +109,8 @@ def test_the_status_and_a_restore_know_that_the_last_run_is_damaged_or_gone(site
         shown = found["others"][0] if problem else found["last"]
         assert (shown["run"], shown.get("problem"), found["last"] is None) == (last, problem, problem is not None)
 
-    repository, lost = tmp_path / "repo", tmp_path / "lost"
+    repository = tmp_path / "repo"
+    lost = tmp_path / "lost"
     site.star("repo", "init")
     for value in ("old", "new"):
         site.star("put", "k", value)

@@ -63,7 +63,7 @@ class Source(ABC):
         if as_plain:
             return select_all(self.origin, [*self.sizes, *self.hidden], self.all_files)
         hidden = [path for path in [*self.sizes, *self.hidden] if "/." in f"/{path}"]
-        # Nobody expects credentials in a model.
+        # Credentials are no part of a model, so they need no warning.
         warn_of_hidden(self.origin, [path for path in hidden if not any(map(PRIVATE_FILE.fullmatch, path.split("/")))])
         try:
             return select(self.origin, self.sizes, self.read_whole)
