@@ -115,6 +115,11 @@ impl Budget {
         (self.bytes / 4).max((self.bytes / 2).min(GIB))
     }
 
+    /// Returns the bytes that one client's frame may take beside a full store and an idle server's heap.
+    pub fn frame_bytes(self) -> u64 {
+        self.heap_bytes().saturating_sub(24 << 20).max(24 << 20)
+    }
+
     /// Returns the bytes that a server may copy together into responses at a time: from chunks, or for a request with many keys.
     ///
     /// They are on the heap, beside the shares. One response at a time may exceed this, if the machine has the memory.

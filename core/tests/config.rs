@@ -319,7 +319,7 @@ fn limits_follow_the_largest_value_unless_they_are_set() {
         .map(|bytes| bytes >> 20)
     };
     config.limits.memory_bytes_max = 256 << 20;
-    assert_eq!(effective(&config), [64, 256, 512, 16]);
+    assert_eq!(effective(&config), [64, 256, 112, 16]);
     config.limits.memory_bytes_max = 64 << 30;
     assert_eq!(effective(&config), [256, 256, 512, 512]);
     config.limits.value_bytes_max = 2 << 30;

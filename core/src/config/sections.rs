@@ -158,14 +158,22 @@ impl LimitsConfig {
         if !is_chosen {
             unread_bytes_max = unread_bytes_max.min(self.budget().share(Consumer::Responses));
         }
+        let is_frame_chosen = self.partial_bytes_max > 0 || self.value_bytes_max > Self::default().value_bytes_max;
+        let spare_bytes = self.budget().frame_bytes();
+        let fit = |bytes: u64, fitting: u64| if is_frame_chosen { bytes } else { bytes.min(fitting) };
+        let partial_bytes = fit(self.partial_bytes(), spare_bytes + self.budget().share(Consumer::Requests));
         server::Limits {
             frame_bytes_max: self.frame_bytes_max(),
+            request_bytes_max: fit(self.frame_bytes_max(), spare_bytes),
+            // JSON is on the heap twice while it is decoded, and three times if it has escapes.
+            json_bytes_max: fit(self.frame_bytes_max(), spare_bytes / 2),
+            escaped_bytes_max: fit(self.frame_bytes_max(), spare_bytes / 3),
             value_bytes_max: self.value_bytes_max as usize,
             connections_max: self.connections_max,
             requests_under_way_max: self.requests_under_way_max,
             outbox_bytes_max: self.outbox_bytes() as usize,
             unread_bytes_max: unread_bytes_max as usize,
-            partial_bytes_max: self.partial_bytes() as usize,
+            partial_bytes_max: partial_bytes as usize,
             partial_age_max: Duration::from_millis(self.partial_age_ms_max),
         }
     }

@@ -203,6 +203,7 @@ pub enum FrameError {
 #[derive(Debug)]
 pub struct Decoder {
     frame_bytes_max: u64,
+    json_bytes_max: u64,
     skip_bytes: u64,
 }
 
@@ -215,12 +216,13 @@ impl Decoder {
     /// A decoder that takes frames of at most `frame_bytes_max` bytes (header and tail of a compact frame, or the text
     /// of a JSON message). Frames up to 16 times as long are passed over, longer ones end the stream.
     pub fn new(frame_bytes_max: u64) -> Self {
-        Self { frame_bytes_max, skip_bytes: 0 }
+        Self { frame_bytes_max, json_bytes_max: frame_bytes_max, skip_bytes: 0 }
     }
 
-    /// Changes the limit of [`Self::new`].
+    /// Replaces the limit of [`Self::new`] by one for compact frames and one for JSON.
     #[cfg(feature = "server")]
-    pub(crate) fn set_limit(&mut self, frame_bytes_max: u64) {
+    pub(crate) fn set_limits(&mut self, [frame_bytes_max, json_bytes_max]: [u64; 2]) {
+        self.json_bytes_max = json_bytes_max;
         self.frame_bytes_max = frame_bytes_max;
     }
 
@@ -259,7 +261,7 @@ impl Decoder {
             return Ok(None);
         }
         let text_bytes = be_u64(buffer);
-        if text_bytes > self.frame_bytes_max {
+        if text_bytes > self.json_bytes_max {
             return self.pass_over(buffer, JSON_LENGTH_BYTES, text_bytes, None);
         }
         if ((buffer.len() - JSON_LENGTH_BYTES) as u64) < text_bytes {

@@ -65,6 +65,7 @@ pub enum ResponseBody {
     /// What changed in the server's store, in order.
     Notices {
         /// The changes; none if nothing changed in time.
+        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 14 }>")]
         notices: Vec<Notice>,
         /// Whether there were changes before these that the server does not remember any more.
         missed: bool,
@@ -90,11 +91,22 @@ fn without_parts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ResponseB
     /// The variants of [`ResponseBody`], in its order.
     #[derive(Deserialize)]
     enum Part {
-        Written { version: Version },
-        Value { version: Version, encoding: Encoding },
+        Written {
+            version: Version,
+        },
+        Value {
+            version: Version,
+            encoding: Encoding,
+        },
         NotFound,
-        Conflict { version: Version },
-        Keys { keys: Vec<CompactString>, more: bool },
+        Conflict {
+            version: Version,
+        },
+        Keys {
+            #[serde(deserialize_with = "crate::bounded::list::<_, _, { crate::admission::PARTS_MAX }>")]
+            keys: Vec<CompactString>,
+            more: bool,
+        },
         Many,
         Status(String),
         Error(Failure),

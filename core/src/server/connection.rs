@@ -94,6 +94,7 @@ pub(super) fn dialed<P: Protocol + 'static>(shared: &Rc<Shared<P>>, stream: Stre
     let id = shared.with_io(|io| io.add(writer, tls, access));
     serve(shared, id, async move |mut connection: Connection<'_, P>| {
         connection.from = from;
+        connection.frame_limits[0] = connection.shared.limits.frame_bytes_max;
         connection.run(reader).await;
     });
     id
@@ -145,6 +146,7 @@ fn serve<P: Protocol + 'static>(
                 from,
                 is_for_servers,
                 is_tls,
+                frame_limits: [shared.limits.request_bytes_max, shared.limits.json_bytes_max],
                 is_restricted,
                 wake,
                 buffer,
@@ -200,6 +202,8 @@ struct Connection<'a, P: Protocol> {
     /// Whether a client gets no answer here, because as many connections are open as may be.
     is_for_servers: bool,
     is_tls: bool,
+    /// The longest compact frame and the longest JSON text. Another server may send any value that the cluster has accepted.
+    frame_limits: [u64; 2],
     /// Whether the frames of this batch need a check of their rights.
     is_restricted: bool,
     wake: Rc<Notify>,
@@ -301,6 +305,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             () = closed(shared, id, &wake) => return None,
         };
         if purpose == Purpose::Peer {
+            self.frame_limits[0] = shared.limits.frame_bytes_max;
             self.with(|connection| connection.greets = true);
             tokio::select! {
                 _ = shared.joined() => {}

@@ -95,6 +95,12 @@ pub struct Peer {
 pub struct Limits {
     /// The longest frame (header and tail, or JSON text), in bytes.
     pub frame_bytes_max: u64,
+    /// The longest compact frame of a client. A small memory budget makes it less than `frame_bytes_max`.
+    pub request_bytes_max: u64,
+    /// The same for JSON text.
+    pub json_bytes_max: u64,
+    /// The same for JSON text with a backslash.
+    pub escaped_bytes_max: u64,
     /// The longest value that is copied out of a JSON request, in bytes.
     pub value_bytes_max: usize,
     /// The most open connections.
@@ -115,6 +121,9 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             frame_bytes_max: 96 << 20,
+            request_bytes_max: 96 << 20,
+            json_bytes_max: 96 << 20,
+            escaped_bytes_max: 96 << 20,
             value_bytes_max: 64 << 20,
             connections_max: 4096,
             requests_under_way_max: 4096,

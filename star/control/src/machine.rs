@@ -83,7 +83,7 @@ pub enum Answer {
     /// To [`Command::Release`].
     Released,
     /// To [`Command::Leases`].
-    Leases(Vec<Lease>),
+    Leases(#[serde(deserialize_with = "bounded::list::<_, _, ENTRIES_MAX>")] Vec<Lease>),
     /// The command breaks a rule; the sentence says which one.
     Refused(String),
     /// The host has too much under way; try again.

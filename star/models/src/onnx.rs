@@ -11,6 +11,8 @@ use std::{
 const DEPTH_MAX: usize = 100;
 /// Longer names are cut off.
 const TEXT_BYTES_MAX: u64 = 4096;
+/// The most memory of a [`Summary`], where each name counts 64 bytes more than its length.
+const SUMMARY_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
@@ -61,11 +63,12 @@ struct Parser<R> {
     input: BufReader<R>,
     position: u64,
     summary: Summary,
+    summary_bytes: usize,
 }
 
 /// Reads a file of `bytes` bytes. A file that is cut off or no protocol buffer gives `InvalidData` or `UnexpectedEof`.
 pub(crate) fn summarize(file: impl Read + Seek, bytes: u64) -> io::Result<Summary> {
-    let mut parser = Parser { input: BufReader::new(file), position: 0, summary: Summary::default() };
+    let mut parser = Parser { input: BufReader::new(file), position: 0, summary: Summary::default(), summary_bytes: 0 };
     parser.message(Message::Model, bytes, 0)?;
     Ok(parser.summary)
 }
@@ -122,9 +125,16 @@ impl<R: Read + Seek> Parser<R> {
             self.position = field_end;
         }
         if kind == Message::ExternalEntry && first == "location" {
-            self.summary.locations.insert(second);
+            let bytes = second.len() + 64;
+            if self.summary.locations.insert(second) {
+                self.summary_bytes += bytes;
+            }
         } else if kind == Message::ValueInfo && is_non_tensor {
+            self.summary_bytes += first.len() + 64;
             self.summary.non_tensors.push(first);
+        }
+        if self.summary_bytes > SUMMARY_BYTES_MAX {
+            return Err(io::Error::other("the names of its external files, inputs and outputs take more than 16 MiB"));
         }
         Ok(is_non_tensor)
     }

@@ -9,6 +9,7 @@ pub use star_core::ids::WriteId;
 pub use star_core::replication::catch_up::Since;
 pub use star_core::replication::requests::Operation;
 use star_core::{
+    bounded,
     ids::{ClientId, Epoch, Incarnation, RequestId, Seq, ServerId, Version},
     key::Key,
     message::{Condition, PeerMessage},
@@ -16,6 +17,11 @@ use star_core::{
 };
 
 pub use crate::{moved::CopyState, probes::ProbeReply};
+
+/// The most elements that are decoded of a list. Senders stop at about `part_entries`, and at 4,096 commits.
+///
+/// Only the header's size limits [`Body::Install`] and [`ClientWindow`], because settings decide their lengths.
+const LIST_MAX: usize = 1 << 14;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -44,6 +50,7 @@ pub enum Body {
     /// Asks the leader for values that the sender lacks.
     Fetch {
         /// The writes.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         writes: Vec<WriteId>,
     },
     /// Asks the leader which write to a key is the latest (`dirty_reads = "leader"`).
@@ -77,11 +84,13 @@ pub enum Body {
     /// To an origin: the sender has held these writes for long without a stamp. Are they still under way?
     AskUnderWay {
         /// The writes.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         writes: Vec<WriteId>,
     },
     /// The origin's answer: these are not, so the sender may drop them.
     Finished {
         /// The writes.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         writes: Vec<WriteId>,
     },
     /// From a server that does not hold the star yet, or is behind: what was done since?
@@ -94,6 +103,7 @@ pub enum Body {
         since: Since,
         /// While it has not come through all objects: what it holds of the next part from an earlier time, in order.
         /// Objects that are still the same are not sent again.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         kept: Vec<Kept>,
     },
     /// The answer: a part of what the asker lacks. The values follow one another in the message's tail.
@@ -132,6 +142,7 @@ pub enum Body {
     /// Values from these members come late over the links to the sender: let them go around.
     SlowLinks {
         /// The other ends of the links.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         from: Vec<ServerId>,
     },
     /// A peer batch: one section per star in the tail (see `peer_batch`). The message's own star and epoch mean nothing.
@@ -228,8 +239,10 @@ pub struct SalvagedBatch {
     /// What was asked for.
     pub after: (Seq, Epoch),
     /// The next writes, in order.
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub writes: Vec<SalvagedHead>,
     /// Up to which seq the order of each epoch is known to be committed.
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub commits: Vec<(Epoch, Seq)>,
     /// Whether the sender has no more.
     pub is_last: bool,
@@ -381,8 +394,10 @@ pub struct Changes {
     /// No deleted key of the star ever had a higher version.
     pub version_floor: Version,
     /// The keys that changed, as they are now.
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub objects: Vec<Changed>,
     /// Results of requests, in the order of the last seq that each is about.
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub remembered: Vec<Remembered>,
     /// Which clients the sender has forgotten.
     pub evicted: Evicted,

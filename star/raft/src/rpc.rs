@@ -1,5 +1,7 @@
 //! What members say to one another: postcard inside [`star_control::embedded::Envelope::Member`].
 
+mod limits;
+
 use openraft::{
     error::SnapshotMismatch,
     raft::{
@@ -8,7 +10,9 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize};
+use star_core::bounded;
 
+use self::limits::MEMBERS_MAX;
 use crate::types::{Group, StoreId};
 
 /// A call from one member to another.
@@ -32,9 +36,9 @@ pub enum Ask<G: Group> {
     /// Raft's `RequestVote`.
     Vote(VoteRequest<StoreId>),
     /// Raft's `AppendEntries`.
-    Append(AppendEntriesRequest<G>),
+    Append(#[serde(deserialize_with = "limits::append")] AppendEntriesRequest<G>),
     /// Raft's `InstallSnapshot`.
-    Snapshot(InstallSnapshotRequest<G>),
+    Snapshot(#[serde(deserialize_with = "limits::snapshot")] InstallSnapshotRequest<G>),
 }
 
 impl<G: Group> Ask<G> {
@@ -96,5 +100,6 @@ pub struct Presence {
     /// Whether it holds a vote or a log.
     pub is_founded: bool,
     /// The members as it knows them; empty if it does not.
+    #[serde(deserialize_with = "bounded::list::<_, _, MEMBERS_MAX>")]
     pub members: Vec<StoreId>,
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import socket
 import struct
 import subprocess
@@ -13,6 +14,7 @@ import tempfile
 import time
 import zipfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import repeat
@@ -35,7 +37,7 @@ CAP_BYTES = 384 * MIB
 CAP_SECONDS = 10
 #: The server's largest value is 16 MiB, so a message of this size fits a frame, but no value.
 LONG = 22 * MIB
-REQUEST, RESPONSE, PEER, CONTROL, LOCAL, GATEWAY = 1, 2, 4, 5, 8, 9
+REQUEST, RESPONSE, HELLO, PEER, CONTROL, LOCAL, GATEWAY = 1, 2, 3, 4, 5, 8, 9
 
 
 @dataclass
@@ -90,6 +92,11 @@ def many(element: bytes, count: int) -> bytes:
     return bytes([count & 127 | 128, count >> 7 & 127 | 128, count >> 14]) + element * count
 
 
+def longest(element: bytes) -> bytes:
+    """Returns a list that almost fills the header of a frame."""
+    return many(element, 2_000_000 // len(element))
+
+
 def filled(template: str, element: bytes, size: int) -> bytes:
     """Replaces the `@` of a template by about `size` bytes of an element."""
     start, _, end = template.encode().partition(b"@")
@@ -106,6 +113,39 @@ def native(data: Input) -> Attempt:
 
 def message(template: str, element: bytes, size: int = LONG) -> Attempt:
     return native(lambda: framed(filled(template, element, size)))
+
+
+def hello(log: Path) -> bytes:
+    """Returns the greeting of another server, for the server with this log."""
+    found = re.search(rb"serving .* id=\D*(\d+) .* cluster=(\S+)", log.read_bytes())
+    assert found
+    return compact(HELLO, bytes([len(found[2])]) + found[2] + bytes([int(found[1]), 7, 1]))
+
+
+def peer(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
+    """Greets the server as another one, and sends a message whose list fills the header. The refusal is in the log."""
+
+    def attempt(site: Site) -> tuple[bytes, int]:
+        frame = compact(PEER, b"\0\1" + start + longest(element) + end)
+        directory, port = Path(tempfile.mkdtemp(dir=site.directory)), free_ports(2)
+        log = directory / "server.log"
+        # A server omits repeated warnings, so each row has its own.
+        with serving(directory, port, CAP_BYTES) as pid:
+            _, taken = exchange(pid, port, hello(log) + frame)
+            wait_until(lambda: b"closing a link" in log.read_bytes())
+        return log.read_bytes(), taken
+
+    return attempt
+
+
+def raft(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
+    """Sends a member's call whose list fills the header."""
+
+    def frame() -> bytes:
+        call = b"\0\0" + start + longest(element) + end
+        return compact(CONTROL, b"\1" + many(b"", len(call)) + call)
+
+    return native(frame)
 
 
 def admin(method: str, headers: dict[str, str], body: bytes = b"") -> Attempt:
@@ -161,9 +201,13 @@ def http(body: Input | None) -> Callable[[bytes], Iterator[bytes]]:
     return reply
 
 
-def results(request: bytes) -> Iterator[bytes]:
-    """Responds to a compact request with a million results."""
-    yield compact(RESPONSE, b"\5" + many(b"\2\0", 1_000_000), int.from_bytes(request[12:20], "little"))
+def response(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
+    """Runs a client whose server responds with a list that fills the header."""
+
+    def reply(request: bytes) -> Iterator[bytes]:
+        yield compact(RESPONSE, start + longest(element) + end, int.from_bytes(request[12:20], "little"))
+
+    return command("--connect 127.0.0.1:PORT get k --timeout 2s", reply=reply)
 
 
 def command(
@@ -180,6 +224,8 @@ def command(
             # This also makes `in` the folder of a Triton model.
             (directory / "in/1").mkdir(parents=True)
             (directory / "in/1/model.py").touch()
+            (directory / "passphrase").write_text(PASSPHRASE)
+            (directory / name).parent.mkdir(exist_ok=True)
             (directory / name).write_bytes(file())
             words = line.replace("PORT", str(stack.enter_context(stub(reply)) if reply else 0)).split()
             program = [STAR, *words] if words[0].startswith("--") else site.gateway.star_command(*words)
@@ -221,6 +267,57 @@ def export(name: str, content: Input, entries: int = 0) -> Attempt:
     return command("keys import-minio in/input", archive)
 
 
+def run_record(start: Input, size: int = 0) -> Attempt:
+    """Verifies a repository with a run whose record has this start, and is extended to `size`."""
+
+    def attempt(site: Site) -> tuple[bytes, int]:
+        if not (repository := site.directory / "repository").exists():
+            (passphrase := site.directory / "passphrase").write_text(PASSPHRASE)
+            site.gateway.star("repo", "init", "--repo", str(repository), "--passphrase-file", str(passphrase))
+        for folder in "runs", "finished":
+            (repository / folder).mkdir(exist_ok=True)
+        (repository / "finished/1-00000000").touch()
+        with (repository / "runs/1-00000000.end.1").open("wb") as record:
+            record.truncate(max(size, record.write(start())))
+        return command(f"repo verify --repo {repository} --passphrase-file passphrase")(site)
+
+    return attempt
+
+
+def model_record(record: Input) -> Attempt:
+    """Reads a model's record from the gateway's store."""
+
+    def attempt(site: Site) -> tuple[bytes, int]:
+        put = site.gateway.star_command("set", "models/m", "-")
+        subprocess.run(put, input=record(), check=True, stdout=subprocess.DEVNULL)
+        return command("model rm m")(site)
+
+    return attempt
+
+
+def onnx(content: Input) -> Attempt:
+    return command("model push m in/m.onnx", lambda: b"\x08\x08" + content(), name="in/m.onnx")
+
+
+def field(number: int, content: bytes) -> bytes:
+    """Returns a field of a protocol buffer, whose length takes four bytes."""
+    size = len(content)
+    return bytes([number << 3 | 2, *(size >> shift & 127 | 128 for shift in (0, 7, 14)), size >> 21]) + content
+
+
+def subgraphs(depth: int) -> bytes:
+    return field(1, field(5, field(6, subgraphs(depth - 1)))) if depth else b""
+
+
+def external_files(count: int) -> bytes:
+    entries = (field(13, field(1, b"location") + field(2, b"%04000d" % number)) for number in range(count))
+    return field(7, field(5, b"".join(entries)))
+
+
+def npy(header: Input) -> Input:
+    return lambda: b"\x93NUMPY\2\0" + struct.pack("<I", len(content := header())) + content
+
+
 def text(template: str, element: bytes, size: int) -> Input:
     return lambda: filled(template, element, size)
 
@@ -238,6 +335,16 @@ REDIS = (
 )
 PUSH = "import starstore.huggingface.sources as s, pathlib; s.Folder(pathlib.Path('in'), False)"
 TENSORS = "import starstore.tensorfile as t; t.decode(memoryview(open('in/input', 'rb').read()))"
+NPY = "import starstore.npy as n; n.decode(memoryview(open('in/input', 'rb').read()))"
+SHAPE = "{'descr': '<f4', 'fortran_order': False, 'shape': (@)}"
+INFER = "model infer m x=@in/input --triton 127.0.0.1:PORT"
+TOO_MANY = "too many elements"
+#: The start of a Raft call with one entry, which changes the members.
+MEMBERSHIP = b"\2" + bytes(4) + b"\1" + bytes(3) + b"\2"
+PASSPHRASE, LIST_RUNS = "a passphrase for tests", "repo list --repo in --passphrase-file passphrase"
+#: A key file for which scrypt takes 1 GiB. Its name starts with its XXH3.
+COSTLY_KEY = b"age-encryption.org/v1\n-> scrypt %s 20\n%s\n--- %s\n%s" % (b"A" * 22, b"A" * 43, b"A" * 43, bytes(32))
+KEY_NAME = "in/keys/cfc8259ea5e4925f.00000000.age"
 
 #: Each row has the input, a part of the refusal, and the most memory in MiB.
 TABLE: dict[str, tuple[Attempt, str, int]] = {
@@ -270,7 +377,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "compact header": (native(lambda: compact(REQUEST, bytes(3 * MIB))), "the message has", 12),
     "compact keys": (native(lambda: compact(REQUEST, b"\4" + many(b"\0", 2_000_000))), "the limit is 1024", 12),
     "compact entries": (native(lambda: compact(REQUEST, b"\5" + many(bytes(3), 690_000))), "the limit is 1024", 12),
-    "compact prefixes": (native(lambda: compact(REQUEST, b"\7\7" + many(b"\0", 2_000_000))), "too many elements", 12),
+    "compact prefixes": (native(lambda: compact(REQUEST, b"\7\7" + many(b"\0", 2_000_000))), TOO_MANY, 12),
     "compact metadata": (
         native(lambda: compact(REQUEST, b"\7\0\1k\0\0" + many(b"", 250_000) + numbered(b"\6%06d\0", 250_000))),
         "too many elements",
@@ -282,6 +389,25 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "control leases": (
         native(lambda: compact(CONTROL, b"\0\0\1\1k\0\0" + many(b"\0", 2_000_000))),
         "too many elements",
+        12,
+    ),
+    "peer fetch": (peer(b"\3", bytes(2)), TOO_MANY, 12),
+    "peer question": (peer(b"\x08", bytes(2)), TOO_MANY, 12),
+    "peer finished writes": (peer(b"\x09", bytes(2)), TOO_MANY, 12),
+    "peer kept objects": (peer(b"\x0a" + bytes(5), bytes(4)), TOO_MANY, 12),
+    "peer changes": (peer(b"\x0b" + bytes(7), b"\0\1k\0", bytes(4)), TOO_MANY, 12),
+    "peer results": (peer(b"\x0b" + bytes(8), b"\1\0\0\2", bytes(3)), TOO_MANY, 12),
+    "peer slow links": (peer(b"\x10", b"\0"), TOO_MANY, 12),
+    "peer salvaged writes": (peer(b"\x13\0\0", bytes(4) + b"\2" + bytes(3), bytes(2)), TOO_MANY, 12),
+    "peer salvaged commits": (peer(b"\x13\0\0\0", bytes(2), b"\0"), TOO_MANY, 12),
+    "raft entries": (raft(b"\2" + bytes(4), bytes(4), b"\0"), TOO_MANY, 12),
+    "raft sets of voters": (raft(MEMBERSHIP, b"\0", bytes(2)), TOO_MANY, 12),
+    "raft voters": (raft(MEMBERSHIP + b"\1", b"\0", bytes(2)), TOO_MANY, 12),
+    "raft members": (raft(MEMBERSHIP + b"\0", bytes(3), b"\0"), TOO_MANY, 12),
+    "raft snapshot's voters": (raft(b"\3" + bytes(5), b"\0", bytes(5)), TOO_MANY, 12),
+    "raft discovery": (
+        native(lambda: compact(CONTROL, b"\2" + many(b"", 1_000_003) + filled("[@0]", b"0,", 1_000_000))),
+        "100000 values",
         12,
     ),
     # The admin port and the console.
@@ -310,11 +436,10 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
         12,
     ),
     # Responses of other servers.
-    "client's results": (
-        command("--connect 127.0.0.1:PORT get k --timeout 2s", reply=results),
-        "too many elements",
-        64,
-    ),
+    "client's results": (response(b"\5", b"\2\0"), TOO_MANY, 64),
+    "client's keys": (response(b"\4", b"\0", b"\0"), TOO_MANY, 64),
+    "client's keys in a result": (response(b"\5\1\4", b"\0", b"\0\0"), TOO_MANY, 64),
+    "client's notices": (response(b"\x0b", bytes(3), bytes(3)), TOO_MANY, 64),
     "import response size": (command(IMPORT, reply=http(None)), "exceeds 16777216 bytes", 112),
     "import response elements": (command(IMPORT, reply=http(text("<a>@", b"<a/>", 15 * MIB))), "100000 elements", 112),
     "import response nesting": (command(IMPORT, reply=http(text("@", b"<a>", MIB))), "16 levels", 80),
@@ -352,6 +477,27 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "iam accounts": (export("users.json", lambda: b'{%s"":{}}' % numbered(b'"%d":{},', 400_000)), "10000 users", 80),
     "list of keys": (command(f"{IMPORT} --keys -", reply=http(bytes)), "larger than 256 MiB", 320),
     "backup": (command("restore -"), "not a Star backup", 80),
+    "backup frame": (
+        command(
+            "restore in/input", lambda: b"STARBAK3" + struct.pack("<QQQBI", 1, 8, 0, 5, 40 * MIB) + b"k" * 41 * MIB
+        ),
+        "truncated",
+        64,
+    ),
+    "old backup's key": (
+        command("restore in/input", lambda: b"STARBAK1" + struct.pack("<QBII", 1, 0, 1 << 31, 0)),
+        "is damaged",
+        64,
+    ),
+    "old backup's trailer": (
+        command("restore in/input", lambda: b"STARBAK2" + struct.pack("<QBIIQ", 1, 0, 0, 1 << 31, 0)),
+        "is damaged",
+        64,
+    ),
+    "repository's key size": (command(LIST_RUNS, lambda: COSTLY_KEY + bytes(64 * MIB), name=KEY_NAME), "damaged", 64),
+    "repository's key cost": (command(LIST_RUNS, lambda: COSTLY_KEY, name=KEY_NAME), "more than 256 MiB", 96),
+    "run record size": (run_record(bytes, 400 * MIB), "1-00000000", 320),
+    "run record header": (run_record(text("age-encryption.org/v1\n@", b"-> a\n\n", MIB)), "1-00000000", 192),
     "history": (command("check /dev/zero"), "larger than 96 MiB", 160),
     "shell script": (command("shell"), "larger than 96 MiB", 160),
     "model input": (command("model infer m x=@/dev/zero"), "larger than 128 MiB", 192),
@@ -365,14 +511,28 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
         "nest",
         64,
     ),
+    "model record values": (model_record(text('{"pushes":[@0]}', b"[],", 4 * MIB)), "1000000 values", 64),
+    "model record nesting": (model_record(text('{"pushes":@', b"[", 100_000)), "recursion limit", 64),
+    "onnx length": (onnx(lambda: b"\x3a\xff\xff\xff\xff\x7f"), "cut off", 64),
+    "onnx nesting": (onnx(lambda: field(7, subgraphs(200))), "cut off", 64),
+    "onnx external files": (onnx(lambda: external_files(10_000)), "more than 16 MiB", 64),
+    "onnx inputs": (onnx(lambda: field(7, b"\x5a\4\x12\2\x22\0" * 300_000)), "more than 16 MiB", 64),
+    "npy header": (command(INFER, npy(text(SHAPE, b"1,", 8 * MIB)), http(bytes)), "larger than 64 KiB", 64),
+    "npy dimensions": (command(INFER, npy(text(SHAPE, b"1,", 60_000)), http(bytes)), "the limit is 64", 64),
+    "npy shape": (command(INFER, npy(text(SHAPE, b"65536,", 12)), http(bytes)), "truncated", 64),
+    "python's npy header": (command(NPY, npy(text(SHAPE, b"1,", 8 * MIB))), "the limit is 1048576", 112),
+    "python's npy dimensions": (command(NPY, npy(text(SHAPE, b"1,", 60_000))), "at most 64 lengths", 112),
+    "python's npy nesting": (command(NPY, npy(text("@", b"[", 300))), "not a Python literal", 112),
+    "safetensors size": (command(TENSORS, lambda: header_of(b" " * 100_000_001)), "length of a header", 160),
+    "safetensors nesting": (command(TENSORS, lambda: header_of(b"[" * MIB)), "not JSON", 112),
     "model's json": (command(PUSH, text("[@0]", b"[],", 16 * MIB), name="in/config.json"), "JSON values", 112),
     "safetensors header": (command(TENSORS, lambda: header_of(filled("[@0]", b"[],", 16 * MIB))), "JSON values", 112),
 }
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    directory, port = tmp_path_factory.mktemp("parsers"), free_ports(2)
+@contextmanager
+def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> Iterator[int]:
+    """Runs a server under a cap on its memory, and provides its process id."""
     with ExitStack() as stack:
         shm = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
         config = f"""
@@ -380,23 +540,32 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             admin.listen = "127.0.0.1:{port + 1}"
             store.directory = "{shm}"
             control.lease_ttl_ms = {LONG_LEASE_MS}
-            limits.value_bytes_max = "16 MiB"
-            limits.memory_bytes_max = "128 MiB"
+            limits.memory_bytes_max = {min(cap_bytes, 256 * MIB)}
+            {setting}
         """
         (directory / "server.toml").write_text(config)
         words = [STAR, "--config", "server.toml", "serve", "--name", "a", "--until-stdin-closes"]
-        program = stack.enter_context(memory_limit(CAP_BYTES)).command(*words)
-        server = stack.enter_context(subprocess.Popen(program, cwd=directory, stdin=subprocess.PIPE))
-        gateway = stack.enter_context(single(directory, "--set", "limits.memory_bytes_max=256MiB"))
-        site = Site(server.pid, port, port + 1, gateway, directory)
-        wait_until(lambda: is_serving(site))
-        yield site
+        program = stack.enter_context(memory_limit(cap_bytes)).command(*words)
+        log = stack.enter_context((directory / "server.log").open("w"))
+        server = stack.enter_context(subprocess.Popen(program, cwd=directory, stdin=subprocess.PIPE, stderr=log))
+        wait_until(lambda: is_serving(server.pid, port))
+        yield server.pid
 
 
-def is_serving(site: Site) -> bool:
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory, port = tmp_path_factory.mktemp("parsers"), free_ports(2)
+    with (
+        serving(directory, port, CAP_BYTES, 'limits.value_bytes_max = "16 MiB"') as pid,
+        single(directory, "--set", "limits.memory_bytes_max=256MiB") as gateway,
+    ):
+        yield Site(pid, port, port + 1, gateway, directory)
+
+
+def is_serving(pid: int, port: int) -> bool:
     with suppress(ConnectionError):
         request = framed(json.dumps({"type": "SET", "key": "k", "value": 1}).encode())
-        return b'"OK"' in exchange(site.pid, site.port, request)[0]
+        return b'"OK"' in exchange(pid, port, request)[0]
     return False
 
 
@@ -406,4 +575,51 @@ def test_an_input_past_a_limit_is_refused_within_the_caps(site: Site, name: str)
     refusal, taken = attempt(site)
     print(f"{name}: {taken / MIB:.0f} of {mib} MiB")
     assert expected.encode() in refusal and taken < mib * MIB, (refusal, taken // MIB)
-    assert is_serving(site) and b" 200 " in s3(lambda signer: signer.request("GET", "/"))(site)[0]
+    assert is_serving(site.pid, site.port)
+    assert b" 200 " in s3(lambda signer: signer.request("GET", "/"))(site)[0]
+
+
+def compact_set(size: int) -> bytes:
+    header = b"\1\1k\0\0\1\1i"
+    return compact(REQUEST, header, tail_bytes=size - len(header)) + bytes(size - len(header))
+
+
+#: Each row has a frame, the number of connections that send it at once, and a part of each response.
+FRAMES: dict[str, tuple[Input, int, bytes]] = {
+    "compact": (lambda: compact_set(95 * MIB), 3, b"the limit is 41943040 with this server's memory budget"),
+    "json": (lambda: framed(filled(SET + '"value":"@"}', b"v", 60 * MIB)), 3, b"the limit is 20971520 with"),
+    "longest compact": (lambda: compact_set(40 * MIB), 4, b"\xa7"),
+    "longest json": (lambda: framed(filled(SET + '"value_b64":"@"}', b"AAAA", 20 * MIB - 100)), 3, b"status"),
+    "escapes": (lambda: framed(filled(SET + '"value":"\\n@"}', b"v", 19 * MIB)), 3, b"the limit is 13981013 with"),
+    "longest escapes": (lambda: framed(filled(SET + '"value":"\\n@"}', b"v", 13 * MIB)), 3, b"status"),
+}
+
+
+@pytest.fixture
+def full_server(tmp_path: Path) -> Iterator[tuple[int, int]]:
+    """Provides the process id and the port of a server in a container of 128 MiB, whose store is full."""
+    port = free_ports(2)
+    with serving(tmp_path, port, 128 * MIB) as pid:
+        for number in range(70):
+            exchange(pid, port, framed(filled(f'{{"type":"SET","key":"{number}","value":"@"}}', b"v", MIB)))
+        yield pid, port
+
+
+@pytest.mark.parametrize("name", FRAMES)
+def test_long_frames_fit_the_smallest_budget_beside_a_full_store(full_server: tuple[int, int], name: str) -> None:
+    pid, port = full_server
+    make, connections, expected = FRAMES[name]
+    frame = make()
+    with ThreadPoolExecutor(connections) as pool:
+        responses = list(pool.map(lambda _: exchange(pid, port, frame)[0], range(connections)))
+    assert all(expected in response for response in responses), responses
+    assert b"status" in exchange(pid, port, framed(b'{"type":"GET","key":"none"}'))[0]
+
+
+def test_a_small_budget_does_not_limit_the_frames_of_other_servers(tmp_path: Path) -> None:
+    port = free_ports(2)
+    with serving(tmp_path, port, 128 * MIB) as pid:
+        log = tmp_path / "server.log"
+        # Only a frame that was received whole can turn out to be invalid.
+        exchange(pid, port, hello(log) + compact(PEER, b"", tail_bytes=50 * MIB) + bytes(50 * MIB))
+        wait_until(lambda: b"closing a link" in log.read_bytes())

@@ -96,7 +96,7 @@ pub(super) fn shared_settings(options: &ServerOptions) -> Vec<(String, u64)> {
     let sizes = [
         ("limits.buffer_bytes_max", node.buffer_bytes_max, automatic.buffer_bytes()),
         ("limits.outbox_bytes_max", limits.outbox_bytes_max as u64, automatic.outbox_bytes()),
-        ("limits.partial_bytes_max", limits.partial_bytes_max as u64, automatic.partial_bytes()),
+        ("limits.partial_bytes_max", limits.partial_bytes_max as u64, automatic.server().partial_bytes_max as u64),
         ("store.capacity_bytes", options.store_capacity_bytes, 0),
         ("replication.min_copies", options.min_copies as u64, 0),
         (

@@ -74,7 +74,7 @@ fn divide_resources(options: &ServerOptions, threads: usize) -> ServerOptions {
         node.copy_bytes_per_second = (node.copy_bytes_per_second / count).max(COPY_BYTES_MIN);
     }
     limits.unread_bytes_max = (limits.unread_bytes_max / threads).max(frame_bytes.min(limits.unread_bytes_max));
-    limits.partial_bytes_max = (limits.partial_bytes_max / threads).max(frame_bytes);
+    limits.partial_bytes_max = (limits.partial_bytes_max / threads).max(frame_bytes.min(limits.partial_bytes_max));
     // A client connects to every thread, so each keeps the full limit if there are enough file descriptors.
     limits.connections_max = (make_room(limits.connections_max.saturating_mul(threads)) / threads).max(1);
     options

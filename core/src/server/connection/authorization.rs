@@ -25,7 +25,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let state = self.with_access(|access| (access.refusal().is_some(), !access.is_unrestricted()));
         let is_refused;
         (is_refused, self.is_restricted) = state.unwrap_or((true, true));
-        decoder.set_limit(if is_refused { login::FRAME_BYTES_MAX } else { self.shared.limits.frame_bytes_max });
+        decoder.set_limits(if is_refused { [login::FRAME_BYTES_MAX; 2] } else { self.frame_limits });
     }
 
     /// Checks a frame of a restricted connection before it is decoded. `None`: it may be handled.

@@ -63,7 +63,9 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                 self.refuse(ErrorCode::BadRequest, &format!("a server does not accept frames of kind {kind:?}"));
                 return Next::End;
             }
-            Frame::TooLarge { id, frame_bytes } => self.on_too_large(id, frame_bytes),
+            Frame::TooLarge { id, frame_bytes } => {
+                self.on_too_large(id, frame_bytes, self.frame_limits[usize::from(id.is_none())]);
+            }
         }
         Next::Read
     }
@@ -73,6 +75,11 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     fn on_json(&self, text: &[u8]) -> Next {
+        let escaped_bytes_max = self.shared.limits.escaped_bytes_max;
+        if text.len() as u64 > escaped_bytes_max && memchr::memchr(b'\\', text).is_some() {
+            self.on_too_large(None, text.len() as u64, escaped_bytes_max);
+            return Next::Read;
+        }
         let asked = json::check_limits(text, self.shared.limits.value_bytes_max).and_then(|()| json::asked(text));
         if let Some(login) = asked.is_err().then(|| Login::decode(text)).flatten() {
             return self.on_login(&login);
@@ -235,9 +242,13 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         Next::End
     }
 
-    fn on_too_large(&self, frame_id: Option<u64>, frame_bytes: u64) {
-        let max = self.shared.limits.frame_bytes_max;
-        let text = format!("the message has {frame_bytes} bytes; the limit is {max}");
+    fn on_too_large(&self, frame_id: Option<u64>, frame_bytes: u64, max: u64) {
+        let hint = if max < self.shared.limits.frame_bytes_max {
+            " with this server's memory budget. Store the value in chunks, or give the server more memory"
+        } else {
+            ""
+        };
+        let text = format!("the message has {frame_bytes} bytes; the limit is {max}{hint}");
         let body = ResponseBody::error(ErrorCode::TooLarge, text);
         match frame_id {
             Some(frame_id) => self.answer(frame_id, &body),

@@ -13,6 +13,9 @@ use super::format::Digest;
 /// No block or record is longer before its compression.
 pub(super) const PLAIN_BYTES_MAX: u64 = 256 << 20;
 
+/// Star writes headers of under 2 KiB. `age` parses a header before it authenticates it, in quadratic time.
+const HEADER_BYTES_MAX: usize = 8 << 10;
+
 /// A repository's key. Its recipient is as secret as its identity, so nobody else can write a message that it accepts.
 pub(super) struct Cipher {
     identity: Identity,
@@ -43,6 +46,7 @@ impl Cipher {
 
     /// Returns `None` if the message is damaged, or belongs to another place or repository.
     pub(super) fn decrypt(&self, label: &str, message: &[u8]) -> Option<Vec<u8>> {
+        message.windows(5).take(HEADER_BYTES_MAX).find(|bytes| bytes == b"\n--- ")?;
         let plain = age::decrypt(&self.identity, message).ok()?;
         decompress(plain.strip_prefix(label.as_bytes())?.strip_prefix(b"\n")?)
     }

@@ -20,6 +20,10 @@ pub enum RepositoryError {
     NotEmpty { location: String, name: String },
     #[error("the passphrase is not that of {0}")]
     WrongPassphrase(String),
+    #[error(
+        "the files in keys/ of {0} need more than 256 MiB to decrypt, so this version of Star did not write them. Replace them from a copy"
+    )]
+    CostlyKey(String),
     #[error("the passphrase is empty")]
     EmptyPassphrase,
     #[error(

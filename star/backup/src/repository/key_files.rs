@@ -21,10 +21,12 @@ use super::{
 /// The first line of a key file. It is a comment to `age`.
 const FORMAT_LINE: &str = "# Star backup repository, format 1\n";
 const COPIES: usize = 2;
-const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
+/// Star writes about 300 bytes.
+const KEY_FILE_BYTES_MAX: u64 = 4 << 10;
 /// The logarithm of scrypt's cost. This takes 128 MiB.
 const WORK_FACTOR: u8 = 17;
-const WORK_FACTOR_MAX: u8 = 20;
+/// Every release writes [`WORK_FACTOR`]. Anyone who can write a key file chooses its cost.
+const WORK_FACTOR_MAX: u8 = WORK_FACTOR + 1;
 
 /// The files in `keys/`. A name has the checksum of its contents, which tells damage from a wrong passphrase.
 #[derive(Default)]
@@ -124,8 +126,10 @@ impl Repository {
         }
         let mut secret = scrypt::Identity::new(SecretString::from(passphrase));
         secret.set_max_work_factor(WORK_FACTOR_MAX);
-        let Ok(text) = age::decrypt(&secret, locked_key) else {
-            return Err(RepositoryError::WrongPassphrase(location));
+        let text = match age::decrypt(&secret, locked_key) {
+            Ok(text) => text,
+            Err(age::DecryptError::ExcessiveWork { .. }) => return Err(RepositoryError::CostlyKey(location)),
+            Err(_) => return Err(RepositoryError::WrongPassphrase(location)),
         };
         let identity = str::from_utf8(&text).ok().and_then(|text| text.strip_prefix(FORMAT_LINE)?.trim().parse().ok());
         let identity = identity.ok_or(RepositoryError::NewerFormat(location))?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use star_control::embedded::{Carrier, CarryError, Envelope};
+use star_core::bounded::json;
 
 use crate::{
     replica::Predecessor,
@@ -74,7 +75,7 @@ pub(crate) async fn exchange<T: for<'a> Deserialize<'a>>(
 ) -> Result<Option<T>, CarryError> {
     let call = encoded(&Envelope::Discovery(&to_json(request)));
     let response = carrier.exchange(addr, call.into(), limit).await?;
-    Ok(serde_json::from_slice(&response).ok())
+    Ok(json::parse(&response, json::DOCUMENT_VALUES_MAX).ok())
 }
 
 pub(crate) fn to_json(message: &impl Serialize) -> Vec<u8> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use star_control::{ClusterState, clock::PlaneClock, document::CLUSTER_KEY, embedded::CarryError};
-use star_core::Time;
+use star_core::{Time, bounded::json};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tracing::warn;
 
@@ -84,7 +84,7 @@ impl Findings {
 
 /// Responds to an encoded [`Request`].
 pub(crate) fn respond(service: &Service, request: &[u8]) -> Vec<u8> {
-    match serde_json::from_slice(request) {
+    match json::parse(request, json::DOCUMENT_VALUES_MAX) {
         Ok(Request::Announce { from, to }) => {
             receive(service, &from, to.as_ref() == Some(&service.options.me));
             if from.identity == service.identity && from.store != service.seat.store {
