@@ -418,6 +418,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     /// Ends the connection so that the client can still read why: a socket closed with unread bytes is reset at once.
     async fn end(&mut self, reader: OwnedReadHalf) {
+        // The limit on incomplete messages no longer counts this connection.
+        self.buffer = BytesMut::new();
         yield_now().await;
         let now = self.shared.wait_for_lease().await;
         end_turn_at(self.shared, now);

@@ -555,10 +555,9 @@ def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> It
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory, port = tmp_path_factory.mktemp("parsers"), free_ports(2)
-    with (
-        serving(directory, port, CAP_BYTES, 'limits.value_bytes_max = "16 MiB"') as pid,
-        single(directory, "--set", "limits.memory_bytes_max=256MiB") as gateway,
-    ):
+    with ExitStack() as stack:
+        pid = stack.enter_context(serving(directory, port, CAP_BYTES, 'limits.value_bytes_max = "16 MiB"'))
+        gateway = stack.enter_context(single(directory, "--set", "limits.memory_bytes_max=256MiB"))
         yield Site(pid, port, port + 1, gateway, directory)
 
 
@@ -623,3 +622,15 @@ def test_a_small_budget_does_not_limit_the_frames_of_other_servers(tmp_path: Pat
         # Only a frame that was received whole can turn out to be invalid.
         exchange(pid, port, hello(log) + compact(PEER, b"", tail_bytes=50 * MIB) + bytes(50 * MIB))
         wait_until(lambda: b"closing a link" in log.read_bytes())
+
+
+def test_many_short_incomplete_frames_fit_the_smallest_budget(tmp_path: Path) -> None:
+    port, start = free_ports(2), compact_set(250 * KIB)[:-1]
+    with serving(tmp_path, port, 128 * MIB) as pid, ExitStack() as stack:
+        for _ in range(600):
+            link = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
+            # The server disconnects those for which it has no memory.
+            with suppress(ConnectionError):
+                link.sendall(start)
+        assert b"status" in exchange(pid, port, framed(b'{"type":"GET","key":"none"}'))[0]
+        assert heap_bytes(pid) < 128 * MIB
