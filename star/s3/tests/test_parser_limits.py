@@ -37,7 +37,13 @@ CAP_BYTES = 384 * MIB
 CAP_SECONDS = 10
 #: The server's largest value is 16 MiB, so a message of this size fits a frame, but no value.
 LONG = 22 * MIB
-REQUEST, RESPONSE, HELLO, PEER, CONTROL, LOCAL, GATEWAY = 1, 2, 3, 4, 5, 8, 9
+REQUEST = 1
+RESPONSE = 2
+HELLO = 3
+PEER = 4
+CONTROL = 5
+LOCAL = 8
+GATEWAY = 9
 
 
 @dataclass
@@ -69,7 +75,8 @@ def exchange(pid: int, port: int, data: bytes) -> tuple[bytes, int]:
     """Sends bytes to a process, and returns the start of its response, and how far its memory grew beyond them."""
     # This resets the peak.
     Path(f"/proc/{pid}/clear_refs").write_text("5")
-    before, began = status_bytes(pid, "VmHWM") - status_bytes(pid, "RssFile"), cpu_seconds(pid)
+    before = status_bytes(pid, "VmHWM") - status_bytes(pid, "RssFile")
+    began = cpu_seconds(pid)
     with socket.create_connection(("127.0.0.1", port), TIMEOUT) as link:
         # The process may refuse and close before it has read everything.
         with suppress(ConnectionError):
@@ -127,7 +134,8 @@ def peer(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
 
     def attempt(site: Site) -> tuple[bytes, int]:
         frame = compact(PEER, b"\0\1" + start + longest(element) + end)
-        directory, port = Path(tempfile.mkdtemp(dir=site.directory)), free_ports(2)
+        directory = Path(tempfile.mkdtemp(dir=site.directory))
+        port = free_ports(2)
         log = directory / "server.log"
         # A server omits repeated warnings, so each row has its own.
         with serving(directory, port, CAP_BYTES) as pid:
@@ -231,7 +239,8 @@ def command(
             program = [STAR, *words] if words[0].startswith("--") else site.gateway.star_command(*words)
             program = [sys.executable, "-c", line] if words[0] == "import" else program
             limit = stack.enter_context(memory_limit(CAP_BYTES))
-            zeros, output = stack.enter_context(open("/dev/zero")), stack.enter_context(tempfile.TemporaryFile())
+            zeros = stack.enter_context(open("/dev/zero"))
+            output = stack.enter_context(tempfile.TemporaryFile())
             program = limit.command(*program) if limit.group else program
             process = stack.enter_context(
                 subprocess.Popen(
@@ -239,7 +248,8 @@ def command(
                 )
             )
             stack.callback(process.kill)
-            peak, deadline = 0, time.monotonic() + TIMEOUT
+            peak = 0
+            deadline = time.monotonic() + TIMEOUT
             while process.poll() is None:
                 # A process that has just ended has no memory.
                 with suppress(IndexError):
@@ -326,9 +336,11 @@ def header_of(content: bytes) -> bytes:
     return len(content).to_bytes(8, "little") + content
 
 
-SET, DELETE = '{"type":"SET","key":"k",', "/star?delete"
+SET = '{"type":"SET","key":"k",'
+DELETE = "/star?delete"
 FORM = '--b\r\ncontent-disposition: form-data; name="a"\r\n\r\n@'
-IMPORT, SMALL = "s3 import http://127.0.0.1:PORT", "larger than 2 MiB"
+IMPORT = "s3 import http://127.0.0.1:PORT"
+SMALL = "larger than 2 MiB"
 REDIS = (
     '--set cluster.servers=[{name="a",addr="127.0.0.1:PORT"}] --set control.backend=redis '
     "--set control.redis_url=redis://127.0.0.1:PORT --set control.redis_password_file=/dev/zero"
@@ -341,7 +353,8 @@ INFER = "model infer m x=@in/input --triton 127.0.0.1:PORT"
 TOO_MANY = "too many elements"
 #: The start of a Raft call with one entry, which changes the members.
 MEMBERSHIP = b"\2" + bytes(4) + b"\1" + bytes(3) + b"\2"
-PASSPHRASE, LIST_RUNS = "a passphrase for tests", "repo list --repo in --passphrase-file passphrase"
+PASSPHRASE = "a passphrase for tests"
+LIST_RUNS = "repo list --repo in --passphrase-file passphrase"
 #: A key file for which scrypt takes 1 GiB. Its name starts with its XXH3.
 COSTLY_KEY = b"age-encryption.org/v1\n-> scrypt %s 20\n%s\n--- %s\n%s" % (b"A" * 22, b"A" * 43, b"A" * 43, bytes(32))
 KEY_NAME = "in/keys/cfc8259ea5e4925f.00000000.age"
@@ -554,7 +567,8 @@ def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> It
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    directory, port = tmp_path_factory.mktemp("parsers"), free_ports(2)
+    directory = tmp_path_factory.mktemp("parsers")
+    port = free_ports(2)
     with ExitStack() as stack:
         pid = stack.enter_context(serving(directory, port, CAP_BYTES, 'limits.value_bytes_max = "16 MiB"'))
         gateway = stack.enter_context(single(directory, "--set", "limits.memory_bytes_max=256MiB"))
@@ -625,7 +639,8 @@ def test_a_small_budget_does_not_limit_the_frames_of_other_servers(tmp_path: Pat
 
 
 def test_many_short_incomplete_frames_fit_the_smallest_budget(tmp_path: Path) -> None:
-    port, start = free_ports(2), compact_set(250 * KIB)[:-1]
+    port = free_ports(2)
+    start = compact_set(250 * KIB)[:-1]
     with serving(tmp_path, port, 128 * MIB) as pid, ExitStack() as stack:
         for _ in range(600):
             link = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
