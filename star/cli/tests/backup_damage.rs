@@ -231,7 +231,10 @@ fn a_restore_selects_keys_and_a_dry_run_lists_its_changes() {
     old.run(&["backup", "all.bak"]).expect(0);
     assert_eq!(old.run(&["backup", "photos.bak", "--bucket=photos", "--json"]).expect(0).json()["objects"], 3);
     let before = fs::read(old.path().join("photos.bak")).expect("the backup");
-    assert!(old.run(&["backup", "photos.bak", "--bucket=fotos"]).expect(1).stderr.contains("there is no bucket"));
+    let misspelled =
+        |flags: &[&str]| old.run(&[&["backup", "photos.bak", "--bucket=fotos"], flags].concat()).expect(1).stderr;
+    assert!(misspelled(&[]).contains("does not select"));
+    assert!(misspelled(&["--replace"]).contains("there is no bucket"));
     assert!(fs::read(old.path().join("photos.bak")).expect("the backup") == before);
     server.stop("a", Signal::TERM);
 
