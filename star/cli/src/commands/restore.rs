@@ -226,7 +226,7 @@ fn require_match(options: &Options, has_matches: bool, name: &str) -> Result<(),
     }
     let error =
         CliError::new(format!("no intact key in {name} starts with {:?}, so nothing was restored", options.prefix));
-    Err(error.hint("check --bucket or --prefix. Without them, --dry-run lists all that would be restored"))
+    Err(error.hint("check --bucket or --prefix. Without them, --dry-run lists all that would be restored. In a repository, --run selects an earlier run"))
 }
 
 /// Fails if the restore would publish objects that were private.

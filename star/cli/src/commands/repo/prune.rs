@@ -100,7 +100,7 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     let damaged = pruned.kept.iter().filter(|run| run.state == RunState::Damaged);
     let flags: Vec<String> = damaged.map(|run| format!(" --remove {}", run.id)).collect();
     let hint = format!(
-        "run `star repo verify`: it names the lost objects, or finds the files readable again. Once a later run is complete, give up the others with `star repo prune{}`",
+        "run `star repo verify`: it names the lost objects, or finds the files readable again. Those runs may have the only copies of deleted objects, so restore what you need. Once a later run is complete, give up the others with `star repo prune{}`",
         flags.concat()
     );
     Ok(error.hint(hint).report(false))
