@@ -440,6 +440,6 @@ impl Subject for StarNode<MemoryStore> {
     }
 
     fn reported_time_ms(message: &Self::Message) -> Option<u64> {
-        if let Body::WallClock { unix_ms } = message.body { Some(unix_ms) } else { None }
+        if let Body::WallClock { unix_ms, .. } = message.body { Some(unix_ms) } else { None }
     }
 }

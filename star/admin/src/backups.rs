@@ -109,16 +109,18 @@ pub async fn record(
     let Some(state) = status::newest(&cluster.servers) else {
         return Err(ClientError::Refused(Failure::new(ErrorCode::NotServing, "no server reports the cluster's id")));
     };
+    // With a date from a clock that is ahead, the run would look recent for too long.
+    let now_ms = client.time().await?.now_ms;
     let entry = Entry {
         prefix: prefix.to_owned(),
         repository: location.to_owned(),
         run: run.to_owned(),
-        started_ms,
+        started_ms: started_ms.min(now_ms),
         problem: None,
     };
     let add = |old: &[u8]| {
         let mut record = Record::parse(old, &state.cluster);
-        record.add(entry.clone(), Clock.unix_ms());
+        record.add(entry.clone(), now_ms);
         record
     };
     update(client, add).await

@@ -14,6 +14,7 @@ use star_core::{
     key::Key,
     message::{Condition, PeerMessage},
     store::{Modified, StoredEncoding},
+    time::ClusterTime,
 };
 
 pub use crate::{moved::CopyState, probes::ProbeReply};
@@ -180,6 +181,8 @@ pub enum Body {
     WallClock {
         /// Milliseconds since 1970.
         unix_ms: u64,
+        /// The number of clocks that count, and the cluster's time by them, if the sender knows them all.
+        complete: Option<(u16, ClusterTime)>,
     },
     /// From the leader: allocate this write's value, before it is stamped (see `space`).
     AskSpace(WriteHead),

@@ -229,7 +229,7 @@ impl Replica {
                 self.run_learner(cx, |learner, facts| learner.on_refusal(facts, ask, value_bytes));
             }
             Body::WriteLimit { last } => self.on_write_limit(cx, from, last),
-            Body::WallClock { unix_ms } => cx.shared.wall_clock.record(cx.now, from, unix_ms),
+            Body::WallClock { unix_ms, complete } => cx.shared.wall_clock.record(cx.now, from, unix_ms, complete),
             Body::AskSpace(head) => self.on_ask_space(cx, from, head),
             Body::Space { write, is_allocated } => self.on_space(cx, from, write, is_allocated),
             Body::MemoryLow => self.on_memory_low(cx.now),

@@ -70,7 +70,7 @@ class Servers(ExitStack):
         lines += ['admin.listen = "off"', 'control.lease_ttl_ms = "3 s"', *settings]
         (directory / "config.toml").write_text("\n".join(lines))
 
-    def start(self, names: str) -> None:
+    def start(self, names: str, is_complete: bool = True) -> None:
         for name in names:
             environment = {**os.environ, **(self.clock.variables if name == "a" else {})}
             with (self.directory / f"{name}.log").open("a") as log:
@@ -78,14 +78,18 @@ class Servers(ExitStack):
                 process = subprocess.Popen(command, cwd=self.directory, env=environment, stderr=log)
             self.processes[name] = self.enter_context(process)
             self.callback(process.kill)
-        wait_until(lambda: self.status("--check").returncode == 0)
+        if is_complete:
+            wait_until(lambda: self.status("--check").returncode == 0)
 
     def stop(self, name: str) -> None:
         self.processes[name].terminate()
         self.processes[name].wait(TIMEOUT)
 
     def status(self, *flags: str) -> subprocess.CompletedProcess[str]:
-        command = [STAR, "--config", "config.toml", "status", *flags]
+        return self.star("status", *flags)
+
+    def star(self, *words: str) -> subprocess.CompletedProcess[str]:
+        command = [STAR, "--config", "config.toml", *words]
         return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, timeout=TIMEOUT)
 
     def wrong_clocks(self) -> list[str]:
@@ -138,6 +142,36 @@ def test_one_wrong_clock_changes_no_lifetime(
         clock.shift(0)
         wait_until(lambda: not servers.wrong_clocks())
         check_lifetimes(store, "corrected")
+
+
+@pytest.mark.parametrize("error", [400 * DAY, -400 * DAY])
+def test_a_wrong_clock_that_starts_while_a_server_is_down_changes_no_lifetime(
+    tmp_path: Path, clock: Clock, error: int
+) -> None:
+    with Servers(tmp_path, clock, "abc", []) as servers:
+        servers.start("abc")
+        store = servers.connect()
+        check_lifetimes(store, "first")
+        servers.stop("c")
+        servers.stop("a")
+        clock.shift(error)
+        servers.start("a", is_complete=False)
+        wait_until(lambda: "a" in servers.wrong_clocks())
+        check_lifetimes(store, "wrong")
+
+
+def test_a_wrong_clock_does_not_take_over_when_the_other_servers_are_removed(tmp_path: Path, clock: Clock) -> None:
+    with Servers(tmp_path, clock, "abc", []) as servers:
+        servers.start("abc")
+        check_lifetimes(servers.connect(), "first")
+        clock.shift(400 * DAY)
+        wait_until(lambda: servers.wrong_clocks() == ["a"])
+        for name in "cb":
+            servers.star("server", "drain", name).check_returncode()
+            servers.stop(name)
+            servers.star("server", "remove", name).check_returncode()
+        wait_until(lambda: "which the server ignores" in servers.status().stdout)
+        check_lifetimes(servers.connect(), "alone")
 
 
 def test_a_single_server_ignores_a_jump_ahead(tmp_path: Path, clock: Clock) -> None:
@@ -230,6 +264,12 @@ def test_commands_use_the_time_of_the_cluster(right: Gateway, clock: Clock, tmp_
     clock.shift(SKEW)
     star("restore", backup)
     assert "saved/key" in store
+
+    repository = ["--repo", str(tmp_path / "repository")]
+    clock.variables["STAR_REPO_PASSPHRASE"] = "test-passphrase"
+    star("repo", "init", *repository)
+    star("backup", *repository)
+    assert json.loads(right.star("status", "--json"))["backups"]["last"]["started_ms"] <= 1000 * time.time()
 
     bucket = Bucket.create(right.client()).set_versioning()
     bucket.put("k")

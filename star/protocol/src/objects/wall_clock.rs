@@ -58,6 +58,8 @@ pub(crate) struct WallClock {
     earliest_ms: u64,
     /// The last report of each peer. It counts on while that peer is down.
     peers: BTreeMap<ServerId, Reading>,
+    /// The latest time from a peer that knows all clocks, and when it arrived. It stands in for the reports that this server has missed.
+    relayed: Option<(ClusterTime, Time)>,
     electorate: Electorate,
     /// When the first reports of all running peers must have arrived.
     complete_at: Option<Time>,
@@ -84,8 +86,11 @@ impl WallClock {
         self.own = Some(own);
     }
 
-    pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64) {
+    pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64, complete: Option<(u16, ClusterTime)>) {
         self.peers.insert(from, Reading { unix_ms, taken_at: now });
+        if let Some((_, time)) = complete.filter(|(clocks, _)| usize::from(*clocks) == self.electorate.size) {
+            self.relayed = Some((time, now));
+        }
     }
 
     /// Has this server's time sent to a peer again, which may have lost it with its link or its process.
@@ -106,8 +111,21 @@ impl WallClock {
         let own_id = thread.and_then(|me| cluster.server_named(&me.machine)).map_or(config.me, |first| first.id);
         let (own, peers): (Vec<_>, Vec<_>) = machines.map(|server| server.id).partition(|id| *id == own_id);
         let size = if has_voters { voters.len() } else { own.len() + peers.len() };
+        if size == 1 && self.electorate.size > 1 {
+            self.keep_majority_time(now);
+        }
         self.electorate = Electorate { size, includes_own: !own.is_empty(), peers };
         self.complete_at.get_or_insert(now + WAIT_MAX);
+    }
+
+    /// Treats the own clock as having jumped if it is ahead of most known clocks, also of removed servers. It is about to count alone.
+    fn keep_majority_time(&mut self, now: Time) {
+        let mut times: Vec<u64> = self.peers.values().chain(&self.steady).map(|reading| reading.at(now)).collect();
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        let is_far_behind = |unix_ms: &&u64| unix_ms.saturating_add(SKEW_MAX_MS) < self.own_ms(now);
+        if let Some(&unix_ms) = times.get(times.len() / 2).filter(is_far_behind) {
+            self.steady = Some(Reading { unix_ms, taken_at: now });
+        }
     }
 
     fn reports(&self) -> impl Iterator<Item = &Reading> {
@@ -118,8 +136,21 @@ impl WallClock {
         self.reports().chain(self.steady.iter().filter(|_| self.electorate.includes_own))
     }
 
-    /// Returns the cluster's time. A missing report may be any time, so it delays expiry and prolongs new lifetimes.
+    /// Returns the cluster's time.
     pub(crate) fn time(&self, now: Time, config: &NodeConfig) -> ClusterTime {
+        let known = self.time_by_reports(now, config);
+        let is_disputed = known.reached_ms > 0 && known.now_ms.saturating_sub(known.reached_ms) > SKEW_MAX_MS;
+        let Some((relayed, taken_at)) = self.relayed.filter(|_| is_disputed && !self.knows_all()) else { return known };
+        let current = |unix_ms| Reading { unix_ms, taken_at }.at(now).clamp(known.reached_ms, known.now_ms);
+        ClusterTime { now_ms: current(relayed.now_ms), reached_ms: current(relayed.reached_ms) }
+    }
+
+    fn knows_all(&self) -> bool {
+        self.readings().count() >= self.electorate.size
+    }
+
+    /// Returns the time by the known clocks. A missing one may show any time, so it delays expiry and prolongs new lifetimes.
+    fn time_by_reports(&self, now: Time, config: &NodeConfig) -> ClusterTime {
         let mut times: Vec<u64> = self.readings().map(|reading| reading.at(now)).collect();
         times.sort_unstable_by(|one, other| other.cmp(one));
         let half = self.electorate.size / 2;
@@ -198,7 +229,7 @@ impl<S: Store> StarNode<S> {
         let time = self.cluster_time(now);
         let has_due = self.replicas.iter().any(|one| self.store.catalog(one.star).due(time.now_ms).next().is_some());
         (has_due && time.reached_ms == 0 && !self.shared.wall_clock.expects_reports(now, &self.config)).then(|| {
-            "nothing expires, because it knows the clocks of no majority: start the other servers, or remove them"
+            "nothing expires, because it knows the clocks of no majority: start the other servers. Remove them only if its own clock is right"
                 .into()
         })
     }
@@ -214,8 +245,13 @@ impl<S: Store> StarNode<S> {
             clock.informed.clear();
             clock.next_round = now.next_second();
         }
-        for peer in cluster.present().filter(|peer| peer.id != self.config.me && clock.informed.insert(peer.id)) {
-            let report = self.replicas[0].message(Body::WallClock { unix_ms: own.at(now) });
+        for peer in cluster.present().filter(|peer| peer.id != self.config.me) {
+            if !clock.informed.insert(peer.id) {
+                continue;
+            }
+            let clocks = u16::try_from(clock.electorate.size).ok().filter(|_| clock.knows_all());
+            let complete = clocks.map(|clocks| (clocks, clock.time(now, &self.config)));
+            let report = self.replicas[0].message(Body::WallClock { unix_ms: own.at(now), complete });
             // It must count before the shard has a view.
             effects.send(peer.id, &Message { epoch: Epoch(1), ..report });
         }
@@ -234,7 +270,7 @@ mod tests {
             let own = Some(Reading { unix_ms: own_s * 1000, taken_at: Time::ZERO });
             let mut clock = WallClock { own, steady: own, ..WallClock::default() };
             clock.electorate.peers = (0..3).map(ServerId).collect();
-            (0..).zip(peers_s).for_each(|(id, peer_s)| clock.record(Time::ZERO, ServerId(id), peer_s * 1000));
+            (0..).zip(peers_s).for_each(|(id, peer_s)| clock.record(Time::ZERO, ServerId(id), peer_s * 1000, None));
             clock.skew_warning(now).unwrap_or_default()
         };
         assert!(warning(160, &[100, 100], Time::ZERO).contains("60 s ahead of"));
