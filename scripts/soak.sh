@@ -197,6 +197,7 @@ sim/links/sick simulate 200 --mode links --sick
 sim/churn/sick simulate 100 --mode churn --sick
 sim/churn/min-copies simulate 400 --mode churn --min-copies --mixed
 sim/kills/min-copies simulate 400 --mode kills --min-copies --mixed
+sim/kills/lose-disk simulate 400 --mode kills --lose-disk
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster

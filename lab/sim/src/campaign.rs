@@ -55,6 +55,8 @@ pub struct Campaign {
     pub witness: bool,
     /// Whether there are at least three servers, and the minimum of copies is automatic instead of 1.
     pub min_copies: bool,
+    /// Whether the disk of a shard's only holder is destroyed, which ends the run. It implies the minimum of copies.
+    pub lose_disk: bool,
     /// Whether one server is slow or keeps losing its lease. In [`Mode::Links`] nothing else breaks then.
     pub sick: bool,
     /// Whether some servers and the control plane's majority are lost, and the others recover. No disk is damaged then.
@@ -266,7 +268,7 @@ impl Campaign {
             subject = subject.with_ring(&mut random);
             settings.servers = settings.servers.max(3);
         }
-        if self.min_copies {
+        if self.min_copies || self.lose_disk {
             settings.has_min_copies = true;
             settings.servers = settings.servers.max(3);
         }
@@ -319,6 +321,11 @@ impl Campaign {
             settings = settings.with_sick_server(&mut random, self.mode != Mode::Links);
             subject.probes_peers = true;
         }
+        if self.lose_disk {
+            settings = settings.with_lost_disk();
+            // A catch-up has many parts, between which the disk may fail.
+            subject.part_entries = 1;
+        }
         settings.steps = self.steps.unwrap_or(settings.steps);
         World::new(seed, settings, subject, trace)
     }
@@ -362,6 +369,7 @@ impl Campaign {
             (self.settings, " --settings"),
             (self.witness, " --witness"),
             (self.min_copies, " --min-copies"),
+            (self.lose_disk, " --lose-disk"),
             (self.sick, " --sick"),
             (self.disaster, " --disaster"),
             (self.objects, " --objects"),

@@ -161,6 +161,9 @@ impl Run {
         if total.objects != ObjectCounts::default() {
             let _ = write!(text, "\n{:?}", total.objects);
         }
+        if total.lost_disks > 0 {
+            let _ = write!(text, "\n{} disks of only holders destroyed", total.lost_disks);
+        }
         if total.ring_sections > 0 {
             let _ = write!(text, "\n{} sections sent along a ring", total.ring_sections);
         }

@@ -30,3 +30,12 @@ fn an_acknowledged_write_has_two_copies_with_every_further_fault() {
     let mixed = Campaign { mixed: true, damage: true, ..churn };
     assert_passes(&[mixed, Campaign { mode: Mode::Kills, ..mixed }], 30);
 }
+
+#[test]
+fn no_acknowledged_write_is_lost_with_the_disk_of_the_only_holder() {
+    for mode in [Mode::Churn, Mode::Kills] {
+        let campaign = Campaign { mode, journals: true, lose_disk: true, servers: Some(3), ..Campaign::default() };
+        let run = |seed| campaign.run(seed).unwrap_or_else(|failure| panic!("{failure}\n{}", campaign.replay(seed)));
+        assert!((0..40).map(|seed| run(seed).lost_disks).sum::<u64>() >= 3, "too few runs lose a disk");
+    }
+}

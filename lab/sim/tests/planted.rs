@@ -169,11 +169,21 @@ const WITH_SICK_SERVER: [(Bug, Mode, &str, u64); 4] = [
 ];
 
 /// The bugs of the minimum of copies.
-const WITH_MIN_COPIES: [(Bug, Mode, &str, u64); 3] = [
+const WITH_MIN_COPIES: [(Bug, Mode, &str, u64); 4] = [
     (Bug::Star(Star::OrderedBelowMinimum), Mode::Churn, "two copies", 60),
     (Bug::Star(Star::AcknowledgedBelowMinimum), Mode::Churn, "two copies", 100),
     (Bug::Star(Star::SecondCopyDiscarded), Mode::Churn, "two copies", 300),
+    (Bug::Star(Star::CatchUpDropsSecondCopy), Mode::Kills, "two copies", 100),
 ];
+
+/// The bugs that show when the disk of a shard's only holder is destroyed.
+const WITH_LOST_DISK: [(Bug, Mode, &str, u64); 1] =
+    [(Bug::Star(Star::MixedCopyNotOffered), Mode::Kills, "one lost disk", 100)];
+
+#[test]
+fn each_planted_bug_of_a_lost_disk_is_found_by_its_check() {
+    are_found(&WITH_LOST_DISK, Campaign { lose_disk: true, journals: true, servers: Some(3), ..Campaign::default() });
+}
 
 /// The bugs of parallel moves.
 const WITH_PARALLEL_MOVES: [(Bug, Mode, &str, u64); 4] = [
@@ -338,6 +348,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_WITNESS)
         .chain(&WITH_SICK_SERVER)
         .chain(&WITH_MIN_COPIES)
+        .chain(&WITH_LOST_DISK)
         .chain(&WITH_PARALLEL_MOVES)
         .map(|(stated, ..)| *stated)
         .chain(HISTORIES)

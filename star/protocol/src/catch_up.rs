@@ -93,12 +93,7 @@ impl Replica {
     ) {
         let facts = cx.facts(self.star, &self.view, self.committed);
         let Some(decision) = decide(&mut self.copy.learner, &facts) else { return };
-        let has_kept_writes = self.ready > self.committed && !self.view.is_member(cx.me());
-        if has_kept_writes && !matches!(decision, Decision::Send(..) | Decision::Poll) {
-            // A source has replied, and its order replaces the writes that `leave_view` has kept.
-            self.leave(cx);
-        }
-        match decision {
+        match self.protect_second_copy(cx, decision) {
             Decision::Send(to, request) => self.send(cx, to, request),
             Decision::Poll => self.tend_catch_up(cx),
             Decision::Retry(reply) => self.on_changes(cx, *reply),
@@ -121,7 +116,7 @@ impl Replica {
                 }
             }
             Decision::Apply(part, step) => {
-                if part.is_none_or(|part| self.apply_part(cx, *part, &CopiedValues::new())) {
+                if part.is_none_or(|part| self.apply_staged(cx) && self.apply_part(cx, *part, &CopiedValues::new())) {
                     self.take_step(cx, &step);
                 } else {
                     cx.shared.counters.no_space += 1;
@@ -129,6 +124,64 @@ impl Replica {
                 }
             }
         }
+    }
+
+    /// Adapts a decision that changes the copy. While the shard lacks copies, this one may be the second of every acknowledged write. So
+    /// the writes that `leave_view` has kept are discarded only in the turn that stores their keys from the source.
+    fn protect_second_copy(&mut self, cx: &mut Context<'_, impl Io>, decision: Decision) -> Decision {
+        let is_needed =
+            cx.config.is_durable && self.copy_shortage.exists() && !cx.config.has_bug(Bug::CatchUpDropsSecondCopy);
+        match decision {
+            Decision::Send(..) | Decision::Poll => return decision,
+            Decision::Retry(_) if is_needed => return decision,
+            _ => {}
+        }
+        if is_needed && self.is_mixed() {
+            self.keep_up_to(cx, self.disk.kept_up_to.max(self.ready));
+        } else if is_needed && self.ready >= self.copy.learner.goal() {
+            self.keep_up_to(cx, self.ready);
+        }
+        if self.ready == self.committed || self.view.is_member(cx.me()) {
+            return decision;
+        }
+        let is_protected = self.disk.kept_up_to >= self.ready;
+        match decision {
+            Decision::Apply(Some(part), step) if is_protected && step.follows_up_to(self.ready) == Some(false) => {
+                self.copy.learner.stage(*part);
+                Decision::Apply(None, step)
+            }
+            // A scan reaches their keys too late. `forget_order` stores the writes as objects, which the scan then compares.
+            _ if is_protected
+                && !matches!(&decision, Decision::Apply(_, step) if step.follows_up_to(self.ready).is_some()) =>
+            {
+                Decision::Restart
+            }
+            _ => {
+                self.leave(cx);
+                decision
+            }
+        }
+    }
+
+    /// Applies the parts that have waited for the next one. Returns false if they do not fit, and must be fetched again.
+    fn apply_staged(&mut self, cx: &mut Context<'_, impl Io>) -> bool {
+        let fits =
+            self.copy.learner.take_staged().into_iter().all(|part| self.apply_part(cx, part, &CopiedValues::new()));
+        if !fits {
+            self.copy.learner.return_to_committed();
+        }
+        fits
+    }
+
+    /// Returns whether a catch-up has begun to change a copy that was complete while the shard lacked copies. Its objects are of no one
+    /// seq, but each is at least as new as the acknowledged writes that the copy had.
+    pub fn is_mixed(&self) -> bool {
+        self.disk.kept_up_to > Seq(0) && (self.ready == Seq(0) || self.ready < self.copy.learner.goal())
+    }
+
+    /// Returns the seq up to which this copy has every acknowledged write, or a later write of its key.
+    pub fn last_kept(&self) -> Seq {
+        if self.is_mixed() { self.disk.kept_up_to.max(self.ready) } else { self.ready }
     }
 
     /// Handles a part of what this server lacks.
@@ -201,6 +254,9 @@ impl Replica {
             return self.fail_as_behind(cx);
         }
         let from = request.from;
+        if self.view.learners.contains(&from) && self.may_lack_acknowledged(cx) {
+            return; // The learner would replace its copy of those writes with older objects. It asks again.
+        }
         let contents = Contents {
             recent: &self.copy.recent,
             sessions: &self.sessions,
@@ -212,6 +268,14 @@ impl Replica {
             Some(Answer::Repair(keys)) => keys.iter().for_each(|key| drop(self.repair_value(cx, key))),
             None => {}
         }
+    }
+
+    /// Returns whether a short view has yet to apply writes that an earlier one may have acknowledged. With a failing disk it never will,
+    /// and its copy must be saved.
+    fn may_lack_acknowledged(&self, cx: &Context<'_, impl Io>) -> bool {
+        let base = if self.installed { self.base } else { self.ready };
+        let is_sound = || cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.is_ailing(cx.me()));
+        cx.config.is_durable && self.copy_shortage.exists() && self.committed < base && is_sound()
     }
 
     /// Handles the requests again that have waited for the disk.
@@ -306,6 +370,11 @@ impl Replica {
     /// Forgets which point of the order the objects are of.
     pub(crate) fn forget_order(&mut self, cx: &mut Context<'_, impl Io>) {
         self.journal_forgotten(cx);
+        if self.committed < self.ready && self.ready <= self.disk.kept_up_to {
+            // The journal records no commit, because other servers may have given these seqs to other writes.
+            self.record_copy_start(cx);
+            self.commit_to(cx, self.ready);
+        }
         self.drop_order(cx, Seq(0));
         self.reset_log(Seq(0));
         self.sessions = Sessions::default();

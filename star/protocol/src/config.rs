@@ -260,6 +260,10 @@ pub enum Bug {
     AcknowledgedBelowMinimum,
     /// A removed member discards its uncommitted writes while the shard lacks copies.
     SecondCopyDiscarded,
+    /// A former member discards its uncommitted writes at the first reply of its catch-up, although the shard lacks copies.
+    CatchUpDropsSecondCopy,
+    /// A shard cannot resume from its second copy once a catch-up has begun to change that.
+    MixedCopyNotOffered,
     /// A member installs the leader's stamps but keeps its own after `from` as well.
     InstallKeepsOwnStamps,
     /// A read is answered without a look at the lease.
@@ -312,7 +316,7 @@ pub enum Bug {
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 35] = [
         Self::OlderSourceTaken,
         Self::AckBeforeDirty,
         Self::DirtyReadAtOnce,
@@ -323,6 +327,8 @@ impl Bug {
         Self::OrderedBelowMinimum,
         Self::AcknowledgedBelowMinimum,
         Self::SecondCopyDiscarded,
+        Self::CatchUpDropsSecondCopy,
+        Self::MixedCopyNotOffered,
         Self::InstallKeepsOwnStamps,
         Self::LeaseIgnored,
         Self::EarlyPromotion,

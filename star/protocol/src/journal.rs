@@ -292,6 +292,13 @@ impl Replica {
         self.write(cx, Change::FellBehind(seq), &[]);
     }
 
+    /// Sets and records [`Durability::kept_up_to`].
+    pub(crate) fn keep_up_to(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq) {
+        if std::mem::replace(&mut self.disk.kept_up_to, seq) != seq {
+            self.write(cx, Change::KeptUpTo(seq), &[]);
+        }
+    }
+
     pub(crate) fn journal_forgotten(&mut self, cx: &mut Context<'_, impl Io>) {
         self.write(cx, Change::OrderForgotten, &[]);
         self.disk.journaled.committed = Seq(0);

@@ -70,20 +70,23 @@ impl Replica {
         cx.shared.journal.is_in_doubt = true;
         let epoch = self.disk.journaled.taken_over;
         let founded = self.view.founded;
-        // The star cannot resume from a copy that was never completed.
-        let whole = self.ready >= self.copy.learner.goal();
-        let base = self.ready;
-        let ready = self.ready;
-        let committed = self.ready;
+        // The star cannot resume from a copy that was never completed. From a mixed one it can, with a possible loss.
+        let is_mixed = self.is_mixed() && !is_damaged && !cx.config.has_bug(Bug::MixedCopyNotOffered);
+        let whole = self.ready >= self.copy.learner.goal() && !is_mixed;
+        let ready = if is_mixed { self.last_kept() } else { self.ready };
+        let base = ready;
+        let committed = ready;
         let life = Incarnation(0);
         // Each write raises the highest version by at most one.
-        let highest_possible = Version(self.version_floor.round().0.saturating_add(ready.0));
+        let writes = if is_mixed { ready.max(self.copy.learner.goal()) } else { ready };
+        let highest_possible = Version(self.version_floor.round().0.saturating_add(writes.0));
         let version_floor = self.version_floor.max(highest_possible);
         let record = Note { cluster, life, founded, epoch, base, ready, committed, version_floor, whole };
         cx.store.note(self.star, &record);
         let (record, turn) = (Some(record), cx.shared.journal.turn);
+        let may_resume = whole || is_mixed;
         self.disk.recorded =
-            RecordedProgress { record, may_resume: whole, is_from_journal: true, turn, ..RecordedProgress::default() };
+            RecordedProgress { record, may_resume, is_from_journal: true, turn, ..RecordedProgress::default() };
     }
 
     /// Lowers a record of the journal's contents to the committed seq, after the writes beyond it were discarded.
@@ -114,7 +117,7 @@ impl Replica {
         let claim = |record: Note| Claim {
             log,
             whole: record.whole && !is_prefix,
-            damaged: record.whole && is_prefix,
+            damaged: if record.whole { is_prefix } else { self.is_journal_in_doubt() && self.is_mixed() },
             ..Claim::new(self.star, &record)
         };
         self.disk.recorded.record.map(claim)
@@ -164,7 +167,7 @@ impl Replica {
             let least = if self.disk.recorded.is_from_journal { self.committed } else { record.committed };
             let has_advanced = self.disk.log_repair.as_ref().is_some_and(|repair| repair.has_advanced);
             let has = |seq: Seq| (least..=record.committed).contains(&seq) || (has_advanced && seq <= record.committed);
-            let has = |seq: Seq| has(seq) && (seq <= self.ready || !self.disk.recorded.is_from_journal);
+            let has = |seq: Seq| has(seq) && (seq <= self.last_kept() || !self.disk.recorded.is_from_journal);
             (is_same_history || is_unknown)
                 && view.resumed.is_some_and(|from| has(from.seq) && from.epoch > record.epoch)
         };
@@ -189,6 +192,11 @@ impl Replica {
     /// request results are lost, so every retry by a client of that time is refused.
     pub(crate) fn resume(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let Some(mut record) = self.disk.recorded.record else { return };
+        let is_mixed = self.is_mixed();
+        self.keep_up_to(cx, Seq(0));
+        if is_mixed {
+            self.copy.learner.forget_position();
+        }
         let mut renumbering = Renumbering::default();
         if self.disk.recorded.is_from_journal {
             record.committed = view.resumed.map_or(record.committed, |from| from.seq.max(self.committed));
@@ -196,7 +204,7 @@ impl Replica {
             renumbering = self.renumber_recovered_tail(cx);
         }
         self.commit_to(cx, record.committed);
-        if self.disk.recorded.is_from_journal && !view.may_lack_writes {
+        if self.disk.recorded.is_from_journal && !view.may_lack_writes && !is_mixed {
             // The journal has every write, and with them the results of requests and the highest version.
             self.disk.recorded.may_resume = false;
             self.disk.recorded.is_complete = true;
@@ -232,6 +240,7 @@ impl Replica {
 
     /// Discards this server's order when the star resumes from another server's store: it may extend beyond the resume point.
     pub(crate) fn discard_unresumed_order(&mut self, cx: &mut Context<'_, impl Io>) {
+        self.keep_up_to(cx, Seq(0));
         self.leave(cx);
         self.forget_order(cx);
     }

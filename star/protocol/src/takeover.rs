@@ -139,6 +139,10 @@ impl Replica {
     fn review_copies(&mut self, cx: &mut Context<'_, impl Io>) {
         let was_short = self.copy_shortage.exists();
         self.copy_shortage.update(cx.now, cx.shared.cluster.as_deref(), &self.view);
+        // The removal of the last holder may lower the minimum.
+        if !self.copy_shortage.exists() && !self.view.members.is_empty() {
+            self.keep_up_to(cx, Seq(0));
+        }
         if was_short && !self.copy_shortage.exists() && self.installed && self.leads(cx.me()) {
             self.stamp_waiting(cx);
             self.advance(cx);
@@ -391,7 +395,8 @@ impl Replica {
     }
 
     /// Acts on a view in which this server is no member. While the shard lacks copies, the ready writes stay in the journal: another
-    /// origin may have acknowledged them, and this is their second copy. A catch-up or a view with enough holders discards them.
+    /// origin may have acknowledged them, and this is their second copy. A catch-up replaces them, and a view with enough holders
+    /// discards them.
     pub(crate) fn leave_view(&mut self, cx: &mut Context<'_, impl Io>) {
         if !cx.config.is_durable || !self.copy_shortage.exists() || cx.config.has_bug(Bug::SecondCopyDiscarded) {
             return self.leave(cx);

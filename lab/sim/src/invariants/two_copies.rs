@@ -1,7 +1,6 @@
 //! Two copies: an acknowledged write is on two servers, so that the loss of any one disk does not lose it.
 //!
 //! A copy that a fault has destroyed still counts, because that was the one lost disk. A copy that its server discards does not.
-//! A server that is fetching the shard again is exempt: a catch-up replaces its uncommitted writes.
 
 use star_core::{
     collections::Map,
@@ -43,6 +42,8 @@ impl TwoCopies {
         let holding = self.holdings.entry((star, server)).or_default();
         let before = *holding;
         let is_same = before.history == history;
+        let is_destroyed = |(_, seq): &(History, Seq)| before.last.1 < *seq && *seq <= before.counted;
+        let may_discard = may_discard || self.acknowledged.get(&star).is_some_and(is_destroyed);
         let discards = is_same && before.last.0 == life && glance.ready < before.last.1 && !may_discard;
         let counted = if is_same && !discards { before.counted.max(glance.ready) } else { glance.ready };
         *holding = Holding { history, last: (life, glance.ready), counted };

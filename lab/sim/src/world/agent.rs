@@ -146,7 +146,7 @@ impl<S: Subject> World<S> {
     /// Where copies are lost, people give them up in the end.
     fn store_facts(&self) -> StoreFacts {
         let is_lost = (self.settings.loses_copies && !self.settings.keeps_stores) || self.disasters.lossy > 0;
-        StoreFacts { lose_objects: self.healing && is_lost, ..StoreFacts::default() }
+        StoreFacts { lose_objects: self.healing && (is_lost || self.is_lost_disk_given_up()), ..StoreFacts::default() }
     }
 
     /// People tell the servers that run what they have given up.
@@ -373,7 +373,9 @@ impl<S: Subject> World<S> {
             let has_log =
                 |view: &View| *healing && view.holders().filter(has_end).any(|id| has_intact_post(state, id, view));
             let kept = |view| has_log(view) || servers.iter().enumerate().any(|(at, one)| one.is_copy(at, state, view));
-            settings.loses_copies || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
+            settings.loses_copies
+                || settings.loses_disk
+                || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
         };
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
         if matches!(outcome, CasOutcome::Done(_)) && after.rollback != before.1.rollback {

@@ -28,6 +28,10 @@ pub(crate) struct Page {
     first_write_answered: u64,
     /// The latest version that a server told a client of, and whether it was a delete.
     pub(crate) promised: (Version, bool),
+    /// The same for the replies to writes alone.
+    acknowledged: (Version, bool),
+    /// The number of deletes whose outcome is unknown.
+    open_deletes: u32,
 }
 
 const NEVER: u64 = u64::MAX;
@@ -35,11 +39,33 @@ const NEVER: u64 = u64::MAX;
 impl Default for Page {
     fn default() -> Self {
         let promised = (Version(0), false);
-        Self { first_write_called: NEVER, first_delete_called: NEVER, first_write_answered: NEVER, promised }
+        Self {
+            first_write_called: NEVER,
+            first_delete_called: NEVER,
+            first_write_answered: NEVER,
+            promised,
+            acknowledged: promised,
+            open_deletes: 0,
+        }
     }
 }
 
 impl Page {
+    /// Returns whether any write of the key was acknowledged.
+    pub(crate) fn is_acknowledged(&self) -> bool {
+        self.acknowledged.0 > Version(0)
+    }
+
+    /// Checks that the key has its last acknowledged write or a later one. `stored` is its version, if it exists.
+    pub(crate) fn check_acknowledged(&self, stored: Option<Version>) -> Result<(), String> {
+        let (version, is_delete) = self.acknowledged;
+        let may_be_absent = !self.is_acknowledged() || is_delete || self.open_deletes > 0;
+        if stored.map_or(may_be_absent, |stored| stored >= version) {
+            return Ok(());
+        }
+        Err(format!("version {version} was acknowledged, and the shard has {stored:?}"))
+    }
+
     /// Whether anybody ever asked for a delete.
     pub(crate) fn may_be_deleted(&self) -> bool {
         self.first_delete_called != NEVER
@@ -65,6 +91,7 @@ impl Book {
             let first =
                 if part.op == Op::Delete { &mut page.first_delete_called } else { &mut page.first_write_called };
             *first = now.min(*first);
+            page.open_deletes += u32::from(part.op == Op::Delete);
         }
     }
 
@@ -88,6 +115,9 @@ impl Book {
                 _ => continue,
             };
             let page = self.pages.entry(part.key.clone()).or_default();
+            if matches!(body, ResponseBody::Written { .. }) {
+                page.acknowledged = promised.max(page.acknowledged);
+            }
             if promised > page.promised {
                 page.promised = promised;
                 self.promises += 1;
@@ -107,6 +137,8 @@ impl Book {
             if let (Op::Write | Op::CompareAndSet, ResponseBody::Written { .. }) = (part.op, body) {
                 let page = self.pages.entry(part.key.clone()).or_default();
                 page.first_write_answered = now.min(page.first_write_answered);
+            } else if part.op == Op::Delete && !matches!(body, ResponseBody::Error(_)) {
+                self.pages.entry(part.key.clone()).or_default().open_deletes -= 1;
             }
         }
         match (asked, body) {

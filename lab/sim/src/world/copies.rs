@@ -6,20 +6,16 @@ use star_core::{
 };
 
 use super::{World, parcel::Sent};
-use crate::subject::Subject;
+use crate::subject::{Glance, Subject};
 
 impl<S: Subject> World<S> {
-    /// Checks a step that has sent `sent`. `is_control`: its input was a view or a lease.
-    pub(super) fn check_copies(
-        &mut self,
-        id: ServerId,
-        is_control: bool,
-        sent: &[Sent<S::Message>],
-    ) -> Result<(), String> {
-        let Self { settings, servers, clients, checks, disasters, .. } = self;
+    /// Checks a step that has sent `sent`.
+    pub(super) fn check_copies(&mut self, id: ServerId, sent: &[Sent<S::Message>]) -> Result<(), String> {
+        let has_all_servers = self.disasters.count == 0 && !self.is_lost_disk_given_up();
+        let Self { settings, servers, clients, checks, .. } = self;
         // A disaster removes servers, and differing files change the number of replicas.
         let has_three = settings.data_servers().min(settings.replicas.unwrap_or(usize::MAX)) >= 3;
-        let applies = settings.has_min_copies && has_three && !settings.files_differ && disasters.count == 0;
+        let applies = settings.has_min_copies && has_three && !settings.files_differ && has_all_servers;
         let server = &servers[usize::from(id.0)];
         let Some((node, replicas)) =
             server.node.as_ref().filter(|_| applies).and_then(|node| Some((node, node.as_star()?.replicas())))
@@ -27,11 +23,9 @@ impl<S: Subject> World<S> {
             return Ok(());
         };
         for (star, replica) in (0..).map(StarId).zip(replicas) {
-            let view = replica.view();
-            let catches_up = view.joining.contains(&id) || (view.learners.contains(&id) && !is_control);
-            // A holder replaces only writes that no client has observed. Without a journal there is no disk.
-            let may_discard = catches_up || settings.sync.is_none();
-            checks.two_copies.observe((star, id), server.life, &node.glance(star), may_discard)?;
+            let glance = Glance { ready: replica.last_kept(), ..node.glance(star) };
+            // Without a journal there is no disk.
+            checks.two_copies.observe((star, id), server.life, &glance, settings.sync.is_none())?;
         }
         for effect in sent {
             if let Sent::Answer { token, answer } = effect

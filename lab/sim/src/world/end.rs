@@ -83,6 +83,9 @@ pub struct Summary {
     /// How often a lost server came back with its data, and was refused.
     #[serde(default)]
     pub refused: u64,
+    /// How often the disk of a shard's only holder was destroyed.
+    #[serde(default)]
+    pub lost_disks: u64,
     /// What the clients of objects met.
     #[serde(default)]
     pub objects: ObjectCounts,
@@ -143,6 +146,7 @@ impl Summary {
         self.disasters += other.disasters;
         self.lossy_disasters += other.lossy_disasters;
         self.refused += other.refused;
+        self.lost_disks += other.lost_disks;
         self.objects.add(&other.objects);
         self.messages += other.messages;
         self.lost += other.lost;
@@ -169,13 +173,19 @@ impl<S: Subject> World<S> {
     }
 
     fn run_to_the_end(&mut self) -> Result<Summary, String> {
-        while self.steps < self.settings.steps && self.now < self.settings.time_max && self.next()? {}
+        while self.steps < self.settings.steps && self.now < self.settings.time_max && self.next()? {
+            if let Some(id) = self.lost_disk {
+                self.give_up_lost_disk(id)?;
+            }
+        }
         for _ in 0..self.settings.disasters {
             self.cause_disaster();
             let (steps, time) = (self.steps + self.settings.steps, self.now + self.settings.time_max);
             while self.steps < steps && self.now < time && self.next()? {}
         }
-        self.heal_and_check()?;
+        if self.lost_disk.is_none() {
+            self.heal_and_check()?;
+        }
         let objects = self.finish_objects();
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
         let judged = if self.is_over || self.disasters.lossy > 0 { Judged::default() } else { self.judge()? };
@@ -204,6 +214,7 @@ impl<S: Subject> World<S> {
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,
             refused: self.disasters.refused,
+            lost_disks: self.lost_disk.is_some().into(),
             objects,
             messages: self.network.sent,
             lost: self.network.lost,

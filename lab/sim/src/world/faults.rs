@@ -457,7 +457,9 @@ impl<S: Subject> World<S> {
     }
 
     fn must_not_start(&self, id: ServerId) -> bool {
-        (self.plane.has_lost_memory() && !self.knows_better(id)) || self.is_not_replaced_yet(id)
+        (self.plane.has_lost_memory() && !self.knows_better(id))
+            || self.is_not_replaced_yet(id)
+            || self.lost_disk == Some(id)
     }
 
     /// Whether a server that starts finds a later state in its journal than the control plane shows.

@@ -15,6 +15,7 @@ mod end;
 pub mod faults;
 mod foundations;
 mod loss;
+mod lost_disk;
 mod moves;
 mod network;
 mod objects;
@@ -119,6 +120,8 @@ pub struct World<S: Subject> {
     /// Whether a machine has failed whose server acknowledged before it synced.
     has_failed_machines: bool,
     disasters: Disasters,
+    /// The server whose disk was destroyed while it was a shard's only holder.
+    lost_disk: Option<ServerId>,
     objects: Option<Objects>,
     replicas: Option<Replicas>,
 }
@@ -237,6 +240,7 @@ impl<S: Subject> World<S> {
             logs_repaired: 0,
             has_failed_machines: false,
             disasters: Disasters::default(),
+            lost_disk: None,
             objects: Objects::new(seed, &settings),
             replicas: Replicas::new(seed, &settings),
             settings,

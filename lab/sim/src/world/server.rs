@@ -312,10 +312,9 @@ impl<S: Subject> World<S> {
             let Some(input) = self.input(id, arrival) else { continue };
             self.steps += 1;
             let node = self.servers[at].node.as_mut().ok_or("a server that is gone takes a turn")?;
-            let is_control = matches!(input, Input::Control(_));
             let sent = effects.sent().len();
             node.step(now, input, &mut effects);
-            self.check_copies(id, is_control, &effects.sent()[sent..])?;
+            self.check_copies(id, &effects.sent()[sent..])?;
             self.record_expiry_times(id);
         }
         let sent = effects.sent().len();
@@ -342,7 +341,7 @@ impl<S: Subject> World<S> {
                 server.disk.resolve_missing_tail();
             }
         }
-        self.check_copies(id, false, &effects.sent()[sent..])?;
+        self.check_copies(id, &effects.sent()[sent..])?;
         self.dispatch(id, &mut effects)?;
         self.effects = effects;
         let server = &mut self.servers[at];
@@ -353,9 +352,12 @@ impl<S: Subject> World<S> {
         }
         self.sync(id);
         self.lease_is_held(id)?;
+        if self.is_lost_disk_given_up() {
+            return self.servers[at].node.as_ref().map_or(Ok(()), S::check);
+        }
         // These run first, because they find the writes that a recovery has renumbered. A failure of the objects is more specific.
         let checked = self.checks.after_turn(&self.servers, &self.book, &self.foundations, self.now, id);
-        self.check_objects(id).and(checked)
+        self.check_objects(id).and(checked).inspect(|()| self.maybe_lose_disk(id))
     }
 
     /// A server that counts on its lease has it: as long as its clock is within the margin, it stops first.

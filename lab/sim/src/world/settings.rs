@@ -40,6 +40,8 @@ pub struct Settings {
     pub has_witness: bool,
     /// Whether the minimum of copies is automatic. Otherwise it is 1, so that shards also continue on one server.
     pub has_min_copies: bool,
+    /// Whether the disk of a shard's only holder is destroyed at some moment.
+    pub loses_disk: bool,
     /// Inputs that the protocol takes until everything is healed and the end begins.
     pub steps: u64,
     /// How long the world runs until then at most.
@@ -242,6 +244,7 @@ impl Settings {
             files_differ: false,
             has_witness: false,
             has_min_copies: false,
+            loses_disk: false,
             steps: 4_000,
             time_max: 60 * SECOND,
             delay: (random.between(10_000, 100_000), delay_max),

@@ -162,11 +162,22 @@ struct Store<'a> {
     claim: &'a Claim,
     /// It is certain which life wrote it.
     is_credible: bool,
+    /// Its last write that may have been acknowledged.
+    last: Seq,
 }
 
 fn stores<'a>(state: &'a ClusterState, view: &View) -> Vec<Store<'a>> {
     let mut stores = told(state, view);
     stores.retain(|Store { claim, .. }| claim.whole || claim.damaged);
+    // A removed member keeps its uncommitted writes. They must not outrank the writes to which a later view has given their seqs.
+    let epochs: Vec<Epoch> = stores.iter().filter(|_| state.min_copies > 1).map(|store| store.claim.epoch).collect();
+    for Store { id, claim, last, .. } in &mut stores {
+        let was_member = |epoch: Epoch| view.past.iter().any(|past| past.epoch == epoch && past.members.contains(id));
+        if let Some(log) = claim.log.filter(|_| epochs.iter().any(|epoch| *epoch > claim.epoch && !was_member(*epoch)))
+        {
+            *last = log.committed;
+        }
+    }
     stores
 }
 
@@ -174,7 +185,8 @@ fn stores<'a>(state: &'a ClusterState, view: &View) -> Vec<Store<'a>> {
 fn told<'a>(state: &'a ClusterState, view: &View) -> Vec<Store<'a>> {
     let servers = state.servers.iter().filter(|server| server.standing != Standing::Removed);
     let all = servers.flat_map(|server| {
-        let store = |is_credible| move |claim| Store { id: server.id, claim, is_credible };
+        let store =
+            |is_credible| move |claim: &'a Claim| Store { id: server.id, claim, is_credible, last: claim.committed };
         server.claims.iter().map(store(true)).chain(server.doubtful.iter().map(store(false)))
     });
     all.filter(|Store { claim, .. }| claim.may_be_of(view)).collect()
@@ -212,11 +224,11 @@ where
 {
     // After a star has gone on with a store, seqs after that are given again: older ones do not compare.
     let since = view.resumed.map_or(Epoch(0), |resumed| resumed.epoch);
-    stores.max_by_key(|Store { id, claim, is_credible }| {
+    stores.max_by_key(|Store { id, claim, is_credible, last }| {
         let is_present = claim.epoch >= since;
         let is_sound = (*is_credible, !claim.damaged);
         // Of a store that is of no one moment any object may be old.
         let is_latest = (view.last_holders.contains(id) || before.contains(id)) && claim.is_exact();
-        (is_present, is_latest, claim.committed, is_sound, alive.contains(id), claim.epoch, Reverse(*id))
+        (is_present, is_latest, *last, is_sound, alive.contains(id), claim.epoch, Reverse(*id))
     })
 }

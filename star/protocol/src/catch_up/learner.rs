@@ -37,6 +37,8 @@ pub(crate) struct Learner {
     skipped: Skipped,
     /// Whether an object that this server had offered was not there. It then offers none any more.
     offers_nothing: bool,
+    /// Parts that the position includes, and that are applied together with the next one.
+    staged: Vec<Part>,
 }
 
 /// The state from which a learner chooses its requests. Only the speed of a catch-up depends on it, never its result.
@@ -120,6 +122,9 @@ impl Learner {
     pub(super) fn on_view<S>(&mut self, facts: &Facts<'_, S>) {
         let serves = facts.view.serves(facts.config.me);
         self.catch_up.restart(serves);
+        if !self.take_staged().is_empty() {
+            self.return_to_committed();
+        }
         self.offers_nothing &= !serves;
         self.transfer.asks_leader = false;
         self.transfer.large_part = None;
@@ -133,6 +138,20 @@ impl Learner {
         }
     }
 
+    /// Holds a part back in memory.
+    pub(super) fn stage(&mut self, part: Part) {
+        self.staged.push(part);
+    }
+
+    pub(super) fn take_staged(&mut self) -> Vec<Part> {
+        std::mem::take(&mut self.staged)
+    }
+
+    /// Continues at the replica's committed seq, as after a restart.
+    pub(super) fn return_to_committed(&mut self) {
+        self.catch_up.since = None;
+    }
+
     /// Keeps only the goal, at the end of a replay.
     pub(crate) fn end_replay(&mut self) {
         self.catch_up = self.catch_up.after_restart();
@@ -141,6 +160,7 @@ impl Learner {
     /// Forgets the position and the goal.
     pub(crate) fn forget_position(&mut self) {
         self.catch_up.reset();
+        self.staged.clear();
         self.transfer = Transfer::default();
         self.skipped = Skipped::Nothing;
     }

@@ -70,6 +70,8 @@ pub(super) enum Change<'a> {
     ReadyByReference(#[serde(with = "StampFormat")] Stamp, StoredWrite<'a>, ValueRef),
     /// A catch-up reply was applied, and some of its values are in the value log. Only the others follow the record.
     CopiedByReference(StoredPart, CopiedValues),
+    /// The catch-up that follows keeps each acknowledged write up to this seq, or replaces it with a later one. 0 ends that.
+    KeptUpTo(Seq),
 }
 
 impl Change<'_> {
@@ -91,7 +93,10 @@ impl Record<'_> {
         const COUNTER_MAX: u64 = 1 << 62;
         match self {
             Self::Run(Incarnation(counter))
-            | Self::Star(_, Change::FellBehind(Seq(counter)) | Change::Exact(Seq(counter))) => *counter <= COUNTER_MAX,
+            | Self::Star(
+                _,
+                Change::FellBehind(Seq(counter)) | Change::Exact(Seq(counter)) | Change::KeptUpTo(Seq(counter)),
+            ) => *counter <= COUNTER_MAX,
             Self::Star(_, Change::State(state)) => state.committed.0 <= COUNTER_MAX,
             Self::Positions(incarnation, positions) => {
                 let counters = positions.iter().flat_map(|one| [one.records, one.end.ready.0, one.end.committed.0]);

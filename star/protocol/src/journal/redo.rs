@@ -42,6 +42,7 @@ impl Replica {
                     cx.shared.counters.no_space += 1;
                 }
             }
+            Change::KeptUpTo(seq) => self.disk.kept_up_to = seq,
             Change::Exact(seq) => self.now_exact(cx, seq),
             Change::Snapshot(_) | Change::Detached | Change::Superseded { .. } => {}
             Change::State(state) => self.redo_state(cx, *state),

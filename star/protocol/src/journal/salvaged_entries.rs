@@ -168,6 +168,7 @@ impl Collector {
             | Change::Copied(_)
             | Change::CopiedByReference(..)
             | Change::Exact(_)
+            | Change::KeptUpTo(_)
             | Change::State(_)
             | Change::Detached => self.unplaced.clear(),
         }

@@ -127,8 +127,10 @@ impl<S: Store> StarNode<S> {
             let write = replica.buffer.get(&stamp.write).filter(|_| stamp.is_remembered());
             state.ready(cx.store, star, stamp, write);
         }
+        if replica.disk.kept_up_to > Seq(0) {
+            state.add(&Record::Star(star, Change::KeptUpTo(replica.disk.kept_up_to)), &[]);
+        }
         // An epoch that is recorded twice means that the replica held all writes that preceded it.
-
         let taken_over = replica.taken_over();
         for epoch in [taken_over, taken_over, replica.view.epoch] {
             state.add(&Record::Star(star, Change::epoch(epoch, &replica.view)), &[]);

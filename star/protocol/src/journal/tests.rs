@@ -5,6 +5,7 @@ mod full_store;
 mod invariants;
 mod recovered_tail;
 mod repair;
+mod second_copy;
 
 use bytes::Bytes;
 use star_core::{

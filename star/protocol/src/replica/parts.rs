@@ -83,6 +83,8 @@ pub(crate) struct Durability {
     pub(crate) value_repairs: ValueRepairs,
     /// It joins again, and what its journal has after what was committed may not be in the order.
     pub(crate) has_old_tail: bool,
+    /// The `ready` of this copy when a catch-up began to change it in a view that lacks copies. Otherwise 0.
+    pub(crate) kept_up_to: Seq,
     /// The progress record in this server's store.
     pub(crate) recorded: RecordedProgress,
 }

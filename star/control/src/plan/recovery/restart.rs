@@ -78,12 +78,27 @@ pub fn register_restarted_with_logs(
             lead_by_one_that_serves(&mut next, star, &led);
         }
     }
+    rejoin_as_learners(state, &mut next);
     // All these steps together count as one change of each view.
     for (view, old) in next.stars.iter_mut().zip(&state.stars) {
         view.epoch = view.epoch.min(old.epoch.next());
     }
     let has_holder = |view: &View| view.holders().any(|one| one == id || running.contains(&one));
     Some((remembering_last_holders(state, chronicled(state, next), has_holder), id))
+}
+
+/// Makes learners of the holders that would have to join again in a view that lacks copies. A joining member drops its uncommitted writes
+/// when it installs the view, and they may be the second copy of acknowledged writes. A learner keeps them until it has replaced them.
+fn rejoin_as_learners(before: &ClusterState, next: &mut ClusterState) {
+    for (star, old) in before.stars.iter().enumerate() {
+        if !next.lacks_copies(&next.stars[star]) {
+            continue;
+        }
+        let view = &mut next.stars[star];
+        view.learners.extend(view.joining.extract_if(.., |id| old.holders().any(|holder| holder == *id)));
+        view.learners.sort();
+        view.members.retain(|id| !view.learners.contains(id));
+    }
 }
 
 /// Returns whether a server is in a star's view, as a member or a learner.
@@ -147,6 +162,19 @@ mod tests {
         state.servers[1].returning = Some(star_core::view::Returning::default());
         assert_eq!(withdraw_published_logs(&state, ServerId(0)), None);
         assert_eq!(withdraw_published_logs(&state, ServerId(1)), Some(three_members()));
+    }
+
+    #[test]
+    fn the_second_holder_of_a_shard_at_its_minimum_restarts_as_a_learner() {
+        let restart = |state: &ClusterState| {
+            let alive = BTreeSet::from([ServerId(1)]);
+            register_restarted(state, &record("a", 2), &alive).expect("a known server").0.stars.remove(0)
+        };
+        let mut state = ClusterState { min_copies: 2, ..three_members() };
+        assert_eq!(restart(&state).joining, [ServerId(0)]);
+        state.stars[0].members.pop();
+        let view = restart(&state);
+        assert_eq!((view.members, view.joining, view.learners), (vec![ServerId(1)], vec![], vec![ServerId(0)]));
     }
 
     #[test]

@@ -67,6 +67,19 @@ fn a_star_resumes_without_the_writes_that_its_last_holder_has_truncated() {
 }
 
 #[test]
+fn the_kept_writes_of_an_earlier_member_do_not_outrank_a_later_log() {
+    let mut state = ClusterState { min_copies: 2, ..lost(None) };
+    state.servers[0].held.clear();
+    state.stars[0].last_holders.clear();
+    report(&mut state, A, log(2, 90, 40));
+    report(&mut state, B, log(4, 50, 48));
+    assert_eq!(planned(&state).stars[0].leader, B);
+    // Nothing was committed in an epoch that a member has not taken over.
+    state.stars[0].past = vec![star_core::view::Past { epoch: Epoch(4), members: vec![A, B] }];
+    assert_eq!(planned(&state).stars[0].leader, A);
+}
+
+#[test]
 fn a_resumption_that_the_journal_never_recorded_still_sets_the_goal() {
     let mut state = lost(Some(log(2, 46, 46)));
     state.stars[0].resumed = Some(Resumed { epoch: Epoch(7), seq: Seq(50) });

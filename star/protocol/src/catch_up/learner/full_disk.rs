@@ -68,11 +68,14 @@ impl Learner {
         if !lacks_space || !self.is_scanning() {
             return Decision::Restart;
         }
+        // An outdated object may be the second copy of its key's last acknowledged write.
+        let keeps_outdated = facts.shared.cluster.as_ref().is_some_and(|cluster| cluster.lacks_copies(facts.view));
         for changed in &mut part.changes.objects {
-            let local = facts.store.look_up(&changed.key).0;
-            let same = changed.object.take().filter(|object| Some(object.version) == local);
+            let both = changed.object.take().zip(facts.store.look_up(&changed.key).0);
             changed.object =
-                same.map(|object| ChangedObject { modified: Modified::NONE, content: Content::Kept, ..object });
+                both.filter(|(object, local)| object.version == *local || keeps_outdated).map(|(object, version)| {
+                    ChangedObject { version, modified: Modified::NONE, content: Content::Kept, ..object }
+                });
         }
         let skipped_bytes = std::mem::take(&mut part.values).len();
         Decision::ApplyRemovals(part, skipped_bytes)

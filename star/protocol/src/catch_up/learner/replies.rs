@@ -56,6 +56,14 @@ pub(crate) struct Step {
     pub(crate) committed: Seq,
 }
 
+impl Step {
+    /// Returns whether the step ends at `seq` or later, or with the source's last write. `None` during a scan.
+    pub(crate) fn follows_up_to(&self, seq: Seq) -> Option<bool> {
+        let (Kind::LastChanges, Since::Writes { after, .. }) = (self.kind, &self.next) else { return None };
+        Some(*after >= seq.min(self.committed))
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// A part of the scan, with its number of objects, and the size of the values that the store lacked.

@@ -26,7 +26,11 @@ impl EarlierChanges {
         match change {
             Change::Ready(stamp, head) => self.add_write(stamp, head.as_ref(), retention),
             Change::ReadyByReference(stamp, head, _) => self.add_write(stamp, Some(head), retention),
-            Change::Epoch { .. } | Change::Committed(_) | Change::Snapshot(_) | Change::Superseded { .. } => {}
+            Change::Epoch { .. }
+            | Change::Committed(_)
+            | Change::Snapshot(_)
+            | Change::Superseded { .. }
+            | Change::KeptUpTo(_) => {}
             // The others change objects or seqs without a write.
             _ => *self = Self::default(),
         }

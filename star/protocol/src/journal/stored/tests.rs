@@ -112,6 +112,7 @@ fn records_of_the_server_and_of_a_star_match_the_checked_in_bytes() {
         ("snapshot", Change::Snapshot(SnapshotId { run: Incarnation(8), turn: 9 })),
         ("detached", Change::Detached),
         ("superseded", Change::Superseded { epoch: Epoch(1), committed: Seq(2) }),
+        ("kept_up_to", Change::KeptUpTo(Seq(4))),
         ("state", Change::State(Box::new(state))),
         ("ready_by_reference", Change::ReadyByReference(written, (&head).into(), reference())),
     ];

@@ -8,7 +8,7 @@ const STAR: StarId = StarId(0);
 const GENERATION: u32 = 1024;
 
 /// Returns the journal of server c, in which the write of "k" is committed and that of "tail" is not. Both have version 1.
-fn log_with_a_tail() -> Vec<Vec<u8>> {
+pub(super) fn log_with_a_tail() -> Vec<Vec<u8>> {
     let ack = |from| {
         let body = Body::Ack { ready: Seq(1), hurry: false };
         let message = Message { star: STAR, epoch: Epoch(1), body, tail: Bytes::new() };
