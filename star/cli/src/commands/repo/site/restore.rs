@@ -67,6 +67,10 @@ pub(crate) async fn restore(
 
     let mut added = 0;
     if let Some(admin) = &admin {
+        // `star repo site` omits the automatic key if it may be revoked. The start has then generated its successor.
+        let (_, present) = Box::pin(retry(STALL_MAX, async || admin.read().await)).await?;
+        let has_automatic = present.keys.iter().any(|key| key.name == SingleSite::KEY_NAME);
+        keyring.keys.retain(|key| key.name != SingleSite::KEY_NAME || !has_automatic || import::has_key(&present, key));
         added = Box::pin(retry(STALL_MAX, async || restore_keys(admin, &site, &keyring, dry_run).await)).await?;
     }
     // Keys that an interrupted attempt has added are listed too, because it may not have shown them.
@@ -209,8 +213,7 @@ async fn restore_keys(admin: &Admin<'_>, site: &Site, saved: &Keyring, dry_run: 
 fn missing_keys(revision: Revision, present: &Keyring, saved: &Keyring) -> Result<usize, String> {
     // `star s3 --single` adds this key at its start.
     let is_automatic = |key: &KeyRecord| key.name == SingleSite::KEY_NAME;
-    let is_other =
-        |key: &&KeyRecord| !import::has_key(saved, key) && (!is_automatic(key) || saved.keys.iter().any(is_automatic));
+    let is_other = |key: &&KeyRecord| !import::has_key(saved, key) && !is_automatic(key);
     let others: Vec<_> = present.keys.iter().filter(is_other).map(|key| key.name.as_str()).collect();
     if !others.is_empty() {
         return Err(format!("has other client keys: {}", others.join(" ")));
