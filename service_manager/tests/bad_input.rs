@@ -260,7 +260,8 @@ fn messages_that_are_wrong_leave_the_connection_open() {
         "it comes back as the same"
     );
     let deep_key = [br#"{"type":"GET","key":"#.as_slice(), &nested, b"}"].concat();
-    expect(&wire.ask_bytes(&deep_key), "code", "BAD_REQUEST").expect("a key that is no string is refused");
+    expect(&wire.ask_bytes(&deep_key), "code", "TOO_LARGE").expect("other nesting is refused before it is parsed");
+    expect(&wire.ask(&json!({"type": "GET", "key": [[[]]]})), "code", "BAD_REQUEST").expect("a key must be a string");
     let set = json!({"type": "SET", "key": "k", "value": 1});
     expect(&ask_until_done(&mut wire, &set), "status", "OK").expect("it goes on");
     let long = json!({"type": "SET", "key": "k".repeat(1025), "value": 1});
