@@ -50,7 +50,7 @@ async fn where_older_data_can_return_there_is_no_lease_on_redis() {
         match RedisPlane::new(options).expect("a plane").acquire("s", HOLDER, TTL_MAX).await {
             Ok(_) => assert!(is_safe, "{settings}"),
             Err(refused) => {
-                assert!(!is_safe && refused.to_string().contains("appendfsync always"), "{settings}: {refused}")
+                assert!(!is_safe && refused.to_string().contains("appendfsync always"), "{settings}: {refused}");
             }
         }
     }
