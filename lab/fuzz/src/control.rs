@@ -70,12 +70,16 @@ pub(crate) fn messages(input: &[u8]) -> bool {
 
 pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
     let calls = CALLS.map(|call| postcard_of(&Envelope::Client(serde_json::from_str(call).expect(call))));
-    let vote = r#""vote":{"leader_id":{"term":1,"node_id":1},"committed":true}"#;
-    let meta = r#""meta":{"last_membership":{"membership":{"configs":[],"nodes":{}}},"snapshot_id":"s"}"#;
+    let vote = r#"{"leader_id":{"term":1,"node_id":1},"committed":true}"#;
+    // Requests with lists are decoded as tuples.
+    let members = r#"{"sets":[[1]],"sites":[[1,{"name":"a","addr":"host:1"}]]}"#;
+    let log_id = |index: u64| format!(r#"{{"leader_id":{{"term":1,"node_id":1}},"index":{index}}}"#);
+    let command = r#"{"stamp":{"at":5},"command":"Leases"}"#;
+    let entries = format!(r#"[[{},{{"Membership":{members}}}],[{},{{"Normal":{command}}}]]"#, log_id(1), log_id(2));
     let asks = [
-        format!(r#"{{"Vote":{{{vote}}}}}"#),
-        format!(r#"{{"Append":{{{vote},"entries":{ENTRIES}}}}}"#),
-        format!(r#"{{"Snapshot":{{{vote},{meta},"offset":0,"data":[1],"done":true}}}}"#),
+        format!(r#"{{"Vote":{{"vote":{vote}}}}}"#),
+        format!(r#"{{"Append":[{vote},null,{entries},null]}}"#),
+        format!(r#"{{"Snapshot":[{vote},null,[null,{members}],"s",0,[1],true]}}"#),
     ];
     let mut seeds = asks.map(|ask| seed::<MemberCall<Types>>(&format!(r#"{{"plane":1,"to":2,"ask":{ask}}}"#))).to_vec();
     seeds.extend([
