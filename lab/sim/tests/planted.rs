@@ -206,7 +206,7 @@ const DROP_SCRIPTS: [DropBug; 5] = [
 const RING_SCRIPTS: [Ring; 2] = [Ring::OldEpochForwarded, Ring::StampsNotRepeated];
 
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
-const OBJECT_SCRIPTS: [Object; 8] = [
+const OBJECT_SCRIPTS: [Object; 10] = [
     Object::EarlierTimesIgnored,
     Object::FenceIgnored,
     Object::ReferencesNotRechecked,
@@ -215,6 +215,8 @@ const OBJECT_SCRIPTS: [Object; 8] = [
     Object::ReadNotPostponed,
     Object::UncommittedDeadlineIgnored,
     Object::DeadlineWithoutMajority,
+    Object::OnlyMembersClocks,
+    Object::JumpFollowed,
 ];
 
 /// Those that hardly any seed shows; `star_protocol::journal` and `star/control/tests/first_lease.rs` have their histories as tests.
