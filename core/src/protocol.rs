@@ -85,10 +85,12 @@ pub const IDLE_TICK: Duration = Duration::from_millis(250);
 /// What a driver has measured of its own thread and its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Whether the thread ran, or waited for a CPU, for most of the time.
+    /// Whether the thread's turns took most of the time.
     pub is_busy: bool,
-    /// The shortest round-trip time of each link. It is measured only while the thread is busy.
+    /// The shortest round-trip time of each link.
     pub round_trips: Vec<(ServerId, Duration)>,
+    /// An estimate of the rate at which this server can send to its peers. It is `None` unless the network has recently limited a link.
+    pub send_bytes_per_second: Option<u64>,
 }
 
 impl Load {

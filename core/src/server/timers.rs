@@ -67,7 +67,7 @@ pub(super) async fn tick<P: Protocol + 'static>(
             pressure.late += late;
             if pressure.tick(shared.clock.now(), SchedTimes::of_this_thread) {
                 let round_trips = if pressure.is_busy { io.round_trips() } else { Vec::new() };
-                protocol.observe_load(&Load { is_busy: pressure.is_busy, round_trips });
+                protocol.observe_load(&Load { is_busy: pressure.is_busy, round_trips, send_bytes_per_second: None });
             }
             if protocol.uses_ring() {
                 io.record_ring_time(TICK + late);
