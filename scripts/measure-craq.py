@@ -24,7 +24,6 @@ from typing import Any
 LIMITS = {
     "1ms": "--apart --link-delay 1ms",
     "0.25ms": "--apart --link-delay 0.25ms",
-    "quota": "--cpu-quota 12%",
     "core": "",
 }
 # The columns, with the start of the row's name in the JSON.
@@ -70,7 +69,6 @@ def figures(cells: list[Cell], report: str, servers: int, row: str) -> dict[str,
         "Throughput: Star divided by CRAQ": ratio(report, servers, row) + (f", {errors} errors" if errors else ""),
         "Messages between servers per operation: Star / CRAQ": both("server_messages_per_op"),
         "System calls per operation: Star / CRAQ": both("system_calls_per_op"),
-        "Star's time on the ring": count(star, "ring_share", ".0%"),
         "The delay's share of the load generator's core: Star / CRAQ": both("delay_cpu_share", ".0%"),
     }
 

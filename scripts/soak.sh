@@ -176,7 +176,7 @@ steps() {
         echo "sim/$mode/mixed simulate 2000 --mode $mode --mixed"
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
-        echo "sim/$mode/ring simulate 400 --mode $mode --ring --busy --late --objects"
+        echo "sim/$mode/ring simulate 400 --mode $mode --ring --late --objects"
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
     done
@@ -184,7 +184,6 @@ steps() {
 sim/churn/soon simulate 400 --mode churn --soon --objects
 sim/loss/soon simulate 400 --mode loss --soon --objects
 sim/kills/soon simulate 700 --mode kills --soon --objects
-sim/churn/busy simulate 400 --mode churn --busy --objects
 sim/churn/late simulate 400 --mode churn --late --objects
 sim/churn/joins simulate 400 --mode churn --restart-joins --objects
 sim/kills/joins simulate 400 --mode kills --restart-joins

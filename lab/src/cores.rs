@@ -27,11 +27,6 @@ impl Cores {
         (servers.count() > 0).then_some(Self { servers, load })
     }
 
-    /// Returns the number of cores that the servers share.
-    pub(crate) fn server_count(&self) -> u32 {
-        self.servers.count()
-    }
-
     /// Pins this thread to the servers' cores. Processes that it starts inherit them.
     pub(crate) fn pin_to_server_cores(&self) {
         let _ = sched_setaffinity(None, &self.servers);

@@ -8,7 +8,6 @@ mod daemon;
 mod keys;
 mod network;
 mod peers;
-mod quota;
 
 use std::process::ExitCode;
 

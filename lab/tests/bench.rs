@@ -1,12 +1,7 @@
 //! `star bench` and `star check`: what is measured is recorded, and what is recorded is judged.
 
 use serde_json::Value;
-use star_core::{
-    message::{Local, Response, ResponseBody, Wire, frame::FrameKind},
-    metrics::RequestMetrics,
-    network::{ClientOptions, TcpClient},
-};
-use star_test_support::{Cluster, Place, Run, block_on, wait_until};
+use star_test_support::{Cluster, Place, Run};
 
 const SHORT: [&str; 8] = ["--seconds", "0.5", "--clients", "6", "--keys", "40", "--read-share", "0.6"];
 
@@ -48,27 +43,12 @@ fn a_load_on_a_cluster_of_its_own_is_linearizable() {
 }
 
 #[test]
-fn a_load_that_takes_the_ring_is_linearizable_with_schedstat() {
+fn a_load_of_many_writers_on_five_servers_is_linearizable() {
     let place = Place::new(5).without_journals();
     let _cluster = Cluster::serve(&place);
     let load = ["bench", "--seconds", "1", "--clients", "64", "--read-share", "0.2", "--history", "h.jsonl"];
-    wait_until("every server has used the ring", || {
-        place.run(&load).expect(0);
-        place.run(&["check", "h.jsonl"]).expect(0);
-        place.addrs.iter().all(|addr| ring_ms(addr) > 0)
-    });
-}
-
-fn ring_ms(addr: &str) -> u64 {
-    let mut header = Vec::new();
-    Local::Metrics { history_since_s: u64::MAX }.encode_header(&mut header);
-    let client = TcpClient::new(addr.to_owned(), ClientOptions::default());
-    let (_, header, tail) =
-        block_on(client.exchange(FrameKind::Local, &header, Vec::new().into())).expect("a response");
-    let ResponseBody::Status(text) = Response::decode(&header, tail).expect("it decodes").body else {
-        panic!("no metrics")
-    };
-    serde_json::from_str::<RequestMetrics>(&text).expect("JSON").ring_ms
+    place.run(&load).expect(0);
+    place.run(&["check", "h.jsonl"]).expect(0);
 }
 
 /// Adds a read of the very first version of a key, called after everything else.

@@ -65,7 +65,6 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
     for cell in cells {
         let counts = &cell["counts"][0];
         assert_eq!(cell["reports"][0]["errors"], 0, "{cell}");
-        assert_eq!(counts["ring_share"].is_number(), cell["system"] == "star", "{cell}");
         assert_eq!(counts["system_calls_per_op"].as_f64() > Some(0.0), counts_calls, "{cell}");
         let messages = counts["server_messages_per_op"].as_f64().expect("a count");
         if cell["row"] == "SET, 1 client" {
@@ -75,7 +74,7 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
         }
     }
     let table = report(&place, "table.md");
-    assert!(table.contains(" calls, ring ") && table.contains(" calls, single"), "{table}");
+    assert!(table.contains(" calls, leader") && table.contains(" calls, single"), "{table}");
     assert!(table.contains("(one round), nearest / single"), "{table}");
 }
 
@@ -269,39 +268,6 @@ fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
         let write = &cells[system]["reports"][0]["write"];
         assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
     }
-}
-
-#[test]
-fn quotas_bound_the_cpu_time_of_each_server_or_say_what_they_need() {
-    let place = Place::new(1).with_default_lease();
-    let load = [
-        "--rows",
-        "SET, 256",
-        "--rows",
-        "SET, 1 client",
-        "--systems",
-        "star,craq",
-        "--cpu-quota",
-        "5%",
-        "--seconds",
-        "1",
-    ];
-    let mut run = star(place.path(), &[&["compare", "--rounds", "1", "--json"], &load[..]].concat());
-    let run = Run::of(&run.output().expect("the program runs"));
-    if run.stderr.contains("--cpu-quota needs root") {
-        // Not every machine lets a test create cgroups.
-        assert!(run.stderr.contains("/sys/fs/cgroup") || run.stderr.contains("in no cgroup"), "{run:#?}");
-        run.expect(1);
-        return;
-    }
-    let run = run.expect(0);
-    for cell in run.json().as_array().expect("cells") {
-        let report = &cell["reports"][0];
-        let figure = |figure: &serde_json::Value| figure.as_f64().expect("a number");
-        let share = figure(&report["busiest_cpu_us_per_op"]) * figure(&report["write"]["ops_per_s"]) / 1e6;
-        assert!(share > 0.0 && share < 0.08, "{share}: {cell}");
-    }
-    assert!(!run.stderr.contains("cannot remove"), "{run:#?}");
 }
 
 #[test]

@@ -37,8 +37,6 @@ pub struct Campaign {
     pub damage: bool,
     /// Whether all worlds have damage, and most of it is holes in snapshots.
     pub holes: bool,
-    /// Whether servers are short of CPU time, so that they let turns linger.
-    pub busy: bool,
     /// Whether there are at least three servers, which often send their batches along a ring.
     pub ring: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
@@ -214,7 +212,6 @@ impl Campaign {
             holes: draw(10) && journals && self.damage || self.holes,
             backups: draw(10) && journals || self.backups,
             cold_keys: draw(45) && journals || self.cold_keys,
-            busy: draw(30) || self.busy,
             ring: draw(35) || self.ring,
             late: draw(30) || self.late,
             restart_joins: draw(20) || self.restart_joins,
@@ -244,7 +241,7 @@ impl Campaign {
                 settings.with_churn(&mut random).with_slow_links(&mut random)
             }
         };
-        (settings.busy, settings.late) = (self.busy, self.late);
+        settings.late = self.late;
         if self.journals {
             settings = settings.with_journals(&mut random);
             (settings.backups, settings.syncs_soon, subject.is_durable) = (self.backups, self.soon, true);
@@ -360,7 +357,6 @@ impl Campaign {
             (self.holes, " --holes"),
             (self.soon, " --soon"),
             (self.backups, " --backups"),
-            (self.busy, " --busy"),
             (self.ring, " --ring"),
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),

@@ -34,7 +34,6 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --holes         most damage is holes in the snapshots of starting servers, which they must merge
   --soon          servers acknowledge before they sync: a machine that fails loses the last writes
   --backups       a server's journal is sometimes replaced by an older backup
-  --busy          servers hold back new writes for their next message, as they do when CPU time is short
   --ring          servers send their batches along a ring under the least load, and change the route often
   --late          some messages arrive out of order, as after a broken connection
   --restart-joins joins have so short a timeout that they often start again
@@ -150,7 +149,6 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--no-damage" => options.campaign.damage = false,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--holes" => options.campaign.holes = true,
-            "--busy" => options.campaign.busy = true,
             "--ring" => options.campaign.ring = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,

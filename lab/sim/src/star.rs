@@ -13,9 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, CatchUpBug, Control, DirtyReads, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug,
-    MergeBug, NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, Route, SnapshotObject, SnapshotPart,
-    StarNode,
+    Body, Bug, CatchUpBug, Control, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug, MergeBug,
+    NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -41,15 +40,11 @@ const OBJECTS_CAPACITY_BYTES: u64 = 1 << 20;
 /// What the servers of a world have in common.
 #[derive(Clone, Debug)]
 pub struct StarSettings {
-    /// How values reach the members.
-    pub route: Route,
-    /// What a read of a dirty key does.
-    pub dirty_reads: DirtyReads,
     /// Values longer than this travel in pieces of this size, in bytes.
     pub piece_bytes: usize,
-    /// From which size on `Route::Auto` takes the chain, in bytes.
+    /// From which size on a value takes the chain, in bytes.
     pub chain_from_bytes: usize,
-    /// How `Route::Auto` finds slow links.
+    /// How servers find slow links.
     pub link_watch: LinkWatch,
     /// When batches take the ring. With `None`, no server is ever busy enough for that.
     pub ring: Option<RingPolicy>,
@@ -104,8 +99,6 @@ impl StarSettings {
     pub fn served() -> Self {
         let config = NodeConfig::new(ServerId(0), "", Incarnation(1), 1);
         Self {
-            route: config.route,
-            dirty_reads: config.dirty_reads,
             piece_bytes: config.piece_bytes,
             chain_from_bytes: config.chain_from_bytes,
             link_watch: config.link_watch,
@@ -137,12 +130,10 @@ impl StarSettings {
 
     /// Settings drawn at random, small enough that a short run meets every limit.
     pub fn random(random: &mut Random) -> Self {
-        let routes = [Route::Auto, Route::Auto, Route::Fanout, Route::Chain];
+        let chain_from_bytes = random.between(16, 128) as usize;
         Self {
-            route: *random.pick(&routes),
-            dirty_reads: *random.pick(&[DirtyReads::Wait, DirtyReads::Wait, DirtyReads::Leader]),
             piece_bytes: random.between(16, 128) as usize,
-            chain_from_bytes: random.between(16, 128) as usize,
+            chain_from_bytes: *random.pick(&[chain_from_bytes, chain_from_bytes, usize::MAX, 1]),
             link_watch: LinkWatch::default(),
             ring: None,
             ring_bug: None,
@@ -173,7 +164,6 @@ impl StarSettings {
     /// The same, with servers that look for slow links however little is sent, believe in them soon, and try them again soon.
     #[must_use]
     pub fn with_link_watch(mut self, random: &mut Random) -> Self {
-        self.route = Route::Auto;
         self.link_watch = LinkWatch {
             from_bytes: 1,
             every: Duration::from_millis(20),
@@ -196,7 +186,6 @@ impl StarSettings {
             first_trial_periods: 1,
             cpu_bound_trial_periods: 1,
         };
-        self.route = Route::Auto;
         self.ring = Some(policy);
         self
     }
@@ -219,8 +208,6 @@ fn store(settings: &StarSettings, identity: &Identity) -> MemoryStore {
 
 fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
     let mut config = NodeConfig {
-        route: settings.route,
-        dirty_reads: settings.dirty_reads,
         piece_bytes: settings.piece_bytes,
         chain_from_bytes: settings.chain_from_bytes,
         link_watch: settings.link_watch,
@@ -237,8 +224,6 @@ fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
         join_timeout: settings.join_timeout,
         part_bytes: settings.part_bytes,
         part_entries: settings.part_entries,
-        // A world has few clients.
-        linger_from: 1,
         sessions_max: settings.sessions_max,
         is_durable: settings.is_durable,
         requires_kept_objects: true,

@@ -89,22 +89,11 @@ fn links_are_slow_and_values_go_around_them() {
 }
 
 #[test]
-fn busy_servers_keep_writes_for_their_next_letter() {
-    for journals in [false, true] {
-        let total = run_seeds(
-            Campaign { mode: Mode::Churn, busy: true, journals, objects: journals, ..Campaign::default() },
-            0..50,
-        );
-        assert!(total.lingered > 500 && total.faults > 100, "{total:?}");
-    }
-}
-
-#[test]
 fn batches_take_the_ring_under_every_kind_of_fault() {
     let ring = Campaign { ring: true, ..Campaign::default() };
     for mode in Mode::ALL {
         let in_memory = Campaign { mode, late: true, ..ring };
-        let durable = Campaign { mode, journals: true, damage: true, objects: true, busy: true, ..ring };
+        let durable = Campaign { mode, journals: true, damage: true, objects: true, ..ring };
         for campaign in [in_memory, durable] {
             let total = run_seeds(campaign, 0..25);
             assert!(total.ring_sections > 1_000 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");

@@ -1,7 +1,6 @@
 //! Counts what the servers do during a slice of load. Counts repeat from run to run, where times do not.
 
 mod links;
-mod ring;
 mod system_calls;
 
 use std::{cell::RefCell, rc::Rc};
@@ -10,8 +9,8 @@ use serde::Serialize;
 use star_bench::{Options, Progress, Report};
 use star_cli::error::CliError;
 
+pub(super) use self::system_calls::check as check_system_calls;
 use self::{links::Links, system_calls::SystemCalls};
-pub(super) use self::{ring::RingClients, system_calls::check as check_system_calls};
 use crate::network::{DelayMeter, DelayUsage};
 
 /// The counts of one round. A field is `None` where it does not apply, or cannot be counted.
@@ -23,8 +22,6 @@ pub(super) struct Counts {
     pub(super) server_bytes_per_op: Option<f64>,
     /// System calls of all threads of all servers. Only the first round has them.
     pub(super) system_calls_per_op: Option<f64>,
-    /// The share of the time in which Star's servers used the ring route, from 0 to 1.
-    pub(super) ring_share: Option<f64>,
     /// The share of one core that delaying the packets took.
     pub(super) delay_cpu_share: Option<f64>,
     /// By how much the mean packet exceeded its delay, in microseconds.
@@ -34,35 +31,21 @@ pub(super) struct Counts {
 /// The counters at one moment.
 struct Counters {
     links: Option<Links>,
-    ring: Option<ring::Responses>,
     delay: Option<DelayUsage>,
 }
 
 /// Runs a load, and counts everything but system calls.
-pub(super) async fn run(
-    options: Options,
-    ring: Option<RingClients>,
-    delay: Option<DelayMeter>,
-) -> Result<(Report, Counts), CliError> {
+pub(super) async fn run(options: Options, delay: Option<DelayMeter>) -> Result<(Report, Counts), CliError> {
     let pids = options.pids.clone();
-    let sample = move || Counters {
-        links: Links::of(&pids),
-        ring: ring.as_ref().map(RingClients::request),
-        delay: delay.as_ref().and_then(DelayMeter::read),
-    };
+    let sample = move || Counters { links: Links::of(&pids), delay: delay.as_ref().and_then(DelayMeter::read) };
     let (report, samples) = run_sampled(options, sample).await?;
     let Some(Samples { ops, seconds, before, after }) = samples else { return Ok((report, Counts::default())) };
     let sent = before.links.zip(after.links).map(|(before, after)| after.since(&before));
-    let ring_share = match before.ring.zip(after.ring) {
-        Some((before, after)) => ring::share(before, after).await,
-        None => None,
-    };
     let delay = before.delay.zip(after.delay).map(|(before, after)| after.since(before));
     let counts = Counts {
         server_messages_per_op: sent.map(|sent| sent.messages as f64 / ops),
         server_bytes_per_op: sent.map(|sent| sent.bytes as f64 / ops),
         system_calls_per_op: None,
-        ring_share,
         delay_cpu_share: delay.map(|delay| delay.cpu.as_secs_f64() / seconds),
         delay_late_us: delay.and_then(DelayUsage::mean_late_us),
     };

@@ -13,7 +13,7 @@ use star_core::config::SyncMode;
 
 use super::{
     Row,
-    counts::{self, Counts, RingClients},
+    counts::{self, Counts},
     layout::{Layout, Layouts, Placement},
     rows::{GET_64, SET_64, SET_256},
 };
@@ -36,7 +36,7 @@ const WARM_UP_RUNS: RangeInclusive<u64> = 3..=30;
 /// Servers take so long to adapt to another load: Star judges its own in periods of 100 ms, needs up to three, and then moves connections.
 const ADAPTS_SECONDS: f64 = 0.5;
 
-/// For how long system calls are counted: two periods of a CPU quota.
+/// For how long system calls are counted.
 const SYSTEM_CALLS_SECONDS: f64 = 0.2;
 
 /// What is the same for all systems.
@@ -62,7 +62,6 @@ pub(super) struct Load<'a> {
 pub(super) struct Running {
     pub(super) system: SystemArg,
     layouts: Layouts,
-    ring: Option<RingClients>,
     servers: Servers,
     place: Place,
     /// The row for which the keys were last written.
@@ -89,9 +88,8 @@ impl Running {
         };
         load.cores.iter().for_each(|cores| cores.pin_to_load_core());
         let (servers, place) = started?;
-        let ring = (place.system == System::Star).then(|| RingClients::new(&place.tcp, &place.security));
         let filled = Some(place.warm_up_row());
-        let running = Self { system, layouts, ring, servers, place, filled };
+        let running = Self { system, layouts, servers, place, filled };
         warm_up(load, &running.place).await?;
         Ok(running)
     }
@@ -106,10 +104,6 @@ impl Running {
             }),
             Servers::Peer(mut group) => group.check_running(),
         }
-    }
-
-    pub(super) fn server_pids(&self) -> &[u32] {
-        &self.place.pids
     }
 
     /// Returns the layouts in which a row is measured: none if the system lacks the row, and only the first of those with the same load.
@@ -140,7 +134,7 @@ impl Running {
         }
         let options = options(load, row, &self.place, layout);
         let timed = Options { fill, ..options.clone() };
-        let (report, mut counts) = counts::run(timed, self.ring.clone(), load.delay.clone()).await?;
+        let (report, mut counts) = counts::run(timed, load.delay.clone()).await?;
         if is_first_round {
             let seconds = load.seconds.min(SYSTEM_CALLS_SECONDS);
             counts.system_calls_per_op = counts::system_calls_per_op(Options { seconds, ..options }).await?;

@@ -33,7 +33,6 @@ use crate::{
     bench::SystemArg,
     network::{Delay, Rate, Shaping},
     peers::CraqLayout,
-    quota::Quota,
 };
 
 const EXAMPLES: &str = "\
@@ -48,8 +47,6 @@ Examples:
                                                    Star and CRAQ, with a delay between the servers
   star compare --systems star,craq --craq-layouts single,mesh --apart --link-rate 200mbit
                                                    the same on rate-limited links
-  star compare --systems star,craq --cpu-quota 10%
-                                                   the same with equal CPU quotas, so that the busiest server is the limit
 Without --synced, Star runs without a journal, as Redis and CRAQ do.
 Beside CRAQ, Star counts with the better placement that its real clients choose: writes go to the key's leader, or to the nearest server.
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
@@ -85,9 +82,6 @@ pub(crate) struct CompareArgs {
         value_parser = clap::value_parser!(u16).range(1..=999)
     )]
     rounds_max: u16,
-    /// Give each server this share of one core, such as 10%. All quotas together should fit the servers' cores. Needs root
-    #[arg(long, value_name = "PERCENT")]
-    cpu_quota: Option<Quota>,
     /// Sync writes to disk before they are acknowledged, in every row. Star and Redis then wait for the disks of all servers. etcd
     /// and the Raft store always wait for a majority's disks. The other systems do not sync
     #[arg(long)]
@@ -216,7 +210,6 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
     let flags = [rounds, format!(" --seconds {}", args.seconds)]
         .into_iter()
         .chain(flags)
-        .chain(args.cpu_quota.map(|quota| format!(" --cpu-quota {quota}")))
         .chain(args.link_delay.map(|delay| format!(" --link-delay {delay}")))
         .chain(args.link_rate.map(|rate| format!(" --link-rate {rate}")))
         .chain(args.interface_rate.map(|rate| format!(" --interface-rate {rate}")))

@@ -40,9 +40,7 @@ fn title(figure: Figure) -> String {
         Figure::Cost => {
             "cost per operation: CPU time of all servers and of the busiest, messages, bytes sent".to_owned()
         }
-        Figure::Counts => {
-            "messages between servers and system calls per operation, and share of time on the ring".to_owned()
-        }
+        Figure::Counts => "messages between servers and system calls per operation".to_owned(),
         Figure::Delay => {
             "cost of the delay: its share of the load generator's core, and the mean packet's lateness".to_owned()
         }

@@ -13,7 +13,7 @@ use super::{
     rows::Row,
     versions,
 };
-use crate::{bench::SystemArg, cores::Cores, network::Network, quota::Quotas};
+use crate::{bench::SystemArg, cores::Cores, network::Network};
 
 /// Fewer rounds give no useful interval.
 const ROUNDS_MIN: u16 = 5;
@@ -21,7 +21,6 @@ const ROUNDS_MIN: u16 = 5;
 /// Measures all rows at all cluster sizes. A system that cannot be started or measured is left out from then on.
 pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Comparison) -> Result<(), CliError> {
     let cores = Cores::partition();
-    let mut quotas = args.cpu_quota.map(Quotas::new).transpose()?;
     if let Err(error) = counts::check_system_calls() {
         output::note(format!("system calls are not counted: {error}. That needs root, and a kernel with tracepoints"));
     }
@@ -30,13 +29,6 @@ pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mu
     let systems = comparison.systems.clone();
     let mut schedule = Schedule { global, args, comparison, systems, bar };
     for servers in schedule.comparison.servers.clone() {
-        let server_cores = cores.as_ref().map_or(1, Cores::server_count);
-        if let Some(quota) = args.cpu_quota.filter(|quota| quota.percent * u32::from(servers) > 100 * server_cores) {
-            output::note(format!(
-                "warning: {servers} quotas of {quota} exceed the servers' {} %, so the cores limit this run. Lower --cpu-quota",
-                100 * server_cores
-            ));
-        }
         // The thread that delays packets shares the load generator's core.
         cores.iter().for_each(Cores::pin_to_load_core);
         let network = args.apart.then(|| Network::create(usize::from(servers), args.shaping())).transpose()?;
@@ -54,7 +46,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mu
                 capacity_bytes,
                 delay,
             };
-            schedule.measure_rows(&load, quotas.as_mut()).await?;
+            schedule.measure_rows(&load).await?;
         }
     }
     schedule.bar.finish_and_clear();
@@ -80,15 +72,12 @@ struct Schedule<'a> {
 
 impl Schedule<'_> {
     /// Starts all systems, and measures the rows that have the load's durability.
-    async fn measure_rows(&mut self, load: &Load<'_>, quotas: Option<&mut Quotas>) -> Result<(), CliError> {
+    async fn measure_rows(&mut self, load: &Load<'_>) -> Result<(), CliError> {
         let mut rows = self.comparison.rows.clone();
         rows.retain(|row| (row.synced || self.args.synced) == load.is_synced);
         let mut running = Vec::new();
         let mut outcome = async {
             self.start(load, &rows, &mut running).await;
-            if let Some(quotas) = quotas {
-                running.iter().flat_map(Running::server_pids).try_for_each(|pid| quotas.limit(*pid))?;
-            }
             for row in &rows {
                 self.measure_row(load, row, &mut running).await?;
                 self.bar.inc(1);

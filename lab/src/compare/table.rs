@@ -109,8 +109,7 @@ fn counts(cell: &Cell) -> String {
     let shown = |count: Option<f64>| count.map_or_else(|| NONE.to_owned(), three_digits);
     let messages = shown(cell.count(|counts| counts.server_messages_per_op));
     let calls = shown(cell.count(|counts| counts.system_calls_per_op));
-    let ring = cell.count(|counts| counts.ring_share).map(|share| format!(", ring {:.0} %", 100.0 * share));
-    format!("{messages} messages, {calls} calls{}{}", ring.unwrap_or_default(), notes(&[cell]))
+    format!("{messages} messages, {calls} calls{}", notes(&[cell]))
 }
 
 fn three_digits(count: f64) -> String {
@@ -228,17 +227,17 @@ mod tests {
     #[test]
     fn counts_are_medians_of_the_rounds_that_have_them() {
         let mut cells = Cells::default();
-        for (messages, calls, ring) in [(0.5, Some(17.26), 0.0), (0.026, None, 0.93), (0.02, None, 1.0)] {
+        for (messages, calls) in [(0.5, Some(17.26)), (0.026, None), (0.02, None)] {
             let counts = Counts { server_messages_per_op: Some(messages), ..Counts::default() };
             cells
                 .add(3, &ROWS[0], SystemArg::Craq, Some(Layout::Craq(CraqLayout::Nearest)), report(1.0))
                 .counts
                 .push(counts);
-            let counts = Counts { system_calls_per_op: calls, ring_share: Some(ring), ..counts };
+            let counts = Counts { system_calls_per_op: calls, ..counts };
             cells.add(3, &ROWS[0], SystemArg::Star, None, report(1.0)).counts.push(counts);
         }
         let line = line(3, &ROWS[0], &[SystemArg::Star, SystemArg::Craq], &cells, Figure::Counts);
-        assert_eq!(line[1..], ["0.026 messages, 17.3 calls, ring 93 %", "0.026 messages, - calls, nearest"]);
+        assert_eq!(line[1..], ["0.026 messages, 17.3 calls", "0.026 messages, - calls, nearest"]);
     }
 
     #[test]

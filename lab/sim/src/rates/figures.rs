@@ -4,7 +4,7 @@ use std::fmt;
 
 use craq::protocol::Reads;
 use star_core::{ids::ServerId, store::MemoryStore};
-use star_protocol::{Route, StarNode};
+use star_protocol::{LinkWatch, StarNode};
 
 use super::{Load, Net, Outcome, run};
 use crate::{
@@ -66,9 +66,13 @@ fn grouped(number: f64) -> String {
     groups.join(",")
 }
 
-fn star(route: Route, net: Net, load: Load, seconds: f64) -> Outcome {
-    let settings = StarSettings { route, ..StarSettings::served() };
-    all_done(run::<StarNode<MemoryStore>>(&settings, net, load, seconds))
+fn star(settings: &StarSettings, net: Net, load: Load, seconds: f64) -> Outcome {
+    all_done(run::<StarNode<MemoryStore>>(settings, net, load, seconds))
+}
+
+/// Returns the settings of servers that never look for slow links.
+fn without_detours() -> StarSettings {
+    StarSettings { link_watch: LinkWatch { from_bytes: u64::MAX, ..LinkWatch::default() }, ..StarSettings::served() }
 }
 
 fn craq(reads: Reads, net: Net, load: Load, seconds: f64) -> Outcome {
@@ -105,9 +109,9 @@ pub fn writes_by_servers(slow: Option<(ServerId, ServerId)>) -> Figure {
         let one = Net { stars: 1, ..net };
         let found = Net { warm_up: slow.map_or(0, |_| FOUND_AFTER), ..net };
         let outcomes = [
-            star(Route::Fanout, net, load, 0.5),
-            star(Route::Chain, net, load, 0.5),
-            star(Route::Auto, found, load, 0.5),
+            star(&without_detours(), net, load, 0.5),
+            star(&StarSettings { chain_from_bytes: 1, ..without_detours() }, net, load, 0.5),
+            star(&StarSettings::served(), found, load, 0.5),
             craq(Reads::Apportioned, net, load, 0.5),
             craq(Reads::Apportioned, one, load, 0.5),
         ];
@@ -124,7 +128,7 @@ pub fn reads_by_servers() -> Figure {
     for servers in [3, 5, 7] {
         let net = Net { servers, stars: 1, cost: COST, ..Net::default() };
         let outcomes = [
-            star(Route::Fanout, net, load, 0.2),
+            star(&without_detours(), net, load, 0.2),
             craq(Reads::Apportioned, net, load, 0.2),
             craq(Reads::Tail, net, load, 0.2),
         ];
@@ -143,7 +147,7 @@ pub fn reads_by_writes() -> Figure {
         let load =
             Load { clients: 32 + writers / 3, writers: Some(writers), write_share: 0, value_bytes: 500, keys: 1 };
         let (star, craq, chain) = (
-            star(Route::Fanout, net, load, 0.2),
+            star(&without_detours(), net, load, 0.2),
             craq(Reads::Apportioned, net, load, 0.2),
             craq(Reads::Tail, net, load, 0.2),
         );
@@ -161,7 +165,7 @@ pub fn latency_by_servers() -> Figure {
         let net = Net { servers, bytes_per_second: u64::MAX / 1_000_000_000, latency: 1_000_000, ..Net::default() };
         let delays = |outcome: Outcome| outcome.write_time as f64 / net.latency as f64;
         let numbers =
-            vec![delays(star(Route::Fanout, net, load, 1.0)), delays(craq(Reads::Apportioned, net, load, 1.0))];
+            vec![delays(star(&without_detours(), net, load, 1.0)), delays(craq(Reads::Apportioned, net, load, 1.0))];
         figure.rows.push((servers.to_string(), numbers));
     }
     figure
@@ -174,7 +178,7 @@ fn work_by_servers() -> Figure {
     let mut figure = Figure::new("Between servers for a write of 100 B, one in flight at each server", &columns);
     for servers in [3, 5, 7] {
         let net = Net { servers, ..Net::default() };
-        let (star, craq) = (star(Route::Fanout, net, load, 0.5), craq(Reads::Apportioned, net, load, 0.5));
+        let (star, craq) = (star(&without_detours(), net, load, 0.5), craq(Reads::Apportioned, net, load, 0.5));
         figure.rows.push((servers.to_string(), vec![star.messages, star.bytes, craq.messages, craq.bytes]));
     }
     figure

@@ -62,9 +62,6 @@ pub struct Summary {
     /// How often a server was demoted.
     #[serde(default)]
     pub demotions: u64,
-    /// How often a turn stayed open for more writes.
-    #[serde(default)]
-    pub lingered: u64,
     /// How often a server found its disk damaged or not mounted.
     #[serde(default)]
     pub damaged: u64,
@@ -139,7 +136,6 @@ impl Summary {
         self.went_around += other.went_around;
         self.ring_sections += other.ring_sections;
         self.demotions += other.demotions;
-        self.lingered += other.lingered;
         self.damaged += other.damaged;
         self.logs_repaired += other.logs_repaired;
         self.dropped += other.dropped;
@@ -204,7 +200,6 @@ impl<S: Subject> World<S> {
             founded_again: self.foundations.again(),
             over: self.is_over.into(),
             resumed: self.resumed,
-            lingered: self.lingered,
             damaged: self.damaged,
             logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
             dropped: nodes().filter_map(S::as_star).map(star_protocol::StarNode::moved_objects_dropped).sum(),

@@ -322,10 +322,7 @@ impl<S: Subject> World<S> {
         // A log can be cut only after its last snapshot.
         let takes_snapshots = self.settings.sync.is_some() && !self.settings.only_cuts;
         let server = &mut self.servers[at];
-        // A real server ends such a turn after a millisecond. Here it may last until the next tick.
-        if self.settings.busy && server.node.as_ref().is_some_and(S::may_linger) {
-            self.lingered += 1;
-        } else if let Some(node) = &mut server.node {
+        if let Some(node) = &mut server.node {
             if takes_snapshots && server.turn_random.chance(SNAPSHOT_CHANCE) {
                 node.want_snapshot(StarId(server.turn_random.below(stars) as u16));
             }

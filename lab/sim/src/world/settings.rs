@@ -80,8 +80,6 @@ pub struct Settings {
     pub only_cuts: bool,
     /// Whether that damage is mostly holes in snapshots.
     pub holes: bool,
-    /// Whether servers are short of CPU time, so that they let turns linger.
-    pub busy: bool,
     /// Whether some messages between servers arrive behind later ones.
     pub late: bool,
     /// Whether servers keep the ends of their intact logs from their agents. The comparison of logs would mask some planted bugs.
@@ -264,7 +262,6 @@ impl Settings {
             damage: false,
             only_cuts: false,
             holes: false,
-            busy: false,
             late: false,
             hides_log_ends: false,
             disasters: 0,
