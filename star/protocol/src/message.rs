@@ -20,9 +20,9 @@ use star_core::{
 pub use crate::{moved::CopyState, probes::ProbeReply};
 
 /// The most elements that are decoded of a list. Senders stop at about `part_entries`, and at 4,096 commits.
-///
-/// Only the header's size limits [`Body::Install`] and [`ClientWindow`], because settings decide their lengths.
 const LIST_MAX: usize = 1 << 14;
+/// The limit of a list with an element for each write in flight. So many real elements, of 8 bytes or more, fit no frame's header.
+const WRITES_MAX: usize = star_core::message::frame::HEADER_BYTES_MAX / 8;
 
 /// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
 pub type Message = PeerMessage<Body>;
@@ -80,6 +80,7 @@ pub enum Body {
         /// What the leader knows to be committed.
         from: Seq,
         /// The stamps after `from`; the last is at the view's base.
+        #[serde(deserialize_with = "bounded::list::<_, _, WRITES_MAX>")]
         stamps: Vec<Stamp>,
     },
     /// To an origin: the sender has held these writes for long without a stamp. Are they still under way?
@@ -495,6 +496,7 @@ pub struct ClientWindow {
     /// The last write of the client.
     pub last: Seq,
     /// The results of `lowest` and later numbers, in the order of the numbers.
+    #[serde(deserialize_with = "bounded::list::<_, _, WRITES_MAX>")]
     pub results: Vec<DoneNumber>,
 }
 
