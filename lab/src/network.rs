@@ -32,6 +32,14 @@ pub(crate) struct Rate {
     megabits: u32,
 }
 
+impl Rate {
+    pub(crate) const TEN_GIGABITS: Self = Self { megabits: 10_000 };
+
+    pub(crate) fn bytes_per_second(self) -> u64 {
+        u64::from(self.megabits) * 125_000
+    }
+}
+
 impl FromStr for Rate {
     type Err = &'static str;
 
@@ -56,6 +64,15 @@ impl fmt::Display for Rate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delay {
     microseconds: u16,
+}
+
+impl Delay {
+    /// The delay between two machines of one data centre.
+    pub(crate) const NEARBY: Self = Self { microseconds: 50 };
+
+    pub(crate) fn duration(self) -> Duration {
+        Duration::from_micros(self.microseconds.into())
+    }
 }
 
 impl FromStr for Delay {

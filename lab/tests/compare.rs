@@ -57,10 +57,14 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
     let expected: [&[&str]; 3] =
         [&["star", "single", "tail"], &["star", "single"], &["star", "single", "nearest", "tail"]];
     assert_eq!(layouts, expected.concat());
-    let second_placements = cells.iter().filter_map(|cell| cell.get("other_placement"));
-    let cells: Vec<_> = cells.iter().chain(second_placements).collect();
+    let further_placements = cells.iter().filter_map(|cell| cell["other_placements"].as_array()).flatten();
+    let cells: Vec<_> = cells.iter().chain(further_placements).collect();
     let placements: Vec<&str> = cells.iter().filter_map(|cell| cell["placement"].as_str()).collect();
-    assert_eq!(placements, ["leader", "nearest", "nearest", "leader"], "only the mixed row has two");
+    assert_eq!(
+        placements,
+        ["leader", "nearest", "leader", "nearest", "nearest", "hub"],
+        "the first of each row, and then the others"
+    );
     let counts_calls = !run.stderr.contains("system calls are not counted");
     for cell in cells {
         let counts = &cell["counts"][0];
@@ -74,7 +78,7 @@ fn craq_runs_in_each_distinct_layout_and_messages_between_servers_are_counted() 
         }
     }
     let table = report(&place, "table.md");
-    assert!(table.contains(" calls, leader") && table.contains(" calls, single"), "{table}");
+    assert!(table.contains(" calls, nearest") && table.contains(" calls, single"), "{table}");
     assert!(table.contains("(one round), nearest / single"), "{table}");
 }
 
@@ -268,6 +272,47 @@ fn a_lone_write_takes_the_delays_of_its_protocol_in_network_namespaces() {
         let write = &cells[system]["reports"][0]["write"];
         assert!(write["p50_us"].as_f64() > Some(delays * 2000.0), "{write}");
     }
+}
+
+// The delay is virtual, and long beside a turn's CPU time. So the speed of the machine hardly matters.
+#[test]
+fn in_virtual_time_a_lone_write_takes_the_delays_of_its_protocol() {
+    let place = Place::new(1).with_default_lease();
+    let load =
+        ["--systems", "star,craq", "--virtual-time", "--link-delay", "12ms", "--servers", "5", "--rows", "SET, 1 c"];
+    let cells = compare(&place, &load).json();
+    // Star at its leader, and CRAQ at its head and at its tail.
+    let expected = [2.0, 8.0, 5.0];
+    assert_eq!(cells.as_array().map(Vec::len), Some(expected.len()), "{cells}");
+    for (cell, delays) in cells.as_array().expect("cells").iter().zip(expected) {
+        let measured = 1.0 / cell["reports"][0]["write"]["ops_per_s"].as_f64().expect("a rate") / 0.012;
+        assert!(measured > delays && measured < 1.25 * delays, "{measured} delays instead of {delays}: {cell}");
+    }
+    assert!(report(&place, "table.md").contains("Modelled are 12ms of delay"));
+}
+
+#[test]
+fn in_virtual_time_loads_complete_within_the_rate_of_the_interfaces() {
+    let place = Place::new(1).with_default_lease();
+    let model = ["--systems", "star,craq", "--virtual-time", "--interface-rate", "200mbit", "--craq-layouts", "single"];
+    let cells =
+        compare(&place, &[&model[..], &["--rows", "SET of 64", "--rows", "50 % GET, 64 clients, one"]].concat()).json();
+    assert_eq!(cells.as_array().map(Vec::len), Some(4), "{cells}");
+    for cell in cells.as_array().expect("cells") {
+        let report = &cell["reports"][0];
+        assert!(report["errors"] == 0 && report["write"]["ops"].as_u64() > Some(0), "{cell}");
+        let figure = |name: &str| report[name].as_f64().expect("a number");
+        let writes = report["write"]["ops"].as_f64().expect("a number");
+        if cell["row"] == "SET of 64 KiB, 16 clients" {
+            // Every server receives every value, but for the 16 that were in flight when counting began.
+            assert!((writes - 16.0) * 65_536.0 < figure("seconds") * 25e6, "{cell}");
+        } else {
+            assert!(report["read"]["ops"].as_u64() > Some(0) && figure("busiest_cpu_us_per_op") > 0.0, "{cell}");
+        }
+    }
+    let left = place.left_behind();
+    assert!(left.iter().all(|path| path.starts_with(place.path().join("report"))), "{left:?}");
+    assert!(place.run(&["compare", "--virtual-time"]).expect(2).stderr.contains("--systems star,craq"));
 }
 
 #[test]

@@ -45,12 +45,20 @@ impl fmt::Debug for Connection {
 
 impl Connection {
     pub(crate) async fn dial(options: &Options, target: &Target) -> Result<(Self, TcpStream), BenchError> {
-        let addr = &target.addr;
-        let (stream, tls) = options.security.connect(addr).await?;
+        let (stream, tls) = options.security.connect(&target.addr).await?;
         let encryption = tls.map(|tls| Box::new(Encryption { tls, unsent: Vec::new(), received: Vec::new() }));
-        let (dialect, mut out) = (options.system.dialect(), Vec::new());
+        Ok((Self { encryption, ..Self::new(options, target) }, stream))
+    }
+
+    fn new(options: &Options, target: &Target) -> Self {
+        let dialect = options.system.dialect();
+        let mut out = Vec::new();
         dialect.greeting(&mut out);
-        Ok((Self { addr: addr.clone(), dialect, out, buffer: BytesMut::new(), encryption }, stream))
+        Self { addr: target.addr.clone(), dialect, out, buffer: BytesMut::new(), encryption: None }
+    }
+
+    pub(crate) fn addr(&self) -> &str {
+        &self.addr
     }
 
     pub(crate) fn has_tls(&self) -> bool {
@@ -169,6 +177,13 @@ impl Connections {
         }
         let (all, streams) = connections.into_iter().unzip();
         Ok(Self { all, streams, reads, writes })
+    }
+
+    /// Creates client `number`'s connections to all servers, for a caller that moves the bytes itself.
+    pub(crate) fn without_sockets(options: &Options, number: usize) -> Self {
+        let all = options.targets.iter().map(|target| Connection::new(options, target)).collect();
+        let own = number % options.targets.len();
+        Self { all, streams: Vec::new(), reads: own, writes: own }
     }
 
     /// The connection for reads.

@@ -18,6 +18,7 @@ mod security;
 mod tally;
 mod uring_driver;
 mod usage;
+pub mod virtual_time;
 mod workload;
 
 pub use dialect::System;
@@ -60,6 +61,9 @@ pub enum BenchError {
     /// The system does not tell the load of its sockets.
     #[error("io_uring failed in the load generator: {0}")]
     Ring(std::io::Error),
+    /// A server in virtual time, or one of its sockets, failed.
+    #[error("the benchmark in virtual time failed: {0}")]
+    VirtualTime(#[from] std::io::Error),
     /// The options make no sense.
     #[error("{0}")]
     Options(String),

@@ -67,7 +67,6 @@ async fn run_local(
     watch: impl FnMut(Progress) + 'static,
     sample: impl FnMut(Progress) + 'static,
 ) -> Result<Report, BenchError> {
-    let clock = Clock;
     if options.fill {
         fill(&options).await?;
     }
@@ -76,25 +75,13 @@ async fn run_local(
         let leads = !options.leaders.is_empty();
         connections.push(Connections::dial(&options, client, leads).await?);
     }
-    // Before the clock starts: with many keys this takes as long as many operations.
     let keys = Keys::new(options.distribution, options.keys);
-    let names = (0..options.keys.min(NAMES_MAX)).map(|key| Key::new(key_text(key))).collect();
-    let begin = clock.now();
-    let warm_up_end = begin + Duration::from_secs_f64(options.warm_up_seconds);
+    let warm_up = Duration::from_secs_f64(options.warm_up_seconds);
     let length = Duration::from_secs_f64(options.seconds);
-    let counted = match options.rate {
-        Some(_) => Interval::fixed(warm_up_end, length),
-        None => Interval::from_first_operation(warm_up_end, length),
-    };
+    let interval = if options.rate.is_some() { Interval::fixed } else { Interval::from_first_operation };
     let shared = Rc::new(Shared {
-        keys,
-        names,
-        clock,
         has_tls: connections.iter().flat_map(|client| &client.all).all(Connection::has_tls),
-        begin,
-        counted,
-        tally: RefCell::new(Tally::new()),
-        options,
+        ..Shared::new(options, keys, || Clock.now(), |begin| interval(begin + warm_up, length))
     });
     let counting = spawn_local(count_usage(Rc::clone(&shared), sample));
     let watcher = spawn_local(report_progress(Rc::clone(&shared), watch));
@@ -107,7 +94,7 @@ async fn run_local(
         // Every request of the warm-up timed out.
         counting.abort();
     }
-    Ok(shared.report())
+    Ok(shared.report(shared.options.seconds))
 }
 
 /// Runs all clients to their end: through one ring where the load suits that, else each as a task.
@@ -151,6 +138,20 @@ async fn count_usage(shared: Rc<Shared>, mut sample: impl FnMut(Progress)) {
 }
 
 impl Shared {
+    /// Prepares a load without TLS, which begins at `now`. `counted` returns its interval for that time.
+    pub(crate) fn new(
+        options: Options,
+        keys: Keys,
+        now: impl FnOnce() -> Time,
+        counted: impl FnOnce(Time) -> Interval,
+    ) -> Self {
+        // Before the clock starts: with many keys this takes as long as many operations.
+        let names = (0..options.keys.min(NAMES_MAX)).map(|key| Key::new(key_text(key))).collect();
+        let begin = now();
+        let tally = RefCell::new(Tally::new());
+        Self { options, keys, clock: Clock, has_tls: false, names, begin, counted: counted(begin), tally }
+    }
+
     pub(crate) fn name(&self, key: u64) -> Key {
         self.names.get(key as usize).cloned().unwrap_or_else(|| Key::new(key_text(key)))
     }
@@ -159,9 +160,9 @@ impl Shared {
         Progress { ops: self.tally.borrow().ops, seconds: self.clock.now().since(self.begin).as_secs_f64() }
     }
 
-    fn report(&self) -> Report {
+    /// Returns what was counted, over so many seconds.
+    pub(crate) fn report(&self, seconds: f64) -> Report {
         let mut tally = self.tally.borrow_mut();
-        let seconds = self.options.seconds;
         let (read, write) = (tally.read.part(seconds), tally.write.part(seconds));
         let ops = if self.options.rate.is_some() { tally.ops } else { read.ops + write.ops };
         let usage = match tally.usage.as_slice() {

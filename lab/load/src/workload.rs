@@ -1,6 +1,6 @@
 //! What the load consists of: which keys, how often which operation, which values.
 
-use std::path::PathBuf;
+use std::{cell::Cell, path::PathBuf};
 
 use crate::{BenchError, dialect::System, security::Security};
 
@@ -131,6 +131,11 @@ pub(crate) enum Keys {
     Uniform {
         keys: u64,
     },
+    /// Each key in turn.
+    Sequential {
+        keys: u64,
+        next: Cell<u64>,
+    },
     /// Gray and others, "Quickly generating billion-record synthetic databases", section 3.2.
     Zipf {
         keys: u64,
@@ -157,6 +162,7 @@ impl Keys {
     pub(crate) fn next(&self, random: &mut Random) -> u64 {
         match *self {
             Self::Uniform { keys } => random.next() % keys,
+            Self::Sequential { keys, ref next } => next.replace((next.get() + 1) % keys),
             Self::Zipf { keys, zeta, alpha, eta, half } => {
                 let unit = random.unit();
                 let scaled = unit * zeta;

@@ -126,6 +126,8 @@ pub(crate) enum SystemArg {
     Redis,
     /// Redis with TLS for clients and replicas, and a password
     RedisTls,
+    /// Valkey, measured like Redis; needs the program valkey-server
+    Valkey,
     /// etcd through its JSON gateway, with its log on disk; needs the Debian package etcd-server
     Etcd,
     /// A key-value bucket of NATS; needs the Debian package nats-server
@@ -146,6 +148,7 @@ impl SystemArg {
             Self::Etcd => "etcd",
             Self::Redis => "redis",
             Self::RedisTls => "redis-tls",
+            Self::Valkey => "valkey",
             Self::Nats => "nats",
             Self::Memcached => "memcached",
         }
@@ -169,6 +172,7 @@ impl SystemArg {
             Self::Etcd => Some(Peer::Etcd),
             Self::Redis => Some(Peer::Redis),
             Self::RedisTls => Some(Peer::RedisTls),
+            Self::Valkey => Some(Peer::Valkey),
             Self::Nats => Some(Peer::Nats),
             Self::Memcached => Some(Peer::Memcached),
         }

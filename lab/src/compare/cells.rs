@@ -55,13 +55,13 @@ impl Metric {
 #[derive(Debug, Default)]
 pub(super) struct Cells(Vec<Cell>);
 
-/// A cell in JSON. Star has one for each row and size, so its second placement is nested in the first.
+/// A cell in JSON. Star has one for each row and size, so its further placements are nested in the first.
 #[derive(Serialize)]
 struct Entry<'a> {
     #[serde(flatten)]
     cell: &'a Cell,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    other_placement: Option<&'a Cell>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_placements: Vec<&'a Cell>,
 }
 
 impl Serialize for Cells {
@@ -69,8 +69,8 @@ impl Serialize for Cells {
         let mut entries: Vec<Entry<'_>> = Vec::new();
         for cell in &self.0 {
             match entries.iter_mut().find(|entry| cell.is_other_placement_of(entry.cell)) {
-                Some(entry) => entry.other_placement = Some(cell),
-                None => entries.push(Entry { cell, other_placement: None }),
+                Some(entry) => entry.other_placements.push(cell),
+                None => entries.push(Entry { cell, other_placements: Vec::new() }),
             }
         }
         entries.serialize(serializer)

@@ -5,14 +5,16 @@ use serde::Serialize;
 use super::Row;
 use crate::peers::CraqLayout;
 
-/// Where Star's clients send their writes. Each real client chooses by its own number of requests in flight.
+/// Where Star's clients send their requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Placement {
-    /// To the key's leader, as clients with few requests in flight do.
+    /// Writes go to the key's leader, and reads to the client's own server.
     Leader,
-    /// To the client's own server, as JSON clients and clients with many requests in flight do.
+    /// All go to the client's own server, as with JSON clients. That of a lone client is a follower.
     Nearest,
+    /// All go to the leader, as for clients that are nearest to it. This is the counterpart of CRAQ's `tail`.
+    Hub,
 }
 
 /// A variant of a system. In JSON it is one field of its cell.
@@ -30,6 +32,7 @@ impl Layout {
             Self::Craq(layout) => layout.name(),
             Self::Star(Placement::Leader) => "leader",
             Self::Star(Placement::Nearest) => "nearest",
+            Self::Star(Placement::Hub) => "hub",
         }
     }
 }

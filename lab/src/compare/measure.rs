@@ -2,7 +2,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use star_bench::{Options, Report, Security, System, Target};
+use star_bench::{Options, Report, Security, System, Target, virtual_time};
 use star_cli::{
     args::{GlobalArgs, TransportArg},
     error::CliError,
@@ -15,6 +15,7 @@ use super::{
     Row,
     counts::{self, Counts},
     layout::{Layout, Layouts, Placement},
+    machines,
     rows::{GET_64, SET_64, SET_256},
 };
 use crate::{
@@ -56,6 +57,8 @@ pub(super) struct Load<'a> {
     pub(super) capacity_bytes: u64,
     /// The meter of the delayed links, if there are any.
     pub(super) delay: Option<DelayMeter>,
+    /// The modelled network, if the servers run in virtual time.
+    pub(super) virtual_network: Option<virtual_time::Network>,
 }
 
 /// A system whose servers run. They stay up, idle, during the other systems' slices.
@@ -71,6 +74,7 @@ pub(super) struct Running {
 enum Servers {
     Star(Box<Processes>),
     Peer(Group),
+    Virtual(virtual_time::Cluster),
 }
 
 impl Running {
@@ -81,6 +85,10 @@ impl Running {
         system: SystemArg,
         layouts: Layouts,
     ) -> Result<Self, CliError> {
+        if let Some(network) = load.virtual_network {
+            let (servers, place) = start_virtual(global, load, system, network)?;
+            return Ok(Self { system, layouts, servers, place, filled: None });
+        }
         load.cores.iter().for_each(|cores| cores.pin_to_server_cores());
         let started = match system.peer() {
             Some(peer) => start_peer(global, load, peer, layouts.chains()).await,
@@ -103,6 +111,7 @@ impl Running {
                 Err(CliError::new(format!("server {} exited during the comparison ({how}):\n{log}", server.info.name)))
             }),
             Servers::Peer(mut group) => group.check_running(),
+            Servers::Virtual(_) => Ok(()),
         }
     }
 
@@ -134,6 +143,11 @@ impl Running {
         }
         let options = options(load, row, &self.place, layout);
         let timed = Options { fill, ..options.clone() };
+        if let Servers::Virtual(cluster) = &mut self.servers {
+            // A slice blocks this thread, so Ctrl-C is handled between slices.
+            tokio::task::yield_now().await;
+            return Ok((cluster.run(timed)?, Counts::default()));
+        }
         let (report, mut counts) = counts::run(timed, load.delay.clone()).await?;
         if is_first_round {
             let seconds = load.seconds.min(SYSTEM_CALLS_SECONDS);
@@ -141,6 +155,28 @@ impl Running {
         }
         Ok((report, counts))
     }
+}
+
+fn start_virtual(
+    global: &GlobalArgs,
+    load: &Load<'_>,
+    system: SystemArg,
+    network: virtual_time::Network,
+) -> Result<(Servers, Place), CliError> {
+    let system = if system == SystemArg::Craq { System::Craq } else { System::Star };
+    let (cluster, stars) = machines::start(global, load, &system, network)?;
+    let tcp = cluster.targets();
+    let leaders = vec![tcp.len() - 1; usize::from(stars)];
+    let place = Place {
+        system,
+        security: Security::None,
+        pids: Vec::new(),
+        tcp,
+        mapped: Vec::new(),
+        leaders,
+        has_journal: false,
+    };
+    Ok((Servers::Virtual(cluster), place))
 }
 
 async fn start_peer(
@@ -186,7 +222,10 @@ async fn start_star(global: &GlobalArgs, load: &Load<'_>, system: SystemArg) -> 
     let mut processes = Processes::start(if is_on_disk { plan } else { plan.with_journals_beside_stores() })?;
     let place = async {
         let cluster = processes.ready(|_| {}).await?;
-        let tcp = targets(TransportArg::Tcp, &cluster)?;
+        let mut tcp = targets(TransportArg::Tcp, &cluster)?;
+        // As with CRAQ, the leader is the last target. The first client's own server is then a follower.
+        let leader = bench::leaders(&cluster, &tcp).first().copied();
+        tcp.rotate_left(leader.map_or(0, |leader| leader + 1));
         Ok(Place {
             system: System::Star,
             security: bench::own_security(&processes, has_tls).await?,
@@ -252,9 +291,13 @@ impl Place {
         let writes_to_leader = match layout {
             // Reads go there too, because only the tail reads a dirty key without a message.
             Some(Layout::Craq(CraqLayout::Tail)) => return Routes { targets: &targets[..1], leaders: &[] },
-            Some(Layout::Craq(layout)) => layout.writes_to_head() || row.writes_to_leader(),
-            Some(Layout::Star(placement)) => placement == Placement::Leader,
-            None => row.writes_to_leader(),
+            Some(Layout::Star(Placement::Hub)) => {
+                return Routes { targets: &targets[targets.len() - 1..], leaders: &[] };
+            }
+            // A lone client's own node is the tail, which has its own layout.
+            Some(Layout::Craq(layout)) => layout.writes_to_head() || row.clients == 1,
+            Some(Layout::Star(Placement::Nearest)) => false,
+            Some(Layout::Star(Placement::Leader)) | None => true,
         };
         Routes { targets, leaders: if writes_to_leader { &self.leaders } else { &[] } }
     }
@@ -367,12 +410,13 @@ mod tests {
             (Layout::Craq(CraqLayout::Tail), &to_tail),
             (Layout::Star(Placement::Leader), &to_leader),
             (Layout::Star(Placement::Nearest), &to_nearest),
+            (Layout::Star(Placement::Hub), &Routes { targets: &tcp[2..], leaders: &[] }),
         ] {
             assert_eq!(&place.routes(&mixed, Some(layout)), expected, "{layout:?}");
             assert_eq!(place.routes(&Row { read_share: 1.0, ..mixed }, Some(layout)), to_nearest, "{layout:?}");
         }
         let lone = place.routes(&ROWS[0], Some(Layout::Craq(CraqLayout::Nearest)));
-        assert_eq!(lone, to_leader, "a lone client writes to the leader, as in Star");
+        assert_eq!(lone, to_leader, "the layout `tail` has the other case");
     }
 
     #[test]
@@ -395,6 +439,7 @@ mod tests {
             is_shaped: false,
             capacity_bytes: 0,
             delay: None,
+            virtual_network: None,
         };
         for row in ROWS {
             let options = options(&load, &row, &place, None);

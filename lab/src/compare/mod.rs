@@ -3,6 +3,7 @@
 mod cells;
 mod counts;
 mod layout;
+mod machines;
 mod measure;
 mod plot;
 mod report;
@@ -15,6 +16,7 @@ mod versions;
 use std::path::PathBuf;
 
 use clap::Args;
+use star_bench::virtual_time;
 use star_cli::{
     args::GlobalArgs,
     connection,
@@ -47,8 +49,10 @@ Examples:
                                                    Star and CRAQ, with a delay between the servers
   star compare --systems star,craq --craq-layouts single,mesh --apart --link-rate 200mbit
                                                    the same on rate-limited links
+  star compare --systems star,craq --virtual-time  the same with a modelled machine for each server
 Without --synced, Star runs without a journal, as Redis and CRAQ do.
-Beside CRAQ, Star counts with the better placement that its real clients choose: writes go to the key's leader, or to the nearest server.
+Clients write to the key's leader. Beside CRAQ, Star counts with its best placement: that, all requests at each client's `nearest`
+server, or all at the leader (`hub`).
 All systems run on temporary servers, and each gets one slice of load in each round. A row is repeated until the 95 % interval
 of each ratio is within 10 %. The tables say where it is not. Rates are medians, and a ratio is the geometric mean of each
 round's ratio, so the two can disagree within the interval. `leader / tail` names Star's placement and CRAQ's layout.
@@ -62,7 +66,7 @@ Ctrl-C stops the run and prints the results so far.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CompareArgs {
     /// The systems to measure, in the order of the table; ratios compare the first with the others
-    #[arg(long, value_delimiter = ',', default_value = "star,craq,raft,etcd,redis,nats,memcached")]
+    #[arg(long, value_delimiter = ',', default_value = "star,craq,raft,etcd,redis,valkey,nats,memcached")]
     systems: Vec<SystemArg>,
     /// The cluster sizes to measure
     #[arg(
@@ -88,16 +92,21 @@ pub(crate) struct CompareArgs {
     synced: bool,
     /// Run each server in its own network namespace, so that traffic between servers crosses network interfaces, as between
     /// machines. Needs root
-    #[arg(long)]
+    #[arg(long, group = "machines")]
     apart: bool,
+    /// Run Star and CRAQ in one thread, and advance only each server's own clock by its CPU time, as if each had a machine. Delays
+    /// (50 µs by default), interfaces (10gbit) and wake-ups are modelled. --seconds then counts CPU time
+    #[arg(long, group = "machines", conflicts_with_all = ["synced", "link_rate"])]
+    virtual_time: bool,
     /// With --apart: connect each pair of servers by a link with this rate in each direction, such as 200mbit. Clients are not limited
     #[arg(long, value_name = "RATE", requires = "apart", conflicts_with = "interface_rate")]
     link_rate: Option<Rate>,
-    /// With --apart: limit each server's interface to this rate in each direction, for servers and clients together
-    #[arg(long, value_name = "RATE", requires = "apart")]
+    /// With --apart or --virtual-time: limit each server's interface to this rate in each direction, for servers and clients together
+    #[arg(long, value_name = "RATE", requires = "machines")]
     interface_rate: Option<Rate>,
-    /// With --apart: delay each packet between two servers by this time, such as 0.25ms. Clients are not delayed. Needs /dev/net/tun
-    #[arg(long, value_name = "TIME", requires = "apart", conflicts_with_all = ["link_rate", "interface_rate"])]
+    /// With --apart or --virtual-time: delay each packet between two servers by this time, such as 0.25ms. It does not apply to
+    /// clients. With --apart, it needs /dev/net/tun
+    #[arg(long, value_name = "TIME", requires = "machines", conflicts_with = "link_rate")]
     link_delay: Option<Delay>,
     /// The chain layouts in which CRAQ is measured. Each row shows and names the best. Of layouts that give a row the same load,
     /// only the first is measured
@@ -112,6 +121,28 @@ pub(crate) struct CompareArgs {
 }
 
 impl CompareArgs {
+    /// Refuses the combinations that `clap` cannot describe.
+    fn check(&self) -> Result<(), CliError> {
+        if self.apart && self.link_delay.is_some() && self.interface_rate.is_some() {
+            return Err(CliError::usage("--apart takes either --link-delay or --interface-rate")
+                .hint("--virtual-time takes both"));
+        }
+        let is_modelled = |system: &SystemArg| matches!(system, SystemArg::Star | SystemArg::Craq);
+        let has_one_chain = |layout: &CraqLayout| layout.has_chains_of(CraqLayout::Single);
+        if self.virtual_time && !(self.systems.iter().all(is_modelled) && self.craq_layouts.iter().all(has_one_chain)) {
+            return Err(CliError::usage("--virtual-time runs only Star, and CRAQ with one chain")
+                .hint("use --systems star,craq and the default of --craq-layouts"));
+        }
+        Ok(())
+    }
+
+    fn virtual_network(&self) -> Option<virtual_time::Network> {
+        self.virtual_time.then(|| virtual_time::Network {
+            delay: self.link_delay.unwrap_or(Delay::NEARBY).duration(),
+            bytes_per_second: self.interface_rate.unwrap_or(Rate::TEN_GIGABITS).bytes_per_second(),
+        })
+    }
+
     fn shaping(&self) -> Option<Shaping> {
         let rate = self.link_rate.map(Shaping::LinkRate).or(self.interface_rate.map(Shaping::InterfaceRate));
         rate.or(self.link_delay.map(Shaping::Delay))
@@ -135,12 +166,14 @@ impl CompareArgs {
 }
 
 pub(crate) fn run(global: &GlobalArgs, args: &CompareArgs) -> CliResult {
+    args.check()?;
+    let available: Vec<Row> = ROWS.into_iter().filter(|row| !args.virtual_time || row.fits_virtual_time()).collect();
     let is_wanted = |row: &Row| args.rows.is_empty() || args.rows.iter().any(|prefix| row.matches(prefix));
-    let rows: Vec<Row> = ROWS.into_iter().filter(is_wanted).collect();
-    let unknown = args.rows.iter().filter(|prefix| !ROWS.iter().any(|row| row.matches(prefix)));
+    let rows: Vec<Row> = available.iter().copied().filter(is_wanted).collect();
+    let unknown = args.rows.iter().filter(|prefix| !available.iter().any(|row| row.matches(prefix)));
     let unknown: Vec<String> = unknown.map(|prefix| format!("{prefix:?}")).collect();
     if !unknown.is_empty() {
-        let names: Vec<&str> = ROWS.iter().map(|row| row.name).collect();
+        let names: Vec<&str> = available.iter().map(|row| row.name).collect();
         return Err(CliError::usage(format!("no row begins with {}", unknown.join(" or ")))
             .hint(format!("the rows are: {}", names.join("; "))));
     }
@@ -195,6 +228,15 @@ fn show(global: &GlobalArgs, args: &CompareArgs, comparison: &Comparison) -> Res
     Ok(())
 }
 
+fn describe_model(network: virtual_time::Network) -> String {
+    format!(
+        "Virtual time: the protocols, codec, store and system calls are real, under a thin server loop without reader threads.\n\
+         Modelled are {:?} of delay between servers, 50µs to clients, interfaces of {} Mbit/s, and wake-ups of 5µs.",
+        network.delay,
+        network.bytes_per_second / 125_000
+    )
+}
+
 /// What is to be measured; no figures yet.
 fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Comparison {
     let (mut systems, mut servers) = (args.systems.clone(), args.servers.clone());
@@ -203,7 +245,7 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
     servers.dedup();
     let rounds =
         args.rounds.map_or_else(|| format!(" --rounds-max {}", args.rounds_max), |all| format!(" --rounds {all}"));
-    let flags = [(args.synced, " --synced"), (args.apart, " --apart")];
+    let flags = [(args.synced, " --synced"), (args.apart, " --apart"), (args.virtual_time, " --virtual-time")];
     let flags = flags.into_iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| flag.to_owned());
     let quoted = |flag: &str, value: &str| format!(" {flag} '{}'", value.replace('\'', r"'\''"));
     let layouts: Vec<&str> = args.craq_layouts.iter().map(|layout| layout.name()).collect();
@@ -233,7 +275,8 @@ fn planned(global: &GlobalArgs, args: &CompareArgs, rows: Vec<Row>) -> Compariso
         versions,
         cells: Cells::default(),
         is_finished: false,
-        has_delay: args.link_delay.is_some(),
+        has_delay: args.apart && args.link_delay.is_some(),
+        model: args.virtual_network().map(describe_model),
         failures: Vec::new(),
     }
 }

@@ -27,6 +27,8 @@ pub(super) struct Comparison {
     /// Whether all rounds were measured to their end.
     pub(super) is_finished: bool,
     pub(super) has_delay: bool,
+    /// What was modelled, if the servers ran in virtual time.
+    pub(super) model: Option<String>,
     /// The systems that failed, each with its cause.
     pub(super) failures: Vec<String>,
 }
@@ -63,18 +65,15 @@ impl Comparison {
     }
 
     fn tables(&self, show: impl Fn(&str, u16, &[SystemArg], Figure) -> String) -> String {
-        let mut tables = vec![
-            (Figure::Speed, &self.systems[..]),
-            (Figure::Cost, &self.systems[..]),
-            (Figure::Counts, &self.systems[..]),
-        ];
+        let mut tables = vec![(Figure::Speed, &self.systems[..]), (Figure::Cost, &self.systems[..])];
+        tables.extend(self.model.is_none().then_some((Figure::Counts, &self.systems[..])));
         tables.extend(self.has_delay.then_some((Figure::Delay, &self.systems[..])));
         if let [first, _, ..] = self.systems[..] {
             tables.push((Figure::Speedup(first), &self.systems[1..]));
             tables.push((Figure::Beside(first), &self.systems[1..]));
             tables.push((Figure::Busiest(first), &self.systems[1..]));
         }
-        let mut shown = Vec::new();
+        let mut shown = Vec::from_iter(self.model.clone());
         for &servers in &self.servers {
             for &(figure, systems) in &tables {
                 shown.push(show(&format!("{}: {}", of(servers), title(figure)), servers, systems, figure));

@@ -21,7 +21,9 @@ const ROUNDS_MIN: u16 = 5;
 /// Measures all rows at all cluster sizes. A system that cannot be started or measured is left out from then on.
 pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mut Comparison) -> Result<(), CliError> {
     let cores = Cores::partition();
-    if let Err(error) = counts::check_system_calls() {
+    if !args.virtual_time
+        && let Err(error) = counts::check_system_calls()
+    {
         output::note(format!("system calls are not counted: {error}. That needs root, and a kernel with tracepoints"));
     }
     let capacity_bytes = comparison.rows.iter().map(Row::capacity_bytes).max().unwrap_or_default();
@@ -45,6 +47,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &CompareArgs, comparison: &mu
                 is_shaped,
                 capacity_bytes,
                 delay,
+                virtual_network: args.virtual_network(),
             };
             schedule.measure_rows(&load).await?;
         }

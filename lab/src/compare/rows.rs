@@ -1,6 +1,5 @@
 //! What is measured: the loads of the comparison, one a row.
 
-use star::StarClient;
 use star_bench::Distribution;
 
 use super::layout::Placement;
@@ -80,7 +79,8 @@ pub(super) const ROWS: [Row; 25] = [
 
 /// Returns whether a system can sync its writes to a disk here.
 pub(super) fn can_sync(system: SystemArg) -> bool {
-    [SystemArg::Star, SystemArg::Raft, SystemArg::Redis, SystemArg::Etcd].contains(&system.without_tls())
+    [SystemArg::Star, SystemArg::Raft, SystemArg::Redis, SystemArg::Valkey, SystemArg::Etcd]
+        .contains(&system.without_tls())
 }
 
 impl Row {
@@ -94,24 +94,19 @@ impl Row {
         !self.synced || can_sync(system)
     }
 
-    /// Whether writes go to who leads their key, as those of Star's clients do while they have few under way.
-    pub(super) fn writes_to_leader(&self) -> bool {
-        let under_way = self.clients * self.pipeline;
-        self.read_share < 1.0 && under_way <= StarClient::leader_first_under_way_max(self.value_bytes)
+    /// Returns whether it can run in virtual time, which has only closed loops over TCP, and no disks.
+    pub(super) fn fits_virtual_time(&self) -> bool {
+        !self.mapped && !self.synced && self.rate.is_none()
     }
 
-    /// Returns the placements that Star's real clients choose for this load.
-    ///
-    /// The first is the choice of one client that sends all requests. Separate clients may each have few enough for the leader.
+    /// Returns the placements of Star's clients that make a difference for this load.
     pub(super) fn placements(&self) -> &'static [Placement] {
-        if self.at_one_server {
+        if self.at_one_server || self.read_share >= 1.0 {
             &[Placement::Nearest]
-        } else if self.writes_to_leader() {
-            &[Placement::Leader]
-        } else if (Self { clients: 1, ..*self }).writes_to_leader() {
-            &[Placement::Nearest, Placement::Leader]
+        } else if self.read_share > 0.0 {
+            &[Placement::Leader, Placement::Nearest, Placement::Hub]
         } else {
-            &[Placement::Nearest]
+            &[Placement::Leader, Placement::Nearest]
         }
     }
 
@@ -148,17 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn star_has_only_the_placements_of_real_clients() {
-        let placements = |name| ROWS.iter().find(|row| row.matches(name)).expect("a row").placements();
-        for name in ["SET, 1 client", "SET, 16 clients"] {
-            assert_eq!(placements(name), [Placement::Leader], "{name}");
+    fn star_may_write_at_its_leader_in_every_row() {
+        for row in ROWS.iter().filter(|row| row.read_share < 1.0 && !row.at_one_server) {
+            assert_eq!(row.placements()[..2], [Placement::Leader, Placement::Nearest], "{}", row.name);
         }
-        for name in ["SET, 64", "SET of 64 KiB", "50 % GET"] {
-            assert_eq!(placements(name), [Placement::Nearest, Placement::Leader], "{name}");
-        }
-        for name in ["SET, 256", "SET of 1 MiB", "GET, 64", "95 % GET at one server"] {
-            assert_eq!(placements(name), [Placement::Nearest], "{name}");
-        }
+        assert_eq!(GET_64.placements(), [Placement::Nearest]);
     }
 
     #[test]

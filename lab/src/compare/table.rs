@@ -192,7 +192,7 @@ mod tests {
         assert_eq!(json.as_array().map(Vec::len), Some(2));
         assert_eq!(json[0].get("layout"), None);
         assert_eq!(json[0]["reports"][0]["write"]["ops_per_s"], 400.0);
-        assert_eq!(json[0]["other_placement"]["placement"], "leader");
+        assert_eq!(json[0]["other_placements"][0]["placement"], "leader");
         assert_eq!(json[1]["layout"], "tail");
     }
 

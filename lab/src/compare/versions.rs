@@ -21,6 +21,7 @@ fn program(system: SystemArg) -> Option<&'static str> {
     match system {
         SystemArg::Star | SystemArg::StarTls | SystemArg::StarJournal | SystemArg::Craq | SystemArg::Raft => None,
         SystemArg::Redis | SystemArg::RedisTls => Some("redis-server"),
+        SystemArg::Valkey => Some("valkey-server"),
         SystemArg::Etcd => Some("etcd"),
         SystemArg::Nats => Some("nats-server"),
         SystemArg::Memcached => Some("memcached"),

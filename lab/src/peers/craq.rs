@@ -22,11 +22,11 @@ use crate::daemon::Daemon;
 pub(crate) enum CraqLayout {
     /// One chain, as in the paper; clients write to its head. This makes the largest batches
     Single,
-    /// One chain; clients are spread over all nodes, as they are for Star, and the nodes forward writes to the head
+    /// One chain; clients are spread over all nodes, and the nodes forward writes to the head
     Nearest,
     /// One chain; clients that write connect to its tail. There a write takes N message delays instead of 2 (N - 1), and a read none
     Tail,
-    /// Eight chains on one ring; clients choose a server as they do for Star's eight stars
+    /// Eight chains on one ring; clients write to the heads
     #[default]
     Ring,
     /// N (N - 1) chains on N - 1 different rings, so that every link carries the same share; clients write to the heads
@@ -47,7 +47,7 @@ impl CraqLayout {
 
     /// Returns whether clients send every write to the head of its chain, which saves forwarding it.
     pub(crate) fn writes_to_head(self) -> bool {
-        matches!(self, Self::Single | Self::Mesh)
+        matches!(self, Self::Single | Self::Ring | Self::Mesh)
     }
 
     /// Returns whether both layouts have the same chains, and differ only in where clients send requests.

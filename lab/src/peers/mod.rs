@@ -36,6 +36,8 @@ pub(crate) enum Peer {
     Redis,
     /// The same with TLS for clients and replicas, and a password.
     RedisTls,
+    /// Valkey, a fork of Redis, with the same settings.
+    Valkey,
     /// A NATS cluster with a key-value bucket that all of its servers hold.
     Nats,
     /// One memcached server.
@@ -47,7 +49,7 @@ impl Peer {
     pub(crate) fn is_checkable(self) -> bool {
         match self {
             Self::Craq | Self::Raft => true,
-            Self::Etcd | Self::Redis | Self::RedisTls | Self::Nats | Self::Memcached => false,
+            Self::Etcd | Self::Redis | Self::RedisTls | Self::Valkey | Self::Nats | Self::Memcached => false,
         }
     }
 }
@@ -90,8 +92,9 @@ impl Group {
             Peer::Craq => craq::group(wanted).await,
             Peer::Raft => raft::group(wanted).await,
             Peer::Etcd => etcd::group(&wanted.hosts).await,
-            Peer::Redis => redis::group(wanted, false).await,
-            Peer::RedisTls => redis::group(wanted, true).await,
+            Peer::Redis => redis::group("redis-server", wanted, false).await,
+            Peer::Valkey => redis::group("valkey-server", wanted, false).await,
+            Peer::RedisTls => redis::group("redis-server", wanted, true).await,
             Peer::Nats => nats::group(&wanted.hosts).await,
             Peer::Memcached => memcached::group(wanted).await,
         }
@@ -166,7 +169,7 @@ impl Drop for Group {
 }
 
 /// Returns a name for a directory. Several groups of one system may run at once.
-fn unique_name(system: &str) -> String {
+pub(crate) fn unique_name(system: &str) -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     format!("{system}-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
 }

@@ -1,4 +1,4 @@
-//! Redis servers.
+//! Redis and Valkey servers.
 
 use std::{path::Path, time::Duration};
 
@@ -13,7 +13,7 @@ const PONG: &str = "+PONG\r\n";
 
 /// Starts a primary and its replicas. With `is_synced` all use `appendfsync always`, so a replica syncs a write before it confirms it to
 /// `WAIT`. The load goes to the primary, because reads at a replica may be stale.
-pub(super) async fn group(wanted: &Wanted, has_tls: bool) -> Result<Group, CliError> {
+pub(super) async fn group(program: &'static str, wanted: &Wanted, has_tls: bool) -> Result<Group, CliError> {
     let replicas = wanted.hosts.len() - 1;
     let mut group = Group::new(System::Redis { replicas })?;
     let addrs = free_addrs(&wanted.hosts)?;
@@ -34,7 +34,7 @@ pub(super) async fn group(wanted: &Wanted, has_tls: bool) -> Result<Group, CliEr
         if let Some(file) = &tls_settings {
             args.extend(["--include", file, "--port", "0", "--tls-port", port(addr)].map(str::to_owned));
         }
-        group.daemons.push(start((host, number), addr, group.directory(), &args)?);
+        group.daemons.push(start_program(program, (host, number), addr, group.directory(), &args)?);
         Daemon::all_ready(&mut group.daemons, async || replies(&group.security, addr, PING, PONG).await).await?;
     }
     let first = addrs[0].as_str();
@@ -57,7 +57,12 @@ fn port(addr: &str) -> &str {
 }
 
 /// Starts a server that writes no snapshots; `more` are further options.
-pub(crate) fn start(
+pub(crate) fn start(place: (&Host, usize), addr: &str, directory: &Path, more: &[String]) -> Result<Daemon, CliError> {
+    start_program("redis-server", place, addr, directory, more)
+}
+
+fn start_program(
+    program: &'static str,
     (host, number): (&Host, usize),
     addr: &str,
     directory: &Path,
@@ -73,7 +78,7 @@ pub(crate) fn start(
         directory.display().to_string(),
     ]);
     args.extend_from_slice(more);
-    Daemon::start("redis-server", &args, directory, (host, number))
+    Daemon::start(program, &args, directory, (host, number))
 }
 
 /// Waits until it answers, and has read its files.
