@@ -7,7 +7,6 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use star::StarClient;
 use star_bench::{BenchError, Distribution, KEY_PREFIX, Options, Progress, Report, Security, System, Target};
 use star_cli::{
     args::{GlobalArgs, TransportArg},
@@ -190,7 +189,7 @@ enum DistributionArg {
 /// Which server the load sends a write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum WritesTo {
-    /// Like Star's clients: the leader with up to 16 requests in flight (4 for values over 4 KiB), otherwise any server
+    /// Like Star's clients: the key's leader
     Auto,
     /// The key's leader; each client connects to every server
     Leader,
@@ -380,9 +379,7 @@ async fn measure(
         Some(own) => own_security(own, has_tls).await?,
         None => Security::Star(settings::load(global)?.client_credentials()),
     };
-    let under_way = args.clients.saturating_mul(args.pipeline);
-    let few = under_way <= StarClient::leader_first_under_way_max(args.value_size);
-    if args.writes_to == WritesTo::Leader || (args.writes_to == WritesTo::Auto && few) {
+    if args.writes_to == WritesTo::Leader || (args.writes_to == WritesTo::Auto && args.read_share < 1.0) {
         options.leaders = leaders(cluster, &options.targets);
     }
     if output::stderr_is_terminal() {
