@@ -56,6 +56,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let Cli { global, command } = star_cli::args::parse();
+    // A client of a load may have a connection to each server.
+    star_core::server::make_room(1);
     match run(&global, command) {
         Ok(exit) => exit.into(),
         Err(error) => error.report(global.json).into(),
