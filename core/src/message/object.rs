@@ -5,11 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Condition, Request, RequestBody, ResponseBody};
 use crate::{
+    bounded,
     ids::{RequestId, StarId, Version},
     key::Key,
     object::{Attributes, ByteRange, Expiry, ListEntry, ObjectInfo, Run, RunId},
     store::Encoding,
 };
+
+/// The most runs or shards that are decoded. Servers accept fewer, and name their limit in the refusal.
+const LIST_MAX: usize = 1 << 14;
 
 /// A request about objects. `DESIGN/objects.md` describes how a client combines them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +25,7 @@ pub enum ObjectRequest {
         /// What is stored beside the bytes.
         options: WriteOptions,
         /// Uploaded runs in the key's star.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         runs: Vec<Run>,
         /// When to do it.
         condition: Condition,
@@ -45,6 +50,7 @@ pub enum ObjectRequest {
         /// The hold's name.
         hold: RunId,
         /// The runs to keep.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         runs: Vec<RunId>,
         /// See [`WriteOptions::uses_reserve`].
         uses_reserve: bool,
@@ -82,6 +88,7 @@ pub enum ObjectRequest {
         /// The most entries to return.
         limit: u32,
         /// Only keys of these stars; of all if it is empty.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         stars: Vec<StarId>,
     },
     /// Deletes the first objects whose keys begin with a prefix, each by itself.
@@ -91,12 +98,13 @@ pub enum ObjectRequest {
         /// The most objects to delete.
         limit: u32,
         /// Only keys of these stars; of all if it is empty.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         stars: Vec<StarId>,
     },
     /// A `List` or a `Scan` of only some parts of its prefix. A server makes it from the request of a client that may read only those.
     ListWithin {
         /// The parts: longer prefixes in ascending order, of which none contains another.
-        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 16 }>")]
+        #[serde(deserialize_with = "bounded::list::<_, _, { 1 << 16 }>")]
         within: Vec<CompactString>,
         /// What the keys begin with.
         prefix: CompactString,
@@ -107,6 +115,7 @@ pub enum ObjectRequest {
         /// The most entries to return.
         limit: u32,
         /// Only keys of these stars; of all if it is empty.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         stars: Vec<StarId>,
     },
     /// Asks whether the server has space, or enough of its reserve, for a value. It changes nothing.
@@ -279,11 +288,11 @@ pub enum ObjectResponse {
     /// An object's description, and the offset of the bytes in the response's value.
     Bytes(ObjectInfo, u64),
     /// The description and the runs of an object that has chunks.
-    Runs(ObjectInfo, Vec<Run>),
+    Runs(ObjectInfo, #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")] Vec<Run>),
     /// A page of a listing.
     Entries {
         /// Objects and common prefixes, in order.
-        #[serde(deserialize_with = "crate::bounded::list::<_, _, { 1 << 16 }>")]
+        #[serde(deserialize_with = "bounded::list::<_, _, { 1 << 16 }>")]
         entries: Vec<ListEntry>,
         /// Whether more may follow.
         more: bool,

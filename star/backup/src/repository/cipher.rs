@@ -46,9 +46,14 @@ impl Cipher {
 
     /// Returns `None` if the message is damaged, or belongs to another place or repository.
     pub(super) fn decrypt(&self, label: &str, message: &[u8]) -> Option<Vec<u8>> {
+        self.decrypt_up_to(PLAIN_BYTES_MAX, label, message)
+    }
+
+    /// Decrypts a message of at most `bytes_max` bytes before its compression. A longer one counts as damaged.
+    pub(super) fn decrypt_up_to(&self, bytes_max: u64, label: &str, message: &[u8]) -> Option<Vec<u8>> {
         message.windows(5).take(HEADER_BYTES_MAX).find(|bytes| bytes == b"\n--- ")?;
         let plain = age::decrypt(&self.identity, message).ok()?;
-        decompress(plain.strip_prefix(label.as_bytes())?.strip_prefix(b"\n")?)
+        decompress(plain.strip_prefix(label.as_bytes())?.strip_prefix(b"\n")?, bytes_max)
     }
 
     /// Returns a hash for which only the key's owner could search a collision.
@@ -57,10 +62,10 @@ impl Cipher {
     }
 }
 
-pub(super) fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn decompress(frame: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
     let size = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
     // A block of a frame has at least three bytes, and yields at most 128 KiB.
-    let limit = PLAIN_BYTES_MAX.min(frame.len() as u64 * (128 << 10) / 3);
+    let limit = PLAIN_BYTES_MAX.min(bytes_max).min(frame.len() as u64 * (128 << 10) / 3);
     zstd::bulk::decompress(frame, Some(size).filter(|size| *size <= limit)? as usize).ok()
 }
 

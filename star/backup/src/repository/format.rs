@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use star_core::{
-    ClusterState, Epoch, Version,
+    ClusterState, Epoch, Version, bounded,
     object::{ObjectInfo, RunId as ChunkRunId},
 };
 
@@ -12,6 +12,16 @@ pub use super::names::PackId;
 pub const BLOB_BYTES: u64 = 4 << 20;
 /// The most blobs in a pack.
 pub const PACK_BLOBS_MAX: u32 = 1 << 16;
+
+/// The most entries of a segment, items of a checkpoint, extents of an object, shards or gaps. Star writes far fewer.
+const LIST_MAX: usize = 1 << 18;
+
+/// Decodes a list of at most `MAX` elements.
+#[derive(Deserialize)]
+#[serde(bound = "T: Deserialize<'de>")]
+pub(super) struct List<T, const MAX: usize = LIST_MAX>(
+    #[serde(deserialize_with = "bounded::list::<_, _, MAX>")] pub(super) Vec<T>,
+);
 
 /// The first half of a keyed BLAKE3 hash.
 pub type Digest = [u8; 16];
@@ -38,6 +48,7 @@ pub(crate) struct Extent {
 pub(crate) enum Content {
     Saved {
         info: ObjectInfo,
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         extents: Vec<Extent>,
     },
     /// The object could not be read, for this reason.
@@ -122,6 +133,7 @@ pub struct Header {
     pub prefix: String,
     /// See `process.rs`.
     pub(super) process: Option<(String, u32)>,
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub(super) stars: Vec<StarHistory>,
 }
 
@@ -156,6 +168,7 @@ pub struct RunRecord {
     /// Its figures.
     pub totals: Totals,
     /// The reasons why objects with unknown keys may be missing.
+    #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
     pub gaps: Vec<String>,
     /// What the caller has saved beside the objects.
     pub site: Option<Vec<u8>>,

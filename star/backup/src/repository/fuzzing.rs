@@ -148,7 +148,7 @@ fn parse_segment(bytes: &[u8]) -> bool {
 }
 
 fn parse_frame(bytes: &[u8]) -> bool {
-    decompress(bytes).is_some()
+    decompress(bytes, u64::MAX).is_some()
 }
 
 /// Reads a file as the sample pack. Whatever it returns must be right.

@@ -6,7 +6,7 @@ use star_s3::restore::record_prefixes;
 
 use super::{
     Result,
-    format::{Blob, Content, Entry, Patch, Segment, decode},
+    format::{Blob, Content, Entry, List, Patch, Segment, decode},
     packs::Packs,
 };
 use crate::{Flaw, describe};
@@ -28,7 +28,8 @@ pub(crate) struct Entries {
 
 impl Entries {
     pub(super) fn decode(base: &[u8], patch: Option<&[u8]>) -> Option<Self> {
-        let entries = Self { base: decode(base)?, patch: patch.map_or(Some(Vec::new()), decode)? };
+        let patch = patch.map_or(Some(List(Vec::new())), decode::<List<_>>)?.0;
+        let entries = Self { base: decode::<List<_>>(base)?.0, patch };
         let is_valid = is_ascending(entries.base.iter().map(|entry| &entry.key))
             && is_ascending(entries.patch.iter().map(|(key, _)| key))
             && entries.iter().all(|(_, content)| content.is_valid());

@@ -8,14 +8,16 @@ use star_core::session::random_number;
 use super::{
     Result,
     cipher::Cipher,
-    format::{PACK_BLOBS_MAX, PackId, decode, encode},
+    format::{List, PACK_BLOBS_MAX, PackId, decode, encode},
     names::PackName,
 };
 
 const LENGTH_BYTES: u64 = 4;
 /// Most tables come with the first read.
 const FIRST_READ_BYTES: u64 = 16 << 10;
-const TABLE_BYTES_MAX: u64 = 4 << 20;
+/// A table has at most 11 bytes for each blob.
+const TABLE_BYTES_MAX: u64 = 1 << 20;
+const BLOBS_MAX: usize = PACK_BLOBS_MAX as usize;
 
 /// For each block, its stored size and the lengths of its blobs. A removed blob has the length 0.
 type StoredTable = Vec<(u32, Vec<u32>)>;
@@ -79,15 +81,15 @@ impl Table {
             TableCopy::Last => read(end - length..end)?,
         };
         // A length that is too high can still yield the whole message, if the file is truncated after it.
-        let plain = cipher.decrypt(&table_label(name.id), &message).filter(|_| message.len() as u64 == length);
-        Ok(plain.and_then(|plain| Self::decode(&plain, start)))
+        let plain = cipher.decrypt_up_to(TABLE_BYTES_MAX, &table_label(name.id), &message);
+        Ok(plain.filter(|_| message.len() as u64 == length).and_then(|plain| Self::decode(&plain, start)))
     }
 
     /// Decodes a table whose first block is at `offset`.
     pub(super) fn decode(bytes: &[u8], mut offset: u64) -> Option<Self> {
         let mut blocks = Vec::new();
         let mut first = 0_u32;
-        for (stored_bytes, lengths) in decode::<StoredTable>(bytes)? {
+        for (stored_bytes, List(lengths)) in decode::<List<(u32, List<u32, BLOBS_MAX>), BLOBS_MAX>>(bytes)?.0 {
             let next = first.checked_add(lengths.len().try_into().ok()?).filter(|next| *next <= PACK_BLOBS_MAX)?;
             let range = offset..offset + u64::from(stored_bytes);
             offset = range.end;
@@ -132,12 +134,13 @@ impl Table {
         (bytes, offset): (&[u8], u64),
     ) -> Option<Vec<Bytes>> {
         let Block { range, lengths, .. } = &self.blocks[index];
+        let plain_bytes = lengths.iter().copied().map(u64::from).sum();
         let mut plain = Bytes::new();
         if !range.is_empty() {
             let message = bytes.get((range.start - offset) as usize..(range.end - offset) as usize)?;
-            plain = cipher.decrypt(&block_label(pack, index), message)?.into();
+            plain = cipher.decrypt_up_to(plain_bytes, &block_label(pack, index), message)?.into();
         }
-        let is_whole = lengths.iter().copied().map(u64::from).sum::<u64>() == plain.len() as u64;
+        let is_whole = plain_bytes == plain.len() as u64;
         is_whole.then(|| lengths.iter().map(|length| plain.split_to(*length as usize)).collect())
     }
 }

@@ -12,6 +12,7 @@ use star_core::collections::Map;
 
 use super::{
     Repository, RepositoryError, Result,
+    cipher::PLAIN_BYTES_MAX,
     format::{Blob, Digest, PackId},
     names::{DAMAGE, PACKS, PackName, damaged_pack},
     pack::{Table, TableCopy},
@@ -164,7 +165,9 @@ impl Packs {
         Ok(files)
     }
 
+    /// Returns fewer bytes for a range that is longer than any pack that Star writes.
     pub(super) fn read_range(&self, name: PackName, range: Range<u64>) -> Result<Bytes> {
+        let range = range.start..range.end.min(range.start + PLAIN_BYTES_MAX);
         let name = name.to_string();
         self.repository.storage.get(&name, range)?.ok_or(RepositoryError::Removed(name))
     }

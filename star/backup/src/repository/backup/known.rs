@@ -7,7 +7,7 @@ use star_core::{KeyRef, object::ObjectInfo, planted::is_planted};
 use super::{BackupEvent, session::Session};
 use crate::repository::{
     Repository, RepositoryError, Result, RunId,
-    format::{Blob, ChunkPlace, Content, Entry, Extent, Header, Note, RunRecord, decode, encode},
+    format::{Blob, ChunkPlace, Content, Entry, Extent, Header, List, Note, RunRecord, decode, encode},
     names::RunFile,
     packs::{Inventory, Packs},
     runs::Listing,
@@ -134,7 +134,7 @@ impl Known<'_> {
         let is_kept = |blob: &Blob| listing.get(&blob.pack.run).is_some_and(|files| files.is_resumable());
         let mut is_used = false;
         for file in listing[&id].files.iter().filter(|file| matches!(file, RunFile::Checkpoint(_))) {
-            for note in repository.read_run_file::<Vec<Note>>(id, *file)?.unwrap_or_default() {
+            for note in repository.read_run_file::<List<Note>>(id, *file)?.into_iter().flat_map(|notes| notes.0) {
                 match note {
                     Note::Entry(Entry { key, content }) if content.blobs().all(is_kept) && content.is_valid() => {
                         let Content::Saved { info, .. } = &content else { continue };
