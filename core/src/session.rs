@@ -9,7 +9,8 @@ use crate::{
     error::{Failure, FailureKind},
     ids::{ClientId, RequestId, StarId},
     key::Key,
-    message::RequestBody,
+    message::{RequestBody, ResponseBody},
+    status::StarStatus,
     time::Clock,
 };
 
@@ -21,11 +22,16 @@ pub fn random_number() -> u64 {
     hasher.finish()
 }
 
+/// The `born` of an id that every shard refuses, because no order gets so far. The refusal offers a valid one.
+///
+/// A guess would be refused after evictions. If that response were lost, the client could not tell whether the write was applied.
+const UNBORN: u64 = ClientId::BORN_MAX;
+
 /// A client's ids, one for each shard. It begins with `born` 1, which a shard accepts until it first evicts a client.
 #[derive(Clone, Debug)]
 pub struct ClientIds {
     draw: u64,
-    /// By shard. Empty until a server has offered an id.
+    /// By shard. Empty while the number of shards is unknown.
     born: Vec<u64>,
 }
 
@@ -74,11 +80,49 @@ impl ClientIds {
         self.born_mut(star, stars).map(|own| *own = born).is_some()
     }
 
-    /// Takes the id that a server's status offers, unless this client has had an offer for that shard.
-    pub fn offer(&mut self, star: StarId, stars: u16, born: u64) {
-        if let Some(own @ 1) = self.born_mut(star, stars) {
-            *own = born;
+    /// Takes the ids that a response to `sent` offers. Returns whether its refused writes may be sent again under those.
+    ///
+    /// `may_be_done`: an earlier attempt has no result. A write is then sent again only if no shard can have accepted its id.
+    pub fn should_resend(&mut self, sent: &mut RequestBody, response: &ResponseBody, may_be_done: bool) -> bool {
+        let mut is_renewed = false;
+        let mut is_safe = true;
+        let mut take = |sent_born: u64, response: &ResponseBody| {
+            let ResponseBody::Error(Failure { kind: FailureKind::UnknownClient { star, stars, born }, .. }) = *response
+            else {
+                return;
+            };
+            let Some(own) = self.born_mut(star, stars) else { return };
+            // Concurrent first writes share one id, since each id takes space in the shard's table.
+            if sent_born != UNBORN || *own == UNBORN {
+                *own = born;
+            }
+            is_renewed = true;
+            is_safe &= sent_born == UNBORN || !may_be_done;
+        };
+        if let (RequestBody::SetMany { entries, .. }, ResponseBody::Many(parts)) = (&*sent, response) {
+            entries.iter().zip(parts).for_each(|(entry, part)| take(entry.born, &part.body));
+        } else if let Some(RequestId::Counted { client, .. }) = sent.request_id_mut() {
+            take(client.born, response);
         }
+        is_renewed && is_safe
+    }
+
+    /// Takes the ids that a server's status offers. A shard that no status has covered must refuse the first write, and offer one.
+    pub fn take_offers(&mut self, stars: u16, shards: &[StarStatus]) {
+        if self.born.is_empty() {
+            self.born = vec![UNBORN; stars.into()];
+        }
+        for shard in shards.iter().filter(|shard| shard.serving) {
+            // The shard may know this client by any other id.
+            if let Some(own) = self.born.get_mut(usize::from(shard.id.0)).filter(|own| matches!(**own, 1 | UNBORN)) {
+                *own = shard.next_born.unwrap_or(1);
+            }
+        }
+    }
+
+    /// Returns whether the shard of `key` will refuse the next write, to offer an id.
+    pub fn lacks_offer(&self, key: &Key) -> bool {
+        self.of(key).born == UNBORN
     }
 
     fn born_mut(&mut self, star: StarId, stars: u16) -> Option<&mut u64> {
@@ -171,8 +215,31 @@ mod tests {
         assert_eq!(born(&ids), [1, 1]);
         assert!(ids.renew(&refusal(1)) && !ids.renew(&refusal(2)));
         assert_eq!(born(&ids), [1, 7]);
-        ids.offer(StarId(0), 2, 30);
-        ids.offer(StarId(1), 2, 40);
+        ids.take_offers(2, &[offer(0, Some(30)), offer(1, Some(40))]);
         assert_eq!(born(&ids), [30, 7], "the shard may know this client by its present id");
+    }
+
+    fn offer(star: u16, next_born: Option<u64>) -> StarStatus {
+        StarStatus { id: StarId(star), serving: true, next_born, ..StarStatus::default() }
+    }
+
+    #[test]
+    fn after_an_attempt_without_a_result_only_an_id_that_no_shard_accepts_is_replaced() {
+        let key = (0..).map(|number| Key::new(format!("{number}"))).find(|key| key.star(2) == StarId(1)).unwrap();
+        let refusal = |born| {
+            let kind = FailureKind::UnknownClient { star: StarId(1), stars: 2, born };
+            ResponseBody::Error(Failure::new(crate::ErrorCode::Forgotten, "").with_kind(kind))
+        };
+        let condition = crate::message::Condition::Always;
+        let mut write = RequestBody::Delete { key: key.clone(), condition, request_id: RequestId::Unnamed };
+        let mut ids = ClientIds::random();
+        ids.take_offers(2, &[offer(0, None), StarStatus { serving: false, ..offer(1, None) }]);
+        assert_eq!(ids.born, [1, UNBORN]);
+        ids.assign(&mut write, 0, 0);
+        assert!(ids.should_resend(&mut write, &refusal(7), true) && ids.should_resend(&mut write, &refusal(8), true));
+        assert_eq!(ids.of(&key).born, 7, "concurrent first writes share an id");
+        ids.assign(&mut write, 1, 0);
+        assert!(!ids.should_resend(&mut write, &refusal(9), true));
+        assert!(ids.should_resend(&mut write, &refusal(9), false));
     }
 }

@@ -394,16 +394,21 @@ impl StarClient {
     }
 
     /// Sends a write under a new request id. If a shard refuses this client's id, sends the refused parts again under the offered one.
-    async fn write_unnamed(&self, mut request: Request, deadline: Time) -> Outcome {
+    async fn write_unnamed(&self, mut request: Request, mut deadline: Time) -> Outcome {
         let names = &self.inner.servers.names;
         let mut batch = many::ResentBatch::default();
+        let mut large_since = servers::is_bulk(&request).then(|| Clock.now());
         loop {
             let _ticket = match names.assign(&mut request.body, deadline).await {
                 Ok(ticket) => ticket,
                 Err(error) => return (Err(error), false),
             };
             let outcome = self.call_named(&request, deadline).await;
-            if !names.renew(&outcome, deadline) {
+            if let Some(began) = large_since.take() {
+                // The time that a large value has taken on a slow link does not count against the second attempt.
+                deadline = deadline + Clock.now().since(began);
+            }
+            if !names.renew(&mut request.body, &outcome, deadline) {
                 return match outcome {
                     (Ok(response), may_be_done) => (Ok(batch.finish(response)), may_be_done),
                     (Err(error), true) => (Err(error.with_unknown_outcome()), true),

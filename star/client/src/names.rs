@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use star_core::{
-    Clock, ErrorCode, Failure, RequestId, Time,
+    Clock, ErrorCode, Key, RequestId, Time,
     message::{ObjectRequest, RequestBody, Response, ResponseBody},
     session::{ClientIds, Numbers},
     status::ServerStatus,
@@ -63,28 +63,25 @@ impl Names {
         }
     }
 
-    /// Takes the ids that the refusals in an outcome offer. Returns whether the refused writes may be sent again under those.
-    pub(super) fn renew(&self, (answer, may_be_done): &Outcome, deadline: Time) -> bool {
-        let renew = |refusal: &Failure| refusal.code == ErrorCode::Forgotten && self.session.lock().ids.renew(refusal);
-        let is_renewed = match answer {
-            Err(ClientError::Refused(refusal)) => renew(refusal),
-            Ok(Response { body: ResponseBody::Many(parts), .. }) => {
-                parts.iter().filter(|part| matches!(&part.body, ResponseBody::Error(refusal) if renew(refusal))).count()
-                    > 0
-            }
-            _ => false,
+    /// Takes the ids that the refusals of `sent` offer. Returns whether the refused writes may be sent again under those.
+    pub(super) fn renew(&self, sent: &mut RequestBody, (answer, may_be_done): &Outcome, deadline: Time) -> bool {
+        let response = match answer {
+            Err(ClientError::Refused(refusal)) => &ResponseBody::Error(refusal.clone()),
+            Ok(Response { body: body @ ResponseBody::Many(_), .. }) => body,
+            _ => return false,
         };
-        is_renewed && !may_be_done && Clock.now() < deadline
+        self.session.lock().ids.should_resend(sent, response, *may_be_done) && Clock.now() < deadline
     }
 
     /// Takes the ids that a server's status offers, so that a new client's first write is not refused.
     pub(super) fn take_offers(&self, status: &ServerStatus) {
         let stars = status.cluster.as_ref().map_or(0, |cluster| cluster.stars.len() as u16);
-        for star in &status.stars {
-            if let Some(born) = star.next_born {
-                self.session.lock().ids.offer(star.id, stars, born);
-            }
-        }
+        self.session.lock().ids.take_offers(stars, &status.stars);
+    }
+
+    /// Returns whether the shard of `key` will refuse the next write, to offer an id.
+    pub(super) fn lacks_offer(&self, key: &Key) -> bool {
+        self.session.lock().ids.lacks_offer(key)
     }
 }
 
@@ -111,7 +108,7 @@ pub(super) fn is_write(body: &RequestBody) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use star_core::{Key, message::SetEntry, store::Encoding};
+    use star_core::{message::SetEntry, store::Encoding};
 
     use super::*;
 

@@ -146,6 +146,10 @@ impl Room {
             Value::InPlace { room, id, server } => (room, id, server),
         };
         let names = &client.inner.servers.names;
+        if names.lacks_offer(&key) {
+            // After a refusal, the bytes would have to be copied.
+            client.inner.servers.fetch_status(&server, deadline).await;
+        }
         let mut body = RequestBody::Set { key, encoding: Encoding::Raw, condition, request_id: RequestId::Unnamed };
         let _ticket = names.assign(&mut body, deadline).await?;
         let request_id = body.request_id_mut().expect("a SET has a request id").clone();
@@ -155,7 +159,7 @@ impl Room {
         // Others get the time that the large value has taken here.
         let deadline = if room.len() >= BULK_BYTES { deadline + Clock.now().since(began) } else { deadline };
         // The bytes stay where and as they are while they are sent, if they must be: the room is kept as long.
-        let request = Request { body, value: Bytes::from_owner(room) };
+        let mut request = Request { body, value: Bytes::from_owner(room) };
         let mut sent = match answer {
             Ok(ResponseBody::Error(failure)) => (Err(ClientError::Refused(failure)), false),
             Ok(body) => return outcome(body),
@@ -163,7 +167,7 @@ impl Room {
             Err(_) => client.call_named(&request, deadline).await,
         };
         sent.1 |= may_be_done;
-        if names.renew(&sent, deadline) {
+        if names.renew(&mut request.body, &sent, deadline) {
             sent = client.write_unnamed(request, deadline).await;
         }
         let (answer, may_be_done) = sent;

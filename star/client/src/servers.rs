@@ -244,12 +244,15 @@ impl Servers {
 
     /// Asks a server that is up, and does not serve what was asked of it, who does. Seldom, and for one operation of many.
     pub(super) async fn ask_who_serves(&self, server: &Server, deadline: Time) {
-        let now = Clock.now();
-        if !self.ask_at.claim(now, ASK_AGAIN_AFTER) {
-            return;
+        if self.ask_at.claim(Clock.now(), ASK_AGAIN_AFTER) {
+            self.fetch_status(server, deadline).await;
         }
-        let answer =
-            self.call_on(server, &RequestBody::Status.into(), deadline.since(now).min(ASK_WITHIN), false).await;
+    }
+
+    /// Takes the topology and the offered ids from a server's status, if that arrives soon.
+    pub(super) async fn fetch_status(&self, server: &Server, deadline: Time) {
+        let time_left = deadline.since(Clock.now()).min(ASK_WITHIN);
+        let answer = self.call_on(server, &RequestBody::Status.into(), time_left, false).await;
         // Without an answer the operation goes on as it would without this: at one server after another.
         let Ok(Response { body: ResponseBody::Status(status), .. }) = answer else { return };
         let Ok(status) = serde_json::from_str::<ServerStatus>(&status) else { return };

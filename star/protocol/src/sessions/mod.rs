@@ -105,12 +105,12 @@ impl Sessions {
         (self.evicted().youngest > 0).then(|| self.evicted().position(committed.next()))
     }
 
-    /// Returns the response to a write that is [`Standing::Forgotten`]. It offers an id that is born after all committed writes.
+    /// Returns the response to a write that is [`Standing::Forgotten`]. It offers an id that the shard accepts.
     #[cold]
     pub(crate) fn refusal(&self, star: StarId, stars: u16, committed: Seq) -> ResponseBody {
         let text = "the shard no longer has a record of this request id or client, so this attempt was not applied. \
                     An earlier attempt may have been applied: read the key to find out";
-        let kind = FailureKind::UnknownClient { star, stars, born: self.evicted().position(committed.next()) };
+        let kind = FailureKind::UnknownClient { star, stars, born: self.next_born(committed).unwrap_or(1) };
         ResponseBody::Error(Failure::new(ErrorCode::Forgotten, text).with_kind(kind))
     }
 

@@ -1,4 +1,4 @@
-//! Runs the clients' ids against the leader's table, without the network between them.
+//! Runs the decisions of `StarClient` against the leader's table, without the network between them.
 
 use star_core::{
     Key,
@@ -68,23 +68,32 @@ impl Client {
             self.head.request_id = self.body.request_id_mut().unwrap().clone();
             let response = shard.commit(&self.head);
             self.numbers.finish(number, 1);
-            let ResponseBody::Error(refusal) = response else { return round_trips };
-            assert!(self.ids.renew(&refusal));
+            if !self.ids.should_resend(&mut self.body, &response, false) {
+                assert_eq!(response, ResponseBody::NotFound);
+                return round_trips;
+            }
         }
         panic!("the id that the shard has offered was refused");
     }
+
+    /// Sends the first write of any id, and returns whether it was applied.
+    fn write_as(&mut self, shard: &mut Shard, client: ClientId) -> bool {
+        self.head.request_id = RequestId::Counted { client, number: 0, behind: 0 };
+        shard.commit(&self.head) == ResponseBody::NotFound
+    }
+}
+
+fn shard_with_two_clients() -> (Shard, [Client; 2]) {
+    (Shard::default(), [1, 2].map(Client::new))
 }
 
 #[test]
 fn a_client_that_is_evicted_a_million_times_writes_in_two_round_trips() {
-    let mut shard = Shard::default();
-    let mut client = Client::new(1);
-    let mut other = Client::new(2).head;
+    let (mut shard, [mut client, mut other]) = shard_with_two_clients();
     assert_eq!(client.write(&mut shard), 1);
     for draw in 2..1_000_002 {
         let born = shard.committed.0 + 1;
-        other.request_id = RequestId::Counted { client: ClientId { born, draw }, number: 0, behind: 0 };
-        shard.commit(&other);
+        assert!(other.write_as(&mut shard, ClientId { born, draw }));
         assert_eq!(client.write(&mut shard), 2);
     }
     assert_eq!(shard.applied, 2_000_001);
@@ -93,12 +102,9 @@ fn a_client_that_is_evicted_a_million_times_writes_in_two_round_trips() {
 
 #[test]
 fn no_id_of_one_client_moves_the_bound_for_others() {
-    let mut shard = Shard::default();
-    let mut client = Client::new(1);
-    let mut bad = Client::new(2).head;
+    let (mut shard, [mut client, mut bad]) = shard_with_two_clients();
     for born in [0, 1_000, 1_700_000_000_000_000, ClientId::BORN_MAX, u64::MAX] {
-        bad.request_id = RequestId::Counted { client: ClientId { born, draw: 2 }, number: 0, behind: 0 };
-        assert!(matches!(shard.commit(&bad), ResponseBody::Error(_)), "{born}");
+        assert!(!bad.write_as(&mut shard, ClientId { born, draw: 2 }), "{born}");
         assert_eq!(client.write(&mut shard), 1);
     }
 }
@@ -106,8 +112,7 @@ fn no_id_of_one_client_moves_the_bound_for_others() {
 /// After a reboot, a store may hold writes beyond its progress record. Their seqs are used again.
 #[test]
 fn an_id_from_before_a_loss_is_refused_when_the_order_passes_its_seq() {
-    let mut shard = Shard::default();
-    let mut clients = [1, 2].map(Client::new);
+    let (mut shard, mut clients) = shard_with_two_clients();
     let mut write_in_turn = |shard: &mut Shard, count| {
         for turn in 0..count {
             clients[turn % 2].write(shard);
