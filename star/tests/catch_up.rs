@@ -9,7 +9,7 @@ use star_core::{
     key::Key,
     message::ResponseBody,
     protocol::{Hosted, Input, TICK_MS},
-    store::{Encoding, MemoryStore, Store},
+    store::{Commit, Encoding, MemoryStore, prelude::*},
 };
 
 use crate::support::{Net, Node, is_ack};
@@ -246,7 +246,7 @@ fn a_learner_whose_store_is_full_of_outdated_objects_catches_up() {
     let mut put = |key: &Key, version| {
         let place = store.place(key, Encoding::Raw, LARGE).ok()?;
         store.fill(place, 0, &[0; LARGE]);
-        store.publish(key, place, version, false);
+        store.publish(Commit::new(key, place, version));
         Some(())
     };
     leader.objects().for_each(|(key, version, _)| put(key, version).expect("space"));

@@ -6,7 +6,7 @@ use star_core::{
     ErrorCode, Key, StarId,
     message::ResponseBody,
     protocol::{Hosted, Input},
-    store::Store,
+    store::prelude::*,
 };
 
 use crate::support::{Net, node};

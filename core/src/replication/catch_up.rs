@@ -10,7 +10,7 @@ use crate::{
     ids::{Seq, ServerId, Version},
     key::Key,
     replication::retransmit::retransmit_timeout,
-    store::{Hint, Modified, Store, StoredEncoding},
+    store::{Commit, Modified, Objects, StoredEncoding},
     time::Time,
 };
 
@@ -35,7 +35,7 @@ pub enum Since {
 
 /// Stores an object copied from another server, taking its bytes from the front of `values`. Returns false if it does not fit.
 pub fn store_object(
-    store: &mut impl Store,
+    store: &mut impl Objects,
     key: &Key,
     written: (Version, Modified),
     encoding: StoredEncoding,
@@ -50,7 +50,7 @@ pub fn store_object(
     // The source may hold keys in its reserve.
     let Ok(place) = store.place_in_reserve(key, encoding, value_bytes) else { return false };
     store.fill(place, 0, &value);
-    store.publish_with_time(key, Hint::default(), place, written, false);
+    store.publish(Commit { modified: written.1, ..Commit::new(key, place, written.0) });
     true
 }
 

@@ -7,7 +7,7 @@ use crate::{
     ids::{Seq, StarId, Version},
     key::Key,
     replication::requests::Operation,
-    store::{Hint, Modified, Place, Store},
+    store::{Commit, Hint, Modified, Objects, Place},
 };
 
 /// The dirty keys of a star at one server. The store marks the same keys as dirty.
@@ -31,29 +31,17 @@ pub fn record(dirty: &mut DirtyKeys, seq: Seq, key: &Key, operation: Operation, 
 /// Applies the committed write at `seq`: publishes the value at `place`, or removes the key if there is none. The key stays dirty while a
 /// later write to it is in flight. `hint` is the key's position in the store, if known.
 pub fn apply(
-    store: &mut impl Store,
-    dirty: &mut DirtyKeys,
-    seq: Seq,
-    key: (&Key, Hint),
-    place: Option<Place>,
-    version: Version,
-) {
-    apply_with_time(store, dirty, seq, key, place, (version, Modified::NONE));
-}
-
-/// Like [`apply`], with the write's version and time.
-pub fn apply_with_time(
-    store: &mut impl Store,
+    store: &mut impl Objects,
     dirty: &mut DirtyKeys,
     seq: Seq,
     (key, hint): (&Key, Hint),
     place: Option<Place>,
-    written: (Version, Modified),
+    (version, modified): (Version, Modified),
 ) {
     // A key rarely has several writes in flight, so removing first saves a lookup.
     let later = dirty.remove(key).filter(|dirty| dirty.last > seq);
     match place {
-        Some(place) => store.publish_with_time(key, hint, place, written, later.is_some()),
+        Some(place) => store.publish(Commit { key, place, version, modified, hint, dirty: later.is_some() }),
         None => store.remove(key, later.is_some()),
     }
     if let Some(later) = later {
@@ -62,7 +50,12 @@ pub fn apply_with_time(
 }
 
 /// Checks that `dirty` and the store's dirty marks agree with `changed`, which has the last write in flight to each key.
-pub fn check(star: StarId, dirty: &DirtyKeys, changed: &BTreeMap<&Key, Seq>, store: &impl Store) -> Result<(), String> {
+pub fn check(
+    star: StarId,
+    dirty: &DirtyKeys,
+    changed: &BTreeMap<&Key, Seq>,
+    store: &impl Objects,
+) -> Result<(), String> {
     for (key, seq) in changed {
         if dirty.get(*key).map(|dirty| dirty.last) != Some(*seq) {
             return Err(format!("star {star}: key {key:?} is changed by seq {seq}, but not recorded as dirty"));

@@ -14,7 +14,7 @@ use crate::{
     protocol::Token,
     security::PREFIXES_MAX,
     store::{
-        KeyScan, ListKeys, Store,
+        KeyScan, ListKeys, Objects,
         key_index::{NameFilter, merge::Merge},
     },
 };
@@ -119,7 +119,7 @@ impl List {
     }
 
     /// Returns the first keys, and whether more follow. Every star of the list must be readable in `store`.
-    pub fn keys(&self, store: &impl Store) -> (Vec<CompactString>, bool) {
+    pub fn keys(&self, store: &impl Objects) -> (Vec<CompactString>, bool) {
         let list = keys_of(store);
         let mut names =
             Merge::new(&list, self.stars.iter().copied(), (&self.prefix, &self.within, ""), self.after.as_deref());
@@ -128,7 +128,7 @@ impl List {
     }
 
     /// The answer, from a store in which every star of it can be read.
-    pub fn page(&self, store: &impl Store) -> ResponseBody {
+    pub fn page(&self, store: &impl Objects) -> ResponseBody {
         let ListKind::Entries { delimiter } = &self.kind else {
             let (keys, more) = self.keys(store);
             return ResponseBody::Keys { keys, more };
@@ -155,7 +155,7 @@ impl List {
     }
 }
 
-fn keys_of(store: &impl Store) -> Box<ListKeys<'_>> {
+fn keys_of(store: &impl Objects) -> Box<ListKeys<'_>> {
     Box::new(|star, prefix, after, visit| store.list(star, prefix, after, visit))
 }
 

@@ -12,7 +12,7 @@ use crate::{ids::StarId, key::Key, time::Time};
 pub enum Availability {
     /// They are, until the end of the turn.
     Ready,
-    /// They are being read. Ask again after [`Store::take_fetched`](super::Store::take_fetched) has returned any key.
+    /// They are being read. Ask again after [`crate::store::Space::take_fetched`] has returned any key.
     Pending,
     /// The index cannot be read there. The keys must not be taken for absent.
     Damaged,
@@ -33,20 +33,16 @@ pub trait KeyIndex {
     fn has_cold_keys(&self, star: StarId) -> bool;
 
     /// Returns whether changed keys fill the memory, so that changes without a client should wait.
-    fn awaits_checkpoint(&self) -> bool {
-        false
-    }
+    fn awaits_checkpoint(&self) -> bool;
 
     /// Returns whether memory that a value lacks now will be free after a flush.
-    fn will_have_space(&self, _value_bytes: usize) -> bool {
-        false
-    }
+    fn will_have_space(&self, value_bytes: usize) -> bool;
 
     /// Returns when a star's index was found to be damaged.
     fn damaged_since(&self, star: StarId) -> Option<Time>;
 }
 
-/// A source of sorted keys, with the arguments of [`Store::list`](super::Store::list).
+/// A source of sorted keys, with the arguments of [`crate::store::Objects::list`].
 pub type ListKeys<'a> = dyn Fn(StarId, &str, Option<&str>, &mut dyn FnMut(&str) -> bool) + 'a;
 
 /// The keys that one request visits in order.
@@ -71,7 +67,7 @@ pub(crate) struct NameFilter {
 }
 
 impl KeyScan {
-    /// Describes a call of [`Store::list`](super::Store::list) that visits up to `limit` keys.
+    /// Describes a call of [`crate::store::Objects::list`] that visits up to `limit` keys.
     pub fn of_star(star: StarId, prefix: &str, after: Option<&str>, limit: usize) -> Self {
         Self { stars: vec![star], prefix: prefix.into(), after: after.map(Into::into), limit, names: None }
     }

@@ -14,7 +14,7 @@ use std::{
 
 pub use self::snapshot::Snapshot;
 use self::{cold_keys::ColdKeys, references::References};
-use super::{Modified, Place, Store, StoredEncoding, Summary};
+use super::{Modified, Place, StoredEncoding, Summary, prelude::*};
 use crate::{
     collections::Map,
     ids::{StarId, Version},
@@ -36,7 +36,7 @@ pub struct MemoryStore {
     next_place: u64,
     entries: BTreeMap<Key, Slot>,
     catalogs: Vec<Catalog>,
-    /// The argument of the last [`Store::set_lease`].
+    /// The argument of the last [`crate::store::Objects::set_lease`].
     pub lease_until: Time,
     /// The stars for which readers may serve reads.
     pub serving: BTreeSet<StarId>,
@@ -62,7 +62,7 @@ struct Damage {
     is_disk_full: bool,
     /// The objects whose bytes cannot be read.
     values: BTreeMap<Key, Summary>,
-    /// Repaired keys that [`Store::take_fetched`] has not returned yet.
+    /// Repaired keys that [`crate::store::Space::take_fetched`] has not returned yet.
     repaired: Vec<Key>,
     /// The stars whose requested snapshots have not begun, and those whose snapshots are not on disk.
     requested: BTreeSet<StarId>,
@@ -125,7 +125,7 @@ impl MemoryStore {
         }
     }
 
-    /// Treats every value as evicted. [`Store::get`] panics unless the value was requested and fetched first.
+    /// Treats every value as evicted. [`crate::store::Objects::get`] panics unless the value was requested and fetched first.
     #[must_use]
     pub fn with_values_on_disk(mut self) -> Self {
         self.on_disk = Some(RefCell::default());

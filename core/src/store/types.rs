@@ -1,12 +1,10 @@
-//! The arguments and results of a [`Store`]'s methods.
+//! The arguments and results of a [`Store`](super::Store)'s methods.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-#[cfg(doc)]
-use super::Store;
-use super::StoredEncoding;
-use crate::ids::Version;
+use super::{Modified, StoredEncoding};
+use crate::{ids::Version, key::Key};
 
 /// How an object's bytes came in, so that they can go out the same way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -42,7 +40,7 @@ impl GroupAccess {
     }
 }
 
-/// Room for one object in a store, from [`Store::place`] until it is published or discarded.
+/// Room for one object in a store, from [`crate::store::Objects::place`] until it is published or discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place(pub u64);
 
@@ -102,6 +100,30 @@ pub struct Hint {
     pub at: u64,
     /// The state of the store in which the key was there; 0 for none.
     pub as_of: u64,
+}
+
+/// A committed write of a value.
+#[derive(Clone, Copy, Debug)]
+pub struct Commit<'a> {
+    /// The key.
+    pub key: &'a Key,
+    /// The value.
+    pub place: Place,
+    /// The object's version.
+    pub version: Version,
+    /// The time of a plain value.
+    pub modified: Modified,
+    /// Where the store has the key.
+    pub hint: Hint,
+    /// Whether a later write to the key is in flight.
+    pub dirty: bool,
+}
+
+impl<'a> Commit<'a> {
+    /// Describes a write without a time, after which the key is clean.
+    pub fn new(key: &'a Key, place: Place, version: Version) -> Self {
+        Self { key, place, version, modified: Modified::NONE, hint: Hint::default(), dirty: false }
+    }
 }
 
 /// Why a value that is only on disk cannot be read.

@@ -19,7 +19,7 @@ use star_core::{
         catch_up::{Since, store_object},
         log::Log,
     },
-    store::{Modified, Store},
+    store::{Modified, Store, first_keys},
 };
 
 use super::{
@@ -239,7 +239,7 @@ impl Replica {
     /// Forgets all objects of the star, to begin with nothing.
     pub(crate) fn forget_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.cut_after(cx, self.committed);
-        cx.store.keys(self.star).iter().for_each(|key| cx.store.remove(key, false));
+        first_keys(cx.store, self.star, usize::MAX).iter().for_each(|key| cx.store.remove(key, false));
         self.committed = Seq(0);
         self.log = Log::default();
         self.requests = Requests::default();

@@ -7,7 +7,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::dirty_keys,
-    store::{Hint, Store},
+    store::{Hint, Modified, Store},
 };
 
 use super::{
@@ -63,7 +63,8 @@ impl Replica {
         cx.shared.counters.committed += 1;
         let Pending { entry, place, .. } = pending;
         if let Some(version) = entry.effect() {
-            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, Hint::default()), place, version);
+            let written = (version, Modified::NONE);
+            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, Hint::default()), place, written);
         }
         self.note_settled(cx, &entry);
         if entry.write.origin == cx.me() {

@@ -7,7 +7,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::{gather::Gathers, lists::Lists, requests::Asker},
-    store::Store,
+    store::{Hint, Store},
     time::Time,
 };
 
@@ -77,7 +77,7 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
 
     /// Marks a key dirty; false if the store has no room for that.
     pub(crate) fn mark_dirty(&mut self, key: &Key) -> bool {
-        let is_marked = self.store.mark_dirty(key).is_ok();
+        let is_marked = self.store.mark_dirty(key, Hint::default()).is_ok();
         self.shared.counters.no_space += u64::from(!is_marked);
         is_marked
     }

@@ -10,7 +10,7 @@ use star_core::{
     Incarnation, Key, StarId, Time, Version,
     note::Note,
     object::NewTrailer,
-    store::{GroupAccess, Store, StoredEncoding},
+    store::{Commit, GroupAccess, StoredEncoding, prelude::*},
 };
 use star_objstore::{MappedStore, Options, Reader, StoreFile};
 use xxhash_rust::xxh3::xxh3_64;
@@ -83,7 +83,7 @@ fn serve(store: &mut MappedStore) {
 
 fn set(store: &mut MappedStore, key: &Key, encoding: StoredEncoding, value: &[u8]) {
     if let Ok(place) = store.place_value(key, encoding, value) {
-        store.publish(key, place, Version(3), false);
+        store.publish(Commit::new(key, place, Version(3)));
     }
 }
 

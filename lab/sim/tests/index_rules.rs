@@ -7,7 +7,7 @@ use star_core::{
     key::Key,
     message::{Condition, ResponseBody},
     protocol::Hosted,
-    store::{KeyIndex, Store},
+    store::{KeyIndex, prelude::*},
     time::Time,
 };
 use star_protocol::IndexBug;

@@ -10,7 +10,7 @@ use star_core::{
     message::{Condition, ObjectRequest, ReadPart, Request, RequestBody, ResponseBody, WriteOptions},
     object::{Expiry, Run},
     protocol::{Effect, Input, Protocol, TICK_MS, Token},
-    store::{Encoding, MemoryStore, Store},
+    store::{Encoding, MemoryStore, prelude::*},
     time::Time,
 };
 use star_protocol::{Control, IndexBug, Message, NodeConfig, ObjectBug};

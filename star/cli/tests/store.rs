@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use star_core::{
     Incarnation, Key, Version,
     config::GroupAccess,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, prelude::*},
 };
 use star_objstore::{MappedStore, Options};
 use star_test_support::run;
@@ -33,7 +33,7 @@ fn store(path: &Path) -> MappedStore {
         let key = Key::new(name);
         let place = store.place(&key, encoding, bytes.len()).expect("room");
         store.fill(place, 0, bytes);
-        store.publish(&key, place, Version(i as u64 + 1), false);
+        store.publish(Commit::new(&key, place, Version(i as u64 + 1)));
     }
     store
 }

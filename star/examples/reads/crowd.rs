@@ -10,7 +10,7 @@ use std::{
 
 use star_core::{
     Key, Version,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, Hint, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Reader};
 
@@ -85,6 +85,6 @@ fn one_turn(reader: &Reader, keys: &[Key], calls: usize, seed: usize) -> (f64, u
 fn write(store: &mut MappedStore, key: &Key, value: &[u8], version: u64) {
     let place = store.place(key, Encoding::Raw, value.len()).expect("room for one value more");
     store.fill(place, 0, value);
-    store.mark_dirty(key).expect("the key has a slot");
-    store.publish(key, place, Version(version), false);
+    store.mark_dirty(key, Hint::default()).expect("the key has a slot");
+    store.publish(Commit::new(key, place, Version(version)));
 }

@@ -23,7 +23,7 @@ use rustix::time::{ClockId, clock_gettime};
 use star_core::{
     Clock, Incarnation, Key, StarId, Time, Version,
     config::GroupAccess,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, Hint, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
 
@@ -115,8 +115,8 @@ fn filled(path: &Path, keys: &[Key], value: &[u8], huge_pages: bool) -> Result<M
     for key in keys {
         let place = store.place(key, Encoding::Raw, value.len())?;
         store.fill(place, 0, value);
-        store.mark_dirty(key)?;
-        store.publish(key, place, Version(1), false);
+        store.mark_dirty(key, Hint::default())?;
+        store.publish(Commit::new(key, place, Version(1)));
     }
     Ok(store)
 }

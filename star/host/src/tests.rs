@@ -13,7 +13,7 @@ use star_core::{
     message::{NoMessage, Request, RequestBody, ResponseBody, Wire, frame},
     protocol::{Effects, Input},
     server::bind,
-    store::{GroupAccess, Store},
+    store::{GroupAccess, prelude::*},
 };
 use star_objstore::{Options, Reader};
 use tokio::time::{sleep, timeout};

@@ -254,7 +254,7 @@ impl Journal {
     }
 
     /// Returns whether acknowledged writes may be missing at the end, because the machine, the mount or a sync failed
-    /// while they were unsynced. That lasts until [`Store::settle_journal`](star_core::store::Store::settle_journal).
+    /// while they were unsynced. That lasts until [`star_core::store::Journal::settle_journal`].
     pub fn lacks_end(&self) -> bool {
         self.lacks_end
     }

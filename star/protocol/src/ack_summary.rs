@@ -12,7 +12,7 @@ use std::{mem, time::Duration};
 
 use star_core::{
     ids::{Seq, ServerId, StarId},
-    store::{Availability, Store},
+    store::{Availability, Store, prelude::*},
     time::Time,
 };
 

@@ -24,7 +24,7 @@ mod write_limit;
 use star_core::{
     ids::{Seq, ServerId},
     replication::{catch_up::Since, log::Log},
-    store::Store,
+    store::{first_keys, prelude::*},
 };
 
 pub use self::bug::CatchUpBug;
@@ -362,7 +362,7 @@ impl Replica {
             return;
         }
         cx.shared.counters.objects_dropped += cx.store.drop_cold_keys(self.star);
-        let keys = cx.store.keys(self.star);
+        let keys = first_keys(cx.store, self.star, usize::MAX);
         keys.iter().for_each(|key| cx.store.remove(key, false));
         cx.shared.counters.objects_dropped += keys.len() as u64;
     }

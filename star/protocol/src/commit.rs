@@ -6,7 +6,7 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     replication::{dirty_keys, requests::charged_bytes},
-    store::Store,
+    store::prelude::*,
 };
 
 use super::{
@@ -133,7 +133,7 @@ impl Replica {
         let head = &write.head;
         if let Some(version) = stamp.effect() {
             if !cx.config.has_bug(Bug::AckBeforeDirty) || self.view.leader == cx.me() {
-                let Ok(hint) = cx.store.mark_dirty_at(&head.key, write.hint) else {
+                let Ok(hint) = cx.store.mark_dirty(&head.key, write.hint) else {
                     cx.shared.counters.no_space += 1;
                     self.record_stall(cx.now);
                     return false;
@@ -229,7 +229,7 @@ impl Replica {
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
             let written = (version, head.modified);
-            dirty_keys::apply_with_time(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
+            dirty_keys::apply(cx.store, &mut self.dirty, seq, (key, write.hint), write.place, written);
             self.copy.recent.push(seq, key, changes_retained(cx.config, &self.view));
         } else if let Some(place) = write.place {
             cx.store.discard(place);

@@ -14,7 +14,7 @@ use star_core::{
         lists::Lists,
         requests::{Asker, NewWrite, charged_bytes},
     },
-    store::{Entry, Store},
+    store::{Entry, Store, prelude::*},
     time::Time,
 };
 

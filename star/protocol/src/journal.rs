@@ -1,7 +1,7 @@
 //! Writes replica changes to the journal (write-ahead log), and defers acks until those records are synced.
 //!
 //! Each change of a replica that other servers may rely on becomes a [`Record`]. At the end of a turn its records go to the store's journal
-//! as one batch ([`Store::write_journal`]). The server acknowledges them when the journal has synced that batch ([`Replica::on_synced`]).
+//! as one batch (`write_journal`). The server acknowledges them when the journal has synced that batch ([`Replica::on_synced`]).
 //! [`StarNode::recover`] replays the records, with the same functions that made the changes.
 //!
 //! A restarted server never acts in an epoch of an earlier incarnation. Its replicas recover with views that have no members, and wait for

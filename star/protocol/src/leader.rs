@@ -2,7 +2,7 @@
 
 use star_core::{
     ids::Version,
-    store::{Hint, Store, StoredEncoding},
+    store::{Hint, StoredEncoding, prelude::*},
 };
 
 use super::{
@@ -103,7 +103,7 @@ impl Replica {
             self.report_full_disk(cx, head.id);
             return Outcome::NoSpace;
         }
-        let Ok(marked) = cx.store.mark_dirty_at(&head.key, found) else { return Outcome::NoSpace };
+        let Ok(marked) = cx.store.mark_dirty(&head.key, found) else { return Outcome::NoSpace };
         *hint = marked;
         let floor = match base {
             _ if cx.config.has_bug(Bug::VersionFloorForgotten) => Version(0),

@@ -10,9 +10,8 @@ mod progress;
 
 use std::time::Duration;
 
-use star_core::{
-    ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, store::Store, time::Time, view::Standing,
-};
+use star_core::store::{Store, prelude::*};
+use star_core::{ids::Seq, protocol::Effects, space::Copies, storage::MovedStar, time::Time, view::Standing};
 
 pub(crate) use self::progress::DropProgress;
 use self::progress::{ASKS_PER_GRACE, Obstacle, has_moved, verify_copy};

@@ -19,7 +19,7 @@ use star_core::{
     message::{Condition, ResponseBody},
     object::Trailer,
     replication::requests::{NewWrite, Operation},
-    store::{Modified, Store, StoredEncoding},
+    store::{Modified, Store, StoredEncoding, prelude::*},
 };
 
 pub use self::bug::ObjectBug;

@@ -18,7 +18,7 @@ use star_core::{
     ClusterState,
     ids::{Epoch, Incarnation, ServerId},
     protocol::{Effects, TICK_MS},
-    store::Store,
+    store::{Store, prelude::*},
     time::Time,
 };
 

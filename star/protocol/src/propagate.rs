@@ -9,7 +9,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, Operation, charged_bytes},
-    store::{Hint, Modified, NoSpace, Place, Store, StoredEncoding},
+    store::{Hint, Modified, NoSpace, Place, StoredEncoding, prelude::*},
 };
 
 use super::{

@@ -14,7 +14,7 @@ use star_core::{
     message::{ObjectResponse, ReadPart, ResponseBody},
     object::{ObjectInfo, Trailer},
     replication::requests::Asker,
-    store::{Availability, Store, ValueFault},
+    store::{Availability, ValueFault, prelude::*},
 };
 
 use super::{

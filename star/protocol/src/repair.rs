@@ -15,7 +15,7 @@ use star_core::{
     ids::{Epoch, Incarnation, Seq, ServerId, Version},
     key::Key,
     message::ResponseBody,
-    store::Store,
+    store::{Store, prelude::*},
     view::{Claim, LogEnd, RecoveryGoal},
 };
 

@@ -17,7 +17,7 @@ use star_core::{
     key::Key,
     note::cluster_mark,
     object::RunId,
-    store::{MemoryStore, Modified, Object, Store, StoredEncoding},
+    store::{MemoryStore, Modified, Object, StoredEncoding, prelude::*},
     view::{LogEnd, RecoveryGoal},
 };
 

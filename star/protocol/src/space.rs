@@ -17,7 +17,7 @@ use star_core::{
     ids::{Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    store::Store,
+    store::{Store, prelude::*},
     time::Time,
 };
 

@@ -11,7 +11,7 @@ use star_core::{
     ids::{Epoch, Seq, ServerId},
     key::Key,
     replication::log::Log,
-    store::Store,
+    store::{Store, prelude::*},
 };
 
 use super::{

@@ -22,7 +22,7 @@ use star_core::{
     ids::{ClientId, RequestId, ServerId},
     key::KeyRef,
     message::Condition,
-    store::{Modified, Store, StoredEncoding},
+    store::{Modified, StoredEncoding, prelude::*},
 };
 
 use super::{

@@ -47,7 +47,7 @@ pub(crate) struct WriteQueue {
     writes: VecDeque<QueuedWrite>,
     /// The sum of their charged bytes.
     bytes: u64,
-    /// Replaces [`Store::placed_values_max`] in unit tests, whose store has no such limit.
+    /// Replaces [`star_core::store::Space::placed_values_max`] in unit tests, whose store has no such limit.
     placed_values_max: Option<u64>,
 }
 

@@ -159,7 +159,7 @@ mod tests {
     use star_core::{
         Incarnation, Key, StarId, Time, Version,
         message::{Request, RequestBody, frame::encode},
-        store::{Encoding, GroupAccess, Store},
+        store::{Commit, Encoding, GroupAccess, Hint, prelude::*},
     };
     use star_objstore::{MappedStore, Options};
 
@@ -182,8 +182,8 @@ mod tests {
         let key = Key::new("k");
         let place = store.place(&key, Encoding::Raw, 1).expect("free space");
         store.fill(place, 0, b"v");
-        store.mark_dirty(&key).expect("free space");
-        store.publish(&key, place, Version(1), false);
+        store.mark_dirty(&key, Hint::default()).expect("free space");
+        store.publish(Commit::new(&key, place, Version(1)));
         store.set_serving(StarId(0), true);
         let mut responder =
             Responder::new(Arc::new(Reader::open(&options.path).expect("a readable store")), Arc::default(), 10);

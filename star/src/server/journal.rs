@@ -7,7 +7,7 @@ use std::{
 };
 
 use star_control::agent::JournalFacts;
-use star_core::{Clock, server::Handle, store::Store};
+use star_core::{Clock, server::Handle, store::prelude::*};
 use star_journal::{
     DiskList, Event, FileHold, Journal, JournalError, JournalOptions, ReplayFiles, has_recoverable_data, is_given_up,
     put_aside,

@@ -27,7 +27,7 @@ use std::{
 };
 
 use star_control::{ClusterState, ControlEvent};
-use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::Store};
+use star_core::{Epoch, ServerId, config::Config, security::Credentials, server::Server, store::prelude::*};
 use star_host::{Companions, ControlPlane, HostError, PlaneAccess, ServerFailure};
 use star_objstore::{AtPath, MappedStore, OpenError, Recovered};
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, time::Duration};
 
-use star_core::{Key, StarId, config::GroupAccess, store::Store};
+use star_core::{Key, StarId, config::GroupAccess, store::prelude::*};
 use star_objstore::{Answer, AtPath, MappedStore, OpenError, Options, Reader};
 use star_test_support::child_process;
 

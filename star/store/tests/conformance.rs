@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use star_core::{
     Key, StarId, Time, Version,
-    store::{Encoding, Hint, MemoryStore, Place, Store},
+    store::{Commit, Encoding, Hint, MemoryStore, Place, Store, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Reader, Reason};
 
@@ -98,9 +98,9 @@ impl Pair {
                 assert_eq!(self.mapped().placed(mapped), value);
                 self.version += 1;
                 let version = Version(self.version);
-                self.memory.publish(&key, memory, version, dirty);
+                self.memory.publish(Commit { dirty, ..Commit::new(&key, memory, version) });
                 let hint = self.hint(&key);
-                self.mapped().publish_at(&key, hint, mapped, version, dirty);
+                self.mapped().publish(Commit { hint, dirty, ..Commit::new(&key, mapped, version) });
             }
             Op::Discard { which } if !self.held.is_empty() => {
                 let (_, memory, mapped, _) = self.held.swap_remove(which % self.held.len());
@@ -109,9 +109,9 @@ impl Pair {
             }
             Op::Publish { .. } | Op::Discard { .. } => {}
             Op::MarkDirty { key: index } => {
-                self.memory.mark_dirty(&key(index)).unwrap();
+                self.memory.mark_dirty(&key(index), Hint::default()).unwrap();
                 let (key, hint) = (key(index), self.hint(&key(index)));
-                let found = self.mapped().mark_dirty_at(&key, hint).unwrap();
+                let found = self.mapped().mark_dirty(&key, hint).unwrap();
                 self.hints.insert(key, found);
             }
             Op::MarkClean { key: index } => {
@@ -241,8 +241,8 @@ proptest! {
         pair.compare();
         // Everything comes back: no block and no slot was lost on the way.
         for (key, memory, mapped, _) in std::mem::take(&mut pair.held) {
-            pair.memory.publish(&key, memory, Version(u64::MAX), true);
-            pair.mapped().publish(&key, mapped, Version(u64::MAX), true);
+            pair.memory.publish(Commit { dirty: true, ..Commit::new(&key, memory, Version(u64::MAX)) });
+            pair.mapped().publish(Commit { dirty: true, ..Commit::new(&key, mapped, Version(u64::MAX)) });
         }
         for index in 0..KEYS {
             pair.memory.remove(&key(index), false);

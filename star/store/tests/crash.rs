@@ -9,7 +9,7 @@ use std::{
 
 use star_core::{
     Key, StarId,
-    store::{Encoding, Store},
+    store::{Encoding, Hint, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
 use star_test_support::child_process;
@@ -51,7 +51,7 @@ fn perform(store: &mut MappedStore, number: u64) {
             store.discard(place);
         }
         Op::Mark => {
-            store.mark_dirty(&key).unwrap();
+            store.mark_dirty(&key, Hint::default()).unwrap();
             store.mark_clean(&key);
         }
     }

@@ -7,7 +7,7 @@ use std::{
 
 use star_core::{
     Key,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, Hint, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader};
 
@@ -91,8 +91,8 @@ fn a_store_is_full_before_it_says_so() {
                 continue;
             };
             store.fill(place, 0, &content(number));
-            store.mark_dirty(&key).unwrap();
-            store.publish(&key, place, star_core::Version(number), false);
+            store.mark_dirty(&key, Hint::default()).unwrap();
+            store.publish(Commit::new(&key, place, star_core::Version(number)));
             asked += bytes + key.len();
             held.push((key, number, bytes));
         }

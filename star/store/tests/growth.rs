@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use star_core::{Key, Time, store::Store};
+use star_core::{Key, Time, store::prelude::*};
 use star_objstore::{Answer, MappedStore, Options, Reader, StoreFile};
 use star_test_support::run_on_tmpfs;
 

@@ -9,7 +9,7 @@ use std::{
 use star_core::{
     Clock, Key, Version,
     object::{ObjectInfo, Run},
-    store::{Encoding, Store},
+    store::{Encoding, prelude::*},
 };
 use star_objstore::{Answer, Draft, MappedStore, Reader, Reason, Ref};
 use tempfile::TempDir;

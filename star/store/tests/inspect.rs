@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use star_core::{
     Key, StarId, Time, Version,
-    store::{Encoding, Store},
+    store::{Encoding, Hint, prelude::*},
 };
 use star_objstore::{MappedStore, OpenError, Reader, StoreFile, Verified};
 
@@ -33,8 +33,8 @@ fn the_numbers_are_those_of_the_store() {
     let mut store = filled(&path);
     store.set_serving(StarId(1), true);
     store.set_serving(StarId(6), true);
-    store.mark_dirty(&Key::new("key-7")).unwrap();
-    store.mark_dirty(&Key::new("no object yet")).unwrap();
+    store.mark_dirty(&Key::new("key-7"), Hint::default()).unwrap();
+    store.mark_dirty(&Key::new("no object yet"), Hint::default()).unwrap();
     let place = store.place(&Key::new("on its way"), Encoding::Raw, 10).unwrap();
 
     let stat = StoreFile::open(&path).unwrap().stat();
@@ -77,7 +77,7 @@ fn a_dump_has_every_object() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("store");
     let mut store = filled(&path);
-    store.mark_dirty(&Key::new("key-3")).unwrap();
+    store.mark_dirty(&Key::new("key-3"), Hint::default()).unwrap();
     let file = StoreFile::open(&path).unwrap();
     let mut all = BTreeMap::new();
     file.dump(|found, _| {

@@ -11,7 +11,7 @@ use std::{
 use star_core::{
     Clock, Incarnation, Key, StarId, Version,
     config::GroupAccess,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, prelude::*},
 };
 
 use star_journal::{Journal, JournalError, JournalOptions};
@@ -60,7 +60,7 @@ impl Server {
         let key = Key::new(key);
         let place = self.store.place(&key, Encoding::Raw, value.len()).expect("there is space");
         self.store.fill(place, 0, value);
-        self.store.publish(&key, place, Version(version), false);
+        self.store.publish(Commit::new(&key, place, Version(version)));
     }
 
     /// Ends a turn as a server does, with these records. Returns the star whose snapshot began, if any.

@@ -3,7 +3,7 @@
 use star_core::{
     Incarnation, Key, StarId, Time, Version,
     config::GroupAccess,
-    store::{Encoding, NoSpace, Store},
+    store::{Commit, Encoding, Hint, NoSpace, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, Options, Reader, SHORT_BYTES};
 
@@ -30,8 +30,8 @@ fn store(directory: &std::path::Path) -> (MappedStore, Reader) {
 fn put(store: &mut MappedStore, key: &Key, encoding: Encoding, value: &[u8], version: u64) -> Result<(), NoSpace> {
     let place = store.place(key, encoding, value.len())?;
     store.fill(place, 0, value);
-    store.mark_dirty(key)?;
-    store.publish(key, place, Version(version), false);
+    store.mark_dirty(key, Hint::default())?;
+    store.publish(Commit::new(key, place, Version(version)));
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use star_core::{Key, StarId, store::Store};
+use star_core::{Key, StarId, store::prelude::*};
 use star_objstore::{Listing, MappedStore, Options, Reader, Reason};
 
 use crate::common::{self, allow, mix, options, set};

@@ -1,6 +1,9 @@
 //! Many keys in one call are read as each would be alone.
 
-use star_core::{Key, StarId, store::Store};
+use star_core::{
+    Key, StarId,
+    store::{Hint, prelude::*},
+};
 use star_objstore::{Answer, MappedStore, Options, Reader, Reason};
 
 use crate::common::{allow, mix, options, set};
@@ -47,7 +50,7 @@ fn every_key_gets_its_own_answer_in_its_place() {
     let path = directory.path().join("store");
     let mut store = filled(&path);
     let reader = Reader::open(&path).unwrap();
-    store.mark_dirty(&key(7)).unwrap();
+    store.mark_dirty(&key(7), Hint::default()).unwrap();
     store.set_serving(StarId(1), false);
     // Of every kind, in no order, some twice, some that there never were.
     let keys: Vec<Key> = (0..=2 * KEYS).map(|turn| key(mix(turn) % (KEYS * 5 / 4))).chain([key(7)]).collect();

@@ -7,7 +7,7 @@ use star_core::{
     Incarnation, Key, StarId, Version,
     ids::{Epoch, Seq},
     note::Note,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, prelude::*},
 };
 use star_objstore::{MappedStore, Options};
 
@@ -39,7 +39,7 @@ fn key() -> Key {
 fn publish(store: &mut MappedStore, version: u64) {
     let place = store.place(&key(), Encoding::Raw, 3).expect("room");
     store.fill(place, 0, b"abc");
-    store.publish(&key(), place, Version(version), false);
+    store.publish(Commit::new(&key(), place, Version(version)));
 }
 
 /// What is noted, and the key's version, in what a kill now leaves.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use star_core::{
     Key, Version,
-    store::{Encoding, Store},
+    store::{Encoding, prelude::*},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, Reader, Ref};
 

@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use star_core::{Key, store::Store};
+use star_core::{Key, store::prelude::*};
 use star_objstore::{MappedStore, Options, Pinned, Reader, Ref};
 use star_test_support::child_process;
 

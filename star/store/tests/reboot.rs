@@ -6,7 +6,7 @@ use star_core::{
     Incarnation, Key, StarId, Version,
     ids::{Epoch, Seq},
     note::Note,
-    store::Store,
+    store::prelude::*,
 };
 use star_objstore::{MappedStore, Options};
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
-use star_core::{Key, Time, store::Store};
+use star_core::{Key, Time, store::prelude::*};
 use star_objstore::{Answer, MappedStore, Reader};
 
 use crate::common::{allow, delete, options, pattern, set};

@@ -7,7 +7,7 @@ use star_core::{
     config::GroupAccess,
     ids::{Epoch, Seq},
     note::Note,
-    store::{Encoding, Store},
+    store::{Commit, Encoding, prelude::*},
 };
 use star_objstore::{Answer, MappedStore, OpenError, Options, Reader, StoreFile};
 use star_test_support::{child_process, run_on_tmpfs};
@@ -43,7 +43,7 @@ fn filled(options: &Options) -> Contents {
         if i % 5 == 0 {
             let place = store.place(&key, Encoding::Json, 4).unwrap();
             store.fill(place, 0, b"true");
-            store.publish(&key, place, Version(i + 1), false);
+            store.publish(Commit::new(&key, place, Version(i + 1)));
         } else {
             assert!(set(&mut store, &key, i + 1, &value(&name, i + 1)));
         }

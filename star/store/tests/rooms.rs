@@ -10,7 +10,7 @@ use star_core::{
     Clock, Incarnation, Key, StarId, Version,
     message::{Capacity, RoomPlace},
     object::RunId,
-    store::{Encoding, Place, Store},
+    store::{Commit, Encoding, Hint, Place, prelude::*},
 };
 use star_objstore::{Answer, Claim, MappedStore, Options, ROOM_BYTES_MIN, Reader, Room, RoomError};
 use star_test_support::{child_process, time_limit};
@@ -57,8 +57,8 @@ fn seal(store: &mut MappedStore, key: &Key, room: u64, version: u64) -> Place {
     let sealed = store.seal_room(room).unwrap();
     let place = store.place_value(&sealed.key, sealed.encoding, &sealed.value).unwrap();
     assert_eq!(store.placed(place).as_ptr(), sealed.value.as_ptr(), "it stays where it was written");
-    store.mark_dirty(key).unwrap();
-    store.publish(key, place, Version(version), false);
+    store.mark_dirty(key, Hint::default()).unwrap();
+    store.publish(Commit::new(key, place, Version(version)));
     place
 }
 
@@ -79,7 +79,7 @@ fn fill_up(store: &mut MappedStore, tag: &str) -> Vec<(Key, Vec<u8>)> {
 fn check_and_remove(store: &mut MappedStore, all: Vec<(Key, Vec<u8>)>) {
     for (key, bytes) in all {
         assert!(store.get(&key).object.unwrap().value == bytes, "{} was damaged", key.as_str());
-        store.mark_dirty(&key).unwrap();
+        store.mark_dirty(&key, Hint::default()).unwrap();
         store.remove(&key, false);
     }
 }
@@ -107,7 +107,7 @@ fn what_is_written_in_place_becomes_an_object() {
     assert_eq!(store.capacity().objects, 4);
     for number in 0..4 {
         let key = Key::new(format!("key/{}", "x".repeat(number * 300)));
-        store.mark_dirty(&key).unwrap();
+        store.mark_dirty(&key, Hint::default()).unwrap();
         store.remove(&key, false);
     }
     settle(&mut store, empty);
@@ -261,7 +261,7 @@ fn what_a_producer_maps_is_not_moved() {
         number += 1;
         let key = others(number);
         if mix(number) >> 40 & 1 == 1 && store.get(&key).object.is_some() {
-            store.mark_dirty(&key).unwrap();
+            store.mark_dirty(&key, Hint::default()).unwrap();
             store.remove(&key, false);
         } else {
             set(&mut store, &key, number, &vec![1; 100 + mix(number + 77) as usize % 150_000]);

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command, time::Duration};
 
-use star_core::{Clock, Key, Time, store::Store};
+use star_core::{Clock, Key, Time, store::prelude::*};
 use star_objstore::{Answer, MappedStore, Reader, Reason};
 use star_test_support::child_args;
 

@@ -4,7 +4,7 @@ use std::{fs::OpenOptions, os::unix::fs::FileExt, path::Path};
 
 use star_core::{
     Key, Version,
-    store::{Encoding, Hint, Modified, Store},
+    store::{Commit, Encoding, Modified, prelude::*},
 };
 use star_objstore::{MappedStore, Reader, StoreFile};
 
@@ -18,7 +18,7 @@ fn store_with_object(path: &Path) -> MappedStore {
     let mut store = MappedStore::create(&options(path, CAPACITY_BYTES)).unwrap();
     let key = Key::new(KEY);
     let place = store.place_value(&key, Encoding::Raw, b"value").unwrap();
-    store.publish_with_time(&key, Hint::default(), place, (Version(1), Modified::from_bits(TIME_MS)), false);
+    store.publish(Commit { modified: Modified::from_bits(TIME_MS), ..Commit::new(&key, place, Version(1)) });
     allow(&mut store);
     store
 }

@@ -6,7 +6,10 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use star_core::{Key, Version, store::Store};
+use star_core::{
+    Key, Version,
+    store::{Hint, prelude::*},
+};
 use star_objstore::{Answer, MappedStore, Reader};
 use star_test_support::child_process;
 
@@ -29,7 +32,7 @@ fn write(store: &mut MappedStore, keys: &[Key], number: u64) -> usize {
     match seed >> 32 & 15 {
         0 if index >= DELETED_FROM => delete(store, key),
         1 => {
-            store.mark_dirty(key).unwrap();
+            store.mark_dirty(key, Hint::default()).unwrap();
             store.mark_clean(key);
         }
         _ => assert!(set(store, key, number, &value(key.as_str(), number)), "room for write {number}"),

@@ -111,7 +111,7 @@ mod tests {
         ids::Version,
         key::Key,
         object::RunId,
-        store::{Encoding, MemoryStore, Store},
+        store::{Commit, Encoding, MemoryStore, prelude::*},
     };
 
     const TEXT: &str = "[ab/\u{10FFFF}]{0,4}";
@@ -129,7 +129,7 @@ mod tests {
             let chunks = (0..3).map(|star| RunId::from(1).chunk_key(0, StarId(star), 3));
             for key in keys.iter().map(|key| Key::new(key.as_str())).chain(chunks) {
                 let place = store.place_value(&key, Encoding::Raw, b"").expect("free space");
-                store.publish(&key, place, Version(1), false);
+                store.publish(Commit::new(&key, place, Version(1)));
             }
             let name = |key: &String| {
                 let end = key.strip_prefix(&prefix)?.find(&delimiter).filter(|_| !delimiter.is_empty());

@@ -127,6 +127,14 @@ impl KeyIndex for MemoryStore {
         self.objects().any(|(key, ..)| key.star(self.stars) == star)
     }
 
+    fn awaits_checkpoint(&self) -> bool {
+        false
+    }
+
+    fn will_have_space(&self, _: usize) -> bool {
+        false
+    }
+
     fn damaged_since(&self, star: StarId) -> Option<Time> {
         self.cold_keys.as_ref()?.damaged.iter().find(|(damaged, ..)| *damaged == star).map(|(.., since)| *since)
     }

@@ -14,7 +14,7 @@ impl MemoryStore {
         self.synced = batch;
     }
 
-    /// Returns whether the server has called [`Store::settle_journal`](crate::store::Store::settle_journal) since the last call.
+    /// Returns whether the server has called [`crate::store::Journal::settle_journal`] since the last call.
     pub fn take_settled(&mut self) -> bool {
         std::mem::take(&mut self.is_settled)
     }

@@ -5,7 +5,7 @@ use crate::{
     ids::{StarId, Version},
     key::Key,
     object::Trailer,
-    store::{Hint, Modified, Store, StoredEncoding},
+    store::{Commit, Modified, StoredEncoding, prelude::*},
 };
 
 /// A star as it was at the end of a turn.
@@ -17,7 +17,7 @@ pub struct Snapshot {
     pub state: Vec<u8>,
     /// Its objects. A plain value with a time has [a trailer](Trailer::for_plain) here.
     pub objects: Vec<(Key, StoredEncoding, Version, Vec<u8>)>,
-    /// Whether it answers [`Store::request_snapshot`].
+    /// Whether it answers [`crate::store::Journal::request_snapshot`].
     pub is_requested: bool,
 }
 
@@ -30,7 +30,7 @@ impl MemoryStore {
                 None => (&value[..], *encoding, Modified::NONE),
             };
             let place = self.place_value(key, encoding, value).expect("the snapshot fits into the store");
-            self.publish_with_time(key, Hint::default(), place, (*version, modified), false);
+            self.publish(Commit { modified, ..Commit::new(key, place, *version) });
         }
     }
 

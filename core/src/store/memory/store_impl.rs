@@ -9,13 +9,13 @@ use crate::{
     note::Note,
     object::Catalog,
     store::{
-        Entry, Header, Hint, KeyIndex, Modified, NoSpace, Object, Place, Store, StoredEncoding, Summary, Usage,
-        ValueFault, ValueRef,
+        Commit, Entry, Header, Hint, Journal, JournalUsage, KeyIndex, Modified, NoSpace, Object, Objects, Place,
+        ReadersUsage, Repair, Space, Store, StoredEncoding, Summary, Usage, ValueFault, ValueRef, first_keys,
     },
     time::Time,
 };
 
-impl Store for MemoryStore {
+impl Objects for MemoryStore {
     fn place(&mut self, _key: &Key, encoding: impl Into<StoredEncoding>, value_bytes: usize) -> Result<Place, NoSpace> {
         let wanted_bytes = value_bytes as u64;
         if self.used_bytes + wanted_bytes > self.capacity_bytes {
@@ -33,6 +33,16 @@ impl Store for MemoryStore {
         placed.value[offset..offset + bytes.len()].copy_from_slice(bytes);
     }
 
+    fn place_value(&mut self, key: &Key, encoding: impl Into<StoredEncoding>, value: &[u8]) -> Result<Place, NoSpace> {
+        let place = self.place(key, encoding, value.len())?;
+        self.fill(place, 0, value);
+        Ok(place)
+    }
+
+    fn place_in_reserve(&mut self, key: &Key, encoding: StoredEncoding, value_bytes: usize) -> Result<Place, NoSpace> {
+        self.place(key, encoding, value_bytes)
+    }
+
     fn placed(&self, place: Place) -> &[u8] {
         &self.places[&place.0].value
     }
@@ -43,10 +53,10 @@ impl Store for MemoryStore {
         self.references.places.remove(&place.0);
     }
 
-    fn mark_dirty(&mut self, key: &Key) -> Result<(), NoSpace> {
+    fn mark_dirty(&mut self, key: &Key, _: Hint) -> Result<Hint, NoSpace> {
         self.changes += 1;
         self.entries.entry(key.clone()).or_default().dirty = true;
-        Ok(())
+        Ok(Hint::default())
     }
 
     fn mark_clean(&mut self, key: &Key) {
@@ -59,14 +69,10 @@ impl Store for MemoryStore {
         }
     }
 
-    fn publish(&mut self, key: &Key, place: Place, version: Version, dirty: bool) {
+    fn publish(&mut self, Commit { key, place, version, modified, dirty, .. }: Commit<'_>) {
+        self.places.get_mut(&place.0).expect("a place is published while it is held").modified = modified;
         self.replace(key, Some((place.0, version)), dirty);
         self.mark_if_referenced(key, place, version);
-    }
-
-    fn publish_with_time(&mut self, key: &Key, _: Hint, place: Place, written: (Version, Modified), dirty: bool) {
-        self.places.get_mut(&place.0).expect("a place is published while it is held").modified = written.1;
-        self.publish(key, place, written.0, dirty);
     }
 
     fn remove(&mut self, key: &Key, dirty: bool) {
@@ -86,40 +92,31 @@ impl Store for MemoryStore {
         Entry { object, dirty: slot.dirty }
     }
 
-    fn missing_bytes(&self, key: &Key, _: bool) -> usize {
-        if let Some(summary) = self.damage.values.get(key) {
-            return summary.value_bytes.max(1);
-        }
-        let (Some(on_disk), Some(place)) = (&self.on_disk, self.place_of(key)) else { return 0 };
-        let mut on_disk = on_disk.borrow_mut();
-        let value_bytes = self.places[&place].value.len();
-        // Request a resident value again, so that it stays resident while the caller waits for other values.
-        on_disk.requested.insert(key.clone());
-        if on_disk.resident.contains(key) { 0 } else { value_bytes }
-    }
-
-    fn take_fetched(&mut self) -> Vec<Key> {
-        let mut repaired = std::mem::take(&mut self.damage.repaired);
-        repaired.extend(self.cold_keys.iter_mut().flat_map(ColdKeys::take_fetched));
-        let Some(on_disk) = &mut self.on_disk else { return repaired };
-        let on_disk = on_disk.get_mut();
-        on_disk.resident = std::mem::take(&mut on_disk.requested);
-        on_disk.resident.iter().cloned().chain(repaired).collect()
-    }
-
     fn look_up(&self, key: &Key) -> (Option<Version>, bool) {
         if self.is_hidden(key) { (None, false) } else { Self::look_up(self, key) }
     }
 
-    fn summary(&self, key: &Key) -> Option<Summary> {
-        if let Some(summary) = self.damage.values.get(key) {
-            return Some(*summary);
-        }
-        let (place, version) = self.visible(key)?.object?;
-        let Placed { encoding, value, .. } = &self.places[&place];
-        let digest = Object { value, encoding: *encoding, version }.digest();
-        Some(Summary { version, value_bytes: value.len(), digest })
+    fn look_for(&self, key: &Key) -> (Option<Version>, Hint) {
+        (self.look_up(key).0, Hint::default())
     }
+
+    fn header_of(&self, key: &Key) -> Option<Header<'_>> {
+        let (place, version) = self.visible(key)?.object?;
+        let Placed { encoding, value, modified } = &self.places[&place];
+        Some(Header::new(version, *encoding, value.len(), value).with_time(*modified))
+    }
+
+    fn catalog(&self, star: StarId) -> &Catalog {
+        &self.catalogs[usize::from(star.0)]
+    }
+
+    fn expect_soon(&self, _key: &Key) {}
+
+    fn expect<'k>(&self, _keys: impl Iterator<Item = &'k Key> + Clone) {}
+
+    fn expect_placed(&self, _place: Place) {}
+
+    fn expect_changes(&self, _changes: impl Iterator<Item = (Hint, Option<Place>)> + Clone) {}
 
     fn list(&self, star: StarId, prefix: &str, after: Option<&str>, visit: &mut dyn FnMut(&str) -> bool) {
         let start = after.map_or(prefix, |after| after.max(prefix));
@@ -152,6 +149,12 @@ impl Store for MemoryStore {
         Usage { objects, used_bytes: self.used_bytes, capacity_bytes: self.capacity_bytes }
     }
 
+    fn readers_usage(&self) -> Option<ReadersUsage> {
+        None
+    }
+}
+
+impl Journal for MemoryStore {
     fn note(&mut self, star: StarId, note: &Note) {
         self.notes.insert(star, *note);
     }
@@ -162,6 +165,8 @@ impl Store for MemoryStore {
             note.committed = committed;
         }
     }
+
+    fn note_applying(&mut self, _star: StarId, _seq: Seq, _key: &Key, _version: Option<Version>) {}
 
     fn note_version_floor(&mut self, star: StarId, version_floor: Version) {
         if let Some(note) = self.notes.get_mut(&star) {
@@ -207,6 +212,24 @@ impl Store for MemoryStore {
         self.is_settled = true;
     }
 
+    fn journal_usage(&self) -> Option<JournalUsage> {
+        None
+    }
+
+    fn storage(&self) -> Option<crate::storage::StorageStatus> {
+        None
+    }
+
+    fn journal_blocked_since(&self) -> Option<Time> {
+        None
+    }
+
+    fn disk_trouble(&self) -> Option<Time> {
+        None
+    }
+
+    fn rely_on_journal(&mut self, _relies: bool) {}
+
     fn wants_snapshot(&mut self) -> Option<StarId> {
         self.damage.requested.first().copied().or_else(|| self.wanted.take())
     }
@@ -221,25 +244,115 @@ impl Store for MemoryStore {
         self.damage.checkpoint = Some((number, records.to_vec()));
     }
 
+    fn suspend_snapshots(&mut self, star: StarId) {
+        self.damage.requested.remove(&star);
+    }
+
     fn request_snapshot(&mut self, star: StarId) {
         self.damage.requested.insert(star);
         self.damage.unfinished.insert(star);
     }
 
-    fn suspend_snapshots(&mut self, star: StarId) {
-        self.damage.requested.remove(&star);
-    }
-
     fn has_requested_snapshot(&self, star: StarId) -> bool {
         !self.damage.unfinished.contains(&star)
+    }
+}
+
+impl Space for MemoryStore {
+    fn missing_bytes(&self, key: &Key, _: bool) -> usize {
+        if let Some(summary) = self.damage.values.get(key) {
+            return summary.value_bytes.max(1);
+        }
+        let (Some(on_disk), Some(place)) = (&self.on_disk, self.place_of(key)) else { return 0 };
+        let mut on_disk = on_disk.borrow_mut();
+        let value_bytes = self.places[&place].value.len();
+        // Request a resident value again, so that it stays resident while the caller waits for other values.
+        on_disk.requested.insert(key.clone());
+        if on_disk.resident.contains(key) { 0 } else { value_bytes }
+    }
+
+    fn fetch_range(&self, key: &Key, range: std::ops::Range<usize>) -> Option<&[u8]> {
+        (self.missing_bytes(key, true) == 0)
+            .then(|| self.get(key).object.and_then(|object| object.data().get(range)).unwrap_or_default())
+    }
+
+    fn take_fetched(&mut self) -> Vec<Key> {
+        let mut repaired = std::mem::take(&mut self.damage.repaired);
+        repaired.extend(self.cold_keys.iter_mut().flat_map(ColdKeys::take_fetched));
+        let Some(on_disk) = &mut self.on_disk else { return repaired };
+        let on_disk = on_disk.get_mut();
+        on_disk.resident = std::mem::take(&mut on_disk.requested);
+        on_disk.resident.iter().cloned().chain(repaired).collect()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let usage = self.usage();
+        usage.capacity_bytes.saturating_sub(usage.used_bytes)
+    }
+
+    fn assured_bytes(&self) -> u64 {
+        self.free_bytes()
+    }
+
+    fn reserve_ahead(&mut self, _now: Time) -> bool {
+        true
+    }
+
+    fn keeps_reserve(&self) -> bool {
+        true
+    }
+
+    fn has_free_entry(&self) -> bool {
+        true
+    }
+
+    fn placed_values_max(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn has_reserve_for(&self, _value_bytes: usize) -> bool {
+        true
+    }
+
+    fn can_spare(&self, _value_bytes: usize) -> bool {
+        true
     }
 
     fn has_disk_room(&self) -> bool {
         !self.damage.is_disk_full
     }
 
+    fn has_disk_room_for(&self, _value_bytes: usize) -> bool {
+        self.has_disk_room()
+    }
+
+    fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let cold = self.drop_cold_keys(star);
+        let keys = first_keys(self, star, count);
+        keys.iter().for_each(|key| self.remove(key, false));
+        keys.len() + cold as usize
+    }
+
+    fn reclaim_space(&mut self) {}
+}
+
+impl Repair for MemoryStore {
+    fn summary(&self, key: &Key) -> Option<Summary> {
+        if let Some(summary) = self.damage.values.get(key) {
+            return Some(*summary);
+        }
+        let (place, version) = self.visible(key)?.object?;
+        let Placed { encoding, value, .. } = &self.places[&place];
+        let digest = Object { value, encoding: *encoding, version }.digest();
+        Some(Summary { version, value_bytes: value.len(), digest })
+    }
+
     fn value_fault(&self, key: &Key) -> Option<ValueFault> {
         self.damage.values.contains_key(key).then_some(ValueFault::Damaged)
+    }
+
+    fn is_searching_for(&self, _key: &Key) -> bool {
+        false
     }
 
     fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
@@ -271,11 +384,23 @@ impl Store for MemoryStore {
         let (modified, trailer) = Modified::split_trailer(encoding, trailer);
         let place = self.place(key, encoding, summary.value_bytes.max(trailer.len()))?;
         self.fill(place, summary.value_bytes.saturating_sub(trailer.len()), trailer);
-        self.publish_with_time(key, Hint::default(), place, (summary.version, modified), false);
+        self.publish(Commit { modified, ..Commit::new(key, place, summary.version) });
         self.damage.values.insert(key.clone(), summary);
         Ok(())
     }
 
+    fn accepts_repairs(&self) -> bool {
+        true
+    }
+
+    fn verify_star(&mut self, _star: StarId, _bytes_per_second: u64) -> bool {
+        true
+    }
+
+    fn forget_verification(&mut self, _star: StarId) {}
+}
+
+impl Store for MemoryStore {
     fn key_index(&self) -> Option<&dyn KeyIndex> {
         self.cold_keys.as_ref().map(|_| self as &dyn KeyIndex)
     }
@@ -287,15 +412,5 @@ impl Store for MemoryStore {
             self.objects().map(|(key, ..)| key).filter(|key| key.star(self.stars) == star).cloned().collect();
         keys.iter().for_each(|key| self.remove(key, false));
         keys.len() as u64
-    }
-
-    fn header_of(&self, key: &Key) -> Option<Header<'_>> {
-        let (place, version) = self.visible(key)?.object?;
-        let Placed { encoding, value, modified } = &self.places[&place];
-        Some(Header::new(version, *encoding, value.len(), value).with_time(*modified))
-    }
-
-    fn catalog(&self, star: StarId) -> &Catalog {
-        &self.catalogs[usize::from(star.0)]
     }
 }

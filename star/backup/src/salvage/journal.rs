@@ -14,7 +14,7 @@ use star_core::{
     Clock, Incarnation, ServerId, StarId,
     key::Key,
     object::is_internal,
-    store::{MemoryStore, Object, Store},
+    store::{MemoryStore, Object, prelude::*},
 };
 use star_journal::{Body, DamageKind, Entry, Journal, JournalError, KeyRange};
 

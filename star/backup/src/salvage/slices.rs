@@ -6,7 +6,7 @@ use star_core::{
     Key, StarId,
     object::{INTERNAL_PREFIX, is_internal},
     planted::test_variable,
-    store::{Hint, MemoryStore, Modified, Store, Summary},
+    store::{Commit, MemoryStore, Modified, Summary, prelude::*},
 };
 use star_journal::{Body, Entry, IndexTree, Journal, JournalError, KeyRange, Record};
 
@@ -145,7 +145,7 @@ fn insert(store: &mut MemoryStore, Entry { key, encoding, version, body, trailer
     match body {
         Body::Here(value) => store.place(&key, encoding, value.len()).is_ok_and(|place| {
             store.fill(place, 0, value);
-            store.publish_with_time(&key, Hint::default(), place, (version, Modified::from_bytes(trailer)), false);
+            store.publish(Commit { modified: Modified::from_bytes(trailer), ..Commit::new(&key, place, version) });
             true
         }),
         Body::Stored(stored) => {

@@ -78,7 +78,7 @@ fn decode_object(entry: io::Result<KvPair>) -> io::Result<(CompactString, Record
     Ok((CompactString::from_utf8(&key[1..]).map_err(|_| malformed("a key"))?, Record::decode(&value)?))
 }
 
-/// Serves calls of [`Store::list`](star_core::store::Store::list) in ascending order, and records what it reads as intervals.
+/// Serves calls of [`star_core::store::Objects::list`] in ascending order, and records what it reads as intervals.
 pub(super) struct Recorder<'a> {
     tree: &'a IndexTree,
     removed: &'a RemovedKeys,

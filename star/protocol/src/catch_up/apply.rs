@@ -91,7 +91,7 @@ impl Part {
     }
 }
 
-/// Calls [`Store::publish_damaged`], which takes the time of a plain value in place of a trailer. Returns false if there is no space.
+/// Calls `publish_damaged`, which takes the time of a plain value in place of a trailer. Returns false if there is no space.
 pub(crate) fn publish_damaged(
     store: &mut impl Store,
     key: &Key,

@@ -4,7 +4,7 @@
 //! all its files, which may hold the last copy of some writes. The server acknowledges nothing of the star. Once the star is repaired, or
 //! other servers hold it, a new snapshot *attaches* it again.
 
-use star_core::{View, store::Store, view::ServerRecord};
+use star_core::{View, store::prelude::*, view::ServerRecord};
 
 use super::{Change, position::Position};
 use crate::{

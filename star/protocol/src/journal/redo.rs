@@ -3,7 +3,7 @@
 use star_core::{
     View,
     ids::{Epoch, Seq},
-    store::{Hint, Store, ValueRef},
+    store::{Hint, ValueRef, prelude::*},
 };
 
 use super::{Change, CopiedValues, JournalBug, JournalProgress};

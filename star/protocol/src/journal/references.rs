@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use star_core::{
     ids::{StarId, Version},
     key::Key,
-    store::{Hint, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
+    store::{Commit, Modified, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef, prelude::*},
 };
 
 use super::{Change, Journal, Record, RecoverError};
@@ -53,7 +53,7 @@ pub(crate) fn publish_reference(
     reference: &ValueRef,
 ) -> bool {
     let place = store.place_reference(key, encoding, reference);
-    place.map(|place| store.publish_with_time(key, Hint::default(), place, written, false)).is_ok()
+    place.map(|place| store.publish(Commit { modified: written.1, ..Commit::new(key, place, written.0) })).is_ok()
 }
 
 impl Replica {

@@ -5,7 +5,7 @@
 
 mod earlier_changes;
 
-use star_core::{ids::Incarnation, store::Store, view::Replayed};
+use star_core::{ids::Incarnation, store::prelude::*, view::Replayed};
 
 use self::earlier_changes::EarlierChanges;
 use super::{

@@ -1,7 +1,7 @@
 //! Starts the snapshot of a star (shard), which makes its earlier write-ahead log records unnecessary, and encodes and restores the
 //! replica's state in it.
 //!
-//! The store saves the objects ([`Store::begin_snapshot`]). This module encodes all other state that a restart needs, as records.
+//! The store saves the objects (`begin_snapshot`). This module encodes all other state that a restart needs, as records.
 
 use serde::{Deserialize, Serialize};
 use star_core::{

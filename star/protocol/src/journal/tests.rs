@@ -15,7 +15,7 @@ use star_core::{
     message::Condition,
     protocol::{Effect, Input, Protocol},
     replication::catch_up::Since,
-    store::{MemoryStore, Modified, Snapshot, StoredEncoding},
+    store::{MemoryStore, Modified, Snapshot, StoredEncoding, prelude::*},
     view::{Resumed, ServerRecord},
 };
 

@@ -14,7 +14,7 @@ use star_core::{
     key::Key,
     message::Condition,
     object::{Catalog, ChunkRanges, RunId, Trailer, is_internal},
-    store::{Availability, KeyScan, Store},
+    store::{Availability, KeyScan, prelude::*},
     time::Time,
 };
 

@@ -9,7 +9,7 @@ use star_core::{
     ids::Epoch,
     key::Key,
     object::{RunId, Trailer},
-    store::{Availability, Store},
+    store::{Availability, prelude::*},
     time::Time,
 };
 

@@ -5,7 +5,7 @@ use star_core::{
     key::Key,
     message::Condition,
     object::Trailer,
-    store::{Availability, Store},
+    store::{Availability, prelude::*},
 };
 
 use super::{ObjectBug, trailer_of};

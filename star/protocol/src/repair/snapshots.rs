@@ -6,7 +6,7 @@ use star_core::{
     View,
     ids::{Seq, StarId, Version},
     key::Key,
-    store::{Hint, Store, Summary},
+    store::{Commit, Store, Summary, first_keys},
     view::LogEnd,
 };
 
@@ -86,7 +86,7 @@ fn store_latest(store: &mut impl Store, latest: &Latest<'_, '_>) -> bool {
     match reference {
         None => {
             let place = store.place_value(key, *encoding, value);
-            place.map(|place| store.publish_with_time(key, Hint::default(), place, (*version, modified), false)).is_ok()
+            place.map(|place| store.publish(Commit { modified, ..Commit::new(key, place, *version) })).is_ok()
         }
         Some(reference) if latest.is_own => publish_reference(store, key, (*version, modified), *encoding, reference),
         Some(reference) => {
@@ -130,7 +130,7 @@ impl<'w> LossyRepair<'w> {
         let merged = MergedSnapshots::new(snapshots, view, |key| self.written.contains_key(key));
         let states = snapshots.iter().filter_map(|snapshot| snapshot.state.as_ref());
         self.version_floor = states.map(|state| state.version_floor).fold(self.version_floor, Version::max);
-        let stored = store.keys(star);
+        let stored = first_keys(store, star, usize::MAX);
         for key in stored.iter().chain(merged.objects.keys().copied()).collect::<BTreeSet<_>>() {
             let version = store.look_up(key).0.map(|version| renumbering.former_version(key, version));
             let known = self.written.get(key).copied().unwrap_or(Known { version, seq: committed });

@@ -10,7 +10,7 @@ use star_core::{
     ids::{RequestId, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    store::Store,
+    store::prelude::*,
     time::Time,
 };
 

@@ -5,7 +5,7 @@ use star_core::{
     message::{Condition, Request, RequestBody, ResponseBody},
     protocol::{Effect, Input, Protocol, Token},
     replication::requests::{Requests, charged_bytes},
-    store::{Encoding, Store},
+    store::{Encoding, prelude::*},
     time::Time,
 };
 

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use star_core::{Time, store::GroupAccess, store::Store};
+use star_core::{
+    Time,
+    store::{Commit, GroupAccess, Hint, prelude::*},
+};
 
 use super::{look::Step, *};
 use crate::{MappedStore, Options};
@@ -56,6 +59,10 @@ impl Scene {
         }
     }
 
+    fn mark_dirty(&mut self, key: &str) {
+        self.store().mark_dirty(&Key::new(key), Hint::default()).unwrap();
+    }
+
     fn store(&mut self) -> &mut MappedStore {
         self.store.as_mut().unwrap()
     }
@@ -74,8 +81,8 @@ impl Scene {
         self.next_version += 1;
         let place = self.store().place(key, Encoding::Raw, value.len()).unwrap();
         self.store().fill(place, 0, value.as_bytes());
-        self.store().mark_dirty(key).unwrap();
-        self.store().publish(key, place, version, false);
+        self.store().mark_dirty(key, Hint::default()).unwrap();
+        self.store().publish(Commit::new(key, place, version));
     }
 
     /// Other keys, so that there are several buckets.
@@ -210,7 +217,7 @@ fn a_mark_that_comes_while_the_object_is_read_is_met() {
                 if known {
                     scene.set("old");
                 }
-                let answer = scene.read_with(step, |scene| scene.store().mark_dirty(&Key::new(KEY)).unwrap());
+                let answer = scene.read_with(step, |scene| scene.mark_dirty(KEY));
                 assert_eq!(answer, (Answer::Ask(Reason::Dirty), String::new()), "{known} {step:?}");
             }
         }
@@ -314,7 +321,7 @@ fn a_restart_during_the_look_ends_the_old_permission() {
     for step in [Step::Permitted, Step::Found] {
         for mut scene in Scene::of_each_look() {
             scene.set("old");
-            scene.store().mark_dirty(&Key::new(KEY)).unwrap();
+            scene.mark_dirty(KEY);
             let answer = scene.read_with(step, Scene::restart);
             assert_eq!(answer.0, Answer::Ask(Reason::NoLease), "{step:?}");
         }

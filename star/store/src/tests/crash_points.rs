@@ -11,8 +11,8 @@ use std::{
 
 use star_core::{
     Incarnation, Key, StarId, Time, Version,
-    store::GroupAccess,
-    store::{Encoding, Store},
+    store::{Commit, GroupAccess, Hint},
+    store::{Encoding, prelude::*},
 };
 
 use crate::{MappedStore, Options, Reader, StoreFile};
@@ -70,7 +70,7 @@ fn bytes(version: u64, len: usize) -> Vec<u8> {
 fn place(store: &mut MappedStore, number: u64, version: u64, len: usize) -> star_core::store::Place {
     let place = store.place(&key(number), Encoding::Raw, len).expect("room");
     store.fill(place, 0, &bytes(version, len));
-    store.mark_dirty(&key(number)).expect("room");
+    store.mark_dirty(&key(number), Hint::default()).expect("room");
     place
 }
 
@@ -78,10 +78,10 @@ fn perform(store: &mut MappedStore, op: Op, version: u64) {
     match op {
         Op::Set(number, len) => {
             let place = place(store, number, version, len);
-            store.publish(&key(number), place, Version(version), false);
+            store.publish(Commit::new(&key(number), place, Version(version)));
         }
         Op::Delete(number) => {
-            store.mark_dirty(&key(number)).expect("room");
+            store.mark_dirty(&key(number), Hint::default()).expect("room");
             store.remove(&key(number), false);
         }
         Op::Drop(number, len) => {
@@ -92,7 +92,7 @@ fn perform(store: &mut MappedStore, op: Op, version: u64) {
         Op::Replace(number, len) => {
             let place = place(store, number, version, len);
             store.remove(&key(number), true);
-            store.publish(&key(number), place, Version(version), false);
+            store.publish(Commit::new(&key(number), place, Version(version)));
         }
         Op::Permit(until) => {
             store.set_serving(StarId(0), until % 2 == 0);

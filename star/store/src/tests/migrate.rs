@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use star_core::{
     Key, StarId, Time, Version,
-    store::{Encoding, Hint, Modified, Store},
+    store::{Commit, Encoding, Modified, prelude::*},
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,7 +35,7 @@ fn old_store(path: &Path) -> Vec<u8> {
     let mut store = MappedStore::create(&options(path)).unwrap();
     for number in 1..=OBJECTS {
         let place = store.place_value(&key(number), Encoding::Raw, b"value").unwrap();
-        store.publish_with_time(&key(number), Hint::default(), place, (Version(number), time(number)), false);
+        store.publish(Commit { modified: time(number), ..Commit::new(&key(number), place, Version(number)) });
     }
     drop(store);
     let mut bytes = fs::read(path).unwrap();

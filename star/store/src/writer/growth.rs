@@ -197,7 +197,7 @@ impl MappedStore {
         self.allocator.usable_bytes() - self.allocator.used_bytes()
     }
 
-    /// Implements [`star_core::store::Store::assured_bytes`].
+    /// Implements [`star_core::store::Space::assured_bytes`].
     #[inline]
     pub(super) fn bytes_that_replicas_have(&self) -> u64 {
         // Each leader also counts what it has placed itself, so all leaders together may promise twice this.
@@ -224,7 +224,7 @@ impl MappedStore {
         growth.resident_bytes.store(bytes, Relaxed);
     }
 
-    /// Implements [`star_core::store::Store::reserve_ahead`] for a sparse file.
+    /// Implements [`star_core::store::Space::reserve_ahead`] for a sparse file.
     pub(super) fn grow_ahead(&mut self, now: Time) -> bool {
         if self.growth.as_ref().is_some_and(|growth| now >= growth.next_review) {
             self.publish_resident_bytes();

@@ -5,8 +5,11 @@ use std::{collections::BTreeSet, sync::Arc, thread, time::Duration};
 
 use compact_str::CompactString;
 use star_core::{
-    StarId,
-    store::{Modified, NoSpace, Store},
+    Key, StarId, Time, Version,
+    ids::Seq,
+    note::Note,
+    storage::StorageStatus,
+    store::{self, JournalUsage, Modified, NoSpace, Objects, Place, StoredEncoding, ValueFault, ValueFiles, ValueRef},
 };
 use star_journal::{Body, Engine, Entry, Event, Journal, JournalError, Progress, Spot};
 
@@ -18,6 +21,7 @@ use crate::{
     block::Block,
     checksum,
     index::{KEYS_PER_BUCKET, Slot},
+    notes::{Applying, Notes},
 };
 
 /// The number of objects whose buckets are prefetched together during a restore.
@@ -209,17 +213,6 @@ impl MappedStore {
         engine.unreferenced(files.filter(|file| !is_referenced(file)))
     }
 
-    pub(super) fn append_records(&mut self, turn: u64, records: &mut Vec<u8>, count: usize) {
-        if let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) {
-            journaling.owed_bytes = journaling.owed_bytes.saturating_add(records.len() as u64 * COPIED_PER_WRITTEN);
-            journaling.last_turn = turn;
-            let last_value = journaling.logged.iter().map(|(_, spot)| *spot).max();
-            journaling.logged.clear();
-            journaling.engine.write_after(last_value, turn, records, count);
-        }
-        records.clear();
-    }
-
     /// Makes the server end another turn soon, so that background work continues on an idle server.
     pub(super) fn request_turn(&self) {
         if let Some(journaling) = &self.journaling {
@@ -233,9 +226,98 @@ impl MappedStore {
             journaling.engine.is_low(self.tiering.copies.least_free_bytes(), LOW_MARGIN_BYTES)
         })
     }
+}
 
-    /// Selects what a restart recovers from: the journal if `relies`, and otherwise the store file.
-    pub(super) fn set_relies_on_journal(&mut self, relies: bool) {
+impl store::Journal for MappedStore {
+    fn note(&mut self, star: StarId, note: &Note) {
+        let has_hidden = self.tiering.has_hidden();
+        self.tiering.complete_stars.write(Notes::new(&self.memory, &self.geometry), star, note, has_hidden);
+    }
+
+    fn note_progress(&mut self, star: StarId, ready: Seq, committed: Seq) {
+        Notes::new(&self.memory, &self.geometry).set_progress(star, ready, committed);
+    }
+
+    fn note_applying(&mut self, star: StarId, seq: Seq, key: &Key, version: Option<Version>) {
+        Notes::new(&self.memory, &self.geometry).set_applying(star, Applying { seq, key_hash: key.hash(), version });
+    }
+
+    fn note_version_floor(&mut self, star: StarId, version_floor: Version) {
+        Notes::new(&self.memory, &self.geometry).set_version_floor(star, version_floor);
+    }
+
+    fn noted(&self, star: StarId) -> Option<Note> {
+        self.tiering.complete_stars.read(Notes::new(&self.memory, &self.geometry), star)
+    }
+
+    fn write_journal(&mut self, number: u64, records: &mut Vec<u8>, count: usize) {
+        if let Some(journaling) = self.journaling.as_mut().filter(|journaling| !journaling.is_idle) {
+            journaling.owed_bytes = journaling.owed_bytes.saturating_add(records.len() as u64 * COPIED_PER_WRITTEN);
+            journaling.last_turn = number;
+            let last_value = journaling.logged.iter().map(|(_, spot)| *spot).max();
+            journaling.logged.clear();
+            journaling.engine.write_after(last_value, number, records, count);
+        }
+        records.clear();
+    }
+
+    fn log_placed(&mut self, place: Place) -> Option<ValueRef> {
+        self.log_value(self.block_of(place))
+    }
+
+    fn log_object(&mut self, key: &Key) -> Option<ValueRef> {
+        self.log_value(self.find(key)?.2)
+    }
+
+    fn place_reference(&mut self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Place, NoSpace> {
+        self.place_stub(key, encoding, value)
+    }
+
+    fn placed_reference(&self, place: Place) -> Option<ValueRef> {
+        let block = self.block_of(place);
+        block.is_evicted().then(|| self.location_of(block).to_reference(self.trailer_at(block)))
+    }
+
+    fn read_reference(&self, key: &Key, encoding: StoredEncoding, value: &ValueRef) -> Result<Vec<u8>, ValueFault> {
+        self.tiering.copies.files().ok_or(ValueFault::Damaged)?.read_value(key, encoding, value)
+    }
+
+    fn synced_journal(&self) -> u64 {
+        self.journaling
+            .as_ref()
+            .map_or(0, |journaling| if journaling.is_idle { u64::MAX } else { journaling.engine.ackable_turn() })
+    }
+
+    fn settle_journal(&mut self) {
+        self.journaling.iter().for_each(|journaling| journaling.engine.settle());
+    }
+
+    fn journal_usage(&self) -> Option<JournalUsage> {
+        let mut usage = self.journaling.as_ref()?.engine.usage();
+        usage.damaged_values = self.tiering.faults.damaged_count();
+        usage.damaged_files += self.cold.damaged_stars().count() as u64;
+        usage.repairs += self.tiering.faults.repairs;
+        self.tiering.scrubber.report(&mut usage);
+        Some(usage)
+    }
+
+    fn storage(&self) -> Option<StorageStatus> {
+        let mut storage = self.journaling.as_ref()?.engine.storage();
+        storage.key_index = self.key_index_status();
+        storage.is_memory_full = !self.cold.may_be_enabled() && self.is_close_to_reserve();
+        self.tiering.faults.describe(&mut storage.disks);
+        Some(storage)
+    }
+
+    fn journal_blocked_since(&self) -> Option<Time> {
+        self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?.engine.blocked_since()
+    }
+
+    fn disk_trouble(&self) -> Option<Time> {
+        self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?.engine.degraded_since()
+    }
+
+    fn rely_on_journal(&mut self, relies: bool) {
         if self.journaling.as_ref().is_none_or(|journaling| journaling.is_idle != relies) {
             return;
         }
@@ -249,5 +331,47 @@ impl MappedStore {
             journaling.engine.mark_incomplete();
         }
         journaling.is_idle = !relies;
+    }
+
+    fn wants_snapshot(&mut self) -> Option<StarId> {
+        self.maintain_snapshots()
+    }
+
+    fn begin_snapshot(&mut self, star: StarId, state: &[u8]) {
+        self.start_snapshot(star, Some(state));
+    }
+
+    fn checkpoint_journal(&mut self, number: u64, records: &[u8]) {
+        if let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) {
+            journaling.engine.checkpoint(number, records);
+        }
+    }
+
+    fn suspend_snapshots(&mut self, star: StarId) {
+        self.suspended.insert(star);
+        self.requested.remove(&star);
+        self.abandon_snapshot_of(star);
+        if let Some(journaling) = &self.journaling {
+            journaling.engine.suspend_snapshots(star);
+        }
+    }
+
+    fn request_snapshot(&mut self, star: StarId) {
+        self.suspended.remove(&star);
+        self.requested.insert(star);
+        if let Some(journaling) = &self.journaling {
+            journaling.engine.request_snapshot(star);
+            (journaling.request_turn)();
+        }
+    }
+
+    fn has_requested_snapshot(&self, star: StarId) -> bool {
+        if self.suspended.contains(&star) {
+            return false;
+        }
+        // An idle journal takes no snapshots, and no restart relies on it.
+        let journaling =
+            self.journaling.as_ref().filter(|journaling| !journaling.is_idle && self.requested.contains(&star));
+        journaling.is_none_or(|journaling| journaling.engine.has_requested_snapshot(star))
     }
 }

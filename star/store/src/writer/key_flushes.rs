@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus, store::Store};
+use star_core::{Key, StarId, Time, object::Catalog, planted::is_planted, storage::KeyIndexStatus, store::prelude::*};
 use star_journal::{IndexTree, Totals};
 use tracing::info;
 
@@ -153,7 +153,7 @@ impl MappedStore {
         cold.objects
     }
 
-    /// Implements [`star_core::store::Store::set_serving`].
+    /// Implements [`star_core::store::Objects::set_serving`].
     pub(super) fn update_serving(&mut self, star: StarId, is_serving: bool) {
         let is_partial = self.cold.has_index(star) && !is_planted("index-miss-proves-absence");
         self.header().set_serving(star, is_serving, is_partial);

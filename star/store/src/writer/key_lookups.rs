@@ -2,7 +2,7 @@
 
 use star_core::{
     Clock, Key, StarId, Time,
-    store::{Availability, KeyIndex, KeyScan, Object, Store},
+    store::{Availability, KeyIndex, KeyScan, Object, prelude::*},
 };
 use star_journal::{IndexResult, Record};
 
@@ -28,7 +28,7 @@ impl MappedStore {
         })
     }
 
-    /// Implements [`star_core::store::Store::missing_bytes`] for a key that is not resident. Values are read only for resident keys.
+    /// Implements [`star_core::store::Space::missing_bytes`] for a key that is not resident. Values are read only for resident keys.
     pub(super) fn missing_cold_bytes(&self, key: &Key) -> usize {
         let Some(record) = self.cold.cold_record(key) else { return 0 };
         let Some(stored) = record.stored().filter(|_| self.tiering.fetch_cache.get(key, record.version()).is_none())

@@ -1,9 +1,7 @@
 //! Applies writes to the store's hash index: marks a key dirty while a write is in flight, then replaces or removes its object.
 
-use star_core::{
-    Key, Version,
-    store::{Hint, Modified, NoSpace, Place, StoredEncoding},
-};
+use star_core::Key;
+use star_core::store::{Commit, Hint, NoSpace, StoredEncoding};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::MappedStore;
@@ -50,15 +48,9 @@ impl MappedStore {
         }
     }
 
-    /// Publishes a placed value as the key's object, and records the change for watchers. `dirty`: another write is in flight.
-    pub(super) fn replace_object(
-        &mut self,
-        key: &Key,
-        hint: Hint,
-        place: Place,
-        written: (Version, Modified),
-        dirty: bool,
-    ) {
+    /// Publishes a placed value as the key's object, and records the change for watchers.
+    pub(super) fn replace_object(&mut self, Commit { key, place, version, modified, hint, dirty }: Commit<'_>) {
+        let written = (version, modified);
         self.before_change(key);
         let block = self.block_of(place);
         if block.is_evicted() {
@@ -87,7 +79,7 @@ impl MappedStore {
         self.count_published(block);
         self.add_to_catalog(key, block);
         self.set_placed(self.placed - 1);
-        self.notify(key, written.0, Some(block));
+        self.notify(key, version, Some(block));
         if !had_object {
             self.add_key(key);
         }

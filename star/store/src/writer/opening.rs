@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt, fs, io, path::Path, sync::Arc};
 
 use compact_str::CompactString;
-use star_core::{Key, StarId, object::Catalog, store::Store};
+use star_core::{Key, StarId, object::Catalog, store::prelude::*};
 
 use super::{
     ColdKeys, EvictionQueues, Gauges, MappedStore,
@@ -249,7 +249,7 @@ impl MappedStore {
     }
 
     /// Whether a star's objects are whole but for damaged ones, which were dropped when the store was opened. Also true if some
-    /// may be missing because the machine or the note did not last ([`Note::life`] is 0). [`Store::noted`] calls such a store not
+    /// may be missing because the machine or the note did not last ([`Note::life`] is 0). `noted` calls such a store not
     /// whole.
     ///
     /// [`Note::life`]: star_core::note::Note::life

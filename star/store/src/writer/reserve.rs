@@ -2,9 +2,12 @@
 //!
 //! Placing a value ignores the reserve. The protocol asks afterwards whether the write may be accepted.
 
-use star_core::store::{NoSpace, Place, Store};
+use star_core::{
+    Key, StarId, Time,
+    store::{NoSpace, Place, Space, first_keys},
+};
 
-use super::MappedStore;
+use super::{Journaling, MappedStore};
 use crate::alloc::Allocator;
 
 /// The memory reserve is this fraction of the store. Its maximum holds one chunk, and stays below what a growing store reserves ahead.
@@ -80,13 +83,6 @@ impl MappedStore {
         self.arriving.places().map(|place| self.block_of(Place(place)).shape.value_bytes() as u64).sum()
     }
 
-    /// Implements [`Store::has_reserve_for`].
-    pub(super) fn reserves_take(&self, value_bytes: usize) -> bool {
-        let is_record = value_bytes <= RECORD_BYTES_MAX;
-        let has_memory = is_record || self.leaves_free(self.memory_reserve() / RECORDS_DIVISOR);
-        has_memory && (self.has_disk_room_for(value_bytes) || self.disk_reserve_takes(is_record))
-    }
-
     fn disk_reserve_takes(&self, is_record: bool) -> bool {
         let (growth_max, free_min, arriving_bytes) = if is_record {
             (DISK_GROWTH_BY_RECORDS_BYTES_MAX, DISK_FREE_BESIDE_RECORDS_BYTES_MIN, 0)
@@ -94,18 +90,6 @@ impl MappedStore {
             (DISK_GROWTH_BYTES_MAX, DISK_FREE_BYTES_MIN, self.arriving_bytes())
         };
         self.growth_while_full() + arriving_bytes <= growth_max && self.usable_disk_bytes() >= free_min + arriving_bytes
-    }
-
-    /// Implements [`Store::can_spare`]: the value fits, and at most half of each reserve is in use.
-    pub(super) fn reserves_can_spare(&self, value_bytes: usize) -> bool {
-        let bytes = value_bytes as u64;
-        let reserve = self.memory_reserve();
-        let disk_can_spare = || {
-            self.growth_while_full() <= DISK_GROWTH_BYTES_MAX / 2
-                && self.usable_disk_bytes() >= bytes + 2 * DISK_FREE_BYTES_MIN
-        };
-        self.leaves_free((reserve / 2).max(bytes + reserve / RECORDS_DIVISOR))
-            && (self.has_disk_room_for(value_bytes) || disk_can_spare())
     }
 
     /// Returns how far the objects have grown since the disk became nearly full.
@@ -130,12 +114,6 @@ impl MappedStore {
     }
 
     #[inline]
-    pub(super) fn measure_disk_for(&self, value_bytes: usize) {
-        if let Some(journaling) = self.journaling.as_ref().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
-            journaling.engine.measure_space();
-        }
-    }
-
     /// Notices a disk that another program has filled, and tells the journal how much ballast its snapshots need.
     pub(super) fn review_disk_reserve(&mut self) {
         let Some(journaling) = self.journaling.as_ref().filter(|journaling| !journaling.is_idle) else { return };
@@ -146,5 +124,89 @@ impl MappedStore {
         if let Some(journaling) = &mut self.journaling {
             journaling.bytes_when_full = bytes;
         }
+    }
+}
+
+impl Space for MappedStore {
+    fn missing_bytes(&self, key: &Key, by_client: bool) -> usize {
+        self.fetch_if_evicted(key, by_client)
+    }
+
+    fn fetch_range(&self, key: &Key, range: std::ops::Range<usize>) -> Option<&[u8]> {
+        self.range_or_fetch(key, range)
+    }
+
+    fn take_fetched(&mut self) -> Vec<Key> {
+        let mut keys = self.finish_reads();
+        self.finish_lookups(&mut keys);
+        keys
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.allocator.free_bytes() + self.evictable_bytes()
+    }
+
+    fn assured_bytes(&self) -> u64 {
+        self.bytes_that_replicas_have().min(self.bytes_beside_reserve())
+    }
+
+    fn reserve_ahead(&mut self, now: Time) -> bool {
+        self.update_gauges(now);
+        (self.growth.is_none() || self.grow_ahead(now)) && !self.is_close_to_reserve()
+    }
+
+    fn keeps_reserve(&self) -> bool {
+        self.leaves_free(self.memory_reserve()) || self.leaves_enough_for_few_objects()
+    }
+
+    fn has_free_entry(&self) -> bool {
+        self.index.has_room_for_key(self.placed) || self.index.can_grow()
+    }
+
+    #[inline]
+    fn placed_values_max(&self) -> u64 {
+        self.index.unused_overflow()
+    }
+
+    fn has_reserve_for(&self, value_bytes: usize) -> bool {
+        let is_record = value_bytes <= RECORD_BYTES_MAX;
+        let has_memory = is_record || self.leaves_free(self.memory_reserve() / RECORDS_DIVISOR);
+        has_memory && (self.has_disk_room_for(value_bytes) || self.disk_reserve_takes(is_record))
+    }
+
+    fn can_spare(&self, value_bytes: usize) -> bool {
+        let bytes = value_bytes as u64;
+        let reserve = self.memory_reserve();
+        let disk_can_spare = || {
+            self.growth_while_full() <= DISK_GROWTH_BYTES_MAX / 2
+                && self.usable_disk_bytes() >= bytes + 2 * DISK_FREE_BYTES_MIN
+        };
+        self.leaves_free((reserve / 2).max(bytes + reserve / RECORDS_DIVISOR))
+            && (self.has_disk_room_for(value_bytes) || disk_can_spare())
+    }
+
+    fn has_disk_room(&self) -> bool {
+        self.journaling.as_ref().is_none_or(Journaling::has_space)
+    }
+
+    fn has_disk_room_for(&self, value_bytes: usize) -> bool {
+        if let Some(journaling) = self.journaling.as_ref().filter(|_| value_bytes >= MEASURED_BYTES_MIN) {
+            journaling.engine.measure_space();
+        }
+        self.has_disk_room()
+    }
+
+    fn drop_objects(&mut self, star: StarId, count: usize) -> usize {
+        let cold = self.drop_index(star);
+        let keys = first_keys(self, star, count);
+        // They were not deleted: other servers have them.
+        self.journal.is_muted = true;
+        keys.iter().for_each(|key| self.remove_object(key, false));
+        self.journal.is_muted = false;
+        keys.len() + cold as usize
+    }
+
+    fn reclaim_space(&mut self) {
+        self.tiering.compaction.is_thorough = true;
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use star_core::{
     Key,
     message::{Capacity, RoomPlace},
-    store::{Encoding, Place, Store, StoredEncoding},
+    store::{Encoding, Place, StoredEncoding, prelude::*},
 };
 
 use super::MappedStore;
@@ -84,7 +84,7 @@ impl MappedStore {
         allocate(&mut self.allocator).or_else(|| self.reclaim_and_allocate(bytes + 2 * SYSTEM_PAGE_BYTES, allocate))
     }
 
-    /// What a producer wrote, now that it has ended. Once [`Store::place_value`] was called with the value the room is
+    /// What a producer wrote, now that it has ended. Once [`star_core::store::Objects::place_value`] was called with the value the room is
     /// sealed; until then it is open as before.
     pub fn seal_room(&mut self, room: u64) -> Result<Sealed, RoomError> {
         let memory = &self.memory;

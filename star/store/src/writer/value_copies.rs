@@ -115,7 +115,7 @@ impl MappedStore {
         Stored::from_bytes(&self.value_of(block)[..Stored::BYTES]).expect("a stub holds a disk location")
     }
 
-    /// Gives a value a disk copy that the next batch references. This implements [`star_core::store::Store::log_placed`].
+    /// Gives a value a disk copy that the next batch references. This implements [`star_core::store::Journal::log_placed`].
     pub(super) fn log_value(&mut self, block: Block) -> Option<ValueRef> {
         self.journaling.as_ref().filter(|journaling| !journaling.is_idle)?;
         let star = Key::new(str::from_utf8(self.key_of(block)).ok()?).star(self.geometry.stars);
@@ -133,7 +133,7 @@ impl MappedStore {
         Some(stored.to_reference(self.trailer_at(block)))
     }
 
-    /// Places a stub for a referenced value. This implements [`star_core::store::Store::place_reference`].
+    /// Places a stub for a referenced value. This implements [`star_core::store::Journal::place_reference`].
     pub(super) fn place_stub(
         &mut self,
         key: &Key,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use compact_str::CompactString;
-use star_core::{Key, StarId, object::RunId, planted::is_planted, store::Store};
+use star_core::{Key, StarId, object::RunId, planted::is_planted, store::prelude::*};
 use star_journal::{Spot, Stored, VALUE_BYTES_MIN, ValueLog};
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64;

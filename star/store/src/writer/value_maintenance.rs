@@ -173,7 +173,7 @@ impl MappedStore {
         }
     }
 
-    /// Implements [`star_core::store::Store::verify_star`]. A repair counts only once a snapshot has made it durable.
+    /// Implements [`star_core::store::Repair::verify_star`]. A repair counts only once a snapshot has made it durable.
     pub(super) fn request_verification(&mut self, star: StarId, bytes_per_second: u64) -> bool {
         self.handle_lost_files();
         let Some(journaling) = &self.journaling else { return true };

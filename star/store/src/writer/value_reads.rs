@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use star_core::{
     Key, Version,
-    store::{Object, Store, Summary, ValueFault},
+    store::{Object, Summary, ValueFault, prelude::*},
 };
 use star_journal::{Stored, ValueRead, WHOLE_READ_BYTES_MAX, pause::Point};
 use tracing::warn;
@@ -33,7 +33,7 @@ const WARM_UP_BYTES: u64 = 16 << 20;
 impl MappedStore {
     /// Starts to fetch a key's value if it is evicted. Returns the bytes that are missing, or 0 if the value is available.
     ///
-    /// A client's read also unhides an eviction candidate. This implements [`star_core::store::Store::missing_bytes`].
+    /// A client's read also unhides an eviction candidate. This implements [`star_core::store::Space::missing_bytes`].
     pub(super) fn fetch_if_evicted(&self, key: &Key, by_client: bool) -> usize {
         if !self.tiering.has_hidden() {
             return 0;
@@ -234,7 +234,7 @@ impl MappedStore {
         }
     }
 
-    /// Implements [`Store::fetch_range`].
+    /// Implements [`star_core::store::Space::fetch_range`].
     pub(super) fn range_or_fetch(&self, key: &Key, range: Range<usize>) -> Option<&[u8]> {
         if let Some((block, stored)) = self.stub_for_range(key, &range) {
             if let Some(bytes) = self.tiering.ranges.get(key, block.version(&self.memory), &range) {

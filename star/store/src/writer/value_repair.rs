@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use star_core::{
-    Clock, Key, Version,
-    store::{Modified, NoSpace, Object, StoredEncoding, Summary},
+    Clock, Key, StarId, Version,
+    store::{Modified, NoSpace, Object, Repair, StoredEncoding, Summary, ValueFault},
 };
-use star_journal::{Stored, VALUE_BYTES_MIN, ValueRead};
+use star_journal::{Record, Stored, VALUE_BYTES_MIN, ValueRead};
 use tracing::info;
 
 use super::{
@@ -36,7 +36,7 @@ impl MappedStore {
         self.tiering.mark_damaged(key, self.location_of(block));
         let version = block.version(&self.memory);
         if let Some(value) = self.tiering.fetch_cache.get(key, version).map(<[u8]>::to_vec) {
-            self.repair(key, version, &value);
+            self.repair_value(key, version, &value);
         }
     }
 
@@ -132,56 +132,8 @@ impl MappedStore {
         }
     }
 
-    /// Replaces a damaged value, if version, length and digest match. This implements [`star_core::store::Store::repair_value`].
-    pub(super) fn repair(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
-        let Some((block, stored)) = self.disk_copy(key).filter(|_| self.tiering.faults.is_damaged(key)) else {
-            return false;
-        };
-        let digest = Object { value, encoding: block.told_encoding(), version }.digest();
-        if (block.version(&self.memory), stored.value_bytes as usize, stored.digest) != (version, value.len(), digest) {
-            return false;
-        }
-        if value.len() >= VALUE_BYTES_MIN && self.can_evict() && self.rewrite_evicted(key, block, value) {
-            self.tiering.fetch_cache.put(key, version, value.to_vec());
-        } else {
-            let Some(loaded) = self.load(key, value) else { return false };
-            self.forget_copy(loaded);
-        }
-        self.tiering.faults.found_intact(key);
-        self.count_repair(key);
-        self.request_turn();
-        if self.tiering.faults.damaged_count() == 0 {
-            info!(repairs = self.tiering.faults.repairs, "all damaged values are repaired");
-        }
-        true
-    }
-
     fn count_repair(&mut self, key: &Key) {
         self.tiering.faults.count_repair(key.star(self.geometry.stars));
-    }
-
-    /// Publishes an object without its value, marked as damaged. This implements [`star_core::store::Store::publish_damaged`].
-    pub(super) fn insert_damaged(
-        &mut self,
-        key: &Key,
-        encoding: StoredEncoding,
-        summary: Summary,
-        trailer: &[u8],
-    ) -> Result<(), NoSpace> {
-        self.load_now(key);
-        if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
-            // This store has the same object, and its copy may be the last intact one.
-            return Ok(());
-        }
-        let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
-        let stored = Stored::without_bytes(value_bytes, summary.digest);
-        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
-        let block = self.new_stub(key, encoding, trailer.len())?;
-        self.before_change(key);
-        let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
-        self.publish_stub(key, block, (summary.version, modified), (stored, trailer), is_changing);
-        self.tiering.mark_damaged(key, stored);
-        Ok(())
     }
 
     /// Handles the result of a search, or starts the next one.
@@ -192,7 +144,7 @@ impl MappedStore {
             self.tiering.search.end();
             for read in &results {
                 let value = read.value.as_deref().unwrap_or_default();
-                if !self.repair(&read.key, read.version, value) && read.stored.spot.file > 0 {
+                if !self.repair_value(&read.key, read.version, value) && read.stored.spot.file > 0 {
                     self.set_found_location(read);
                 }
             }
@@ -222,5 +174,82 @@ impl MappedStore {
         self.record_relocation(block);
         self.tiering.faults.found_intact(key);
         self.count_repair(key);
+    }
+}
+
+impl Repair for MappedStore {
+    fn summary(&self, key: &Key) -> Option<Summary> {
+        let resident = self.find(key).and_then(|(_, slot, block)| self.summary_of(key, slot, block));
+        resident.or_else(|| self.cold.cold_record(key).map(Record::summary))
+    }
+
+    fn value_fault(&self, key: &Key) -> Option<ValueFault> {
+        self.tiering.faults.of(key)
+    }
+
+    fn is_searching_for(&self, key: &Key) -> bool {
+        self.tiering.search.contains(key) && self.tiering.faults.is_damaged(key)
+    }
+
+    fn damaged_keys(&self, after: Option<&Key>, count: usize) -> Vec<Key> {
+        self.tiering.faults.damaged_keys(after, count)
+    }
+
+    fn repair_value(&mut self, key: &Key, version: Version, value: &[u8]) -> bool {
+        let Some((block, stored)) = self.disk_copy(key).filter(|_| self.tiering.faults.is_damaged(key)) else {
+            return false;
+        };
+        let digest = Object { value, encoding: block.told_encoding(), version }.digest();
+        if (block.version(&self.memory), stored.value_bytes as usize, stored.digest) != (version, value.len(), digest) {
+            return false;
+        }
+        if value.len() >= VALUE_BYTES_MIN && self.can_evict() && self.rewrite_evicted(key, block, value) {
+            self.tiering.fetch_cache.put(key, version, value.to_vec());
+        } else {
+            let Some(loaded) = self.load(key, value) else { return false };
+            self.forget_copy(loaded);
+        }
+        self.tiering.faults.found_intact(key);
+        self.count_repair(key);
+        self.request_turn();
+        if self.tiering.faults.damaged_count() == 0 {
+            info!(repairs = self.tiering.faults.repairs, "all damaged values are repaired");
+        }
+        true
+    }
+
+    fn publish_damaged(
+        &mut self,
+        key: &Key,
+        encoding: StoredEncoding,
+        summary: Summary,
+        trailer: &[u8],
+    ) -> Result<(), NoSpace> {
+        self.load_now(key);
+        if self.find(key).is_some_and(|(_, slot, block)| self.summary_of(key, slot, block) == Some(summary)) {
+            // This store has the same object, and its copy may be the last intact one.
+            return Ok(());
+        }
+        let value_bytes = u32::try_from(summary.value_bytes).map_err(|_| self.no_space(summary.value_bytes))?;
+        let stored = Stored::without_bytes(value_bytes, summary.digest);
+        let (modified, trailer) = Modified::split_trailer(encoding, trailer);
+        let block = self.new_stub(key, encoding, trailer.len())?;
+        self.before_change(key);
+        let is_changing = self.find(key).is_some_and(|(_, slot, block)| is_dirty(slot, block));
+        self.publish_stub(key, block, (summary.version, modified), (stored, trailer), is_changing);
+        self.tiering.mark_damaged(key, stored);
+        Ok(())
+    }
+
+    fn accepts_repairs(&self) -> bool {
+        !self.tiering.copies.is_behind() && !self.awaits_flush()
+    }
+
+    fn verify_star(&mut self, star: StarId, bytes_per_second: u64) -> bool {
+        self.request_verification(star, bytes_per_second)
+    }
+
+    fn forget_verification(&mut self, star: StarId) {
+        self.tiering.verification.forget(star);
     }
 }

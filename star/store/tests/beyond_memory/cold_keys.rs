@@ -15,7 +15,7 @@ use std::{
 use star_core::{
     Key, StarId,
     storage::KeyIndexStatus,
-    store::{Availability, KeyIndex, KeyScan, Store, ValueFault},
+    store::{Availability, KeyIndex, KeyScan, ValueFault, prelude::*},
 };
 use star_journal::{Journal, JournalOptions};
 

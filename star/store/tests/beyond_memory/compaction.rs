@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use star_core::{StarId, store::Store};
+use star_core::{StarId, store::prelude::*};
 use star_test_support::time_limit;
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{
 
 use star_core::{
     Key, StarId, Version,
-    store::{JournalUsage, Object, Store, StoredEncoding, Summary, ValueFault},
+    store::{JournalUsage, Object, StoredEncoding, Summary, ValueFault, prelude::*},
 };
 
 use crate::{

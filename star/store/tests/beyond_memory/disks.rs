@@ -7,7 +7,7 @@ use std::{
 
 use star_core::{
     storage::{DiskState, DiskStatus},
-    store::Store,
+    store::prelude::*,
 };
 use star_journal::{DiskList, DiskRole};
 

@@ -13,7 +13,7 @@ use star_core::{
     Incarnation, Key, StarId, Version,
     ids::Epoch,
     note::Note,
-    store::{Encoding, Store},
+    store::{Encoding, prelude::*},
 };
 use star_objstore::{Answer, Evicted, MappedStore, Reader, Reason};
 

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use star_core::store::Store;
+use star_core::store::prelude::*;
 use star_journal::{Cursor, Job, Journal, JournalOptions};
 use star_test_support::time_limit;
 

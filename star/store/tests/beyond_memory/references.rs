@@ -4,7 +4,7 @@ use std::fs;
 
 use star_core::{
     Key, Version,
-    store::{Encoding, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault},
+    store::{Encoding, REFERENCED_BYTES_MIN, StoredEncoding, ValueFault, prelude::*},
 };
 
 use crate::beyond_memory::server::{Server, Settings, Stopped, value};

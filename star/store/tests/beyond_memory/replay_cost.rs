@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, error::Error, path::Path};
 
-use star_core::{Key, store::Store};
+use star_core::{Key, store::prelude::*};
 use star_journal::{Journal, JournalOptions};
 use star_objstore::{MappedStore, Options, Reader};
 

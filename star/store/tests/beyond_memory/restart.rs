@@ -1,7 +1,7 @@
 //! Tests that a store can always be rebuilt from its journal (write-ahead log and snapshots), however full it was, and also with less
 //! memory than before.
 
-use star_core::{Key, store::Store};
+use star_core::{Key, store::prelude::*};
 
 use crate::{
     beyond_memory::server::{Server, Settings, Stopped},

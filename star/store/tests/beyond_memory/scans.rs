@@ -4,7 +4,7 @@ use std::{fs::OpenOptions, ops::Range, os::unix::fs::FileExt, thread::sleep, tim
 
 use star_core::{
     Key,
-    store::{Store, ValueFault},
+    store::{ValueFault, prelude::*},
 };
 use star_objstore::{Answer, Evicted, Reader};
 

@@ -12,7 +12,9 @@ use std::{
 
 use star_core::{
     Key, StarId, Version,
-    store::{Encoding, Place, REFERENCED_BYTES_MIN, Store, StoredEncoding, ValueFault, ValueRef},
+    store::{
+        Commit, Encoding, Place, REFERENCED_BYTES_MIN, StoredEncoding, ValueFault, ValueRef, first_keys, prelude::*,
+    },
 };
 use star_journal::{Event, Journal, JournalOptions};
 use star_objstore::{MappedStore, Options};
@@ -121,7 +123,7 @@ fn replay(mut store: MappedStore, journal: &Journal, commit_lag: usize) -> Resul
     let commit_down_to = |store: &mut MappedStore, pending: &mut VecDeque<(Key, Option<(Place, u64)>)>, left| {
         while pending.len() > left {
             match pending.pop_front().expect("more than none") {
-                (key, Some((place, version))) => store.publish(&key, place, Version(version), false),
+                (key, Some((place, version))) => store.publish(Commit::new(&key, place, Version(version))),
                 (key, None) => store.remove(&key, false),
             }
         }
@@ -255,7 +257,8 @@ impl Server {
     /// Checks all objects. Returns how many came from the disk.
     pub(crate) fn read_all(&mut self) -> usize {
         let keys: Vec<String> = self.state.known.keys().cloned().collect();
-        assert_eq!((0..STARS).map(|star| self.store.keys(StarId(star)).len()).sum::<usize>(), keys.len());
+        let count = |star| first_keys(&self.store, StarId(star), usize::MAX).len();
+        assert_eq!((0..STARS).map(count).sum::<usize>(), keys.len());
         keys.iter().filter(|key| self.read(key)).count()
     }
 

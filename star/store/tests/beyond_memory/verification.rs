@@ -1,6 +1,6 @@
 //! Tests of both sides of dropping a moved star (shard): a member reads back its values, and the former member frees their space.
 
-use star_core::{Key, StarId, store::Store};
+use star_core::{Key, StarId, store::prelude::*};
 
 use crate::{
     beyond_memory::damage::{corrupt, filled, snapshot_all, usage},

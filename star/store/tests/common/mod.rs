@@ -13,7 +13,7 @@ use star_core::{
     Incarnation, Key, StarId, Time, Version,
     config::GroupAccess,
     object::{NewTrailer, ObjectInfo, Run},
-    store::{Encoding, Store, StoredEncoding},
+    store::{Commit, Encoding, Hint, Store, StoredEncoding, prelude::*},
 };
 use star_objstore::{MappedStore, Options};
 
@@ -72,11 +72,11 @@ pub(crate) fn set(store: &mut impl Store, key: &Key, version: u64, value: &[u8])
     let half = value.len() / 3;
     store.fill(place, 0, &value[..half]);
     store.fill(place, half, &value[half..]);
-    if store.mark_dirty(key).is_err() {
+    if store.mark_dirty(key, Hint::default()).is_err() {
         store.discard(place);
         return false;
     }
-    store.publish(key, place, Version(version), false);
+    store.publish(Commit::new(key, place, Version(version)));
     true
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn set(store: &mut impl Store, key: &Key, version: u64, value: &[u8])
 pub(crate) fn set_extended(store: &mut impl Store, key: &Key, data: &[u8], info: ObjectInfo, runs: Vec<Run>) {
     let version = info.version;
     let place = store.place_value(key, StoredEncoding::Extended, &NewTrailer::new(info, runs).append_to(data)).unwrap();
-    store.publish(key, place, version, false);
+    store.publish(Commit::new(key, place, version));
 }
 
 /// The keys of a run's chunks.
@@ -112,7 +112,7 @@ pub(crate) fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 
 pub(crate) fn delete(store: &mut impl Store, key: &Key) {
     if store.get(key).object.is_some() {
-        store.mark_dirty(key).unwrap();
+        store.mark_dirty(key, Hint::default()).unwrap();
         store.remove(key, false);
     }
 }

@@ -5,7 +5,7 @@
 use star_core::{
     key::Key,
     object::is_internal,
-    store::{Hint, MemoryStore, Store},
+    store::{Commit, MemoryStore, prelude::*},
 };
 
 use crate::{campaign::Star, random::Random};
@@ -30,7 +30,7 @@ pub(super) fn damage_one(node: &mut Star, random: &mut Random) -> Option<Key> {
     let is_dirty = store.look_up(&key).1;
     // Publishing a copy yields the place at which the bytes can be restored.
     let place = store.place_value(&key, encoding, &value).ok()?;
-    store.publish_with_time(&key, Hint::default(), place, written, is_dirty);
+    store.publish(Commit { modified: written.1, dirty: is_dirty, ..Commit::new(&key, place, written.0) });
     store.damage_value(&key);
     store.fill(place, 0, &value);
     store.value_fault(&key).map(|_| key)

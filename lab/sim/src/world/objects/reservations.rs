@@ -2,7 +2,7 @@
 
 use star_core::{
     key::Key,
-    store::{Encoding, Place, Store},
+    store::{Encoding, Place, prelude::*},
 };
 
 use crate::{campaign::Star, world::settings::ObjectSettings};

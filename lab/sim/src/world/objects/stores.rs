@@ -9,7 +9,7 @@ use star_core::{
     ids::StarId,
     key::Key,
     object::{Catalog, RunId, Trailer, is_internal},
-    store::Store,
+    store::{first_keys, prelude::*},
 };
 
 use super::{clocks::Clocks, ledger::Ledger, served_stars};
@@ -62,7 +62,7 @@ pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64)
 /// Describes a hold, an unreferenced chunk, or an object that is about to expire, in a star that the server serves.
 pub(super) fn leftover(node: &Star, now_ms: u64) -> Option<String> {
     let store = node.store();
-    let keys: Vec<Key> = served_stars(node).flat_map(|star| store.keys(star)).collect();
+    let keys: Vec<Key> = served_stars(node).flat_map(|star| first_keys(store, star, usize::MAX)).collect();
     let trailer = |key: &Key| store.header_of(key)?.trailer;
     let referenced: BTreeSet<RunId> =
         keys.iter().filter_map(trailer).flat_map(Trailer::runs).map(|run| run.id).collect();

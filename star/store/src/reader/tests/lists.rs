@@ -24,10 +24,10 @@ fn a_list_tells_what_is_sure_from_what_is_dirty() {
     let mut scene = Scene::new();
     scene.set("value");
     let new = Key::new("new");
-    let listing = scene.list_with(Step::Permitted, |scene| scene.store().mark_dirty(&Key::new("new")).unwrap());
+    let listing = scene.list_with(Step::Permitted, |scene| scene.mark_dirty("new"));
     let listing = listing.unwrap();
     assert_eq!((listing.keys, listing.dirty), (vec![Key::new(KEY)], vec![new]));
-    let listing = scene.list_with(Step::Permitted, |scene| scene.store().mark_dirty(&Key::new(KEY)).unwrap());
+    let listing = scene.list_with(Step::Permitted, |scene| scene.mark_dirty(KEY));
     assert_eq!(listing.unwrap().dirty, [Key::new(KEY), Key::new("new")]);
 }
 
@@ -44,7 +44,7 @@ fn a_bucket_that_changes_while_it_is_listed_is_looked_at_again() {
     let replace = |scene: &mut Scene| {
         scene.store().remove(&old, false);
         let place = scene.store().place(&new, Encoding::Raw, 5).unwrap();
-        scene.store().publish(&new, place, Version(9), false);
+        scene.store().publish(Commit::new(&new, place, Version(9)));
     };
     let mut keys = scene.list_with(Step::Found, replace).unwrap().keys;
     keys.retain(|key| !key.as_str().starts_with("crowd"));

@@ -63,7 +63,7 @@ fn a_look_that_comes_to_nothing_pins_nothing() {
     for mut scene in Scene::of_each_look() {
         scene.set("old");
         let reader = scene.reader();
-        let marked = scene.pin_with(&reader, Step::Taken, |scene| scene.store().mark_dirty(&Key::new(KEY)).unwrap());
+        let marked = scene.pin_with(&reader, Step::Taken, |scene| scene.mark_dirty(KEY));
         assert_eq!(marked, Err(Reason::Dirty));
         scene.store().mark_clean(&Key::new(KEY));
         let lapsed = scene.pin_with(&reader, Step::Checked, |scene| scene.now = LEASE);
@@ -163,7 +163,7 @@ fn a_dead_reader_keeps_no_chunks() {
     scene.set_key(&chunk, &"x".repeat(20_000));
     let head = NewTrailer::new(ObjectInfo::plain(Version(0), 20_000, Encoding::Raw), vec![run]).append_to(&[]);
     let place = scene.store().place_value(&key, StoredEncoding::Extended, &head).unwrap();
-    scene.store().publish(&key, place, Version(9), false);
+    scene.store().publish(Commit::new(&key, place, Version(9)));
     let reader = scene.reader();
     std::mem::forget(reader.get_ref(&key).unwrap().unwrap());
     scene.store().remove(&chunk, false);

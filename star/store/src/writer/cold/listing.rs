@@ -18,7 +18,7 @@ impl ColdKeys {
         self.cache.interval_at(star, position, self.generation_of(star))
     }
 
-    /// Implements [`star_core::store::Store::list`].
+    /// Implements [`star_core::store::Objects::list`].
     pub(crate) fn list_keys(
         &self,
         keys: &SortedKeys,

@@ -2,7 +2,7 @@
 
 use std::{mem, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use star_core::{Clock, Key, Time, store::Store};
+use star_core::{Clock, Key, Time, store::prelude::*};
 use tracing::info;
 
 use super::is_for_want_of_room;

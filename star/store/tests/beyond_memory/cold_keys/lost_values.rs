@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use star_core::{
     Key, Version,
-    store::{Store, ValueFault},
+    store::{ValueFault, prelude::*},
 };
 
 use super::{KEYS, few_entries, name, start};

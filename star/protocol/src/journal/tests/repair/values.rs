@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use star_core::store::ValueFault;
+use star_core::store::{Commit, ValueFault};
 
 use super::*;
 
@@ -73,7 +73,7 @@ fn most_in_flight(count: usize, delay: impl Fn(usize) -> Duration) -> usize {
         let store = c.node.store_mut();
         let place = store.place(&key, StoredEncoding::Raw, 5).expect("space");
         store.fill(place, 0, b"value");
-        store.publish(&key, place, Version(1), false);
+        store.publish(Commit::new(&key, place, Version(1)));
         store.damage_value(&key);
     }
     c.sent();
