@@ -2,7 +2,7 @@
 //!
 //! A *learner* asks a serving member (not the head, where there is another) for one part after another: first all keys in
 //! order, as they are when each part is made; then, again and again, the keys that were changed since the first part was
-//! made, found by the requests that every member remembers. An answer after which nothing newer is left makes the
+//! made, found in the change log of a member, and with them the results of requests. An answer after which nothing newer is left makes the
 //! learner exact: it holds the star as it was at one seq. It says so, the planner makes it a *joining* member, at the end
 //! of the chain, and what was done in between comes the same way from the last serving member, which can commit nothing
 //! more before.
@@ -10,6 +10,7 @@
 //! A server that was a member before begins with the changes since its own last seq.
 
 use bytes::Bytes;
+use star::protocol::{message::Remembered, sessions::Sessions};
 use star_core::{
     collections::Set,
     ids::{Seq, ServerId},
@@ -23,24 +24,24 @@ use star_core::{
 };
 
 use super::{
+    changes::ChangeLog,
     config::{Bug, NodeConfig},
     context::Context,
-    message::{Body, Changed, ChangedObject, Changes, DoneRequest, Message},
+    message::{Body, Changed, ChangedObject, Changes, Message},
     replica::Replica,
-    requests::Requests,
 };
 
 /// The part of an answer that is put together.
 #[derive(Default)]
 struct Part {
     objects: Vec<Changed>,
-    done: Vec<DoneRequest>,
+    results: Vec<Remembered>,
     values: Vec<u8>,
 }
 
 impl Part {
     fn is_full(&self, config: &NodeConfig) -> bool {
-        self.values.len() >= config.part_bytes || self.objects.len().max(self.done.len()) >= config.part_entries
+        self.values.len() >= config.part_bytes || self.objects.len() >= config.part_entries
     }
 
     fn add_object(&mut self, store: &impl Store, key: Key) {
@@ -121,19 +122,16 @@ impl Replica {
         let mut part = Part::default();
         let next = match since {
             Since::Objects { begun, after } => self.part_of_objects(cx, begun, after.as_deref(), &mut part),
-            // Writes that are not committed may be forgotten as well, but nothing of them is asked for.
-            Since::Writes { after, objects_after }
-                if objects_after >= self.requests.forgotten_of(cx.config.changes_max).min(self.committed) =>
-            {
+            Since::Writes { after, objects_after } if objects_after >= self.changes.forgotten => {
                 self.part_of_writes(cx, after, objects_after, &mut part)
             }
             // Which objects were changed since then is forgotten here.
             Since::Writes { .. } => return self.send(cx, from, Body::TooOld { ask }),
         };
-        let Part { objects, done, values } = part;
-        let forgotten = self.requests.forgotten();
+        let Part { objects, results, values } = part;
+        let evicted = self.sessions.evicted();
         let (committed, version_floor) = (self.committed, self.version_floor);
-        let changes = Changes { next, committed, forgotten, version_floor, objects, done };
+        let changes = Changes { next, committed, evicted, version_floor, objects, results };
         let body = Body::Changes { ask, changes };
         cx.effects.send(from, &Message { tail: Bytes::from(values), ..self.message(body) });
     }
@@ -162,7 +160,7 @@ impl Replica {
             return Since::Objects { begun: Some(begun), after: last };
         }
         // The requests that are remembered come next, and with them the objects changed since the beginning.
-        Since::Writes { after: self.requests.forgotten().min(begun), objects_after: begun }
+        Since::Writes { after: Seq(0), objects_after: begun }
     }
 
     fn part_of_writes<S: Store, E: Effects<Message>>(
@@ -172,19 +170,23 @@ impl Replica {
         objects_after: Seq,
         part: &mut Part,
     ) -> Since {
-        let mut keys: Set<Key> = Set::default();
-        let mut last = after;
-        for done in self.requests.after_seq(after).take_while(|done| done.seq <= self.committed) {
+        let entries = cx.config.part_entries.max(1);
+        let results = self.sessions.changes(after, self.committed, entries);
+        let mut last = results.get(entries - 1).map_or(self.committed.max(after), |(seq, _)| *seq);
+        let mut keys: Set<&Key> = Set::default();
+        for (seq, key) in self.changes.since(after.max(objects_after)) {
+            if *seq > last {
+                break;
+            }
+            if keys.insert(key) {
+                part.add_object(cx.store, key.clone());
+            }
             if part.is_full(cx.config) {
-                return Since::Writes { after: last, objects_after };
+                last = *seq;
             }
-            if done.seq > objects_after && keys.insert(done.key.clone()) {
-                part.add_object(cx.store, done.key.clone());
-            }
-            part.done.push(done.clone());
-            last = done.seq;
         }
-        Since::Writes { after: self.committed.max(after), objects_after }
+        part.results.extend(results.iter().take_while(|(seq, _)| *seq <= last).map(|(_, one)| one.to_remembered()));
+        Since::Writes { after: last, objects_after }
     }
 
     /// The member that was asked has forgotten what was done since: everything is wanted again.
@@ -206,17 +208,16 @@ impl Replica {
         if !self.catch_up.is_latest(ask) || !self.lacks_objects(cx.me()) {
             return; // A late answer.
         }
-        let Changes { next, committed, forgotten, version_floor, objects, done } = changes;
+        let Changes { next, committed, evicted, version_floor, objects, results } = changes;
         self.catch_up.goal = self.catch_up.goal.max(committed);
         if !take_objects(cx, &objects, values) {
             return cx.shared.counters.no_space += 1; // The same part is asked for again.
         }
-        if let (Some(Since::Objects { .. }), Since::Writes { after, .. }) = (&self.catch_up.since, &next) {
-            self.requests = Requests::after(*after);
+        if let (Some(Since::Objects { .. }), Since::Writes { .. }) = (&self.catch_up.since, &next) {
+            self.sessions = Sessions::default();
         }
-        let is_last = done.is_empty() && objects.is_empty();
-        done.into_iter().for_each(|one| self.requests.insert(one, cx.config.requests_max));
-        self.requests.forget_up_to(forgotten);
+        let is_last = results.is_empty() && objects.is_empty();
+        self.sessions.take(cx.now, results, evicted, cx.config.requests_max);
         self.version_floor = self.version_floor.max(version_floor);
         let is_whole = self.catch_up.is_complete(&next, committed);
         if is_whole {
@@ -231,6 +232,7 @@ impl Replica {
         self.cut_after(cx, self.committed);
         self.committed = seq;
         self.log = Log::after(seq);
+        self.changes = ChangeLog::after(seq);
         if self.catch_up.finish(seq) {
             self.send_position(cx);
         }
@@ -242,7 +244,8 @@ impl Replica {
         first_keys(cx.store, self.star, usize::MAX).iter().for_each(|key| cx.store.remove(key, false));
         self.committed = Seq(0);
         self.log = Log::default();
-        self.requests = Requests::default();
+        self.sessions = Sessions::default();
+        self.changes = ChangeLog::default();
         self.catch_up.reset();
     }
 }

@@ -7,12 +7,12 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::dirty_keys,
-    store::{Hint, Modified, Store},
+    store::{Modified, Store},
 };
 
 use super::{
     config::Bug,
-    context::Context,
+    context::{Context, PREFETCHED},
     message::{Message, Outcome},
     pending::Pending,
     replica::Replica,
@@ -50,7 +50,11 @@ impl Replica {
     /// Applies the writes up to `seq`, which the tail has, in order.
     pub(crate) fn commit_to<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         let seq = seq.min(self.ready());
-        while self.committed < seq {
+        for index in 0..seq.0.saturating_sub(self.committed.0) as usize {
+            if index % PREFETCHED == 0 && self.committed.next() < seq {
+                let next = (self.committed.0 + 1..=seq.0).take(PREFETCHED).filter_map(|seq| self.log.get(Seq(seq)));
+                cx.store.expect_changes(next.map(|pending| (pending.hint, pending.place)));
+            }
             let Some(pending) = self.log.pop() else { break };
             self.committed = self.committed.next();
             self.ack_due = true;
@@ -61,14 +65,20 @@ impl Replica {
     /// Applies one committed write and answers its client if this server is its origin.
     fn apply<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq, pending: Pending) {
         cx.shared.counters.committed += 1;
-        let Pending { entry, place, .. } = pending;
+        let Pending { entry, place, hint, .. } = pending;
         if let Some(version) = entry.effect() {
             let written = (version, Modified::NONE);
-            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, Hint::default()), place, written);
+            dirty_keys::apply(cx.store, &mut self.dirty, seq, (&entry.key, hint), place, written);
+        }
+        if let Some(name) = entry.remembered_as() {
+            self.sessions.settle(seq, name, entry.outcome, cx.config.requests_max);
         }
         self.note_settled(cx, &entry);
         if entry.write.origin == cx.me() {
-            self.finish_own(cx, entry.write.number, &result(entry.outcome));
+            self.finish_own(cx, entry.write.number, &self.response(entry.outcome, cx.config.stars));
+        }
+        if entry.effect().is_some() {
+            self.changes.push(seq, entry.key, cx.config.changes_max);
         }
     }
 
@@ -78,7 +88,11 @@ impl Replica {
         if cut.is_empty() {
             return;
         }
-        self.requests.cut_after(keep);
+        for (index, Pending { entry, .. }) in cut.iter().enumerate().rev() {
+            if let Some(name) = entry.remembered_as() {
+                self.sessions.take_back(Seq(self.log.last().0 + 1 + index as u64), name);
+            }
+        }
         self.find_dirty();
         for Pending { entry, place, .. } in cut {
             if let Some(place) = place {
@@ -107,18 +121,20 @@ impl Replica {
         self.dirty.clear();
         self.committed = self.log.last();
     }
-}
 
-/// What the client is told.
-fn result(outcome: Outcome) -> ResponseBody {
-    match outcome {
-        Outcome::Written(version) => ResponseBody::Written { version },
-        Outcome::Conflict(version) => ResponseBody::Conflict { version },
-        Outcome::NotFound => ResponseBody::NotFound,
-        Outcome::NoSpace => {
-            let text = "the write was not applied: the store of the chain's head is nearly full. \
+    /// Returns what the client is told.
+    fn response(&self, outcome: Outcome, stars: u16) -> ResponseBody {
+        match outcome {
+            Outcome::Written(version) => ResponseBody::Written { version },
+            Outcome::Conflict(version) => ResponseBody::Conflict { version },
+            Outcome::NotFound => ResponseBody::NotFound,
+            Outcome::Forgotten => self.sessions.refusal(self.star, stars, self.committed),
+            Outcome::Incomplete => ResponseBody::error(ErrorCode::BadRequest, "CRAQ stores no objects with chunks"),
+            Outcome::NoSpace => {
+                let text = "the write was not applied: the store of the chain's head is nearly full. \
                         Delete objects, or start the nodes with a larger --capacity";
-            ResponseBody::error(ErrorCode::NoSpace, text)
+                ResponseBody::error(ErrorCode::NoSpace, text)
+            }
         }
     }
 }

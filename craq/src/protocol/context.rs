@@ -17,6 +17,9 @@ use super::{
     status::Counters,
 };
 
+/// The store prefetches for so many writes together, as in Star.
+pub(crate) const PREFETCHED: usize = 16;
+
 /// The server around a replica, for one step.
 pub(crate) struct Context<'a, S, E> {
     pub(crate) now: Time,
@@ -75,11 +78,11 @@ impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
         self.shared.refuse_overload(self.config, wanted_bytes)
     }
 
-    /// Marks a key dirty; false if the store has no room for that.
-    pub(crate) fn mark_dirty(&mut self, key: &Key) -> bool {
-        let is_marked = self.store.mark_dirty(key, Hint::default()).is_ok();
-        self.shared.counters.no_space += u64::from(!is_marked);
-        is_marked
+    /// Marks a key dirty, and returns its position. `None` if the store has no space for that.
+    pub(crate) fn mark_dirty(&mut self, key: &Key, hint: Hint) -> Option<Hint> {
+        let marked = self.store.mark_dirty(key, hint).ok();
+        self.shared.counters.no_space += u64::from(marked.is_none());
+        marked
     }
 
     /// Answers a read of this server's client with the committed object.

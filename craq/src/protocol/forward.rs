@@ -15,7 +15,7 @@ use star_core::{
 
 use super::{
     config::Bug,
-    context::Context,
+    context::{Context, PREFETCHED},
     head::Write,
     message::{Body, ForwardedWrite, Message, WriteId},
     pass::LARGE_BYTES,
@@ -153,7 +153,12 @@ impl Replica {
             return; // The origin sends them again, to whoever is the head then.
         }
         self.decided.entry(from).or_default().finished_below(oldest);
-        for head in writes {
+        let mut writes = writes.into_iter();
+        for index in 0.. {
+            if index % PREFETCHED == 0 && writes.len() > 1 {
+                cx.store.expect(writes.as_slice().iter().take(PREFETCHED).map(|write| &write.key));
+            }
+            let Some(head) = writes.next() else { break };
             let value_bytes = head.value_bytes as usize;
             if value_bytes > values.len() {
                 return; // Not what a server of ours sends.

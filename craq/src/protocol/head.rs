@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use star::protocol::sessions::{Name, Standing};
 use star_core::{
     ids::{Seq, Version},
     protocol::Effects,
-    store::{Place, Store},
+    store::{Hint, Place, Store},
 };
 
 use super::{
@@ -46,7 +47,9 @@ impl Decided {
 
     /// Notes a write as decided; false if it was before.
     pub(crate) fn take(&mut self, number: u64) -> bool {
-        if number < self.below || !self.after.insert(number) {
+        if number == self.below {
+            self.below += 1;
+        } else if number < self.below || !self.after.insert(number) {
             return false;
         }
         self.close_up();
@@ -65,11 +68,14 @@ impl Replica {
     /// Gives a write the next place. Only called at the head, once installed.
     pub(crate) fn decide<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, write: Write) {
         let Write { id, head, value } = write;
-        let known = if cx.config.has_bug(Bug::RequestIdForgotten) { None } else { self.requests.get(&head.request_id) };
+        let name = Name::of(&head.request_id).filter(|_| !cx.config.has_bug(Bug::RequestIdForgotten));
+        let standing = name.map_or(Standing::New, |name| self.sessions.judge(name, || self.log.last().next(), None));
         let mut place = None;
-        let (outcome, repeat) = match known {
-            Some(outcome) => (outcome, true),
-            None => (self.judge(cx, &head, &value, &mut place), false),
+        let mut hint = Hint::default();
+        let outcome = match standing {
+            Standing::Done(outcome) => outcome,
+            Standing::Forgotten => Outcome::Forgotten,
+            Standing::New => self.judge(cx, &head, &value, &mut place, &mut hint),
         };
         let mut entry = Entry {
             epoch: self.view.epoch,
@@ -78,7 +84,7 @@ impl Replica {
             key: head.key,
             operation: head.operation,
             outcome,
-            repeat,
+            repeat: matches!(standing, Standing::Done(_)),
             value_bytes: 0,
         };
         if place.is_some() {
@@ -88,7 +94,7 @@ impl Replica {
         }
         let received_bytes = entry.value_bytes;
         cx.shared.counters.ordered += 1;
-        self.enter(cx, Pending { entry, place, received_bytes, since: cx.now });
+        self.enter(cx, Pending { entry, place, hint, received_bytes, since: cx.now });
         self.down.keep_fresh(self.log.last(), 0, value);
         self.advance(cx);
     }
@@ -101,8 +107,10 @@ impl Replica {
         head: &ForwardedWrite,
         value: &[u8],
         place: &mut Option<Place>,
+        hint: &mut Hint,
     ) -> Outcome {
-        let committed = cx.store.get(&head.key).object.map_or(Version(0), |object| object.version);
+        let (committed, found) = cx.store.look_for(&head.key);
+        let committed = committed.unwrap_or_default();
         let latest = self.dirty.get(&head.key).map_or(committed, |dirty| dirty.version);
         if !head.condition.holds(latest) {
             return Outcome::Conflict(latest);
@@ -119,12 +127,13 @@ impl Replica {
             cx.store.fill(room, 0, value);
             *place = Some(room);
         }
-        if !cx.mark_dirty(&head.key) {
+        let Some(marked) = cx.mark_dirty(&head.key, found) else {
             if let Some(room) = place.take() {
                 cx.store.discard(room);
             }
             return Outcome::NoSpace;
-        }
+        };
+        *hint = marked;
         let base = if base == Version(0) { self.version_floor } else { base };
         Outcome::Written(base.max(head.condition.version_floor()).next())
     }

@@ -4,6 +4,11 @@
 //! All messages may be lost or come twice: each is idempotent, and `repair` says again what may be missing.
 
 use serde::{Deserialize, Serialize};
+pub use star::protocol::Outcome;
+use star::protocol::{
+    message::{Evicted, Remembered},
+    sessions::Name,
+};
 pub use star_core::ids::WriteId;
 pub use star_core::replication::catch_up::Since;
 pub use star_core::replication::requests::Operation;
@@ -154,23 +159,10 @@ impl Entry {
         }
     }
 
-    /// Whether its result is remembered for its request id.
-    pub fn is_remembered(&self) -> bool {
-        !self.repeat && self.outcome != Outcome::NoSpace
+    /// Returns the name under which its result is remembered, if it is.
+    pub(crate) fn remembered_as(&self) -> Option<Name<'_>> {
+        Name::of(&self.request_id).filter(|_| !self.repeat && !self.outcome.is_refusal())
     }
-}
-
-/// What comes of a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Outcome {
-    /// Done: the key has this version now (a deleted key had it last).
-    Written(Version),
-    /// Not done: the key has this version (0: no object), which the condition does not want.
-    Conflict(Version),
-    /// A delete of a key without an object: nothing to do.
-    NotFound,
-    /// Not done: the head's store is full. Not remembered, so that a later try may succeed.
-    NoSpace,
 }
 
 /// Where a node is in its chain's order.
@@ -206,14 +198,14 @@ pub struct Changes {
     pub next: Since,
     /// What the sender has applied; nothing in this part is newer.
     pub committed: Seq,
-    /// The sender remembers all requests after this seq.
-    pub forgotten: Seq,
+    /// The clients that the sender has forgotten.
+    pub evicted: Evicted,
     /// No deleted key of the star ever had a higher version.
     pub version_floor: Version,
     /// The keys that changed, as they are now.
     pub objects: Vec<Changed>,
-    /// Requests that were done, in seq order.
-    pub done: Vec<DoneRequest>,
+    /// The results of requests, in seq order.
+    pub results: Vec<Remembered>,
 }
 
 /// A key as it is at the sender.
@@ -234,19 +226,6 @@ pub struct ChangedObject {
     pub encoding: StoredEncoding,
     /// How many bytes.
     pub value_bytes: u32,
-}
-
-/// A request that was done.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DoneRequest {
-    /// Its place in the order.
-    pub seq: Seq,
-    /// What the client called it.
-    pub request_id: RequestId,
-    /// Its key.
-    pub key: Key,
-    /// What came of it.
-    pub outcome: Outcome,
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 
 mod catch_up;
 pub mod chain;
+mod changes;
 mod commit;
 pub mod config;
 mod context;
@@ -22,7 +23,6 @@ mod pending;
 mod read;
 mod repair;
 pub mod replica;
-mod requests;
 mod status;
 mod takeover;
 

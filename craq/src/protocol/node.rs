@@ -194,6 +194,13 @@ impl<S: Store> Protocol for CraqNode<S> {
         self.finish_lists(effects);
     }
 
+    fn expect(&self, inputs: &[Input<Message, Control>]) {
+        self.store.expect(inputs.iter().filter_map(|input| match input {
+            Input::Request { request, .. } => request.body.key(),
+            _ => None,
+        }));
+    }
+
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {
         self.shared.now = now;
         self.each_replica(effects, |replica, cx| replica.end_turn(cx));

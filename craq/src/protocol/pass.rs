@@ -9,13 +9,13 @@ use star_core::{
     ids::{Seq, ServerId},
     protocol::Effects,
     replication::dirty_keys,
-    store::Store,
+    store::{Hint, Store},
 };
 
 use super::{
-    context::Context,
+    context::{Context, PREFETCHED},
     forward::WRITES_MAX,
-    message::{Body, DoneRequest, Entry, Message, Operation, Position},
+    message::{Body, Entry, Message, Operation, Position},
     pending::Pending,
     replica::Replica,
 };
@@ -71,7 +71,12 @@ impl Replica {
             return;
         }
         let mut seq = first;
-        for entry in entries {
+        let mut entries = entries.into_iter();
+        for index in 0.. {
+            if index % PREFETCHED == 0 && entries.len() > 1 {
+                cx.store.expect(entries.as_slice().iter().take(PREFETCHED).map(|entry| &entry.key));
+            }
+            let Some(entry) = entries.next() else { break };
             let value = values.split_to(values.len().min(entry.value_bytes as usize));
             let is_next = seq == self.log.last().next() && self.ready() == self.log.last();
             if is_next {
@@ -119,6 +124,7 @@ impl Replica {
     /// Takes the next write in, without the bytes of its value; false if there is no room for it.
     fn accept<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, entry: Entry) -> bool {
         let mut place = None;
+        let mut hint = Hint::default();
         if entry.effect().is_some() {
             if let Operation::Set(encoding) = entry.operation {
                 let Ok(room) = cx.store.place(&entry.key, encoding, entry.value_bytes as usize) else {
@@ -127,14 +133,15 @@ impl Replica {
                 };
                 place = Some(room);
             }
-            if !cx.mark_dirty(&entry.key) {
+            let Some(marked) = cx.mark_dirty(&entry.key, hint) else {
                 if let Some(room) = place {
                     cx.store.discard(room);
                 }
                 return false;
-            }
+            };
+            hint = marked;
         }
-        self.enter(cx, Pending { entry, place, received_bytes: 0, since: cx.now });
+        self.enter(cx, Pending { entry, place, hint, received_bytes: 0, since: cx.now });
         true
     }
 
@@ -144,10 +151,8 @@ impl Replica {
         let entry = &pending.entry;
         self.tie_own(cx.me(), entry, seq);
         self.note_dirty(seq, entry);
-        if entry.is_remembered() {
-            let (request_id, key) = (entry.request_id.clone(), entry.key.clone());
-            let done = DoneRequest { seq, request_id, key, outcome: entry.outcome };
-            self.requests.insert(done, cx.config.requests_max);
+        if let Some(name) = entry.remembered_as() {
+            self.sessions.insert(cx.now, seq, name, entry.outcome, cx.config.requests_max);
         }
         self.log.push(pending);
     }

@@ -1,6 +1,9 @@
 //! The log entry of a write that this CRAQ (chain replication) node has received but not yet committed.
 
-use star_core::{store::Place, time::Time};
+use star_core::{
+    store::{Hint, Place},
+    time::Time,
+};
 
 use super::message::Entry;
 
@@ -10,6 +13,8 @@ pub(crate) struct Pending {
     pub(crate) entry: Entry,
     /// The location of the value in the store; `None` if the write has no value.
     pub(crate) place: Option<Place>,
+    /// The position of the key in the store.
+    pub(crate) hint: Hint,
     /// The length of the value's prefix that has been received.
     pub(crate) received_bytes: u32,
     /// When the write arrived.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use star::protocol::sessions::Sessions;
 use star_control::View;
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId, Version},
@@ -15,6 +16,7 @@ use star_core::{
 
 use super::{
     chain::Chain,
+    changes::ChangeLog,
     config::Acks,
     context::Context,
     forward::OwnWrite,
@@ -23,7 +25,6 @@ use super::{
     pass::Down,
     pending::Pending,
     read::{Asked, Question, Waiter},
-    requests::Requests,
 };
 
 /// One star at one server.
@@ -50,7 +51,9 @@ pub struct Replica {
     pub(crate) dirty: DirtyKeys,
     /// The highest version that a deleted key of this star ever had: a key that comes back goes on from here.
     pub(crate) version_floor: Version,
-    pub(crate) requests: Requests,
+    /// The results of requests, in the table that Star has too.
+    pub(crate) sessions: Sessions,
+    pub(crate) changes: ChangeLog,
 
     /// Unfinished writes of this server's clients, by their numbers.
     pub(crate) own: BTreeMap<u64, OwnWrite>,
@@ -99,7 +102,8 @@ impl Replica {
             committed: Seq(0),
             dirty: DirtyKeys::default(),
             version_floor: Version(0),
-            requests: Requests::default(),
+            sessions: Sessions::default(),
+            changes: ChangeLog::default(),
             own: BTreeMap::new(),
             last_own: first_own,
             forward_due: Vec::new(),

@@ -53,7 +53,7 @@ impl<S: Store> CraqNode<S> {
                     "ready": replica.ready(),
                     "buffered": replica.own.len(),
                     "dirty": replica.dirty.len(),
-                    "sessions": replica.requests.len(),
+                    "sessions": replica.sessions.len(),
                 })
             })
             .collect();

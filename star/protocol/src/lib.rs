@@ -41,7 +41,7 @@ mod resume;
 mod retransmit;
 mod ring_route;
 pub mod salvage;
-mod sessions;
+pub mod sessions;
 mod slow;
 mod sounding;
 mod space;

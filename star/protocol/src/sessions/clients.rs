@@ -26,7 +26,7 @@ pub(super) struct Clients {
 
 /// What is remembered of one client.
 #[derive(Debug, Default)]
-pub(crate) struct Window {
+pub struct Window {
     /// Lower numbers are never done again.
     lowest: u64,
     /// The last of this client's writes that is settled; 0 if none is. Results up to here are settled, others not.

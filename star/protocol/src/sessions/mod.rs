@@ -8,6 +8,8 @@
 //! A result is known from the moment a member is ready for its write, and is *settled* when the write is committed.
 //! Only settling forgets anything of a typed client, so what is settled follows from the order alone and is the same at
 //! every member; what is not can be taken back.
+//!
+//! The module is public so that the CRAQ that Star is compared with runs the same code.
 
 mod clients;
 #[cfg(test)]
@@ -32,14 +34,14 @@ use super::{
 
 /// The results of the writes of one star.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
+pub struct Sessions {
     clients: Clients,
     texts: Texts,
 }
 
 /// What the table says about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub enum Standing {
     /// It was not done.
     New,
     /// It was done, or is about to be, with this result.
@@ -62,25 +64,47 @@ impl Standing {
 
 /// A write as a counted client's.
 #[derive(Clone, Copy, Debug)]
-struct Counted {
+pub struct Counted {
     client: ClientId,
     number: u64,
     /// The lowest number that the client may still send again.
     lowest: u64,
 }
 
-enum Name<'a> {
+impl Counted {
+    fn new(client: ClientId, number: u64, behind: u64) -> Self {
+        Self { client, number, lowest: number.saturating_sub(behind) }
+    }
+}
+
+/// The name under which a write's result is remembered.
+#[derive(Clone, Copy, Debug)]
+pub enum Name<'a> {
+    /// A client's or an origin's number for it.
     Counted(Counted),
+    /// A client's text.
     Text(&'a str),
 }
 
-#[inline]
-fn name(head: &WriteHead) -> Name<'_> {
-    let counted = |client, number: u64, behind| Counted { client, number, lowest: number.saturating_sub(behind) };
-    match &head.request_id {
-        RequestId::Counted { client, number, behind } => Name::Counted(counted(*client, *number, *behind)),
-        RequestId::Text(text) => Name::Text(text),
-        RequestId::Unnamed => Name::Counted(counted(clients::origin(head.id.origin), head.id.number, head.distance())),
+impl<'a> Name<'a> {
+    /// Returns the name that a client has given to its request, if any.
+    #[inline]
+    pub fn of(id: &'a RequestId) -> Option<Self> {
+        match id {
+            RequestId::Counted { client, number, behind } => {
+                Some(Self::Counted(Counted::new(*client, *number, *behind)))
+            }
+            RequestId::Text(text) => Some(Self::Text(text)),
+            RequestId::Unnamed => None,
+        }
+    }
+}
+
+impl<'a> From<&'a WriteHead> for Name<'a> {
+    #[inline]
+    fn from(head: &'a WriteHead) -> Self {
+        let by_origin = || Counted::new(clients::origin(head.id.origin), head.id.number, head.distance());
+        Self::of(&head.request_id).unwrap_or_else(|| Self::Counted(by_origin()))
     }
 }
 
@@ -107,7 +131,7 @@ impl Sessions {
 
     /// Returns the response to a write that is [`Standing::Forgotten`]. It offers an id that the shard accepts.
     #[cold]
-    pub(crate) fn refusal(&self, star: StarId, stars: u16, committed: Seq) -> ResponseBody {
+    pub fn refusal(&self, star: StarId, stars: u16, committed: Seq) -> ResponseBody {
         let text = "the shard no longer has a record of this request id or client, so this attempt was not applied. \
                     An earlier attempt may have been applied: read the key to find out";
         let kind = FailureKind::UnknownClient { star, stars, born: self.next_born(committed).unwrap_or(1) };
@@ -116,8 +140,8 @@ impl Sessions {
 
     /// Returns what is known of a request. `seq` returns the highest seq that its write can get.
     #[inline]
-    pub(crate) fn judge(&self, head: &WriteHead, seq: impl FnOnce() -> Seq, bug: Option<Bug>) -> Standing {
-        match name(head) {
+    pub fn judge<'a>(&self, name: impl Into<Name<'a>>, seq: impl FnOnce() -> Seq, bug: Option<Bug>) -> Standing {
+        match name.into() {
             _ if bug == Some(Bug::RequestIdForgotten) => Standing::New,
             Name::Counted(counted) => match self.clients.judge(counted, seq) {
                 Standing::Forgotten if bug == Some(Bug::FloorIgnored) => Standing::New,
@@ -134,16 +158,16 @@ impl Sessions {
 
     /// Remembers the result of the write at `seq`, which is ready here.
     #[inline]
-    pub(crate) fn insert(&mut self, now: Time, seq: Seq, head: &WriteHead, outcome: Outcome, max: usize) {
-        match name(head) {
+    pub fn insert<'a>(&mut self, now: Time, seq: Seq, name: impl Into<Name<'a>>, outcome: Outcome, max: usize) {
+        match name.into() {
             Name::Counted(counted) => self.clients.insert(counted, seq, outcome),
             Name::Text(text) => self.texts.insert(now, DoneText { seq, request_id: text.into(), outcome }, max),
         }
     }
 
     /// The write at `seq` is not in the order after all.
-    pub(crate) fn take_back(&mut self, seq: Seq, head: &WriteHead) {
-        match name(head) {
+    pub fn take_back<'a>(&mut self, seq: Seq, name: impl Into<Name<'a>>) {
+        match name.into() {
             Name::Counted(counted) => self.clients.take_back(counted, seq),
             Name::Text(_) => self.texts.cut_after(Seq(seq.0 - 1)),
         }
@@ -151,8 +175,8 @@ impl Sessions {
 
     /// The write at `seq` is committed: forgets what its client says it may, and who has been silent longest, as long as
     /// there are more than `max` results.
-    pub(crate) fn settle(&mut self, seq: Seq, head: &WriteHead, outcome: Outcome, max: usize) {
-        if let Name::Counted(counted) = name(head) {
+    pub fn settle<'a>(&mut self, seq: Seq, name: impl Into<Name<'a>>, outcome: Outcome, max: usize) {
+        if let Name::Counted(counted) = name.into() {
             self.clients.settle(counted, seq, outcome, max);
         }
     }
@@ -163,18 +187,19 @@ impl Sessions {
     }
 
     /// How many results are remembered.
-    pub(crate) fn len(&self) -> usize {
+    #[allow(clippy::len_without_is_empty, reason = "only a status shows it")]
+    pub fn len(&self) -> usize {
         self.clients.len() + self.texts.len()
     }
 
     /// Which clients were forgotten.
-    pub(crate) fn evicted(&self) -> Evicted {
+    pub fn evicted(&self) -> Evicted {
         self.clients.evicted()
     }
 
     /// What has changed in `(after, committed]`, by the seq of its last change; all as settled at `committed`. Has only the first
     /// `texts_max` results of requests with a text.
-    pub(crate) fn changes(&self, after: Seq, committed: Seq, texts_max: usize) -> Vec<(Seq, Change<'_>)> {
+    pub fn changes(&self, after: Seq, committed: Seq, texts_max: usize) -> Vec<(Seq, Change<'_>)> {
         let texts = self.texts.after_seq(after).take_while(|done| done.seq <= committed).take(texts_max);
         let texts = texts.map(|done| (done.seq, Change::Text(done)));
         let mut changes: Vec<_> = texts.chain(self.clients.changed_after(after)).collect();
@@ -183,7 +208,7 @@ impl Sessions {
     }
 
     /// Takes over what another member has settled.
-    pub(crate) fn take(&mut self, now: Time, remembered: Vec<Remembered>, evicted: Evicted, max: usize) {
+    pub fn take(&mut self, now: Time, remembered: Vec<Remembered>, evicted: Evicted, max: usize) {
         for one in remembered {
             match one {
                 Remembered::Client(window) => self.clients.take(window),
@@ -201,14 +226,16 @@ impl Sessions {
 
 /// A part of the table that has changed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Change<'a> {
+pub enum Change<'a> {
+    /// The results of a client.
     Client(ClientId, &'a clients::Window),
+    /// The result of a request with a text.
     Text(&'a DoneText),
 }
 
 impl Change<'_> {
     /// For another server.
-    pub(crate) fn to_remembered(self) -> Remembered {
+    pub fn to_remembered(self) -> Remembered {
         match self {
             Self::Client(client, window) => Remembered::Client(window.settled(client)),
             Self::Text(done) => Remembered::Text(done.clone()),
