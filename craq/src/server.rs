@@ -97,7 +97,10 @@ impl CraqServer {
             limits,
             plane,
             plan,
-            placement: star_host::PlacementOptions::default(),
+            placement: star_host::PlacementOptions {
+                leaders: star_control::plan::Leaders::Spread,
+                ..star_host::PlacementOptions::default()
+            },
             lease,
             allows_faults,
             company: Company { security, ..Company::default() },

@@ -11,6 +11,7 @@ mod disaster;
 mod fit;
 mod forecast;
 mod join;
+mod leaders;
 mod leave;
 mod left;
 mod moves;
@@ -21,6 +22,7 @@ mod register;
 mod resume;
 mod surplus;
 mod survivors;
+mod threads;
 mod transfers;
 mod witness;
 mod zones;
@@ -36,6 +38,7 @@ pub use fit::{MoveBug, Shortage};
 pub(crate) use fit::{Spaces, extra_member};
 pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;
+pub use leaders::Leaders;
 pub use leave::{advanced, stopped};
 pub use left::{Left, awaited, given_up, left};
 pub use placement::Placement;
@@ -51,13 +54,15 @@ pub use register::{
     reported, withdraw_published_logs,
 };
 pub use resume::chronicled;
-use star_core::ids::{Epoch, ServerId, StarId};
+use star_core::ids::{ServerId, StarId};
 pub use survivors::{predates_recovery, with_survivor};
 pub use witness::{CannotBeWitness, check_witness};
 pub(crate) use witness::{register_witness, without_witnesses};
 
 use self::{
+    leaders::ensure_leader,
     recovery::{last_holders::drop_stale_log_ends, permit::Permit},
+    threads::Threads,
     zones::Zones,
 };
 use crate::{
@@ -75,7 +80,7 @@ pub struct PlanConfig {
     /// How many members a star has, no two of them on one machine; `None`: one on each.
     pub replicas: Option<usize>,
     /// Whether views follow who is alive: members without a lease are taken out, servers that come (back) are brought
-    /// in, and leaders spread over them. Else the first views stay.
+    /// in, and leaders are balanced. Else the first views stay.
     pub follow_alive: bool,
 }
 
@@ -89,6 +94,7 @@ impl Default for PlanConfig {
 struct Goal<'p> {
     replicas: Option<usize>,
     zones: Zones,
+    threads: Threads,
     placement: &'p Placement,
 }
 
@@ -120,13 +126,14 @@ pub fn alive(state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
 /// * A star whose journals were on disks resumes only from a copy that covers the log of a last holder.
 /// * A star without members gets some once enough servers are alive: its first view, or the first after all servers that
 ///   held its objects in memory came back without a store.
-/// * A member that is not alive is taken out, if [`PlanConfig::follow_alive`]; if it led the star, the serving member
-///   that leads the fewest stars leads it from then on. A star of which no member with all objects is alive stays as it
+/// * A member that is not alive is taken out, if [`PlanConfig::follow_alive`]; if it led the star, a serving member
+///   replaces it. A star of which no member with all objects is alive stays as it
 ///   is and waits for one of them: nobody else has its objects.
 /// * Where living members do not reach each other, as few as possible are asked to leave; so are members that are to
 ///   stop, demoted or drained, and those that a star has too many. They take themselves out, see [`advanced`].
 /// * A living server that a star lacks becomes its learner; how it goes on from there is up to itself, see [`advanced`].
 /// * The members of each star are spread evenly over the zones.
+/// * Shards with the same members have the same leader.
 pub fn plan(state: &ClusterState, wanted: &PlanConfig, alive: &BTreeSet<ServerId>) -> Option<ClusterState> {
     plan_with(state, wanted, alive, &Placement::default())
 }
@@ -150,6 +157,7 @@ pub fn plan_with(
         take_out_the_dead(&mut next, alive);
         reach::give_way(&mut next, alive);
         leave::stop(&mut next, wanted.replicas, alive);
+        leaders::replace_demoted(&mut next, alive);
     }
     // After a recovery, the configuration may list servers that are lost.
     let initial_servers = if state.recovery.is_some() { 1 } else { wanted.initial_servers.max(1) };
@@ -165,12 +173,17 @@ pub fn plan_with(
                 && let Some(permit) = Permit::to_reset(&next, &next.stars[star])
             {
                 found(&mut next, star, wanted.replicas, &founders, &permit);
+                leaders::elect(&mut next, star, placement.leaders);
             }
+        }
+        if !state.stars.iter().any(View::exists) {
+            leaders::balance_first_views(&mut next, placement.leaders, alive);
         }
     }
     if wanted.follow_alive {
         placement::record_former_members(state, &mut next);
-        let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state), placement };
+        let threads = Threads::new(state, wanted.replicas, alive);
+        let goal = Goal { replicas: wanted.replicas, zones: Zones::new(state), threads, placement };
         fit::cancel_overfull(&mut next, &goal, alive);
         if !placement.adds_no_members {
             join::add_learners(&mut next, &goal, alive);
@@ -183,7 +196,7 @@ pub fn plan_with(
             }
         }
         if next == *state {
-            join::spread_leaders(&mut next, alive);
+            leaders::balance(&mut next, placement.leaders, alive);
         }
         if next == *state {
             register::forget_retired(&mut next, alive);
@@ -271,43 +284,29 @@ fn take_out(state: &mut ClusterState, star: usize, gone: &BTreeSet<ServerId>) {
         let joining = &view.joining;
         view.leaving.retain(|id| joining.contains(id));
     }
-    let led = leaderships(state);
-    lead_by_one_that_serves(state, star, &led);
+    ensure_leader(state, star);
 }
 
 /// Has servers leave a view: they stay members until they have heard of it. A new epoch, and another leader if need be.
-/// At least one other serving member must be left. `led`: how many stars each server leads.
-fn ask_to_leave(state: &mut ClusterState, star: usize, leaving: &BTreeSet<ServerId>, led: &BTreeMap<ServerId, usize>) {
+/// At least one other serving member must be left.
+fn ask_to_leave(state: &mut ClusterState, star: usize, leaving: &BTreeSet<ServerId>) {
     let view = &mut state.stars[star];
     view.epoch = view.epoch.next();
     view.leaving.extend(leaving.iter().copied());
     view.leaving.sort();
-    lead_by_one_that_serves(state, star, led);
-}
-
-/// Gives a star another leader if its own does not serve: whoever leads the fewest, rather one that is to stay.
-fn lead_by_one_that_serves(state: &mut ClusterState, star: usize, led: &BTreeMap<ServerId, usize>) {
-    let view = &state.stars[star];
-    if !view.serving().any(|id| id == view.leader) {
-        let count = |id: ServerId| led.get(&id).copied().unwrap_or(0);
-        let best = view.serving().min_by_key(|id| (!state.is_active(*id), count(*id), *id));
-        state.stars[star].leader = best.expect("there is a serving member");
-    }
+    ensure_leader(state, star);
 }
 
 /// Gives a star without members some, all of them serving: the new `founded` has each of them begin without an object, so
 /// all have the same.
 fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: &BTreeSet<ServerId>, _: &Permit) {
-    let led = leaderships(state);
     let held = places(state);
     let held = |id: ServerId| held.get(&id).copied().unwrap_or(0);
     let able: Vec<ServerId> = alive.iter().copied().filter(|id| state.is_active(*id)).collect();
-    // The leader first: whoever leads the fewest stars, so that the members chosen never leave only busy ones to lead.
-    let leader = able.iter().copied().min_by_key(|id| (led.get(id).copied().unwrap_or(0), held(*id), *id));
-    let Some(leader) = leader else { return };
+    let Some(first) = able.iter().copied().min_by_key(|id| (held(*id), *id)) else { return };
     let zones = Zones::new(state);
     let (mut others, mut members) = (able, Vec::new());
-    let mut chosen = Some(leader);
+    let mut chosen = Some(first);
     while let Some(member) = chosen {
         members.push(member);
         others.retain(|other| state.reach(member, *other) && !state.share_machine(member, *other));
@@ -316,16 +315,8 @@ fn found(state: &mut ClusterState, star: usize, replicas: Option<usize>, alive: 
     }
     members.sort();
     let epoch = state.stars[star].epoch.next();
-    state.stars[star] = View { star: StarId(star as u16), epoch, founded: epoch, members, leader, ..View::default() };
-}
-
-/// How many stars each server leads.
-fn leaderships(state: &ClusterState) -> BTreeMap<ServerId, usize> {
-    let mut led = BTreeMap::new();
-    for view in state.stars.iter().filter(|view| !view.members.is_empty() && view.epoch > Epoch(0)) {
-        *led.entry(view.leader).or_insert(0) += 1;
-    }
-    led
+    state.stars[star] =
+        View { star: StarId(star as u16), epoch, founded: epoch, members, leader: first, ..View::default() };
 }
 
 /// In how many views each server is, those that it leaves left out.

@@ -136,10 +136,7 @@ async fn servers_find_each_other_and_form_the_first_views<B: Backend>() {
     let states = [first.founded().await, second.founded().await, third.founded().await];
     assert!(states.iter().all(|state| state.stars == states[0].stars));
     for view in &states[0].stars {
-        assert_eq!((view.epoch, view.members.len()), (Epoch(1), 3));
-    }
-    for server in &states[0].servers {
-        assert_eq!(states[0].stars.iter().filter(|view| view.leader == server.id).count(), 2, "{}", server.name);
+        assert_eq!((view.epoch, view.members.len(), view.leader), (Epoch(1), 3, states[0].stars[0].leader));
     }
     let until = third.lease().await;
     assert!(until > Clock.now() && until < Clock.now() + LeaseConfig::default().ttl);
@@ -163,9 +160,7 @@ async fn a_killed_member_is_taken_out_when_its_lease_has_run_out<B: Backend>() {
         for view in &state.stars {
             assert_eq!((view.epoch, view.members.len()), (Epoch(2), 2));
         }
-        for survivor in state.servers.iter().filter(|server| server.id != dead) {
-            assert_eq!(state.stars.iter().filter(|view| view.leader == survivor.id).count(), 3);
-        }
+        assert!(state.stars.iter().all(|view| view.leader == state.stars[0].leader && view.serves(view.leader)));
     }
     for one in running {
         one.stop().await;

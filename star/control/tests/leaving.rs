@@ -137,8 +137,10 @@ async fn a_server_that_ends_is_out_of_all_views_before_it_gives_its_lease_back()
     let after = state(&plane).await;
     assert!(after.stars.iter().all(|view| !view.is_member(leaver.id) && view.serving().count() == 2), "{after:?}");
     assert_eq!(after.server(leaver.id).expect("known").standing, Standing::Stopping);
-    let led = |id: ServerId| after.stars.iter().filter(|view| view.leader == id).count();
-    assert_eq!((led(ServerId(0)), led(ServerId(1))), (3, 3), "{after:?}");
+    assert!(
+        after.stars.iter().all(|view| view.leader == after.stars[0].leader && view.serves(view.leader)),
+        "{after:?}"
+    );
     assert!(holds_lease(&plane, "s2").await, "nobody had to wait for its lease");
     leaver.stop().await;
     assert!(!holds_lease(&plane, "s2").await, "the lease is given back");

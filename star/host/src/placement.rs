@@ -7,6 +7,7 @@ use star_control::{
     agent::PlacementPolicy,
     clock::{PlaneClock, PollTimer},
     placement::PlacementDocument,
+    plan::Leaders,
     settings::ClusterSettings,
 };
 use star_core::Time;
@@ -32,6 +33,8 @@ pub struct PlacementOptions {
     pub is_witness: bool,
     /// Whether a server that persistently delays writes is removed from its stars until it has recovered.
     pub demotes_slow_servers: bool,
+    /// Which shards share a leader.
+    pub leaders: Leaders,
 }
 
 impl PlacementOptions {
@@ -49,6 +52,7 @@ impl PlacementOptions {
     pub(crate) fn first_policy(&self, has_replicas: bool) -> PlacementPolicy {
         PlacementPolicy {
             replace_after: self.replace_after,
+            leaders: self.leaders,
             is_unread: self.is_enabled(),
             capacities: (has_replicas && self.is_enabled()).then(BTreeMap::new),
             ..PlacementPolicy::default()

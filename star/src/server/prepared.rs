@@ -82,6 +82,7 @@ impl PreparedServer {
             capacity_bytes: options.disk_capacity_bytes,
             demotes_slow_servers: options.demote_slow_servers,
             is_witness: options.is_witness,
+            leaders: star_control::plan::Leaders::Shared,
         };
         let store_options = star_objstore::Options {
             path: options.store_path.clone(),

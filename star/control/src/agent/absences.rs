@@ -9,7 +9,7 @@ use star_core::{ids::ServerId, storage::Wait, time::Time};
 
 use super::Agent;
 use crate::{
-    plan::Placement,
+    plan::{Leaders, Placement},
     view::{ClusterState, ServerRecord, Standing},
 };
 
@@ -29,6 +29,8 @@ pub struct PlacementPolicy {
     pub is_unread: bool,
     /// The size of each server by its name, or 0 if it has none. `None` if sizes do not count.
     pub capacities: Option<BTreeMap<String, u64>>,
+    /// Which shards share a leader.
+    pub leaders: Leaders,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +71,7 @@ impl Absences {
         let waits_at_all = !self.policy.replace_after.is_zero() || !self.policy.maintenance.is_empty();
         let mut placement =
             Placement { expected: waits_at_all.then(|| deadlines.keys().copied().collect()), ..Placement::default() };
+        placement.leaders = self.policy.leaders;
         let forbids_copy = |machine: &str| {
             self.policy.no_copy.contains(machine) && self.policy.maintenance.get(machine).is_some_and(|end| *end > now)
         };

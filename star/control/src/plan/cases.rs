@@ -1,6 +1,6 @@
 //! The planner over every small case, and the table in `DESIGN/planner.md` against the planner.
 
-use star_core::view::Impairment;
+use star_core::{ids::Epoch, view::Impairment};
 
 use super::{tests::cluster, *};
 use crate::view::Standing;

@@ -7,7 +7,6 @@ use star_core::ids::{Epoch, ServerId, StarId};
 use super::{
     ask_to_leave, chronicled,
     join::takes_replicas,
-    leaderships,
     leave::{full_membership, stops},
     named,
 };
@@ -34,7 +33,7 @@ pub(crate) fn replace_damaged(
         let Some(view) = state.stars.get(star).filter(is_member) else { continue };
         let staying = view.serving().filter(|id| *id != me && alive.contains(id) && !stops(state, *id)).count();
         if staying > 0 && (view.joining.contains(&me) || 2 * staying >= full_membership(state, replicas)) {
-            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]), &leaderships(state));
+            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]));
         } else if let Some(former) = former_member(state, view, alive) {
             let view = &mut next.get_or_insert_with(|| state.clone()).stars[star];
             view.epoch = epoch.next();

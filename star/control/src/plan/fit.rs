@@ -8,7 +8,7 @@ use star_core::{
     space::{Amount, CopyRole, Space},
 };
 
-use super::{Goal, ask_to_leave, leaderships, machines, named, placement::is_draining};
+use super::{Goal, ask_to_leave, machines, named, placement::is_draining};
 use crate::view::{ClusterState, ServerRecord, View};
 
 /// Sizes are estimates, so a move must leave this fraction of the receiver's objects free, beside its headroom.
@@ -267,7 +267,7 @@ pub(super) fn cancel_overfull(state: &mut ClusterState, goal: &Goal<'_>, alive: 
         let Some(id) = extra_member(view, replicas).filter(|_| view.leaving.is_empty()) else { continue };
         let staying = view.serving().filter(|other| *other != id && alive.contains(other));
         if machines(state, staying) >= replicas && is_short(state, star, id) {
-            ask_to_leave(state, star, &BTreeSet::from([id]), &leaderships(state));
+            ask_to_leave(state, star, &BTreeSet::from([id]));
         }
     }
 }

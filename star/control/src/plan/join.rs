@@ -1,13 +1,11 @@
-//! How servers come into views: as learners, then as joining members, then as serving ones; and how leaders are spread
-//! evenly again afterwards. Every step is an epoch of its own.
+//! How servers come into views: as learners, then as joining members, then as serving ones. Every step is an epoch of its own.
 
 use std::collections::BTreeSet;
 
 use star_core::ids::{Epoch, ServerId, StarId};
 
 use super::{
-    Goal, ask_to_leave, chronicled, leaderships, leave::stops, machines, moves::is_moving, named,
-    reach::reaches_all_that_stay, transfers::may_begin,
+    Goal, ask_to_leave, chronicled, leave::stops, machines, named, reach::reaches_all_that_stay, transfers::may_begin,
 };
 use crate::view::ClusterState;
 
@@ -20,7 +18,7 @@ pub(super) fn takes_replicas(state: &ClusterState, id: ServerId) -> bool {
 /// are to be drained, few stars at a time: they have their copies meanwhile. One server of a machine is enough. Learners come from
 /// the zones with the fewest members. An absent server that is still expected counts as a member, and is preferred when it returns.
 pub(super) fn add_learners(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet<ServerId>) {
-    let Goal { replicas, zones, placement } = goal;
+    let Goal { replicas, zones, threads, placement } = goal;
     let able: Vec<ServerId> = alive.iter().copied().filter(|id| state.is_active(*id)).collect();
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
@@ -47,7 +45,10 @@ pub(super) fn add_learners(state: &mut ClusterState, goal: &Goal<'_>, alive: &BT
         let mut learners: Vec<ServerId> = Vec::new();
         while learners.len() < lacking.max(1) {
             let planned = [active.as_slice(), &learners].concat();
-            let rank = |id: &ServerId| (zones.count(&planned, *id), !former.contains(id), loads.of_taker(*id), *id);
+            let rank = |id: &ServerId| {
+                let is_misplaced = threads.is_misplaced(view.star, *id);
+                (zones.count(&planned, *id), !former.contains(id), is_misplaced, loads.of_taker(*id), *id)
+            };
             let Some(learner) = candidates.iter().copied().min_by_key(rank) else { break };
             // The star waits for the best server. With another one, it would move again.
             let is_busy = lacking == 0 && !may_begin(state, view, learner, goal, alive);
@@ -86,33 +87,10 @@ pub(crate) fn restarted_joins(
         if view.learners.contains(&me) {
             next.get_or_insert_with(|| state.clone()).stars[star].epoch = epoch.next();
         } else if view.joining.contains(&me) && !view.leaving.contains(&me) {
-            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]), &leaderships(state));
+            ask_to_leave(next.get_or_insert_with(|| state.clone()), star, &BTreeSet::from([me]));
         }
     }
     next.map(|next| chronicled(state, next))
-}
-
-/// Lets a server that leads few stars lead one of a server that leads at least two more; one move at a time, and only
-/// while nobody is on the way into a view. Stars that wait for their members go on as they are.
-pub(super) fn spread_leaders(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
-    if state.stars.iter().any(|view| is_moving(view, alive)) {
-        return;
-    }
-    let led = leaderships(state);
-    let count = |id: ServerId| led.get(&id).copied().unwrap_or(0);
-    for star in 0..state.stars.len() {
-        let view = &state.stars[star];
-        if !view.members.iter().all(|id| alive.contains(id)) {
-            continue;
-        }
-        let least = view.serving().filter(|id| state.is_active(*id)).min_by_key(|id| (count(*id), *id));
-        if let Some(least) = least.filter(|least| count(*least) + 1 < count(view.leader)) {
-            let view = &mut state.stars[star];
-            view.epoch = view.epoch.next();
-            view.leader = least;
-            return;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -190,28 +168,6 @@ mod tests {
         for other in [0, 1, 3] {
             assert_eq!(advanced(&start, ServerId(other), &[(StarId(0), Epoch(5))], &alive(5)), None);
         }
-    }
-
-    #[test]
-    fn leaders_spread_one_at_a_time_until_they_are_even_and_then_rest() {
-        let mut state = state((0..8).map(|star| view(star, &[0, 1, 2], 0)).collect());
-        let mut moves = 0;
-        while let Some(next) = plan(&state, &wanted(), &alive(3)) {
-            let changed = state.stars.iter().zip(&next.stars).filter(|(before, after)| before != after).count();
-            assert_eq!(changed, 1);
-            state = next;
-            moves += 1;
-            assert!(moves < 20, "it never rests");
-        }
-        let led = leaderships(&state);
-        assert!(led.values().all(|count| (2..=3).contains(count)), "{led:?}");
-    }
-
-    #[test]
-    fn leaders_stay_while_somebody_is_on_the_way_in() {
-        let mut stars: Vec<View> = (0..8).map(|star| view(star, &[0, 1, 2], 0)).collect();
-        stars[3].joining.push(ServerId(2));
-        assert_eq!(plan(&state(stars), &wanted(), &alive(3)), None);
     }
 
     #[test]

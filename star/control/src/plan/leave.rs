@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use star_core::ids::{Epoch, ServerId, StarId};
 
-use super::{ask_to_leave, chronicled, demotion::members_min, leaderships, machines, reach::reaches_all_that_stay};
+use super::{ask_to_leave, chronicled, demotion::members_min, machines, reach::reaches_all_that_stay};
 use crate::view::{ClusterState, Standing, View};
 
 /// The state after a server took its next step in stars where it is ready for it: a learner becomes a joining member, a
@@ -134,8 +134,7 @@ fn ask_all_to_leave(
         let goes = |id: &ServerId| stopping.contains(id) && !view.leaving.contains(id) && is_spare(id);
         let going: BTreeSet<ServerId> = view.members.iter().copied().filter(goes).collect();
         if !going.is_empty() && staying > 0 {
-            let led = leaderships(state);
-            ask_to_leave(state, star, &going, &led);
+            ask_to_leave(state, star, &going);
         }
     }
 }

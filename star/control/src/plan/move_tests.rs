@@ -1,6 +1,9 @@
 //! Tests that stars move in parallel, without needless copies, and only to servers on which they fit.
 
-use star_core::space::{Amount, CopyRole, Space, StarCopy};
+use star_core::{
+    ids::Epoch,
+    space::{Amount, CopyRole, Space, StarCopy},
+};
 
 use super::{
     cases::{view_of, wanted},

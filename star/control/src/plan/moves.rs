@@ -12,7 +12,7 @@ use super::{
     Goal, ask_to_leave,
     fit::MoveBug,
     join::takes_replicas,
-    leaderships, machines,
+    machines,
     placement::is_draining,
     reach::reaches_all_that_stay,
     surplus::{Projection, neighbours},
@@ -41,7 +41,6 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
         state.is_active(*id) || spaces.is_known(*id) && is_impaired && !is_draining(state, *id)
     };
     let wanted_by_drain = machines(state, alive.iter().copied().filter(is_receiver)).min(goal.replicas.unwrap_or(0));
-    let mut led = leaderships(state);
     for star in 0..state.stars.len() {
         let view = &state.stars[star];
         let leaves_too =
@@ -52,7 +51,7 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
         let stays = |id: &ServerId| alive.contains(id) && state.is_active(*id);
         let staying: Vec<ServerId> = view.members.iter().copied().filter(stays).collect();
         let drained = || view.members.iter().copied().find(|id| is_draining(state, *id));
-        let surplus = || Projection::new(state, goal, wanted, &led).leaver(view.star);
+        let surplus = || Projection::new(state, goal, wanted).leaver(view.star);
         let copies = machines(state, staying.iter().copied());
         let going = match copies.cmp(&wanted) {
             _ if leaves_too => view.serving().last(),
@@ -67,8 +66,7 @@ pub(super) fn let_go(state: &mut ClusterState, goal: &Goal<'_>, alive: &BTreeSet
             Ordering::Greater | Ordering::Equal => drained(),
         };
         if let Some(going) = going {
-            ask_to_leave(state, star, &BTreeSet::from([going]), &led);
-            led = leaderships(state);
+            ask_to_leave(state, star, &BTreeSet::from([going]));
         }
     }
 }
@@ -94,7 +92,7 @@ pub(super) fn spread_over_zones(state: &mut ClusterState, goal: &Goal<'_>, alive
         if candidates.is_empty() || !is_idle || !goal.awaited(state, view, alive).is_empty() {
             continue;
         }
-        let loads = Projection::new(state, goal, members.len(), &leaderships(state)).loads;
+        let loads = Projection::new(state, goal, members.len()).loads;
         let rank = |id: &ServerId| (zones.count(members, *id), loads.of_taker(*id), *id);
         let is_ready =
             |id: &ServerId| !goal.placement.spaces.unmeasured.contains(id) && may_begin(state, view, *id, goal, alive);
@@ -111,7 +109,7 @@ fn add_learner(view: &mut View, learner: ServerId) {
 
 /// Has servers with few stars for their sizes learn one each of a server with many, which then is one too many. Equal servers must differ
 /// by at least two. In a view with a member of its own machine a server can only take that one's place. No move makes the spread over
-/// zones worse, and none begins during a repair or a drain.
+/// zones worse, and none begins during a repair or a drain. Where [`super::threads`] assigns shards to write threads, that decides instead.
 ///
 /// Beside other moves, a star only goes from a server above its final share to one below it. So a fast receiver does not take the stars
 /// that it would later pass on to a slow one.
@@ -127,8 +125,7 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
         return;
     }
     let is_unbounded = goal.placement.spaces.has_bug(MoveBug::ReceiverUnbounded);
-    let led = leaderships(state);
-    let mut loads = Projection::new(state, goal, wanted, &led).loads;
+    let mut loads = Projection::new(state, goal, wanted).loads;
     let mut takers: Vec<ServerId> = alive.iter().copied().filter(|id| takes_replicas(state, *id)).collect();
     let shares = loads.balanced(&takers);
     takers.sort_by_key(|id| (loads.of_taker(*id), *id));
@@ -152,8 +149,10 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
             neighbour => neighbour,
         };
         let fits = |(view, giver): &(&View, ServerId)| {
-            loads.is_uneven(*giver, taker)
-                && (is_first || loads.stars(*giver) > shares.stars(*giver))
+            let assigned = goal.threads.assigned(view.star, taker).filter(|_| state.share_machine(*giver, taker));
+            let evens_loads =
+                loads.is_uneven(*giver, taker) && (is_first || loads.stars(*giver) > shares.stars(*giver));
+            assigned.map_or(evens_loads, |thread| thread == taker)
                 && (!is_busy || is_empty(view))
                 && view.is_settled()
                 && !view.is_member(taker)
@@ -169,7 +168,7 @@ pub(super) fn spread_members(state: &mut ClusterState, goal: &Goal<'_>, alive: &
         let may_move = |view: &&View| may_begin(state, view, taker, goal, alive) && goal.has_space(state, view, taker);
         if let Some(star) = moves.into_iter().map(|(view, _)| view).find(may_move).map(|view| view.star) {
             add_learner(&mut state.stars[usize::from(star.0)], taker);
-            loads = Projection::new(state, goal, wanted, &led).loads;
+            loads = Projection::new(state, goal, wanted).loads;
             if goal.placement.spaces.is_empty_star(star) && empty_moves < EMPTY_MOVES_MAX {
                 empty_moves += 1;
                 takers.push_back(taker);

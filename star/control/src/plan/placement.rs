@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use star_core::ids::{ServerId, StarId};
 
 use super::{
-    copies::needs_copy, fit::Spaces, join::takes_replicas, machines, named, places, reach::reaches_all_that_stay,
+    Leaders, copies::needs_copy, fit::Spaces, join::takes_replicas, machines, named, places,
+    reach::reaches_all_that_stay,
 };
 use crate::view::{ClusterState, Past, Standing, View};
 
@@ -24,6 +25,8 @@ pub struct Placement {
     pub(crate) adds_no_members: bool,
     /// The servers for which even a star with only one copy left waits, as the operator has chosen.
     pub no_copy: BTreeSet<ServerId>,
+    /// Which shards share a leader.
+    pub(crate) leaders: Leaders,
     /// The sizes of the stars, and the free space of the servers.
     pub(crate) spaces: Spaces,
 }

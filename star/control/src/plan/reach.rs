@@ -8,7 +8,7 @@ use std::{
 
 use star_core::ids::ServerId;
 
-use super::{ask_to_leave, leaderships};
+use super::{ask_to_leave, leaders::leaderships};
 use crate::view::{ClusterState, View};
 
 /// Up to so many servers with a broken link in one star, every choice is looked at; of more, those with the most broken
@@ -19,14 +19,14 @@ const EXACT_MAX: usize = 10;
 /// not reach all of them. Only of stars whose members are all alive: others wait for their dead first.
 pub(super) fn give_way(state: &mut ClusterState, alive: &BTreeSet<ServerId>) {
     // As it was before: so that the same server gives way in every star.
-    let led = leaderships(state);
+    let led = leaderships(&state.stars);
     for star in 0..state.stars.len() {
         if !state.stars[star].members.iter().all(|id| alive.contains(id)) {
             continue;
         }
         let least = least_cover(state, &state.stars[star], &led);
         if !least.is_empty() {
-            ask_to_leave(state, star, &least, &led);
+            ask_to_leave(state, star, &least);
         }
         drop_learners(state, star);
     }

@@ -19,7 +19,7 @@ use std::{
 
 use star_core::ids::{Epoch, Seq, ServerId, StarId};
 
-use super::{Permit, leaderships, named};
+use super::{Permit, named};
 use crate::view::{Claim, ClusterState, Past, Resumed, Standing, View};
 
 /// How many views before the present one are remembered.
@@ -77,15 +77,12 @@ pub(super) fn resume(
         if view.holders().any(|id| Some(id) != joined && alive.contains(&id)) {
             continue;
         }
-        let led = leaderships(next);
         let may = |id: ServerId| {
             let stays = next.server(id).is_some_and(|one| one.standing != Standing::Stopping);
             stays && (alive.contains(&id) || joined == Some(id))
         };
         let able = Permit::for_complete_stores(next, view).filter(|(id, ..)| may(*id));
-        let best = able.max_by_key(|(id, claim, _)| {
-            (claim.epoch, claim.committed, Reverse(led.get(id).copied().unwrap_or(0)), Reverse(*id))
-        });
+        let best = able.max_by_key(|(id, claim, _)| (claim.epoch, claim.committed, Reverse(*id)));
         if let Some((id, claim, permit)) = best {
             go_on(next, view, id, &claim, &permit);
         }

@@ -3,10 +3,14 @@
 
 use std::cmp::Ordering;
 
-use star_core::{ids::Incarnation, view::Impairment};
+use star_core::{
+    ids::{Epoch, Incarnation},
+    view::Impairment,
+};
 
 use super::{
     cases::{settle, view_of, views, wanted},
+    leaders::tests::check_leaders,
     tests::cluster,
     *,
 };
@@ -59,7 +63,7 @@ fn check_rest(start: &ClusterState, end: &ClusterState, replicas: Option<usize>,
     if end.stars.iter().any(|view| waits(&view)) {
         return;
     }
-    let (held, led) = (places(end), leaderships(end));
+    let held = places(end);
     let of = |counts: &BTreeMap<ServerId, usize>, id: &ServerId| counts.get(id).copied().unwrap_or(0);
     // Where servers share machines, not everybody can take everybody's place.
     let can_replace = |view: &View, one: ServerId, other: ServerId| {
@@ -75,10 +79,7 @@ fn check_rest(start: &ClusterState, end: &ClusterState, replicas: Option<usize>,
         let (least, most) = (able.iter().map(|id| of(&held, id)).min(), able.iter().map(|id| of(&held, id)).max());
         assert!(most.unwrap_or(0) - least.unwrap_or(0) <= 1, "members are not spread: {}", case());
     }
-    for view in &end.stars {
-        let least = view.serving().map(|id| of(&led, &id)).min().expect("somebody serves");
-        assert!(of(&led, &view.leader) <= least + 1, "another member leads less: {}", case());
-    }
+    check_leaders(end);
 }
 
 #[test]

@@ -34,7 +34,9 @@ pub(super) fn neighbours(state: &ClusterState, servers: &[ServerId]) -> Vec<Serv
 /// Returns the active servers of which a star can give up one: of one machine, or else of the zones with the most members.
 fn candidates(state: &ClusterState, view: &View, goal: &Goal<'_>, wanted: usize) -> Vec<ServerId> {
     let staying: Vec<ServerId> = named(view).filter(|id| !view.leaving.contains(id) && state.is_active(*id)).collect();
+    let is_misplaced = |id: &ServerId| goal.threads.is_misplaced(view.star, *id);
     let members = match neighbours(state, &staying) {
+        neighbours if neighbours.iter().any(is_misplaced) => neighbours.into_iter().filter(is_misplaced).collect(),
         neighbours if !neighbours.is_empty() => neighbours,
         _ if staying.len() > wanted => staying,
         _ => return Vec::new(),
@@ -44,15 +46,13 @@ fn candidates(state: &ClusterState, view: &View, goal: &Goal<'_>, wanted: usize)
 }
 
 impl<'p> Projection<'p> {
-    /// Gives up the member with the most stars for its size. Among equals, the leader stays. `led`: how many stars each server leads.
-    pub(super) fn new(state: &ClusterState, goal: &Goal<'p>, wanted: usize, led: &BTreeMap<ServerId, usize>) -> Self {
+    /// Gives up the member with the most stars for its size. Among equals, the leader stays.
+    pub(super) fn new(state: &ClusterState, goal: &Goal<'p>, wanted: usize) -> Self {
         let mut loads = goal.placement.loads(state);
         let mut choices = Vec::new();
         for view in &state.stars {
             let candidates = candidates(state, view, goal, wanted);
-            let rank = |id: &ServerId| {
-                (Reverse(loads.of_giver(*id)), *id == view.leader, led.get(id).copied().unwrap_or(0), Reverse(*id))
-            };
+            let rank = |id: &ServerId| (Reverse(loads.of_giver(*id)), *id == view.leader, Reverse(*id));
             if let Some(chosen) = candidates.iter().copied().min_by_key(rank) {
                 loads.change(chosen, -1);
                 choices.push(Choice { star: view.star, candidates, chosen });

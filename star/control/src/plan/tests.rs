@@ -1,6 +1,6 @@
 //! The planner over every small case.
 
-use star_core::ids::{Incarnation, Seq};
+use star_core::ids::{Epoch, Incarnation, Seq};
 
 use super::*;
 use crate::view::{Claim, Past, ServerRecord, Standing};
@@ -74,7 +74,7 @@ fn first_views_spread_members_and_leaders_evenly_in_every_small_cluster() {
                     counts.iter().max().expect("servers") - counts.iter().min().expect("servers")
                 };
                 let case = format!("{servers} servers, {stars} stars, {replicas:?}");
-                assert!(spread(&|id| state.stars.iter().filter(|view| view.leader == id).count()) <= 1, "{case}");
+                leaders::tests::check_leaders(&state);
                 assert!(spread(&|id| state.stars.iter().filter(|view| view.is_member(id)).count()) <= 1, "{case}");
             }
         }
@@ -157,15 +157,13 @@ fn check_removal(state: &ClusterState, alive: &BTreeSet<ServerId>) {
 }
 
 #[test]
-fn the_stars_of_a_dead_leader_are_spread_over_the_survivors() {
+fn the_stars_of_a_dead_leader_get_one_successor() {
     for servers in 2..=6_u16 {
         for dead in 0..servers {
             let state = founded(servers, 12, None);
             let alive = ids((0..servers).filter(|id| *id != dead));
             let next = without_dead(&state, &alive).expect("new views");
-            let led: Vec<_> =
-                alive.iter().map(|id| next.stars.iter().filter(|view| view.leader == *id).count()).collect();
-            assert!(led.iter().max().expect("alive") - led.iter().min().expect("alive") <= 1, "{servers}: {led:?}");
+            leaders::tests::check_leaders(&next);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tests a recovery from its plan to the resumption of a star, with a document that is older than the survivors' data.
 
 use star_core::{
-    ids::{Incarnation, Seq, ServerId},
+    ids::{Epoch, Incarnation, Seq, ServerId},
     note::cluster_mark,
     view::LogEnd,
 };

@@ -11,7 +11,7 @@ use star_core::{
 };
 
 use crate::{
-    plan::{lead_by_one_that_serves, leaderships, take_out},
+    plan::{ensure_leader, take_out},
     view::{ClusterState, ServerRecord, View},
 };
 
@@ -131,8 +131,7 @@ fn demote(state: &mut ClusterState, star: usize, holders: impl Iterator<Item = S
     view.joining.sort();
     // No holder is running, so none is in the process of leaving, and one of them has to serve.
     view.leaving.clear();
-    let led = leaderships(state);
-    lead_by_one_that_serves(state, star, &led);
+    ensure_leader(state, star);
 }
 
 /// Records, for each absent server, the epoch and seq at which a star resumes without it.

@@ -11,7 +11,7 @@ use star_core::{
 use super::compare_logs::keep_longest_logs;
 use crate::{
     plan::{
-        chronicled, lead_by_one_that_serves, leaderships, named,
+        chronicled, ensure_leader, named,
         register::{bound_claims, of_this_cluster, remembering_last_holders, standing_of},
         take_out,
     },
@@ -74,8 +74,7 @@ pub fn register_restarted_with_logs(
         if view.holders().any(|one| one == id) && view.serving().any(|one| one != id && running.contains(&one)) {
             view.joining.push(id);
             view.joining.sort();
-            let led = leaderships(&next);
-            lead_by_one_that_serves(&mut next, star, &led);
+            ensure_leader(&mut next, star);
         }
     }
     rejoin_as_learners(state, &mut next);
