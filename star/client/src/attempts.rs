@@ -10,11 +10,12 @@ use star_core::{
 use tokio::time::timeout;
 
 use super::{
-    ClientError, PAUSE_MAX, PAUSE_MIN, StarClient, UnderWay,
+    ClientError, PAUSE_MAX, PAUSE_MIN, StarClient,
     directory::{Attempt, Server},
     health::is_read,
     many, names,
     servers::is_bulk,
+    write_route::key_of_small_write,
 };
 
 /// The last answer, and whether the request may have been done before it.
@@ -78,9 +79,7 @@ impl StarClient {
     }
 
     async fn call_with_retries(&self, request: &Request, deadline: Time, may_read_chunks: bool) -> Outcome {
-        let (_under_way, others) = UnderWay::begin(&self.inner.under_way);
-        let leader_first = !is_read(&request.body) && others < Self::leader_first_under_way_max(request.value.len());
-        let attempt = Attempt { first: self.inner.servers.pick(), number: 0, leader_first };
+        let attempt = Attempt { first: self.inner.servers.pick(), number: 0 };
         let patience = self.inner.servers.pace.patience(&request.body);
         let alone = is_bulk(request);
         let course = Course {
@@ -94,7 +93,13 @@ impl StarClient {
             refusal: None,
         };
         let began = Clock.now();
-        let outcome = self.go(request, course).await;
+        let preferred = key_of_small_write(request)
+            .and_then(|key| self.inner.write_route.choose(&self.inner.servers.directory(), key, began));
+        let outcome = self.go(request, course, preferred.as_ref()).await;
+        // Retries count against the first server. A final refusal may be quick at any server.
+        if let Some(server) = preferred.filter(|_| outcome.0.as_ref().err().is_none_or(ClientError::retry)) {
+            server.health.write_latency.record(Clock.now().since(began));
+        }
         if is_read(&request.body) && !is_bulk(request) && outcome.0.is_ok() {
             self.inner.servers.pace.note(Clock.now().since(began));
         }
@@ -104,14 +109,15 @@ impl StarClient {
         }
     }
 
-    async fn go(&self, request: &Request, mut course: Course) -> Outcome {
+    /// Sends a request until it succeeds or its time is up. The first attempt goes to `preferred`, if there is one.
+    async fn go(&self, request: &Request, mut course: Course, mut preferred: Option<&Arc<Server>>) -> Outcome {
         let servers = &self.inner.servers;
         let mut blocked_since = None;
         loop {
             let directory = servers.directory();
             directory.look_after_silent();
             let star = request.body.key().and_then(|key| directory.star_of(key));
-            let server = directory.choose(star, course.attempt);
+            let server = preferred.take().unwrap_or_else(|| directory.choose(star, course.attempt));
             let began = Clock.now();
             self.refresh_if_due(server, began);
             let answer = {
@@ -227,7 +233,7 @@ impl StarClient {
         request: &'a Request,
         course: Course,
     ) -> Pin<Box<dyn Future<Output = Outcome> + Send + 'a>> {
-        Box::pin(self.go(request, course))
+        Box::pin(self.go(request, course, None))
     }
 
     pub(super) async fn try_once(

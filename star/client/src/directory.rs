@@ -27,8 +27,6 @@ pub(super) struct Server {
 pub(super) struct Attempt {
     pub(super) first: usize,
     pub(super) number: usize,
-    /// Whether whoever leads the star is asked before all others.
-    pub(super) leader_first: bool,
 }
 
 /// An address that the program gave.
@@ -144,7 +142,7 @@ impl Directory {
         (!self.serving.is_empty()).then(|| key.star(self.serving.len() as u16))
     }
 
-    /// The server to ask: the leader, if it is to be first; then those that serve the star, as far as is known, one after
+    /// The server to ask: those that serve the star, as far as is known, one after
     /// another; then all, since what is known may be old; and so on. Servers that do not answer are passed over, unless none does.
     pub(super) fn choose(&self, star: Option<StarId>, attempt: Attempt) -> &Arc<Server> {
         let first = self.in_turn(star, attempt);
@@ -161,9 +159,6 @@ impl Directory {
     }
 
     fn in_turn(&self, star: Option<StarId>, attempt: Attempt) -> &Arc<Server> {
-        if let (true, 0, Some(leader)) = (attempt.leader_first, attempt.number, self.leader(star)) {
-            return &self.all[leader];
-        }
         let serving = self.serving_any(star);
         let round = attempt.number % (serving.len() + self.all.len());
         let place = attempt.first.wrapping_add(round);
@@ -215,8 +210,14 @@ impl Directory {
         star.map(|star| self.serving(star)).unwrap_or_default()
     }
 
-    fn leader(&self, star: Option<StarId>) -> Option<usize> {
-        *self.leaders.get(usize::from(star?.0))?
+    /// Returns the leader of a shard, if the client knows and may use it.
+    pub(super) fn leader(&self, star: StarId) -> Option<&Arc<Server>> {
+        self.all.get((*self.leaders.get(usize::from(star.0))?)?)
+    }
+
+    /// Returns the members that serve a shard.
+    pub(super) fn members(&self, star: StarId) -> impl Iterator<Item = &Arc<Server>> {
+        self.serving(star).iter().map(|place| &self.all[*place])
     }
 
     fn serving(&self, star: StarId) -> &[usize] {
@@ -256,7 +257,7 @@ pub(super) mod tests {
     }
 
     fn at(first: usize, number: usize) -> Attempt {
-        Attempt { first, number, leader_first: false }
+        Attempt { first, number }
     }
 
     fn groups(directory: &Directory, stars: &[u16], tried: &[&str], attempt: Attempt) -> Vec<(String, Vec<u16>)> {
@@ -276,21 +277,6 @@ pub(super) mod tests {
         assert_eq!(names(0), "bdcdab", "first b and d, then each of all");
         assert_eq!(names(usize::MAX)[..1], *"d", "however large the number drawn is");
         assert_eq!(directory.choose(None, at(2, 0)).name, "c", "without a star any will do");
-    }
-
-    #[test]
-    fn the_leader_comes_first_where_it_is_known() {
-        let directory = directory(4, &[&[1, 3], &[0, 2]]);
-        let name = |star, first, number| {
-            directory.choose(star, Attempt { leader_first: true, ..at(first, number) }).name.as_str()
-        };
-        assert_eq!((0..3).map(|first| name(Some(StarId(0)), first, 0)).collect::<String>(), "ddd");
-        assert_eq!(
-            (1..7).map(|number| name(Some(StarId(0)), 0, number)).collect::<String>(),
-            "dcdabb",
-            "then as always"
-        );
-        assert_eq!(name(None, 1, 0), "b");
     }
 
     #[test]

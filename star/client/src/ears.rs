@@ -106,7 +106,7 @@ impl Ears {
         let open: Vec<StarId> = directory.stars().filter(|star| is_open(star) && !is_awaited(*star)).collect();
         // Those that are listened to and do not serve it, whatever the views say.
         let tried: Vec<String> = self.all.iter().map(|ear| ear.server.client.addr().to_owned()).collect();
-        for (server, stars) in directory.cover(&open, &tried, Attempt { first, number: 0, leader_first: false }) {
+        for (server, stars) in directory.cover(&open, &tried, Attempt { first, number: 0 }) {
             let is_new = !tried.iter().any(|addr| addr == server.client.addr());
             if is_new && stars.iter().any(|star| directory.serves(&server, *star)) {
                 self.last += 1;

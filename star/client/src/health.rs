@@ -19,6 +19,7 @@ use super::{
     directory::{Directory, Server},
     exchange::exchange,
     throttle::Throttle,
+    write_route::WriteLatency,
 };
 
 /// How long a read waits for a sign of life before it asks for one: at least, at most, and before anything is known.
@@ -41,6 +42,7 @@ pub(super) struct Health {
     silent: AtomicBool,
     /// When it may be asked for a sign of life again.
     probe_at: Throttle,
+    pub(super) write_latency: WriteLatency,
 }
 
 impl Health {

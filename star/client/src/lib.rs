@@ -42,14 +42,9 @@ mod store_set;
 mod subscribe;
 mod throttle;
 mod value;
+mod write_route;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use attempts::Outcome;
 pub use blocking::{BlockingClient, BlockingReader, BlockingWriter};
@@ -123,8 +118,7 @@ pub struct StarClient {
 struct Inner {
     servers: Servers,
     options: Options,
-    /// Requests that are under way.
-    under_way: AtomicUsize,
+    write_route: write_route::WriteRoute,
     refresh: Throttle,
     no_space: objects::RetryQueue,
     /// A queue of its own, so that writes that free space do not wait behind those that need it.
@@ -132,34 +126,12 @@ struct Inner {
     pacer: objects::Pacer,
 }
 
-/// Counts a request as long as it is under way.
-struct UnderWay<'a>(&'a AtomicUsize);
-
-impl<'a> UnderWay<'a> {
-    /// One more; says how many there were.
-    fn begin(count: &'a AtomicUsize) -> (Self, usize) {
-        (Self(count), count.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
-impl Drop for UnderWay<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl StarClient {
-    /// Returns the number of in-flight requests below which a client sends a write of `value_bytes` bytes directly to the key's leader.
+    /// The size of the largest value that a client sends to the key's leader.
     ///
-    /// A write at the leader takes two message delays instead of three. Under more load, or for larger values, the client spreads
-    /// writes over all servers, which uses the batches and links of all of them.
-    pub const fn leader_first_under_way_max(value_bytes: usize) -> usize {
-        match value_bytes {
-            0..=4096 => 16,
-            4097..=65_536 => 4,
-            _ => 0,
-        }
-    }
+    /// Such a write takes two message delays at the leader, and four elsewhere. Larger values rotate among the members, because the
+    /// server that accepts one sends it to all others.
+    pub const LEADER_VALUE_BYTES_MAX: usize = 4096;
 
     /// Connects to the cluster that the servers at `addrs` (`host:port`) belong to.
     ///
@@ -188,11 +160,11 @@ impl StarClient {
     pub async fn connect(addrs: &[String], mut options: Options) -> Result<Self, ClientError> {
         let addrs = options.resolve_key(addrs)?;
         let servers = Servers::discover(&addrs, &options).await?;
-        let under_way = AtomicUsize::new(0);
+        let write_route = write_route::WriteRoute::new(servers.pick());
         let (refresh, no_space) = (Throttle::due_at(Clock.now() + refresh::INTERVAL), objects::RetryQueue::default());
         let no_space_in_reserve = objects::RetryQueue::default();
         let pacer = objects::Pacer::default();
-        let inner = Inner { servers, options, under_way, refresh, no_space, no_space_in_reserve, pacer };
+        let inner = Inner { servers, options, write_route, refresh, no_space, no_space_in_reserve, pacer };
         Ok(Self { inner: Arc::new(inner), follows_bucket_rules: false })
     }
 

@@ -344,7 +344,7 @@ impl Servers {
 
     /// Any server, one that answers if there is one.
     pub(super) fn any(&self) -> Arc<Server> {
-        Arc::clone(self.directory().choose(None, Attempt { first: self.pick(), number: 0, leader_first: false }))
+        Arc::clone(self.directory().choose(None, Attempt { first: self.pick(), number: 0 }))
     }
 
     /// Reads from the mapped store, if it can answer at once; None says nothing.
