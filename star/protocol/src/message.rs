@@ -182,7 +182,7 @@ pub enum Body {
     WallClock {
         /// Milliseconds since 1970.
         unix_ms: u64,
-        /// The number of clocks that count, and the cluster's time by them, if the sender knows them all.
+        /// The number of clocks that count, or 0 unless the sender knows them all, and the cluster's time. `None` until clocks have agreed.
         complete: Option<(u16, ClusterTime)>,
     },
     /// From the leader: allocate this write's value, before it is stamped (see `space`).

@@ -174,6 +174,88 @@ def test_a_wrong_clock_does_not_take_over_when_the_other_servers_are_removed(tmp
         check_lifetimes(servers.connect(), "alone")
 
 
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_of_two_known_clocks_the_wrong_one_dates_no_write(tmp_path: Path, clock: Clock, names: str) -> None:
+    with Servers(tmp_path, clock, names, []) as servers:
+        servers.start(names)
+        check_lifetimes(servers.connect(), "first")
+        if "c" in names:
+            servers.stop("c")
+        clock.shift(400 * DAY)
+        for name in "ab":
+            servers.stop(name)
+            servers.start(name, is_complete=False)
+            wait_until(lambda: servers.star("put", "probe", "v").returncode == 0 and "a" in servers.wrong_clocks())
+        for name in "ab":
+            check_lifetimes(starstore.connect(servers.addrs[name], timeout=TIMEOUT), name)
+
+
+def test_a_clock_that_was_outvoted_stays_so_after_a_recovery(tmp_path: Path, clock: Clock) -> None:
+    with Servers(tmp_path, clock, "abc", []) as servers:
+        servers.start("abc")
+        check_lifetimes(servers.connect(), "first")
+        clock.shift(400 * DAY)
+        wait_until(lambda: list(tmp_path.rglob("clock-ahead")))
+        for process in servers.processes.values():
+            process.kill()
+            process.wait()
+        assert "only the clock of server a" in servers.star("server", "recover", "--name=a", "--others-stopped").stderr
+        servers.start("a")
+        wait_until(lambda: "which the server ignores" in servers.status().stdout)
+        check_lifetimes(servers.connect(), "alone")
+        clock.shift(0)
+        wait_until(lambda: not list(tmp_path.rglob("clock-ahead")))
+
+
+def test_a_server_that_has_started_with_a_wrong_clock_is_not_left_alone(tmp_path: Path, clock: Clock) -> None:
+    with Servers(tmp_path, clock, "ab", []) as servers:
+        servers.start("ab")
+        check_lifetimes(servers.connect(), "first")
+        servers.stop("b")
+        servers.stop("a")
+        clock.shift(400 * DAY)
+        servers.start("a", is_complete=False)
+        wait_until(lambda: servers.star("put", "probe", "v").returncode == 0)
+        assert "correct the wrong clock" in servers.star("server", "remove", "b").stderr
+        clock.shift(0)
+        wait_until(lambda: servers.star("server", "remove", "b").returncode == 0)
+        check_lifetimes(servers.connect(), "alone")
+
+
+def test_a_rollback_keeps_a_key_whose_version_is_dated_in_the_future(tmp_path: Path, clock: Clock) -> None:
+    with Servers(tmp_path, clock, "a", []) as servers:
+        environment = {**os.environ, "STAR_S3_ACCESS_KEY": ADMIN.id, "STAR_S3_SECRET_KEY": ADMIN.secret}
+        command = [str(STAR), "--config", "config.toml", "s3", *FLAGS]
+        for value, error in ((b"old", 0), (b"good", 400 * DAY)):
+            clock.shift(error)
+            servers.start("a")
+            with running(command, tmp_path, environment) as gateway:
+                if not error:
+                    Bucket.create(gateway.client(), "docs").set_versioning()
+                Bucket(gateway.client(), "docs").put("k", value)
+            servers.stop("a")
+        clock.shift(0)
+        servers.start("a")
+        done = servers.star("s3", "rollback", "docs", "--to", "0s")
+        assert done.returncode == 1 and "dated in the future" in done.stdout, done
+        assert servers.star("get", "docs/k").stdout == "good"
+
+
+def test_a_backup_and_a_prune_on_a_clock_that_is_ahead_remove_no_run_early(
+    right: Gateway, clock: Clock, tmp_path: Path
+) -> None:
+    def star(*words: str) -> str:
+        variables = {"STAR_REPO": str(tmp_path / "repository"), "STAR_REPO_PASSPHRASE": "test-passphrase"}
+        return run(right.star_command(*words), right.directory, {**os.environ, **clock.variables, **variables})
+
+    right.native().set("dated", b"")
+    star("repo", "init")
+    for days in (0, 1, 2, 3):
+        clock.shift(days * DAY)
+        star("backup", "--prefix", "dated")
+    assert json.loads(star("repo", "prune", "--keep-daily=1", "--json"))["removed"] == []
+
+
 def test_a_single_server_ignores_a_jump_ahead(tmp_path: Path, clock: Clock) -> None:
     with Servers(tmp_path, clock, "a", []) as servers:
         servers.start("a")

@@ -1,6 +1,8 @@
 //! What a server does with its mapped store for other processes, beside reads and writes: room for values that they write
 //! in place, notices of changes, how full it is.
 
+mod clock_lead;
+
 use std::{sync::Arc, time::Duration};
 
 use compact_str::CompactString;
@@ -15,6 +17,7 @@ use star_core::{
 };
 use star_objstore::{Changes, MappedStore, RoomError, Sealed};
 
+use self::clock_lead::LeadFile;
 use super::Node;
 
 /// How often it is looked whether producers have let go of rooms, and readers of replaced objects.
@@ -39,6 +42,7 @@ pub(super) struct StoreService {
     watched_until: Time,
     looked: Time,
     service: Service,
+    lead_file: Option<LeadFile>,
 }
 
 /// The stars of which the store is told every change.
@@ -184,11 +188,15 @@ impl LocalService<Node> for StoreService {
     fn end_turn(&mut self, now: Time, node: &mut Node, answer: &mut dyn FnMut(Token, &ResponseBody)) {
         self.service.follow(node);
         if now.since(self.looked) >= LOOK_EVERY {
+            node.set_wall_clock(Clock.now(), Clock.unix_ms());
             if std::mem::replace(&mut self.looked, now) == Time::ZERO {
                 // Without that time, every jump of the clock is ignored.
                 node.set_earliest_time(program_time_ms().unwrap_or(0));
+                self.lead_file = LeadFile::open(now, node);
             }
-            node.set_wall_clock(Clock.now(), Clock.unix_ms());
+            if let Some(file) = &mut self.lead_file {
+                file.update(now, node);
+            }
             let reached_ms = node.cluster_time(now).reached_ms;
             node.store_mut().set_expiry_time(reached_ms);
             if star_core::planted::is_planted("set-without-time") {

@@ -65,7 +65,8 @@ impl<S: Store> StarNode<S> {
             return waiting.push(write);
         }
         let text = format!(
-            "server {} does not know the cluster's time, because too few servers have sent it theirs. Start the others. Remove them only if its clock is right",
+            "server {} does not know the cluster's time, because too few servers have sent it theirs. Start the others. \
+             Remove them only if its clock is right",
             self.config.name
         );
         effects.reply(write.token, &ResponseBody::error(ErrorCode::NotServing, text), &[]);

@@ -22,6 +22,9 @@ use crate::{
 /// Clocks that differ by no more than this agree. A smaller step of a clock is no jump.
 const SKEW_MAX_MS: u64 = 5000;
 
+/// A clock that is further ahead of the agreed time is certainly wrong. Delayed reports can explain less.
+const LEAD_MIN_MS: u64 = 60_000;
+
 /// With fewer voters, the clocks of all servers count.
 const VOTERS_MIN: usize = 3;
 
@@ -37,6 +40,11 @@ impl Reading {
     pub(super) fn at(self, now: Time) -> u64 {
         self.unix_ms.saturating_add(now.0.saturating_sub(self.taken_at.0) / 1_000_000)
     }
+}
+
+/// Returns whether the known clocks disagree, or are too few.
+fn is_uncertain(time: ClusterTime) -> bool {
+    time.now_ms.saturating_sub(time.reached_ms) > SKEW_MAX_MS
 }
 
 /// The machines whose clocks count.
@@ -58,8 +66,10 @@ pub(crate) struct WallClock {
     earliest_ms: u64,
     /// The last report of each peer. It counts on while that peer is down.
     peers: BTreeMap<ServerId, Reading>,
-    /// The latest time from a peer that knows all clocks, and when it arrived. It stands in for the reports that this server has missed.
-    relayed: Option<(ClusterTime, Time)>,
+    /// The latest `reached_ms` of a peer that knows all clocks. It stands in for the reports that this server has missed.
+    relayed: Option<Reading>,
+    /// The last time on which a majority of several clocks has agreed, here or at a peer. It dates writes while the known ones disagree.
+    agreed: Option<Reading>,
     electorate: Electorate,
     /// When the first reports of all running peers must have arrived.
     complete_at: Option<Time>,
@@ -84,12 +94,36 @@ impl WallClock {
             self.steady = Some(own);
         }
         self.own = Some(own);
+        let known = self.time_by_reports(own.taken_at, config);
+        if self.electorate.size > 1 && known.reached_ms > 0 && !is_uncertain(known) {
+            self.agreed = Some(Reading { unix_ms: known.now_ms, ..own });
+        }
+        self.keep_agreed_time(own.taken_at);
+    }
+
+    /// Has a single server continue the time of the former servers, for as long as its own clock is far ahead of that.
+    fn keep_agreed_time(&mut self, now: Time) {
+        if self.electorate.size == 1 {
+            let is_ahead = self.lead_ms(now).is_some();
+            self.agreed = self.agreed.filter(|agreed| is_ahead && agreed.at(now) >= self.earliest_ms);
+            self.steady = self.agreed.or(self.steady);
+        }
+    }
+
+    /// Returns by how much the own clock is ahead of the agreed time, if it is certainly wrong.
+    fn lead_ms(&self, now: Time) -> Option<u64> {
+        self.own?.at(now).checked_sub(self.agreed?.at(now)).filter(|lead_ms| *lead_ms > LEAD_MIN_MS)
     }
 
     pub(crate) fn record(&mut self, now: Time, from: ServerId, unix_ms: u64, complete: Option<(u16, ClusterTime)>) {
         self.peers.insert(from, Reading { unix_ms, taken_at: now });
-        if let Some((_, time)) = complete.filter(|(clocks, _)| usize::from(*clocks) == self.electorate.size) {
-            self.relayed = Some((time, now));
+        let Some((clocks, time)) = complete else { return };
+        if clocks > 0 && usize::from(clocks) == self.electorate.size {
+            self.relayed = Some(Reading { unix_ms: time.reached_ms, taken_at: now });
+        }
+        // The later one counts, because the monotonic clock of a paused machine may have stopped.
+        if self.agreed.is_none_or(|agreed| agreed.at(now) < time.now_ms) {
+            self.agreed = Some(Reading { unix_ms: time.now_ms, taken_at: now });
         }
     }
 
@@ -116,14 +150,16 @@ impl WallClock {
         }
         self.electorate = Electorate { size, includes_own: !own.is_empty(), peers };
         self.complete_at.get_or_insert(now + WAIT_MAX);
+        self.keep_agreed_time(now);
     }
 
-    /// Treats the own clock as having jumped if it is ahead of most known clocks, also of removed servers. It is about to count alone.
+    /// Treats the own clock as having jumped if it is ahead of the agreed time, or else of most known clocks. It is about to count alone.
     fn keep_majority_time(&mut self, now: Time) {
         let mut times: Vec<u64> = self.peers.values().chain(&self.steady).map(|reading| reading.at(now)).collect();
         times.sort_unstable_by(|one, other| other.cmp(one));
         let is_far_behind = |unix_ms: &&u64| unix_ms.saturating_add(SKEW_MAX_MS) < self.own_ms(now);
-        if let Some(&unix_ms) = times.get(times.len() / 2).filter(is_far_behind) {
+        let agreed_ms = self.agreed.map(|agreed| agreed.at(now));
+        if let Some(&unix_ms) = agreed_ms.as_ref().or(times.get(times.len() / 2)).filter(is_far_behind) {
             self.steady = Some(Reading { unix_ms, taken_at: now });
         }
     }
@@ -138,11 +174,17 @@ impl WallClock {
 
     /// Returns the cluster's time.
     pub(crate) fn time(&self, now: Time, config: &NodeConfig) -> ClusterTime {
-        let known = self.time_by_reports(now, config);
-        let is_disputed = known.reached_ms > 0 && known.now_ms.saturating_sub(known.reached_ms) > SKEW_MAX_MS;
-        let Some((relayed, taken_at)) = self.relayed.filter(|_| is_disputed && !self.knows_all()) else { return known };
-        let current = |unix_ms| Reading { unix_ms, taken_at }.at(now).clamp(known.reached_ms, known.now_ms);
-        ClusterTime { now_ms: current(relayed.now_ms), reached_ms: current(relayed.reached_ms) }
+        let mut time = self.time_by_reports(now, config);
+        if !is_uncertain(time) {
+            return time;
+        }
+        if let Some(relayed) = self.relayed.filter(|_| time.reached_ms > 0 && !self.knows_all()) {
+            time.reached_ms = relayed.at(now).clamp(time.reached_ms, time.now_ms);
+        }
+        if let Some(agreed) = self.agreed.filter(|agreed| agreed.at(now).saturating_add(SKEW_MAX_MS) < time.now_ms) {
+            time.now_ms = agreed.at(now).max(time.reached_ms);
+        }
+        time
     }
 
     fn knows_all(&self) -> bool {
@@ -170,7 +212,6 @@ impl WallClock {
 
     /// Returns whether this server has just started, and a report that may still arrive could change the time.
     pub(super) fn expects_reports(&self, now: Time, config: &NodeConfig) -> bool {
-        let is_uncertain = |time: ClusterTime| time.now_ms.saturating_sub(time.reached_ms) > SKEW_MAX_MS;
         self.complete_at.is_none_or(|complete_at| now < complete_at)
             && self.readings().count() < self.electorate.size.max(1)
             && (self.own.is_none() || is_uncertain(self.time(now, config)))
@@ -178,6 +219,18 @@ impl WallClock {
 
     /// Returns a warning if this server's clock has jumped, or is far from those of more than half of its peers.
     pub(crate) fn skew_warning(&self, now: Time) -> Option<String> {
+        if let Some(lead_s) = self.lead_ms(now).map(|lead_ms| (lead_ms + 500) / 1000) {
+            return Some(if self.electorate.size == 1 {
+                format!(
+                    "its clock is {lead_s} s ahead of those of the former servers, which the server ignores: correct the clock. If it \
+                     is right, stop the server, and delete the file clock-ahead in each of its journal directories"
+                )
+            } else {
+                format!(
+                    "its clock is {lead_s} s ahead of those of the other servers: synchronize the clocks, as with NTP"
+                )
+            });
+        }
         let own_ms = self.own?.at(now);
         let ahead_ms = |other: &Reading| own_ms.checked_signed_diff(other.at(now));
         let describe = |ahead_ms: i64, [ahead, behind]: [&str; 2]| {
@@ -209,6 +262,18 @@ impl<S: Store> StarNode<S> {
     /// Sets a time that has certainly passed. A single server follows a jump of its clock only if that was behind this time.
     pub fn set_earliest_time(&mut self, unix_ms: u64) {
         self.shared.wall_clock.earliest_ms = unix_ms;
+    }
+
+    /// Returns by how many milliseconds this server's clock is ahead of the time that most clocks agreed on, if that is over a minute.
+    pub fn clock_lead_ms(&self, now: Time) -> Option<u64> {
+        self.shared.wall_clock.lead_ms(now)
+    }
+
+    /// Restores the result of [`Self::clock_lead_ms`] after a restart. Call it after [`Self::set_wall_clock`], before the next input.
+    pub fn restore_clock_lead(&mut self, now: Time, lead_ms: u64) {
+        let clock = &mut self.shared.wall_clock;
+        clock.agreed.get_or_insert(Reading { unix_ms: clock.own_ms(now).saturating_sub(lead_ms), taken_at: now });
+        clock.keep_agreed_time(now);
     }
 
     /// Returns the cluster's time, as far as this server knows it.
@@ -250,7 +315,7 @@ impl<S: Store> StarNode<S> {
                 continue;
             }
             let clocks = u16::try_from(clock.electorate.size).ok().filter(|_| clock.knows_all());
-            let complete = clocks.map(|clocks| (clocks, clock.time(now, &self.config)));
+            let complete = clock.agreed.map(|_| (clocks.unwrap_or(0), clock.time(now, &self.config)));
             let report = self.replicas[0].message(Body::WallClock { unix_ms: own.at(now), complete });
             // It must count before the shard has a view.
             effects.send(peer.id, &Message { epoch: Epoch(1), ..report });

@@ -18,12 +18,16 @@ const CONTENT_MISSING: &str = "the content of its version of that time is missin
 const REPLACED_NATIVELY: &str = "a native client wrote its object of that time, and has replaced it";
 const SEVERAL_DELETED: &str = "several of its versions from around that time were deleted, or have expired";
 const UNDATED: &str = "a native client wrote it with the time of a file, so the time of the write is unknown";
+const MISDATED: &str = "one of its versions is dated in the future, so the time of that write is unknown";
 const CHANGED_NATIVELY: &str =
     "a native client changed it next, and an earlier native change would have left no record";
 const BEFORE_BUCKET: &str = "the bucket was created later, and has no version that old";
 const UNVERSIONED: &str = "it was written later without versioning, which keeps no earlier object";
 const MAY_HAVE_EXPIRED: &str = "it has no version that old, and a lifecycle rule may have removed one";
 const TOO_OLD: &str = "it has no version that old, and deleted keys are not remembered for so long";
+
+/// An entry that is dated further in the future has come from a wrong clock.
+const AHEAD_MS_MAX: u64 = 60_000;
 
 /// What a rollback must do with a key.
 #[derive(Debug)]
@@ -64,6 +68,8 @@ struct Neighbors {
     next: Option<Entry>,
     /// Whether `current` may be later in spite of its time.
     is_undated: bool,
+    /// Whether an entry above `current` may be earlier in spite of its time.
+    is_misdated: bool,
 }
 
 /// Returns whether a native client made this change. Such entries have derived ids and entity tags.
@@ -96,6 +102,7 @@ async fn neighbors(history: &History<'_>, time_ms: u64) -> Result<Neighbors> {
             if earliest_ms <= time_ms {
                 return Ok(Neighbors { is_undated: earliest_ms != entry.time_ms(), current: Some(entry), ..found });
             }
+            found.is_misdated |= earliest_ms > history.time.now_ms + AHEAD_MS_MAX;
             found.next = Some(entry);
         }
         if is_last {
@@ -145,7 +152,7 @@ impl Store {
     /// Decides what returns a key to its state at `time_ms`. It changes no version.
     pub(crate) async fn plan_rollback(&self, bucket: &Bucket, name: &Name, time_ms: u64) -> Result<RollbackPlan> {
         let history = self.history(name).await?;
-        let Neighbors { current, next, is_undated } = neighbors(&history, time_ms).await?;
+        let Neighbors { current, next, is_undated, is_misdated } = neighbors(&history, time_ms).await?;
         // Read last, because a removal is recorded before its entry disappears.
         let (_, mut removals) = self.removals(name).await?;
         if is_planted("rollback-ignores-removals") {
@@ -160,6 +167,7 @@ impl Store {
         let has_object = history.object.is_some();
         let absent = if has_object { Step::Delete } else { Step::Keep };
         let step = match (removed, &current) {
+            _ if is_misdated => Step::Unknown(MISDATED),
             (Some(Removed::Version), _) => Step::Lost(DELETED),
             (Some(Removed::Several), _) => Step::Unknown(SEVERAL_DELETED),
             // A lifecycle scan had seen a native object by then.
