@@ -75,7 +75,7 @@ def cron_jobs(values: str) -> dict[str, Any]:
     return {name.split("/")[1]: one["spec"] for name, one in render(values).items() if one["kind"] == "CronJob"}
 
 
-def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> None:
+def test_backup_jobs_are_optional_and_only_those_that_ask_the_cluster_have_the_key_folder() -> None:
     assert not cron_jobs("servers=3")
     without_prune = cron_jobs(f"{BACKUP},backup.url=http://host/bucket,backup.prune.enabled=false")
     assert set(without_prune) == {"star-init", "star-backup", "star-verify"}
@@ -94,7 +94,7 @@ def test_backup_jobs_are_optional_and_only_the_backup_has_the_key_folder() -> No
         for container in containers:
             mounts = {mount["name"] for mount in container["volumeMounts"]}
             assert {"tmp", "repository"} <= mounts <= {volume["name"] for volume in pod["volumes"]}
-            assert ("keys" in mounts) == (container["args"] == ["backup"] or "verify" in container["args"])
+            assert ("keys" in mounts) == ("init" not in container["args"])
     assert commands == {
         "star-init": ["repo init"],
         "star-backup": ["backup", "repo verify --quick"],

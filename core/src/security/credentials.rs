@@ -117,6 +117,15 @@ impl Credentials {
         })
     }
 
+    /// Returns the id of the client key; `None` without a key file.
+    pub fn key_id(&self) -> Result<Option<String>, KeyError> {
+        Ok(match &self.source {
+            Source::File(path) => Some(KeyFile::read(path)?.id),
+            Source::Key(key) => Some(key.id.clone()),
+            _ => None,
+        })
+    }
+
     /// Returns whether a new connection would present a key or a certificate.
     pub fn is_present(&self) -> bool {
         matches!(self.setup(), Ok(Some(_)))

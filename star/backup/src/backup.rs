@@ -104,6 +104,15 @@ pub async fn write<W: Write + Send + 'static>(
     copier.finish().await
 }
 
+/// Reads all objects of some shards, and stores none. The result shows whether any is damaged.
+pub async fn read_back(client: &StarClient, state: &ClusterState, shards: Vec<StarId>) -> Result<Summary, Error> {
+    let mut ignore = |_: Event<'_>| {};
+    let mut copier = Copier::new(client, Sink::new(std::io::sink(), "nothing", &state.cluster, false)?, &mut ignore);
+    copier.star_count = Some(state.stars.len() as u16);
+    copy_all(client, &Options::default(), Some(shards), state, &mut copier).await?;
+    Ok(copier.summary)
+}
+
 /// Copies the selected objects of `stars`, or of all stars. `before` is the cluster's state at the start.
 async fn copy_all<W: Write + Send + 'static>(
     client: &StarClient,

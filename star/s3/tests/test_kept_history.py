@@ -102,6 +102,62 @@ def test_a_prune_keeps_the_shared_packs_of_a_run_without_records(site: Gateway, 
     site.star("repo", "verify")
 
 
+@pytest.mark.parametrize("evidence", ["later run", "cluster", "cluster before the next run"])
+def test_a_prune_keeps_a_run_of_which_only_the_first_file_is_left(site: Gateway, tmp_path: Path, evidence: str) -> None:
+    site.star("repo", "init")
+    site.native().set_many({f"kept/{number}": b"v" for number in range(20)})
+    if evidence != "later run":
+        back_up(site)
+    site.star("put", "deleted", "old")
+    lost = back_up(site)
+    site.star("delete", "deleted")
+    if evidence == "later run":
+        back_up(site)
+    for pattern in (f"runs/{lost}.end.*", f"finished/{lost}"):
+        move(pattern, tmp_path / "repo", tmp_path / "lost")
+    if evidence == "cluster before the next run":
+        back_up(site)
+    fails(site, f"both records of run {lost}", "repo", "prune", "--keep-last=7")
+    move("*/*", tmp_path / "lost", tmp_path / "repo")
+    site.star("restore", "--run", lost)
+    assert site.star("get", "deleted") == "old"
+
+
+def test_the_runs_of_two_narrow_keys_do_not_displace_each_other(site: Gateway) -> None:
+    def back_up_as(name: str) -> str:
+        wait_until(lambda: attempt(site, "get", f"{name}/k", "--key-file", f"{name}.key").returncode == 0)
+        return str(json.loads(site.star("backup", "--json", "--key-file", f"{name}.key"))["run"])
+
+    site.star("repo", "init")
+    for name in ("shop", "pay"):
+        site.star("put", f"{name}/k", "v")
+        site.star("keys", "add", name, "--read", f"{name}/")
+    runs = [back_up_as(name) for name in ("shop", "pay", "pay")]
+    assert json.loads(site.star("repo", "prune", "--keep-last=1", "--json"))["removed"] == [runs[1]]
+    fails(site, "another client key", "restore")
+
+
+def test_a_restore_stops_and_a_verification_warns_without_the_record_of_the_cluster(site: Gateway) -> None:
+    site.star("repo", "init")
+    site.star("put", "app/k", "v")
+    back_up(site)
+    site.star("keys", "add", "app", "--write", "app/")
+    wait_until(lambda: attempt(site, "get", "app/k", "--key-file", "app.key").returncode == 0)
+    fails(site, "a restore needs an admin key", "restore", "--dry-run", "--key-file", "app.key")
+    for words in (["verify"], ["prune"], ["verify", "--repo", "absent"]):
+        done = attempt(site, "repo", *words, "--key-file", "app.key")
+        assert "record is unavailable" in done.stderr and done.returncode == int("absent" in words), done
+
+
+def test_a_large_file_of_zeros_is_not_searched_in_silence(site: Gateway, tmp_path: Path) -> None:
+    with (tmp_path / "zeros").open("wb") as file:
+        file.truncate(17 << 20)
+        fails(site, "neither starts nor ends like a backup", "restore", "zeros")
+        file.truncate(1 << 40)
+        fails(site, "is not a Star backup", "backup", "zeros")
+    (tmp_path / "zeros").unlink()
+
+
 def test_the_status_and_a_restore_know_that_the_last_run_is_damaged_or_gone(site: Gateway, tmp_path: Path) -> None:
     def verify(problem: str | None) -> None:
         assert attempt(site, "repo", "verify", "--quick").returncode == int(problem is not None)

@@ -70,12 +70,12 @@ spec:
             - name: repo
               args: {{ toJson $spec.args }}
               {{- include "star.backupContainer" $ | nindent 14 }}
-              {{- if has "verify" $spec.args }}
-                {{- /* It records damage in the cluster, for the status and the alerts. */}}
+              {{- if ne $job "init" }}
+                {{- /* A verification records damage in the cluster, and a prune asks it for the time. */}}
                 {{- include "star.mounts" $ | nindent 16 }}
               {{- end }}
           volumes:
-            {{- if has "verify" $spec.args }}
+            {{- if ne $job "init" }}
             {{- include "star.volumes" $ | nindent 12 }}
             {{- end }}
             - {name: tmp, emptyDir: {}}

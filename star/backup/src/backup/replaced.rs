@@ -46,7 +46,7 @@ pub struct Replaced {
 impl Replaced {
     /// Reads a whole file. Fails unless it is a backup whose objects a new one with these `options` would have too, or deletes have removed.
     pub async fn check(client: &StarClient, options: &Options, file: &File, name: &str) -> Result<Self, Loss> {
-        let mut reader = Reader::new(file, name)?;
+        let mut reader = Reader::without_search(file, name)?;
         let cluster = Origin::hash_of(&cluster_state::current(client, options.timeout).await?.cluster);
         // The backup itself reports any other error.
         let is_narrow = client.list(SYSTEM_PREFIX, None, 1).await.is_err_and(|it| it.has_code(ErrorCode::Forbidden));

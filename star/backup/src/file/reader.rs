@@ -44,6 +44,15 @@ enum Format<'a> {
 impl<'a> Reader<'a> {
     /// Opens a backup. `name` is the file's name in errors.
     pub fn new(input: &'a dyn Input, name: &'a str) -> Result<Self, Error> {
+        Self::open(input, name, true)
+    }
+
+    /// Opens a backup, but fails at once with [`Error::NotABackup`] if neither its start nor its end is that of one.
+    pub fn without_search(input: &'a dyn Input, name: &'a str) -> Result<Self, Error> {
+        Self::open(input, name, false)
+    }
+
+    fn open(input: &'a dyn Input, name: &'a str, searches: bool) -> Result<Self, Error> {
         let mut window = Window::new(NamedInput { input, name })?;
         let magic = window.exactly(0, MAGIC.len())?.unwrap_or_default().to_vec();
         // Frames decide before the magic does: one flipped bit turns its 3 into a 1 or a 2.
@@ -56,7 +65,9 @@ impl<'a> Reader<'a> {
             if has_old_magic(&magic) {
                 return Ok(Self(Format::Old(Box::new(OldReader::new(window)?))));
             }
-            file_id = search_file_id(&mut window)?;
+            if searches || magic.starts_with(&MAGIC[..7]) {
+                file_id = search_file_id(&mut window)?;
+            }
         }
         let name = name.to_owned();
         match file_id {

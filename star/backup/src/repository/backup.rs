@@ -38,13 +38,15 @@ pub struct BackupOptions {
     pub prefix: String,
     /// Fails with [`RepositoryError::NoMatch`] if the prefix selects nothing, or if the client key may not read S3 records.
     pub needs_match: bool,
+    /// The id of the client key. Runs of different keys that may read only a part never displace each other.
+    pub key_id: Option<String>,
     /// Bytes to save beside the objects.
     pub site: Option<Vec<u8>>,
     /// How long the cluster may fail without a break. After that, stars that cannot be listed are left out, and a read ends the run.
     pub stall_max: Duration,
     /// Once this is `true`, the run writes a checkpoint, and fails with [`RepositoryError::Interrupted`].
     pub stop: Arc<AtomicBool>,
-    /// The run's time, in milliseconds since 1970. The default is now.
+    /// The run's time, in milliseconds since 1970. The default is the cluster's time.
     pub started_ms: Option<u64>,
     /// The most bytes of values that a kill can cost. It also costs at most a minute.
     pub checkpoint_bytes: u64,
@@ -55,6 +57,7 @@ impl Default for BackupOptions {
         Self {
             prefix: String::new(),
             needs_match: false,
+            key_id: None,
             site: None,
             stall_max: Duration::from_secs(15 * 60),
             stop: Arc::default(),
@@ -97,9 +100,9 @@ impl Repository {
         let mut runs = 0;
         loop {
             runs += 1;
-            let state = cluster.first_state(options, on_event)?;
+            let (state, now_ms) = cluster.first_state(options, on_event)?;
             let header = Header {
-                started_ms: options.started_ms.unwrap_or_else(|| Clock.unix_ms()),
+                started_ms: options.started_ms.unwrap_or(now_ms),
                 cluster: state.cluster.clone(),
                 prefix: options.prefix.clone(),
                 process: process::current(),
@@ -123,7 +126,13 @@ impl Repository {
                 Ok(Some(record))
             });
             match copied {
-                Ok(Some(record)) => return self.finish(id, &record).map(|()| (id, record)),
+                Ok(Some(record)) => {
+                    if let Some(key_id) = options.key_id.as_ref().filter(|_| record.totals.lacks_records) {
+                        let digest = u128::from_le_bytes(self.cipher.digest(key_id.as_bytes())) as u32;
+                        self.storage.put(&RunFile::Key(digest).name(id), Bytes::new())?;
+                    }
+                    return self.finish(id, &record).map(|()| (id, record));
+                }
                 Ok(None) => session.abandon()?,
                 // The next run knows of the damage from its start.
                 Err(RepositoryError::Lost(_)) if runs < RUNS_MAX => session.abandon()?,
@@ -138,6 +147,7 @@ impl Repository {
 
     /// Stores all blobs of a run, and returns its record.
     fn copy(&self, cluster: &Cluster, session: &mut Session<'_>, header: Header) -> Result<RunRecord> {
+        let began = Clock.now();
         // Only what is listed after the run's first file is safe from a prune.
         let mut listing = self.list_runs()?;
         listing.remove(&session.id);
@@ -173,7 +183,7 @@ impl Repository {
         record.segments = segments;
         record.totals = session.totals();
         record.site.clone_from(&session.options.site);
-        record.ended_ms = Clock.unix_ms();
+        record.ended_ms = header.started_ms + Clock.now().since(began).as_millis() as u64;
         Ok(record)
     }
 

@@ -71,6 +71,8 @@ pub(super) enum RunFile {
     Checkpoint(u32),
     /// One of the two copies of its record.
     End(u32),
+    /// An empty file, if its client key may read only a part of the cluster. The number is a digest of the key's id.
+    Key(u32),
     /// An empty file. The run must not report success.
     Cancel,
 }
@@ -81,6 +83,7 @@ impl RunFile {
             Self::Begin => format!("{RUNS}{run}.begin"),
             Self::Checkpoint(number) => format!("{RUNS}{run}.checkpoint.{number}"),
             Self::End(copy) => format!("{RUNS}{run}.end.{copy}"),
+            Self::Key(digest) => format!("{RUNS}{run}.key.{digest}"),
             Self::Cancel => format!("{RUNS}{run}.cancel"),
         }
     }
@@ -91,6 +94,7 @@ impl RunFile {
             ("begin", _) => Self::Begin,
             ("checkpoint", number) => Self::Checkpoint(number.parse().ok()?),
             ("end", copy) => Self::End(copy.parse().ok()?),
+            ("key", digest) => Self::Key(digest.parse().ok()?),
             _ => Self::Cancel,
         };
         Some((RunId::parse(run)?, file)).filter(|(run, file)| file.name(*run) == name)

@@ -35,6 +35,10 @@ pub struct PruneOptions {
     pub abandoned_after: Duration,
     /// Returns whether a run has all that a new cluster needs beside the objects. No other run displaces such a one.
     pub has_whole_site: fn(&RunRecord) -> bool,
+    /// The runs that the cluster has recorded as finished. None of them is removed as an interrupted one.
+    pub recorded: Vec<RunId>,
+    /// The time that the cluster has reached. Runs that are dated later stay, and displace no other.
+    pub cluster_ms: Option<u64>,
 }
 
 impl Default for PruneOptions {
@@ -45,6 +49,8 @@ impl Default for PruneOptions {
             dry_run: false,
             abandoned_after: ABANDONED_AFTER,
             has_whole_site: |record| record.site.is_some(),
+            recorded: Vec::new(),
+            cluster_ms: None,
         }
     }
 }
@@ -133,14 +139,18 @@ impl Repository {
             }
         }
         let candidates = runs.iter().filter(|run| !named.contains(&run.id));
-        let Selection { selected, misdated } =
-            options.retention.select(candidates, options.has_whole_site, Clock.unix_ms());
+        let now_ms = Clock.unix_ms().min(options.cluster_ms.unwrap_or(u64::MAX));
+        let Selection { selected, misdated } = options.retention.select(candidates, options.has_whole_site, now_ms);
         if selected.is_empty() && runs.iter().any(|run| run.record.is_some()) {
             return Err(RepositoryError::LastRun);
         }
         // The records may only be missing, as in an unfinished copy of the repository.
         if selected.is_empty() && named.is_empty() && !inventory.files.is_empty() {
             return Err(RepositoryError::RunsMissing(self.location()));
+        }
+        let is_lost = |run: &&RunId| !named.contains(run) && listing.get(run).is_some_and(RunFiles::lacks_outcome);
+        if let Some(run) = options.recorded.iter().find(is_lost) {
+            return Err(RepositoryError::RunDamaged(*run));
         }
         let is_useless = |run: &Run| {
             let has_its_keys = |later: &Run| {
@@ -151,7 +161,7 @@ impl Repository {
             };
             let files = &listing[&run.id];
             is_long_unused(files, listing)
-                || !files.files.iter().any(|file| matches!(file, RunFile::Checkpoint(_)))
+                || !files.has_checkpoint()
                 || runs.iter().any(|later| later.id > run.id && later.record.is_some() && has_its_keys(later))
         };
         let (kept, removed) = runs.iter().cloned().partition(|run| match run.state {
@@ -187,7 +197,7 @@ impl Repository {
                 files
                     .files
                     .iter()
-                    .filter(|file| matches!(file, RunFile::Begin | RunFile::End(_)))
+                    .filter(|file| matches!(file, RunFile::Begin | RunFile::End(_) | RunFile::Key(_)))
                     .try_for_each(delete)?;
             } else if files.files == [RunFile::Cancel] && is_long_unused(files, listing) {
                 // A cancelled run may have written its marker after its removal.

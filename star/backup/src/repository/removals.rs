@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Repository, Result, RunId, migrate,
+    Repository, RepositoryError, Result, RunId,
+    format::Segment,
+    migrate,
     names::{FINISHED, HAS_TOMBSTONES},
     packs::Inventory,
     runs::{Listing, RunFiles},
@@ -27,6 +29,31 @@ impl Repository {
         self.has_file(&run.tombstone())
     }
 
+    /// Makes a run unreadable instead of interrupted, if it has lost its records and its marker. The caller knows that it has finished.
+    pub fn confirm_finished(&self, run: RunId) -> Result<()> {
+        if self.files_of_run(run)?.lacks_outcome() {
+            self.storage.put(&run.marker(), Bytes::new())?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a later run shares blobs with `run` that only its record can have named. A checkpoint names only values.
+    fn was_parent(&self, run: RunId, listing: &Listing) -> Result<bool> {
+        for (later, _) in listing.range(run..).filter(|(_, files)| files.has_ended()) {
+            let record = match self.read_record(*later) {
+                Ok(Some(record)) => record,
+                Ok(None) | Err(RepositoryError::Removed(_)) => continue,
+                Err(error) => return Err(error),
+            };
+            if record.segments.iter().flat_map(Segment::blobs).any(|blob| blob.pack.run == run)
+                || !listing[&run].has_checkpoint() && record.packs.iter().any(|(pack, ..)| pack.run == run)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(super) fn has_file(&self, name: &str) -> Result<bool> {
         Ok(self.storage.list_all(name)?.iter().any(|file| file.name == name))
     }
@@ -35,6 +62,13 @@ impl Repository {
         let mut listing = self.list_runs()?;
         let inventory = Inventory::read(self)?;
         let mut writers: BTreeSet<RunId> = inventory.files.iter().map(|file| file.name.id.run).collect();
+        for run in &writers {
+            let Some(files) = listing.get(run).filter(|files| files.lacks_outcome()).cloned() else { continue };
+            // It may have written further files since the listing.
+            if self.was_parent(*run, &listing)? && self.files_of_run(*run)? == files {
+                listing.insert(*run, RunFiles { is_lost: true, ..files });
+            }
+        }
         writers.retain(|run| !listing.get(run).is_some_and(|files| files.has_ended() || files.is_resumable()));
         let mut unrecorded = BTreeSet::new();
         if !writers.is_empty() {

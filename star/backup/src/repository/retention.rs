@@ -76,7 +76,7 @@ fn month(time_ms: u64) -> u64 {
 }
 
 impl Retention {
-    /// Returns the finished runs that stay. Runs of different clusters, prefixes or rights never displace each other.
+    /// Returns the finished runs that stay. Runs of different clusters, prefixes or narrow client keys never displace each other.
     pub(super) fn select<'a>(
         self,
         runs: impl Iterator<Item = &'a Run>,
@@ -92,7 +92,7 @@ impl Retention {
                 (true, false) => Quality::AllObjects,
                 (true, true) => Quality::WholeSite,
             };
-            let group = (&record.header.cluster, &record.header.prefix, record.totals.lacks_records);
+            let group = (&record.header.cluster, &record.header.prefix, record.totals.lacks_records, run.key);
             groups.entry(group).or_default().push((run.id, record.header.started_ms, quality));
         }
         let mut misdated = BTreeSet::new();

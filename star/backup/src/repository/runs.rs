@@ -41,6 +41,19 @@ impl RunFiles {
         self.is_lost || END_FILES.into_iter().any(|file| self.has(file))
     }
 
+    pub(super) fn has_checkpoint(&self) -> bool {
+        self.files.iter().any(|file| matches!(file, RunFile::Checkpoint(_)))
+    }
+
+    fn key(&self) -> Option<u32> {
+        self.files.iter().find_map(|file| if let RunFile::Key(digest) = file { Some(*digest) } else { None })
+    }
+
+    /// Returns whether it has begun, and no file shows how it has ended. It runs, was killed, or has lost those files.
+    pub(super) fn lacks_outcome(&self) -> bool {
+        self.has(RunFile::Begin) && !self.has_outcome()
+    }
+
     fn has_outcome(&self) -> bool {
         self.has_ended() || self.has(RunFile::Cancel)
     }
@@ -88,6 +101,8 @@ pub struct Run {
     pub header: Option<Header>,
     /// Its result, if it can be restored. From [`Repository::runs`], it lacks the manifest.
     pub record: Option<RunRecord>,
+    /// See [`RunFile::Key`].
+    pub(super) key: Option<u32>,
 }
 
 impl Repository {
@@ -108,7 +123,7 @@ impl Repository {
         }
         let mut latest = None::<(RunId, RunRecord)>;
         let mut has_others = false;
-        for (id, _) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
+        for (id, files) in listing.iter().rev().filter(|(_, files)| files.has_ended() && !files.is_cancelled()) {
             let unclear = |reason: String| Err(RepositoryError::UnclearRun(reason));
             let record = match self.read_record(*id) {
                 Ok(Some(record)) => record,
@@ -130,6 +145,13 @@ impl Repository {
                 }
                 Some((later_id, later)) if later.totals.lacks_records && !record.totals.lacks_records => {
                     return unclear(format!("the latest run, {later_id}, has no buckets or versions, unlike run {id}"));
+                }
+                Some((later_id, _))
+                    if listing[later_id].key().zip(files.key()).is_some_and(|keys| keys.0 != keys.1) =>
+                {
+                    return unclear(format!(
+                        "the latest run, {later_id}, was made with another client key than run {id}"
+                    ));
                 }
                 Some(_) => {}
             }
@@ -221,6 +243,7 @@ impl Repository {
         inventory: &Inventory,
         abandoned_after: Duration,
     ) -> Result<Run> {
+        let key = files.key();
         if !files.has_ended() {
             let header: Option<Header> = self.read_run_file(id, RunFile::Begin)?;
             let is_running = is_running(files, header.as_ref(), abandoned_after);
@@ -229,10 +252,11 @@ impl Repository {
                 state: if is_running { RunState::Running } else { RunState::Interrupted },
                 header,
                 record: None,
+                key,
             });
         }
         let Some(mut record) = self.read_record(id)? else {
-            return Ok(Run { id, state: RunState::Unreadable, header: None, record: None });
+            return Ok(Run { id, state: RunState::Unreadable, header: None, record: None, key });
         };
         let state = if !record.packs.iter().all(|(pack, ..)| inventory.is_intact(*pack)) {
             RunState::Damaged
@@ -243,7 +267,7 @@ impl Repository {
         };
         record.segments = Vec::new();
         record.packs = Vec::new();
-        Ok(Run { id, state, header: Some(record.header.clone()), record: Some(record) })
+        Ok(Run { id, state, header: Some(record.header.clone()), record: Some(record), key })
     }
 
     /// Returns `None` if no copy is intact, and fails if a prune has removed the run.

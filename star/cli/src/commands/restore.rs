@@ -149,7 +149,16 @@ pub(crate) fn run(global: &GlobalArgs, args: &RestoreArgs) -> CliResult {
 
 fn from_file(global: &GlobalArgs, args: &RestoreArgs, path: &Path, options: &Options) -> CliResult {
     let (file, name) = open(path)?;
-    let progress = value::progress(file.metadata().map_or(0, |found| found.len()), "checking");
+    let size = file.metadata().map_or(0, |found| found.len());
+    if size > SPOOL_PROBE_BYTES
+        && let Err(star_backup::Error::NotABackup { .. }) = star_backup::file::Reader::without_search(&file, &name)
+    {
+        output::note(format!(
+            "{name} neither starts nor ends like a backup: searching its {} for parts of one",
+            output::bytes(size)
+        ));
+    }
+    let progress = value::progress(size, "checking");
     let on_progress = |position| progress.set_position(position);
     let mut flaws = FlawList::default();
     let mut on_flaw = |flaw: Flaw| {
@@ -226,7 +235,10 @@ fn require_match(options: &Options, has_matches: bool, name: &str) -> Result<(),
     }
     let error =
         CliError::new(format!("no intact key in {name} starts with {:?}, so nothing was restored", options.prefix));
-    Err(error.hint("check --bucket or --prefix. Without them, --dry-run lists all that would be restored. In a repository, --run selects an earlier run"))
+    Err(error.hint(
+        "check --bucket or --prefix. Without them, --dry-run lists all that would be restored. In a repository, --run selects an \
+         earlier run",
+    ))
 }
 
 /// Fails if the restore would publish objects that were private.

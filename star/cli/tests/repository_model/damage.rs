@@ -35,7 +35,7 @@ pub(super) struct DamagedPack {
 pub(super) struct Damage {
     pub(super) files: BTreeSet<String>,
     /// Those of the files that were deleted.
-    deleted: BTreeSet<String>,
+    pub(super) deleted: BTreeSet<String>,
     pub(super) packs: Vec<DamagedPack>,
     /// The last step that has damaged a file.
     pub(super) last_at: u64,

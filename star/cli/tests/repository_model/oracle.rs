@@ -72,10 +72,11 @@ impl World<'_> {
         !self.damage.files.is_empty()
     }
 
-    /// An unfinished run that has lost its first file looks like one that has lost its record.
+    /// An unfinished run that has lost its first file looks like one that has lost its record. So does a resumed one without checkpoints.
     fn may_be_unreadable(&self, run: &str) -> bool {
         self.damage.of_record(run) > 0
             || !self.runs[run].has_succeeded && self.damage.files.contains(&format!("runs/{run}.begin"))
+            || !self.runs[run].has_succeeded && self.damage.deleted.contains(&format!("runs/{run}.checkpoint.1"))
     }
 
     /// Returns whether a run was cancelled before it could report success. A prune may have removed any of its values.

@@ -13,6 +13,8 @@ use crate::{
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A clock that is this close to the cluster's time is more exact than a server's response.
+const SKEW_MS_MAX: u64 = 2000;
 
 pub(super) struct Cluster {
     pub(super) client: StarClient,
@@ -78,16 +80,23 @@ impl Cluster {
         self.retry(session, async || self.read_state().await)
     }
 
-    /// Like [`Self::state`], before a run has begun.
+    /// Returns the cluster's state and the time of a new run. That is this machine's, unless the cluster's time refutes it.
     pub(super) fn first_state(
         &self,
         options: &BackupOptions,
         on_event: &mut dyn FnMut(BackupEvent<'_>),
-    ) -> Result<ClusterState> {
+    ) -> Result<(ClusterState, u64)> {
+        let read = async || {
+            let state = self.read_state().await?;
+            let time = self.client.time().await?;
+            let own_ms = Clock.unix_ms();
+            let bounded_ms = own_ms.max(time.reached_ms).min(time.now_ms);
+            Ok((state, if own_ms.abs_diff(bounded_ms) <= SKEW_MS_MAX { own_ms } else { bounded_ms }))
+        };
         let mut stall = Stall::default();
         while !options.stop.load(Relaxed) {
-            match self.call(self.read_state()) {
-                Ok(state) => return Ok(state),
+            match self.call(read()) {
+                Ok(found) => return Ok(found),
                 Err(error) => self.pause(error, &mut stall, on_event)?,
             }
         }

@@ -20,7 +20,7 @@ use super::{
     connect::{Wait, waiting_message},
     list::add_totals,
     progress::Progress,
-    site,
+    recorded, site,
 };
 use crate::{
     args::GlobalArgs,
@@ -74,6 +74,7 @@ async fn back_up(global: &GlobalArgs, args: &BackupArgs, repository: &Repository
     }
     let mut wait = Wait::new(args.wait);
     let client = interrupt.guard(wait.connect(global, &args.connect)).await?;
+    options.key_id = client.credentials().key_id()?;
     warn_if_inside_cluster(&client, args).await;
     let mut site_error = None;
     if options.prefix.is_empty() {
@@ -151,6 +152,9 @@ async fn record_in_cluster(client: &StarClient, repository: &Repository, finishe
         return output::note(
             "warning: `star status` will not show this backup, because earlier runs have the client keys",
         );
+    }
+    if let Err(error) = recorded::confirm_finished(client, repository).await {
+        recorded::warn("the previous run is not checked", &error);
     }
     let location = repository.location();
     let run = finished.id.to_string();

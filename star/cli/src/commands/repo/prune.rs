@@ -19,9 +19,11 @@ Examples:
   star repo prune --remove 12                      remove run 12
   star repo prune                                  keep all finished runs, and free only unused data
 A run stays if any --keep flag selects it. Only periods with a run count. They are in UTC, and weeks start on Monday.
-A run with an impossible date stays, and is not counted. For two days after an unusual gap, the runs after it displace none before it.
+A run with an impossible date, by this machine's clock or by the cluster's, stays and is not counted.
+For two days after an unusual gap, the runs after it displace none before it.
 A prune refuses to run while the records of a run are missing, unless --remove names that run.
-Each cluster and each selection is counted separately. An incomplete, damaged or empty run never displaces a complete one.
+Each cluster, selection and narrow client key is counted separately.
+An incomplete, damaged or empty run never displaces a complete one.
 Nor does a run without the client keys displace one that has them.
 A prune may be killed, or run twice at once. It refuses to run beside a backup.
 Exit code 1: the prune failed, or the kept runs need files that are missing or known to be damaged.";
@@ -69,8 +71,9 @@ impl PruneArgs {
 }
 
 pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> CliResult {
-    let options = args.options()?;
+    let mut options = args.options()?;
     let repository = place.open()?;
+    recorded::add_to_prune(global, &repository.location(), &mut options);
     let progress = Progress::new("reading the runs");
     let mut on_progress = |done: u64, total: u64| {
         progress.update(|| format!("checked {} of {}", output::count(done), counted(total, "pack")));
@@ -81,7 +84,8 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     note_earlier_clusters(&pruned.kept);
     for run in &pruned.misdated {
         output::note(format!(
-            "warning: run {run} stays, because it is dated in the future, or before an earlier run. Check the clocks. --remove {run} removes it"
+            "warning: run {run} stays, because it is dated in the future, or before an earlier run. Check the clocks. \
+             --remove {run} removes it"
         ));
     }
     // Only then can the prune have changed what is known about the last run.
@@ -100,7 +104,8 @@ pub(super) fn run(global: &GlobalArgs, place: &PlaceArgs, args: &PruneArgs) -> C
     let damaged = pruned.kept.iter().filter(|run| run.state == RunState::Damaged);
     let flags: Vec<String> = damaged.map(|run| format!(" --remove {}", run.id)).collect();
     let hint = format!(
-        "run `star repo verify`: it names the lost objects, or finds the files readable again. Those runs may have the only copies of deleted objects, so restore what you need. Once a later run is complete, give up the others with `star repo prune{}`",
+        "run `star repo verify`: it names the lost objects, or finds the files readable again. Those runs may have the only copies of \
+         deleted objects, so restore what you need. Once a later run is complete, give up the others with `star repo prune{}`",
         flags.concat()
     );
     Ok(error.hint(hint).report(false))

@@ -27,7 +27,7 @@ pub(super) fn run(global: &GlobalArgs, args: &RestoreArgs, options: &Options) ->
     let (id, record) =
         if args.site { choose_site_run(&repository, name) } else { choose_run(&repository, name, &options.prefix) }?;
     if name.is_none() {
-        recorded::check_latest(global, &repository, id, &options.prefix)?;
+        recorded::check_latest(global, &args.connect, &repository, id, &options.prefix)?;
     }
     warn_of_narrow_run(id, &record, &options.prefix);
     let progress = Progress::new("restoring");
