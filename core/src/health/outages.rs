@@ -94,7 +94,9 @@ fn no_majority(cluster: &Cluster<'_>, quorum: &Quorum<'_>) -> Option<Problem> {
         _ => format!("{needed} of {}", list(&missing)),
     };
     let they = plural(missing.len(), "it is", "they are");
-    let action = format!("{verb} {which}; if {they} lost for good, see `star server recover`");
+    let how =
+        if verb == "start" { "" } else { " (a repair is a restart with its control directory intact and writable)" };
+    let action = format!("{verb} {which}{how}; if {they} lost for good, see `star server recover`");
     Some(Problem::new(ProblemKind::NoMajority, &missing, cause, action))
 }
 

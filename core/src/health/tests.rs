@@ -387,7 +387,8 @@ fn an_outage_names_its_cause_and_the_next_step() {
         (
             three().down("b").role("c", "failed").no_lease("*"),
             NoMajority,
-            "the control plane has no majority, as 1 of 3 voters works; start or repair b or c; if they are lost for good, see \
+            "the control plane has no majority, as 1 of 3 voters works; start or repair b or c (a repair is a restart with its \
+             control directory intact and writable); if they are lost for good, see \
              `star server recover`",
         ),
         (only_a, Starting, "the cluster is starting; check that the voters a, b and c run"),

@@ -127,6 +127,36 @@ def test_a_drain_repairs_damage_that_no_read_has_found(star: Deployment) -> None
     await_repair(star, "a")
 
 
+@pytest.mark.parametrize("command", ["remove", "drain"])
+def test_a_stopped_server_is_not_given_up_over_damage_that_no_read_has_found(star: Deployment, command: str) -> None:
+    start_two_copies(star)
+    stop(star, "b")
+    rot(star)
+    assert "last intact copy" in refusal(star, command, "b")
+    start_on_disk(star, "b")
+    await_repair(star, "ab")
+
+
+def test_a_stopped_server_is_removed_once_the_only_other_copy_is_read(star: Deployment) -> None:
+    start_two_copies(star)
+    stop(star, "b")
+    done = star.attempt("server", "remove", "b")
+    assert done.returncode == 0 and b"reading the objects" in done.stderr, done
+
+
+def test_the_status_advises_no_undoing_of_a_removal_while_the_cluster_is_down(star: Deployment) -> None:
+    star.configure("abc", "stars = 2")
+    star.start("abc")
+    await_healthy(star)
+    stop(star, "c")
+    star.run("server", "remove", "c")
+    star.start("c")
+    assert star.servers["c"].wait(TIMEOUT) == 1
+    for name in "ab":
+        stop(star, name)
+    assert "start the servers" in summary(star)
+
+
 @pytest.mark.parametrize(("replicas", "rule"), [(0, "minimum number of copies is 2"), (2, "cluster.replicas is 2")])
 def test_of_two_drains_at_once_only_one_begins(star: Deployment, replicas: int, rule: str) -> None:
     star.configure("abc", f"stars = 2\nreplicas = {replicas}")

@@ -17,7 +17,7 @@ use star_core::{
     storage::StorageStatus,
 };
 
-use super::{LOOK_EVERY, Part, SHOW_EVERY, change, cluster_status, remove::check_not_last_copy, state};
+use super::{LOOK_EVERY, Part, SHOW_EVERY, change, cluster_status, remaining, remove::check_not_last_copy, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult},
@@ -61,6 +61,7 @@ pub(super) async fn run(
             Err(error) => return Err(error),
         };
         let Some(role) = role else {
+            Box::pin(remaining::check_copies(config, &plane, &state, id)).await?;
             if !state.is_witness(id) && state.stars.iter().any(|view| view.serving().count() == 1) {
                 output::note("warning: each object now has only one copy");
             }

@@ -7,6 +7,7 @@ mod drain;
 mod joined_settings;
 mod maintenance;
 pub(super) mod recover;
+mod remaining;
 mod remove;
 
 use std::time::Duration;

@@ -112,6 +112,10 @@ pub(super) fn run(global: &GlobalArgs, config: &Config, args: &RecoverArgs) -> C
              later writes, so run `star store salvage` on its journal before you start it"
         ));
     }
+    if survivors.len() == 1 && known.iter().any(|server| server.name != *name) {
+        let shown = output::time(request.now_ms);
+        super::remaining::warn_of_clock(name, &format!(" It shows {shown}, and counts from the server's start."));
+    }
     if args.dry_run {
         report::print(global, &survivors, &plan, args.lose_objects, None)?;
         return Ok(Exit::Done);

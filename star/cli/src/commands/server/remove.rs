@@ -9,7 +9,7 @@ use star_control::{
 };
 use star_core::{Clock, ServerId, config::Config};
 
-use super::{LOOK_EVERY, SHOW_EVERY, change, cluster_settings, state};
+use super::{LOOK_EVERY, SHOW_EVERY, change, cluster_settings, remaining, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
@@ -64,6 +64,7 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
     let began = Clock.now();
     let mut ttl = Duration::from_millis(config.control.lease_ttl_ms);
     let (mut seen, mut has_waited) = (SeenRenewed::default(), false);
+    let mut is_checked = false;
     loop {
         let leases = plane.leases().await?;
         seen.look(&leases);
@@ -71,6 +72,7 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
         let mut fates = Fates::default();
         // The server's record, unless a refusal is final.
         let mut pending = None;
+        let mut unchecked = None;
         let next = |state: &ClusterState, id| {
             let alive = alive(state, &leases);
             let outcome = removed(state, id, loses);
@@ -84,12 +86,25 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
             if !loses {
                 check_not_last_copy(state, id, &alive)?;
             }
+            if !is_checked {
+                unchecked = Some((state.clone(), id));
+                return Ok(None);
+            }
             let mut after = begun_again(state, after, replicas, &alive);
             after.servers[usize::from(id.0)].is_barred = true;
             fates = Fates::of(state, &after, &alive);
             Ok(Some(after))
         };
-        let Err(error) = change(plane, name, next).await else { return Ok(fates) };
+        let Err(error) = change(plane, name, next).await else {
+            let Some((state, id)) = unchecked else { return Ok(fates) };
+            Box::pin(remaining::check_clock(config, plane, &state, id)).await?;
+            // A drain has the other copies read back itself.
+            if !loses && state.server(id).is_some_and(|server| server.standing != Standing::Draining) {
+                Box::pin(remaining::check_copies(config, plane, &state, id)).await?;
+            }
+            is_checked = true;
+            continue;
+        };
         let Some(server) = pending else { return Err(error) };
         let waited = Clock.now().since(began);
         if waited >= EXIT_WITHIN {

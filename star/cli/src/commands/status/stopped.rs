@@ -11,6 +11,9 @@ use crate::{
     status::ClusterStatus,
 };
 
+/// A part of the error with which a removed server exits.
+const REMOVED: &str = "was removed from the cluster";
+
 /// Returns the servers that do not answer and have recorded an error, each with that error and its next step.
 pub(super) fn failures<'c>(cluster: &'c ClusterStatus, config: &Config) -> Vec<(&'c str, String)> {
     let stopped = cluster.servers.iter().filter(|line| line.own.is_none()).map(|line| line.name.as_str());
@@ -24,8 +27,20 @@ pub(super) fn name_next_steps(health: &mut Assessment, cluster: &ClusterStatus, 
     let failures = failures(cluster, config);
     health.replace_advice(|problem| {
         let is_total = problem.kind == ProblemKind::NoAnswer;
-        let failure = failures.iter().find(|(name, _)| is_total || problem.servers.iter().any(|server| server == name));
-        match failure {
+        let is_concerned = |name: &str| is_total || problem.servers.iter().any(|server| server == name);
+        let (removed, failed): (Vec<_>, Vec<_>) =
+            failures.iter().filter(|(name, _)| is_concerned(name)).partition(|(_, advice)| advice.contains(REMOVED));
+        let stopped = cluster.servers.iter().filter(|line| line.own.is_none()).map(|line| line.name.as_str());
+        let others: Vec<_> =
+            stopped.filter(|name| is_concerned(name) && removed.iter().all(|one| one.0 != *name)).collect();
+        // Undoing a removal needs a running cluster.
+        match failed.first().or(removed.first().filter(|_| others.is_empty())) {
+            None if problem.kind == ProblemKind::NoMajority && !removed.is_empty() => Some(format!(
+                "start {}: {} was removed, so the servers that respond may be outdated. After a permanent loss, see \
+                 `star server recover`",
+                others.join(" and "),
+                removed[0].0
+            )),
             Some((name, advice)) => Some(format!("{name} has exited with an error: {advice}")),
             None => (is_total && problem.servers.is_empty() && is_single_directory(directory)).then(|| {
                 format!("start it with `star s3 --single --data {}`, and your usual flags", path_word(directory))
