@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use star_core::{Clock, Time, store::Store};
+use star_core::{Clock, Time, store::Journal};
 use tracing::warn;
 
 use super::Node;
