@@ -11,5 +11,4 @@ pub mod lists;
 pub mod log;
 mod request_id;
 pub mod requests;
-pub mod result_cache;
 pub mod retransmit;

@@ -3,82 +3,83 @@
 //! The age is each member's own clock, so at its very edge two members may differ, which is why a retry is only safe
 //! within the configured age.
 
-use std::{hash::BuildHasher, time::Duration};
+use std::{collections::VecDeque, hash::BuildHasher, time::Duration};
 
+use hashbrown::HashTable;
 use rustc_hash::FxBuildHasher;
-use star_core::{
-    ids::Seq,
-    replication::result_cache::{CachedResult, ResultCache},
-    time::Time,
-};
+use star_core::{ids::Seq, time::Time};
 
 use crate::message::{DoneText, Outcome};
 
 /// The results of the latest requests with a text.
 #[derive(Debug, Default)]
-pub(super) struct Texts(ResultCache<Timed>);
-
-/// A request, with the time when it came in here.
-#[derive(Debug)]
-struct Timed {
-    since: Time,
-    done: DoneText,
+pub(super) struct Texts {
+    /// The results in seq order, each with the time when it came in here.
+    order: VecDeque<(Time, DoneText)>,
+    /// The number of evicted results. The `n`th result ever added is at `n - evicted` in `order`.
+    evicted: u64,
+    /// Maps a text to its result's `n`.
+    numbers: HashTable<u64>,
 }
 
-impl CachedResult for Timed {
-    type Id = str;
-
-    fn seq(&self) -> Seq {
-        self.done.seq
-    }
-
-    fn id(&self) -> &str {
-        &self.done.request_id
-    }
-
-    fn hash(id: &str) -> Option<u64> {
-        Some(FxBuildHasher.hash_one(id))
-    }
-
-    fn is_same(one: &str, other: &str) -> bool {
-        one == other
-    }
+fn hash(request: &str) -> u64 {
+    FxBuildHasher.hash_one(request)
 }
 
 impl Texts {
     /// The result of a request, if it is remembered.
     pub(super) fn get(&self, request: &str) -> Option<Outcome> {
-        self.0.get(request).map(|timed| timed.done.outcome)
+        let done = |number: &u64| &self.order[(number - self.evicted) as usize].1;
+        self.numbers.find(hash(request), |number| done(number).request_id == request).map(|number| done(number).outcome)
     }
 
-    /// Remembers a request, the latest in seq order, and forgets the oldest over `max`.
+    /// Remembers a request unless its seq was added before, and forgets the oldest over `max`.
     pub(super) fn insert(&mut self, now: Time, done: DoneText, max: usize) {
-        self.0.push(Timed { since: now, done });
+        if self.order.back().is_none_or(|(_, last)| last.seq < done.seq) {
+            let rehash = |number: &u64| hash(&self.order[(number - self.evicted) as usize].1.request_id);
+            self.numbers.insert_unique(hash(&done.request_id), self.evicted + self.order.len() as u64, rehash);
+            self.order.push_back((now, done));
+        }
         while self.len() > max {
-            self.0.pop();
+            self.evict_oldest();
         }
     }
 
     /// Forgets results older than `age_max`.
     pub(super) fn expire(&mut self, now: Time, age_max: Duration) {
-        while self.0.order().front().is_some_and(|oldest| now.since(oldest.since) > age_max) {
-            self.0.pop();
+        while self.order.front().is_some_and(|(since, _)| now.since(*since) > age_max) {
+            self.evict_oldest();
         }
     }
 
     /// Forgets the results after `seq`: those writes may not be done after all.
     pub(super) fn cut_after(&mut self, seq: Seq) {
-        self.0.cut_after(seq);
+        while let Some((_, done)) = self.order.pop_back_if(|(_, last)| last.seq > seq) {
+            self.unindex(&done, self.evicted + self.order.len() as u64);
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        if let Some((_, done)) = self.order.pop_front() {
+            self.unindex(&done, self.evicted);
+            self.evicted += 1;
+        }
+    }
+
+    fn unindex(&mut self, done: &DoneText, number: u64) {
+        if let Ok(entry) = self.numbers.find_entry(hash(&done.request_id), |known| *known == number) {
+            entry.remove();
+        }
     }
 
     /// How many are remembered.
     pub(super) fn len(&self) -> usize {
-        self.0.order().len()
+        self.order.len()
     }
 
     /// What was done after `seq`, in order.
     pub(super) fn after_seq(&self, seq: Seq) -> impl Iterator<Item = &DoneText> {
-        self.0.after_seq(seq).map(|timed| &timed.done)
+        self.order.range(self.order.partition_point(|(_, done)| done.seq <= seq)..).map(|(_, done)| done)
     }
 }
 
