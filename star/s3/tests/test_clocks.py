@@ -137,6 +137,10 @@ def test_one_wrong_clock_changes_no_lifetime(
         wait_until(lambda: servers.wrong_clocks() == ["a"])
         check_lifetimes(store, "wrong")
         if "w" in names:
+            # This makes the server with the wrong clock the leader again.
+            servers.stop("b")
+            servers.start("b")
+            check_lifetimes(store, "leading")
             servers.stop("w")
             check_lifetimes(store, "without the witness")
         clock.shift(0)
