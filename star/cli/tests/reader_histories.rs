@@ -181,10 +181,11 @@ fn survives_faults(io: &str) -> ReaderIo {
     }
     wait_for_reader_threads(&place.addrs);
 
-    servers.kill("c");
+    // The last pause has left a as the leader.
+    servers.kill("a");
     clients.write_all_keys();
-    wait_for_reader_threads(&place.addrs[..2]);
-    servers.start("c", &[]);
+    wait_for_reader_threads(&place.addrs[1..]);
+    servers.start("a", &[]);
     wait_for_reader_threads(&place.addrs);
 
     drop(running);
@@ -192,7 +193,7 @@ fn survives_faults(io: &str) -> ReaderIo {
     let history = clients.history.lock().expect("no client panics");
     assert_eq!(versions::check(&history), Verdict::Linearizable);
     assert_eq!(wgl::check(&history, wgl::STATES_MAX), Verdict::Linearizable);
-    reader_threads(&place.addrs[2]).expect("the server runs").1
+    reader_threads(&place.addrs[0]).expect("the server runs").1
 }
 
 #[test]

@@ -453,9 +453,16 @@ fn stars(lines: &[ServerLine]) -> Vec<StarLine> {
         .collect()
 }
 
-/// Which stars a server leads, as text: `0 3 6`.
+/// Returns the shards that a server leads, as text: `0 2 4-7`.
 pub fn led_by(stars: &[StarLine], name: &str) -> String {
     let led = stars.iter().filter(|star| star.leader.as_deref() == Some(name));
-    let led: Vec<String> = led.map(|star| star.id.to_string()).collect();
+    let ids: Vec<_> = led.map(|star| star.id).collect();
+    let runs = ids.chunk_by(|id, next| id + 1 == *next);
+    let led: Vec<String> = runs
+        .map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        })
+        .collect();
     if led.is_empty() { "-".to_owned() } else { led.join(" ") }
 }
