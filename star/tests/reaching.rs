@@ -5,7 +5,10 @@ use std::{
     io::Read,
     path::Path,
     process::Stdio,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -111,19 +114,31 @@ fn a_paused_server_holds_up_nobody() {
 }
 
 #[test]
+fn writes_leave_a_paused_leader_and_take_effect_once() {
+    write_while_paused("a");
+}
+
+#[test]
 fn writes_leave_a_paused_server_and_take_effect_once() {
+    write_while_paused("b");
+}
+
+fn write_while_paused(name: &str) {
     let servers = start_servers();
     block_on(async {
         let client = connect_when_ready(&servers.addrs).await;
         client.set("k", "v").await.expect("a write");
-        servers.signal("b", Signal::STOP);
+        for _ in 0..3 {
+            client.set("other", "v").await.expect("a write that measures a server");
+        }
+        servers.signal(name, Signal::STOP);
         let began = Instant::now();
         for version in 2..20 {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)), "each takes effect once");
         }
         // The others go on without it once its lease has run out.
         assert!(began.elapsed() < LATE, "writes took {:?}", began.elapsed());
-        servers.signal("b", Signal::CONT);
+        servers.signal(name, Signal::CONT);
         for version in 20..100 {
             assert_eq!(client.set("k", "v").await, Ok(Version(version)));
         }
@@ -186,6 +201,76 @@ fn large_writes_over_a_slow_link_all_succeed() {
             took > Duration::from_secs(10),
             "they took {took:?}: less than a request may take, so this says nothing"
         );
+    });
+}
+
+/// A client's link to one server.
+#[derive(Default)]
+struct Link {
+    delay_ms: AtomicU64,
+    sent_bytes: AtomicU64,
+}
+
+/// Forwards connections to a server. It delays and counts what clients send.
+async fn delayed_link(to: String, link: Arc<Link>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let addr = listener.local_addr().expect("an address").to_string();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (mut from_client, mut to_client) = client.into_split();
+            let (mut from_server, mut to_server) = TcpStream::connect(&to).await.expect("it listens").into_split();
+            let link = Arc::clone(&link);
+            tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
+            tokio::spawn(async move {
+                let mut buffer = vec![0; 1 << 20];
+                while let Ok(count @ 1..) = from_client.read(&mut buffer).await {
+                    link.sent_bytes.fetch_add(count as u64, Relaxed);
+                    tokio::time::sleep(Duration::from_millis(link.delay_ms.load(Relaxed))).await;
+                    if to_server.write_all(&buffer[..count]).await.is_err() {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    addr
+}
+
+#[test]
+fn small_writes_go_to_the_leader_unless_it_is_far_and_large_ones_rotate() {
+    block_on(async {
+        let cluster = StarCluster::start_local(3).await.expect("the cluster starts");
+        let links: [Arc<Link>; 3] = Default::default();
+        let mut addrs = Vec::new();
+        for (server, link) in cluster.servers().zip(&links) {
+            addrs.push(delayed_link(server.addr().to_owned(), Arc::clone(link)).await);
+        }
+        let options = Options { only_given: true, ..long_timeouts() };
+        // A client waits only briefly to learn which server is behind each address.
+        let client = loop {
+            let client = StarClient::connect(&addrs, options.clone()).await.expect("a response");
+            if client.status().await.iter().map(|(name, _)| name.as_str()).eq(["a", "b", "c"]) {
+                break client;
+            }
+        };
+        // The leader is a. Each case names the delays, the size of the values, and the leader's share of them in percent.
+        let cases = [([0, 50, 50], 4096, 90..=100), ([0, 50, 50], 4097, 30..=37), ([150, 0, 0], 4096, 0..=10)];
+        for (delays_ms, bytes, share) in cases.iter().chain(&cases[..1]).cloned() {
+            links.iter().zip(delays_ms).for_each(|(link, delay_ms)| link.delay_ms.store(delay_ms, Relaxed));
+            let deadline = Instant::now() + LATE;
+            loop {
+                let mut writes = tokio::task::JoinSet::new();
+                for (number, client) in vec![client.clone(); 60].into_iter().enumerate() {
+                    writes.spawn(async move { client.set(&format!("k{number}"), vec![7; bytes]).await });
+                }
+                assert!(writes.join_all().await.iter().all(Result::is_ok));
+                let sent = links.each_ref().map(|link| link.sent_bytes.swap(0, Relaxed));
+                if share.contains(&(100 * sent[0] / sent.iter().sum::<u64>())) {
+                    break;
+                }
+                assert!(Instant::now() < deadline, "{bytes} bytes with delays of {delays_ms:?}: {sent:?}");
+            }
+        }
     });
 }
 
