@@ -1,6 +1,7 @@
 //! The integration tests of this package, in one program.
 
 mod catch_up;
+mod evicted_clients;
 mod fewer_replicas;
 mod forgotten_client;
 mod histories;

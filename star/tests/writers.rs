@@ -18,7 +18,7 @@ use crate::long_lease;
 const KEYS: usize = 200;
 
 /// Returns a configuration of `servers` servers on free ports, with all their files in `directory`.
-fn config(directory: &Path, servers: usize, writers: usize) -> Config {
+pub(crate) fn config(directory: &Path, servers: usize, writers: usize) -> Config {
     let mut config = long_lease::config();
     let server = |name| ServerInfo::new(name, format!("127.0.0.1:{}", free_port()));
     config.cluster.servers = ["a", "b", "c"].into_iter().take(servers).map(server).collect();
@@ -31,20 +31,24 @@ fn config(directory: &Path, servers: usize, writers: usize) -> Config {
     config
 }
 
-fn start(config: &Config) -> Vec<StarServer> {
+pub(crate) fn start(config: &Config) -> Vec<StarServer> {
     config.validate().expect("a good configuration");
     let start = |server: &ServerInfo| StarServer::start(config, &server.name).expect("it starts");
     config.cluster.servers.iter().map(start).collect()
 }
 
-async fn connect(config: &Config, transport: Transport) -> StarClient {
+pub(crate) async fn connect(config: &Config, transport: Transport) -> StarClient {
     let addrs: Vec<String> = config.cluster.servers.iter().map(|server| server.addr.clone()).collect();
     let options = Options { give_up_after: time_limit(), transport, ..Options::default() };
     StarClient::connect(&addrs, options).await.expect("the cluster answers")
 }
 
 /// Polls the status of all servers until `condition` holds, and returns it.
-async fn wait_until(config: &Config, what: &str, condition: impl Fn(&[ServerStatus]) -> bool) -> Vec<ServerStatus> {
+pub(crate) async fn wait_until(
+    config: &Config,
+    what: &str,
+    condition: impl Fn(&[ServerStatus]) -> bool,
+) -> Vec<ServerStatus> {
     let deadline = Clock.now() + time_limit();
     loop {
         // A new client discovers the current set of servers.
@@ -60,11 +64,11 @@ async fn wait_until(config: &Config, what: &str, condition: impl Fn(&[ServerStat
 }
 
 /// Returns the condition that exactly `count` servers respond and are ready.
-fn ready(count: usize) -> impl Fn(&[ServerStatus]) -> bool {
+pub(crate) fn ready(count: usize) -> impl Fn(&[ServerStatus]) -> bool {
     move |all| all.len() == count && all.iter().all(|one| matches!(one.readiness(), Readiness::Ready { .. }))
 }
 
-fn cluster(all: &[ServerStatus]) -> &ClusterState {
+pub(crate) fn cluster(all: &[ServerStatus]) -> &ClusterState {
     all[0].cluster.as_ref().expect("a cluster")
 }
 

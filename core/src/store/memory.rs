@@ -1,4 +1,4 @@
-//! [`MemoryStore`]: an object [`Store`] on the heap for tests and simulations, with a simulated journal (write-ahead log) and injectable
+//! [`MemoryStore`]: a store on the heap for tests and simulations, with a simulated journal (write-ahead log) and injectable
 //! disk faults.
 
 mod cold_keys;
