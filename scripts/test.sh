@@ -57,7 +57,6 @@ in_network_namespaces|root with iproute2|[ "$(id -u)" = 0 ] && unshare --net tc 
 in_a_time_namespace|time namespaces|unshare --time --boottime 100 --fork true
 as_another_user|root|[ "$(id -u)" = 0 ] && setpriv --reuid 1001 --regid 1001 --clear-groups true
 under_io_uring|io_uring|python3 -c 'import ctypes as c; exit(c.CDLL(None).syscall(425, 1, c.create_string_buffer(120)) < 0)'
-with_schedstat|scheduler statistics|grep -qvx '0 0 0' /proc/thread-self/schedstat
 END
 }
 

@@ -301,11 +301,7 @@ fn auto_selects_io_uring_if_the_kernel_allows_it() {
 }
 
 #[test]
-fn a_cpu_starved_server_takes_reads_back_with_schedstat() {
-    assert!(
-        std::fs::read_to_string("/proc/thread-self/schedstat").is_ok_and(|text| text.trim() != "0 0 0"),
-        "this test needs a kernel that reports run-queue delays in /proc/thread-self/schedstat; use --skip with_schedstat"
-    );
+fn a_cpu_starved_server_takes_reads_back() {
     // Threads that start from here on share this one's processor.
     let mut one = CpuSet::new();
     one.set(sched_getcpu());

@@ -75,6 +75,7 @@ impl FrameKind {
         [MAGIC, self as u8, low, high]
     }
 
+    #[inline]
     fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             1 => Self::Request,
@@ -91,11 +92,11 @@ impl FrameKind {
     }
 }
 
-/// One frame of either codec.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Frame {
+/// One frame of either codec. `B` holds or borrows its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frame<B = Bytes> {
     /// The text of a JSON message.
-    Json(Bytes),
+    Json(B),
     /// A compact frame.
     Compact {
         /// What it carries.
@@ -103,9 +104,9 @@ pub enum Frame {
         /// The sender's number for it.
         id: u64,
         /// The postcard part.
-        header: Bytes,
+        header: B,
         /// The raw part.
-        tail: Bytes,
+        tail: B,
     },
     /// A frame that was passed over because it is too large; the stream goes on after it.
     TooLarge {
@@ -166,7 +167,7 @@ pub fn next_read(buffer: &[u8]) -> NextRead<'_> {
 const GET: u8 = 0;
 
 #[cfg(feature = "server")]
-impl Frame {
+impl Frame<&[u8]> {
     /// Whether it reads one key.
     pub(crate) fn is_read(&self) -> bool {
         matches!(self, Self::Compact { kind: FrameKind::Request, header, .. } if header.first() == Some(&GET))
@@ -200,7 +201,7 @@ pub enum FrameError {
 }
 
 /// Splits a byte stream into frames. Never holds more than one frame's bytes, and only those that have arrived.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Decoder {
     frame_bytes_max: u64,
     json_bytes_max: u64,
@@ -228,24 +229,53 @@ impl Decoder {
 
     /// The next frame, once all of it is in `buffer`. `None`: more bytes are needed.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
-        if self.skip_bytes > 0 {
-            let skipped = self.skip_bytes.min(buffer.len() as u64);
-            buffer.advance(skipped as usize);
-            self.skip_bytes -= skipped;
-            if self.skip_bytes > 0 {
-                return Ok(None);
+        let mut rest = &buffer[..];
+        let frame = self.decode_in_place(&mut rest);
+        let used = buffer.len() - rest.len();
+        let without_bytes = match frame {
+            Ok(Some(Frame::Json(text))) => {
+                let text_bytes = text.len();
+                buffer.advance(used - text_bytes);
+                return Ok(Some(Frame::Json(buffer.split_to(text_bytes).freeze())));
             }
+            Ok(Some(Frame::Compact { kind, id, header, tail })) => {
+                let header_bytes = header.len();
+                let body_bytes = header_bytes + tail.len();
+                buffer.advance(used - body_bytes);
+                let mut header = buffer.split_to(body_bytes).freeze();
+                let tail = if body_bytes == header_bytes { Bytes::new() } else { header.split_off(header_bytes) };
+                return Ok(Some(Frame::Compact { kind, id, header, tail }));
+            }
+            Ok(Some(Frame::TooLarge { id, frame_bytes })) => Ok(Some(Frame::TooLarge { id, frame_bytes })),
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+        buffer.advance(used);
+        without_bytes
+    }
+
+    /// Takes the next frame from the front of `input` without a copy, once all of it is there.
+    #[inline]
+    pub(crate) fn decode_in_place<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
+        if self.skip_bytes > 0 {
+            self.skip(input);
         }
-        match buffer.first() {
+        match input.first() {
             None => Ok(None),
-            Some(0) => self.decode_json(buffer),
-            Some(&MAGIC) => self.decode_compact(buffer),
+            Some(&MAGIC) => self.decode_compact(input),
+            Some(0) => self.decode_json(input),
             Some(&other) => Err(FrameError::Garbage(other)),
         }
     }
 
+    fn skip(&mut self, input: &mut &[u8]) {
+        let skipped = self.skip_bytes.min(input.len() as u64);
+        input.advance(skipped as usize);
+        self.skip_bytes -= skipped;
+    }
+
     /// How many more bytes the frame at the front of `buffer` needs at least; 0 if that is not known yet.
-    pub fn wanted_bytes(&self, buffer: &BytesMut) -> usize {
+    pub fn wanted_bytes(&self, buffer: &[u8]) -> usize {
         let total = match buffer.first() {
             Some(0) if buffer.len() >= JSON_LENGTH_BYTES => JSON_LENGTH_BYTES as u64 + be_u64(buffer),
             Some(&MAGIC) if buffer.len() >= FIXED_BYTES => {
@@ -256,7 +286,7 @@ impl Decoder {
         total.min(self.frame_bytes_max + FIXED_BYTES as u64).saturating_sub(buffer.len() as u64) as usize
     }
 
-    fn decode_json(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
+    fn decode_json<'a>(&mut self, buffer: &mut &'a [u8]) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
         if buffer.len() < JSON_LENGTH_BYTES {
             return Ok(None);
         }
@@ -267,11 +297,13 @@ impl Decoder {
         if ((buffer.len() - JSON_LENGTH_BYTES) as u64) < text_bytes {
             return Ok(None);
         }
-        buffer.advance(JSON_LENGTH_BYTES);
-        Ok(Some(Frame::Json(buffer.split_to(text_bytes as usize).freeze())))
+        let (text, rest) = buffer[JSON_LENGTH_BYTES..].split_at(text_bytes as usize);
+        *buffer = rest;
+        Ok(Some(Frame::Json(text)))
     }
 
-    fn decode_compact(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
+    #[inline]
+    fn decode_compact<'a>(&mut self, buffer: &mut &'a [u8]) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
         if buffer.len() < FIXED_BYTES {
             return Ok(None);
         }
@@ -295,19 +327,20 @@ impl Decoder {
         if buffer.len() < FIXED_BYTES + body_bytes {
             return Ok(None);
         }
-        buffer.advance(FIXED_BYTES);
-        let mut header = buffer.split_to(body_bytes).freeze();
-        let tail = if tail_bytes == 0 { Bytes::new() } else { header.split_off(header_bytes) };
+        let (body, rest) = buffer[FIXED_BYTES..].split_at(body_bytes);
+        let (header, tail) = body.split_at(header_bytes);
+        *buffer = rest;
         Ok(Some(Frame::Compact { kind, id, header, tail }))
     }
 
-    fn pass_over(
+    #[cold]
+    fn pass_over<'a>(
         &mut self,
-        buffer: &mut BytesMut,
+        buffer: &mut &'a [u8],
         fixed_bytes: usize,
         body_bytes: u64,
         id: Option<u64>,
-    ) -> Result<Option<Frame>, FrameError> {
+    ) -> Result<Option<Frame<&'a [u8]>>, FrameError> {
         if body_bytes > self.frame_bytes_max.saturating_mul(16) {
             return Err(FrameError::Absurd {
                 frame_bytes: body_bytes,
@@ -317,9 +350,7 @@ impl Decoder {
         }
         buffer.advance(fixed_bytes);
         self.skip_bytes = body_bytes;
-        let skipped = body_bytes.min(buffer.len() as u64);
-        buffer.advance(skipped as usize);
-        self.skip_bytes -= skipped;
+        self.skip(buffer);
         Ok(Some(Frame::TooLarge { id, frame_bytes: body_bytes }))
     }
 }
@@ -348,10 +379,12 @@ pub fn encode_with(kind: FrameKind, id: u64, tail_bytes: usize, out: &mut Vec<u8
     out[start + 4..start + 8].copy_from_slice(&header_bytes.to_le_bytes());
 }
 
+#[inline]
 fn be_u64(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(bytes[..8].try_into().expect("eight bytes"))
 }
 
+#[inline]
 fn le_u32(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(bytes[..4].try_into().expect("four bytes"))
 }

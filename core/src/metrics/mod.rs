@@ -22,8 +22,6 @@ pub struct RequestMetrics {
     pub connections: u64,
     /// The recent traffic; see [`History::since`].
     pub history: Vec<(u64, Traffic)>,
-    /// For how long a server has sent its batches along a ring, in milliseconds.
-    pub ring_ms: u64,
 }
 
 /// The totals of one operation.

@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use rustls::Connection;
 use tokio::{
     io::{AsyncRead, ReadBuf},
@@ -100,7 +100,7 @@ impl Session {
     }
 
     /// Appends to `plain` what can be decrypted with these further bytes. No decrypted byte stays behind.
-    pub fn decrypt(&mut self, mut encrypted: &[u8], plain: &mut BytesMut) -> io::Result<()> {
+    pub fn decrypt(&mut self, mut encrypted: &[u8], plain: &mut impl BufMut) -> io::Result<()> {
         loop {
             // It takes nothing after the other side's `close_notify`.
             let is_last =
@@ -111,7 +111,7 @@ impl Session {
             let mut reader = self.connection.reader();
             while left > 0 {
                 let bytes = reader.fill_buf()?;
-                plain.extend_from_slice(bytes);
+                plain.put_slice(bytes);
                 let count = bytes.len();
                 reader.consume(count);
                 left -= count;

@@ -87,7 +87,7 @@ impl<P: Protocol> Handle<P> {
     }
 }
 
-/// The command thread's loop of the seed: drains the queue in batches.
+/// Processes the command queue in batches until `Stop` arrives.
 pub(super) async fn drain_queue<P: Protocol + 'static>(
     shared: &Rc<Shared<P>>,
     mut queue: mpsc::UnboundedReceiver<Command<P>>,
@@ -127,7 +127,7 @@ pub(super) async fn drain_queue<P: Protocol + 'static>(
                     links::settle(shared).await;
                     // What was said to the other servers goes out before the links go, also what could have waited.
                     shared.with_io(Io::schedule_deferred);
-                    turn::end_turn(shared);
+                    turn::end_turn(shared, shared.clock.now());
                     return links.stop(shared).await;
                 }
             }

@@ -6,21 +6,24 @@ mod long_responses;
 mod metrics;
 mod sending;
 
-use std::{rc::Rc, sync::Arc, time::Duration};
-
-use rustix::net::{Shutdown, shutdown};
-use tokio::{
-    net::{TcpStream, tcp::OwnedWriteHalf},
-    sync::Notify,
+use std::{
+    collections::VecDeque,
+    net::{Shutdown, TcpStream},
+    os::fd::AsRawFd,
+    rc::Rc,
+    sync::Arc,
 };
-use tracing::info;
+
+use mio::{Interest, Registry, event::Event, unix::SourceFd};
+use tokio::task::AbortHandle;
 
 use self::backpressure::Backpressure;
-pub(super) use self::backpressure::SHORT_FRAME_BYTES_MAX;
 use super::{
     Limits, TcpInfo,
+    inbox::{Fill, SharedBuffer},
     links::{Link, OUT_OF_BAND_TICKET},
     offload::OffloadShared,
+    pipeline::OrderedResponses,
 };
 use crate::outbox::Outbox;
 use crate::{
@@ -30,30 +33,38 @@ use crate::{
     security::{Access, Session},
 };
 
-/// The request number of JSON messages, which have no id: one is answered after the other.
+/// The request number of JSON messages, which have no id, unless they are in a group of writes.
 pub(crate) const JSON_REQUEST: u64 = u64::MAX;
 
-/// The part of a token that names a connection: its slot, and how often the slot was used before.
+/// The part of a token that names a connection: its slot, and how many connections were opened before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionId {
     slot: u32,
-    use_count: u32,
+    number: u32,
 }
 
 impl ConnectionId {
     fn from_token(token: Token) -> Self {
-        Self { slot: token.connection as u32, use_count: (token.connection >> 32) as u32 }
+        Self { slot: token.connection as u32, number: (token.connection >> 32) as u32 }
+    }
+
+    pub(super) fn slot(self) -> usize {
+        self.slot as usize
     }
 
     pub(crate) fn token(self, request: u64) -> Token {
-        Token { connection: u64::from(self.slot) | u64::from(self.use_count) << 32, request }
+        Token { connection: u64::from(self.slot) | u64::from(self.number) << 32, request }
     }
 }
 
-/// One open connection, seen from the side that writes to it.
+/// One open connection, without its input.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    pub(super) stream: Rc<OwnedWriteHalf>,
+    id: ConnectionId,
+    /// The non-blocking socket, once the connection is established. It is in the epoll set.
+    pub(super) socket: Option<TcpStream>,
+    /// The task that has the socket until then.
+    pub(super) admission: Option<AbortHandle>,
     pub(super) tls: Option<Box<Session>>,
     pub(super) access: Access,
     /// For how many seconds its access has been refused.
@@ -64,16 +75,20 @@ pub(crate) struct Connection {
     is_dirty: bool,
     /// Whether it is in [`Io::later`].
     is_later: bool,
-    /// Answers to writes that were held back since the last send.
-    batched: usize,
-    /// Whether nothing is written for now. A task ends that: one that waits for the socket, or that of a link that moves.
+    /// Whether it is in [`Io::ready`].
+    pub(super) is_ready: bool,
+    /// Whether a read may find bytes, or the end of the stream. No event repeats that.
+    pub(super) is_readable: bool,
+    /// Whether the stream has ended or failed behind the bytes in the socket.
+    has_ended: bool,
+    /// Whether the socket takes no bytes until its next event.
     is_blocked: bool,
-    /// It was the so-manyeth that was opened.
-    number: u64,
-    /// Tells the reading side that it may go on, or must end.
-    pub(crate) wake_reader: Rc<Notify>,
+    /// Whether nothing is written, because a link moves here.
+    is_held: bool,
     pub(crate) is_closing: bool,
-    /// Whether the reading side waits for answers to go out.
+    /// Whether the other end gets time to read its last bytes. A socket that is closed with unread input is reset at once.
+    gets_farewell: bool,
+    /// Whether its input waits until responses have been sent.
     pub(crate) is_paused: bool,
     /// The server at the other end that sends us messages.
     pub(crate) peer: Option<ServerId>,
@@ -87,11 +102,12 @@ pub(crate) struct Connection {
     starts: Map<u64, metrics::Start>,
     /// Whether the client speaks JSON: then it gets its answers in the order of its requests.
     pub(crate) speaks_json: bool,
+    pub(super) ordered: OrderedResponses,
     /// Frames that came in whole.
     pub(crate) frames: u64,
-    /// Bytes of a frame that is not whole yet.
+    /// The memory of its input that is read but not handled.
     pub(crate) partial_bytes: usize,
-    /// For how many seconds that frame has not been whole.
+    /// For how many seconds that input has waited.
     pub(crate) partial_age_s: u32,
     /// The link of ours that it carries: what waits there is no client's.
     pub(super) link: Option<Rc<Link>>,
@@ -102,8 +118,15 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn socket(&self) -> &TcpStream {
-        self.stream.as_ref().as_ref()
+    #[inline]
+    pub(super) fn record_read(&mut self, fill: Fill) {
+        self.is_readable = fill == Fill::Full || (fill == Fill::Short && self.has_ended);
+    }
+
+    /// Sends a FIN, or also ends the input.
+    fn shut_down(&self, how: Shutdown) {
+        // It fails only if the connection has ended already.
+        let _ = self.socket.as_ref().map(|socket| socket.shutdown(how));
     }
 
     pub(super) fn is_between_servers(&self) -> bool {
@@ -127,24 +150,25 @@ impl Connection {
 pub(crate) struct Io {
     pub(super) limits: Limits,
     pub(super) connections: Vec<Option<Connection>>,
-    use_counts: Vec<u32>,
+    registry: Registry,
     free: Vec<u32>,
     pub(super) open: usize,
     /// One more reference to it for each connection that another thread has (see [`super::OffloadedConnection`]).
     pub(super) offloaded: Arc<OffloadShared>,
-    /// How many were opened since the start.
-    opened: u64,
+    /// How many were opened since the start. It wraps.
+    opened: u32,
     /// The connections that this server's messages to others go out on.
     links: Map<ServerId, ConnectionId>,
     /// Servers that nothing is sent to, because someone asked for it (see [`super::Handle::fail_link`]).
     failed_links: Set<ServerId>,
+    /// Connections whose input is handled next.
+    pub(super) ready: VecDeque<ConnectionId>,
+    /// Connections that are written to at the end of the turn.
     dirty: Vec<ConnectionId>,
     /// Connections with something that may wait a little, and perhaps nothing else.
     later: Vec<ConnectionId>,
-    /// Whether answers to writes may wait for the answers to their client's other requests.
-    pub(super) batches_responses: bool,
-    /// Connections whose socket took no more in the last flush: to be waited for.
-    blocked: Vec<(ConnectionId, Rc<OwnedWriteHalf>)>,
+    /// Connections that are removed at the end of the turn.
+    closed: Vec<ConnectionId>,
     scratch: Vec<u8>,
     /// The sum of [`Connection::partial_bytes`].
     partial_bytes: usize,
@@ -159,11 +183,11 @@ pub(crate) struct Io {
 }
 
 impl Io {
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: Limits, registry: Registry) -> Self {
         Self {
             limits,
             connections: Vec::new(),
-            use_counts: Vec::new(),
+            registry,
             free: Vec::new(),
             open: 0,
             offloaded: Arc::default(),
@@ -172,8 +196,8 @@ impl Io {
             failed_links: Set::default(),
             dirty: Vec::new(),
             later: Vec::new(),
-            batches_responses: false,
-            blocked: Vec::new(),
+            ready: VecDeque::new(),
+            closed: Vec::new(),
             scratch: Vec::new(),
             partial_bytes: 0,
             unread_bytes: 0,
@@ -199,26 +223,31 @@ impl Io {
         self.connections.iter().flatten().filter(|connection| !connection.is_closing).count() + self.offloaded()
     }
 
-    pub(crate) fn add(&mut self, stream: OwnedWriteHalf, tls: Option<Box<Session>>, access: Access) -> ConnectionId {
+    /// Adds a connection that is not established yet.
+    pub(crate) fn add(&mut self, access: Access) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.connections.push(None);
-            self.use_counts.push(0);
             (self.connections.len() - 1) as u32
         });
         self.open += 1;
-        self.opened += 1;
+        self.opened = self.opened.wrapping_add(1);
+        let id = ConnectionId { slot, number: self.opened };
         self.connections[slot as usize] = Some(Connection {
-            stream: Rc::new(stream),
-            tls,
+            id,
+            socket: None,
+            admission: None,
+            tls: None,
             access,
             refused_s: 0,
             outbox: Outbox::default(),
             is_dirty: false,
             is_later: false,
-            batched: 0,
+            is_ready: false,
+            is_readable: false,
+            has_ended: false,
             is_blocked: false,
-            number: self.opened,
-            wake_reader: Rc::new(Notify::new()),
+            is_held: false,
+            gets_farewell: false,
             is_closing: false,
             is_paused: false,
             peer: None,
@@ -227,6 +256,7 @@ impl Io {
             under_way: 0,
             starts: Map::default(),
             speaks_json: false,
+            ordered: OrderedResponses::default(),
             frames: 0,
             partial_bytes: 0,
             partial_age_s: 0,
@@ -234,7 +264,55 @@ impl Io {
             unread_bytes: 0,
             unread_age_s: 0,
         });
-        ConnectionId { slot, use_count: self.use_counts[slot as usize] }
+        id
+    }
+
+    /// Gives a connection its socket, and adds that to the epoll set.
+    pub(super) fn establish(
+        &mut self,
+        id: ConnectionId,
+        socket: TcpStream,
+        tls: Option<Box<Session>>,
+    ) -> std::io::Result<()> {
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        self.registry.register(&mut SourceFd(&socket.as_raw_fd()), mio::Token(id.slot()), interest)?;
+        if let Some(connection) = self.get(id) {
+            connection.admission = None;
+            connection.socket = Some(socket);
+            connection.tls = tls;
+        }
+        Ok(())
+    }
+
+    /// Records an event of the epoll set. One for an earlier socket of the slot only costs a system call.
+    #[inline]
+    pub(super) fn on_event(&mut self, event: &Event) {
+        let Some(Some(connection)) = self.connections.get_mut(event.token().0) else { return };
+        let id = connection.id;
+        let has_ended = event.is_read_closed() || event.is_error();
+        let is_unblocked = (event.is_writable() || has_ended) && std::mem::take(&mut connection.is_blocked);
+        if event.is_readable() || has_ended {
+            connection.is_readable = true;
+            connection.has_ended |= has_ended;
+            self.wake(id);
+        }
+        if is_unblocked {
+            self.schedule_flush(id);
+        }
+    }
+
+    /// Includes a connection's input in the next turn.
+    #[inline]
+    pub(super) fn wake(&mut self, id: ConnectionId) {
+        if self.get(id).is_some_and(|connection| !std::mem::replace(&mut connection.is_ready, true)) {
+            self.ready.push_back(id);
+        }
+    }
+
+    /// Returns whether a turn has something to read, write or close.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty() || !self.dirty.is_empty() || !self.closed.is_empty()
     }
 
     /// A connection that was added has been served before, and its client has not got all of the answers.
@@ -243,30 +321,24 @@ impl Io {
             (connection.begun, connection.frames) = (true, 1);
             connection.outbox.open().extend_from_slice(answers);
         }
-        self.count_unread(id);
-        self.mark_dirty(id);
+        self.schedule_flush(id);
     }
 
+    /// Closes a connection's socket now. The caller drops its reader.
     pub(crate) fn remove(&mut self, id: ConnectionId) {
-        self.take(id);
+        if let Some(connection) = self.take(id) {
+            connection.shut_down(Shutdown::Write);
+        }
     }
 
     fn take(&mut self, id: ConnectionId) -> Option<Connection> {
-        self.get(id)?;
-        let connection = self.connections[id.slot as usize].take()?;
-        if connection.is_blocked {
-            // A task waits until the client takes more, and keeps the socket open for so long. A link is still read to its end.
-            let how = if connection.link.is_some() { Shutdown::Write } else { Shutdown::Both };
-            let _ = shutdown(connection.socket(), how);
-        }
+        self.record_input(id, 0, 0);
+        let connection = self.connections.get_mut(id.slot())?.take_if(|connection| connection.id == id)?;
         if let Some(link) = &connection.link {
             link.news.notify_one();
         }
-        self.partial_bytes -= connection.partial_bytes;
-        self.on_frame_ended(id, connection.partial_bytes);
         self.unread_bytes -= connection.unread_bytes;
         self.under_way -= connection.under_way;
-        self.use_counts[id.slot as usize] += 1;
         self.free.push(id.slot);
         self.open -= 1;
         Some(connection)
@@ -284,104 +356,117 @@ impl Io {
         Arc::clone(&self.offloaded)
     }
 
-    /// Lets go of a connection on which nothing waits, without closing it.
-    pub(crate) fn take_writer(&mut self, id: ConnectionId) -> Option<(OwnedWriteHalf, Option<Box<Session>>, Access)> {
-        let Connection { stream, tls, access, .. } = self.take(id)?;
-        Some((Rc::into_inner(stream)?, tls, access))
+    /// Removes a connection on which nothing waits, and returns what its next owner needs.
+    pub(crate) fn release(&mut self, id: ConnectionId) -> Option<(Option<TcpStream>, Option<Box<Session>>, Access)> {
+        let Connection { socket, tls, access, .. } = self.take(id)?;
+        if let Some(socket) = &socket {
+            // It fails only for a socket that is not in the set.
+            let _ = self.registry.deregister(&mut SourceFd(&socket.as_raw_fd()));
+        }
+        Some((socket, tls, access))
     }
 
+    #[inline]
     pub(crate) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {
-        if self.use_counts.get(id.slot as usize) != Some(&id.use_count) {
-            return None;
-        }
-        self.connections[id.slot as usize].as_mut()
+        self.connections.get_mut(id.slot())?.as_mut().filter(|connection| connection.id.number == id.number)
     }
 
     pub(crate) fn ids(&self) -> Vec<ConnectionId> {
-        (0..self.connections.len())
-            .filter(|slot| self.connections[*slot].is_some())
-            .map(|slot| ConnectionId { slot: slot as u32, use_count: self.use_counts[slot] })
-            .collect()
+        self.connections.iter().flatten().map(|connection| connection.id).collect()
     }
 
     /// Of the clients' connections on which no whole message has come, the one that has been open for longest; one on which a part
     /// of a message came only where there is no other. A link of ours is none of them, even if nothing comes in there.
     pub(crate) fn longest_silent(&self) -> Option<ConnectionId> {
-        let open = self.connections.iter().enumerate().filter_map(|(slot, open)| Some((slot, open.as_ref()?)));
-        open.filter(|(_, one)| one.frames == 0 && one.peer.is_none() && !one.greets && !one.is_closing)
-            .map(|(slot, one)| (one, ConnectionId { slot: slot as u32, use_count: self.use_counts[slot] }))
-            .filter(|(one, _)| one.link.is_none())
-            .min_by_key(|(one, _)| (one.begun, one.number))
-            .map(|(_, id)| id)
+        let open = self.connections.iter().flatten();
+        open.filter(|one| one.frames == 0 && !one.is_between_servers() && !one.greets && !one.is_closing)
+            .max_by_key(|one| (!one.begun, self.opened.wrapping_sub(one.id.number)))
+            .map(|one| one.id)
     }
 
-    /// Has the reading side end; the connection goes away with it.
+    /// Stops handling a connection's input. It is removed at the end of the turn.
     pub(crate) fn close(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.get(id) {
+        if let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) {
             connection.is_closing = true;
-            connection.wake_reader.notify_one();
+            connection.admission.iter().for_each(AbortHandle::abort);
+            self.closed.push(id);
         }
     }
 
-    /// Whether the reading side is to wait until answers have gone out. What waits on a link does not count: two servers
-    /// that both have much to send would wait for each other.
-    pub(crate) fn must_pause(&mut self, id: ConnectionId) -> bool {
-        let (under_way_max, outbox_bytes_max) = (self.under_way_max(), self.outbox_bytes_max());
-        self.get(id).is_some_and(|connection| {
-            let under_way_max = if connection.speaks_json { 1 } else { under_way_max };
-            let has_unread = connection.link.is_none() && connection.outbox.len() > outbox_bytes_max;
-            connection.is_paused = connection.under_way >= under_way_max || has_unread;
-            connection.is_paused
-        })
+    /// Closes a connection so that the client can still read why.
+    pub(super) fn close_after_farewell(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.get(id) {
+            connection.gets_farewell = true;
+        }
+        self.close(id);
+    }
+
+    /// Takes the next connection that was closed and is not removed yet.
+    #[inline]
+    pub(super) fn next_closed(&mut self) -> Option<ConnectionId> {
+        loop {
+            let id = self.closed.pop()?;
+            if self.get(id).is_some() {
+                return Some(id);
+            }
+        }
+    }
+
+    /// Returns whether a closed connection stays until the other end closes it too. Its input is dropped meanwhile.
+    pub(super) fn begin_farewell(&mut self, id: ConnectionId) -> bool {
+        self.record_input(id, 0, 0);
+        let Some(connection) = self.get(id) else { return false };
+        // Where two servers share the connection, a reset would drop this one's last messages.
+        if connection.peer.is_some()
+            && let Some(link) = connection.link.take()
+        {
+            link.news.notify_one();
+            connection.outbox = Outbox::default();
+            connection.is_held = true;
+            connection.gets_farewell = true;
+            connection.shut_down(Shutdown::Write);
+        }
+        let gets_farewell = connection.gets_farewell;
+        if gets_farewell {
+            self.wake(id);
+        }
+        gets_farewell
+    }
+
+    /// Drops the input of a closed connection, and removes the connection at its end.
+    pub(super) fn discard_input(&mut self, id: ConnectionId, buffer: &mut SharedBuffer) {
+        // One that was closed in this turn is not flushed yet.
+        if self.closed.contains(&id) {
+            return;
+        }
+        match self.get(id).and_then(|connection| connection.socket.as_ref()).map(|socket| buffer.discard(socket)) {
+            Some(Ok(Fill::Empty)) => {}
+            Some(Ok(_)) => self.wake(id),
+            Some(Err(_)) | None => self.remove(id),
+        }
+    }
+
+    /// Returns how many more requests a connection may start before responses have been sent. What waits on a link does not count:
+    /// two servers that both have much to send would wait for each other.
+    #[inline]
+    pub(crate) fn requests_allowed(&mut self, id: ConnectionId) -> usize {
+        let under_way_max = self.under_way_max();
+        let outbox_bytes_max = self.outbox_bytes_max();
+        match self.get(id) {
+            Some(connection) if connection.link.is_some() || connection.outbox.len() <= outbox_bytes_max => {
+                (if connection.speaks_json { 1 } else { under_way_max }).saturating_sub(connection.under_way)
+            }
+            _ => 0,
+        }
     }
 
     /// A client has sent a request.
+    #[inline]
     pub(crate) fn begin_request(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
             connection.under_way += 1;
             self.under_way += 1;
         }
-    }
-
-    /// Notes how many frames came in whole and what is left of one that is not; true if that is more than may be.
-    pub(crate) fn note_partial(&mut self, id: ConnectionId, whole: u64, partial_bytes: usize) -> bool {
-        let Some(connection) = self.get(id) else { return false };
-        connection.frames += whole;
-        if whole > 0 || partial_bytes == 0 {
-            connection.partial_age_s = 0;
-        }
-        let before = std::mem::replace(&mut connection.partial_bytes, partial_bytes);
-        self.partial_bytes = self.partial_bytes + partial_bytes - before;
-        if whole > 0 && before > 0 {
-            self.on_frame_ended(id, before);
-        }
-        partial_bytes > before && self.partial_bytes > self.limits.partial_bytes_max && self.must_give_way(id)
-    }
-
-    /// Too much is not whole. The client that holds most of it gives way, and no server does: whether that is this one. Another
-    /// is closed.
-    fn must_give_way(&mut self, id: ConnectionId) -> bool {
-        let open = self.connections.iter().enumerate().filter_map(|(slot, open)| Some((slot, open.as_ref()?)));
-        let staying = open.filter(|(_, one)| !one.is_closing);
-        let (mut sum, mut largest) = (0, None);
-        for (slot, one) in staying {
-            sum += one.partial_bytes;
-            if one.peer.is_none() {
-                largest = largest.max(Some((one.partial_bytes, slot)));
-            }
-        }
-        let Some((_, slot)) = largest.filter(|(bytes, _)| *bytes > 0 && sum > self.limits.partial_bytes_max) else {
-            return false;
-        };
-        let gives_way = ConnectionId { slot: slot as u32, use_count: self.use_counts[slot] };
-        if gives_way != id {
-            info!(
-                "closing the client with the largest incomplete message: the buffer for incomplete messages is full \
-                 ([limits] partial_bytes_max)"
-            );
-            self.close(gives_way);
-        }
-        gives_way == id
     }
 
     /// Messages to the link's server go out on this connection from now on.
@@ -419,10 +504,12 @@ impl Io {
         self.links.get(&to).copied()
     }
 
-    /// Returns the shortest round-trip time of each link.
-    pub(super) fn round_trips(&mut self) -> Vec<(ServerId, Duration)> {
-        let links = self.links.clone().into_iter();
-        links.filter_map(|(to, id)| Some((to, TcpInfo::of(self.get(id)?.socket())?.min_round_trip?))).collect()
+    /// Returns the kernel's statistics of each link.
+    pub(super) fn link_statistics(&self) -> Vec<(ServerId, TcpInfo)> {
+        let of = |id: ConnectionId| {
+            TcpInfo::of(self.connections[id.slot()].as_ref().filter(|one| one.id == id)?.socket.as_ref()?)
+        };
+        self.links.iter().filter_map(|(to, id)| Some((*to, of(*id)?))).collect()
     }
 
     pub(crate) fn fail_link(&mut self, to: ServerId, failed: bool) {

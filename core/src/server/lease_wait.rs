@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::Shared;
+use super::{Shared, State};
 use crate::{
     planted::is_planted,
     protocol::{Protocol, TICK_MS},
@@ -80,13 +80,18 @@ impl<P: Protocol> Shared<P> {
     /// process may be paused at any moment.
     #[inline]
     pub(super) fn must_wait_for_lease(&self, now: Time) -> bool {
-        let state = &mut *self.state.borrow_mut();
+        self.must_wait_for_lease_in(&mut self.state.borrow_mut(), now)
+    }
+
+    /// Implements [`Self::must_wait_for_lease`] for a caller that has borrowed the state.
+    #[inline]
+    pub(super) fn must_wait_for_lease_in(&self, state: &mut State<P>, now: Time) -> bool {
         let lacks_lease = state.protocol.has_lost_lease(now);
         let lacks_keys = self.security.has_key_confirmation_lapsed(now);
         let is_alone = (lacks_lease || lacks_keys) && state.protocol.serves_alone();
         if state.lease_wait.update(lacks_lease && is_alone, lacks_keys && is_alone, &self.lease_wait_ended) {
             // An idle server skips the ticks, which end the wait.
-            self.wake_turn(state);
+            self.turn_due(state);
         }
         state.lease_wait.is_waiting
     }

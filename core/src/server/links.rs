@@ -8,10 +8,10 @@
 
 mod out_of_band;
 
-use std::{cell::Cell, collections::BTreeMap, pin::pin, rc::Rc, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, os::fd::AsFd, pin::pin, rc::Rc, time::Duration};
 
 use rustix::net::sockopt::set_tcp_user_timeout;
-use tokio::{net::TcpStream, sync::Notify, task::JoinHandle, time::timeout};
+use tokio::{sync::Notify, task::JoinHandle, time::timeout};
 use tracing::{debug, info, warn};
 
 pub(super) use self::out_of_band::OUT_OF_BAND_TICKET;
@@ -141,7 +141,7 @@ async fn dial_peer(addr: &str, credentials: &Credentials) -> Result<Stream, Dial
     Ok(stream)
 }
 
-fn limit_unacknowledged(stream: &TcpStream) -> std::io::Result<()> {
+fn limit_unacknowledged(stream: impl AsFd) -> std::io::Result<()> {
     Ok(set_tcp_user_timeout(stream, UNACKNOWLEDGED_MAX.as_millis() as u32)?)
 }
 
@@ -217,7 +217,7 @@ fn begin_move(io: &mut Io, link: &Rc<Link>, old: ConnectionId, new: ConnectionId
     if io.get(old)?.access.is_tls() && !io.get(new)?.access.is_tls() {
         return None;
     }
-    limit_unacknowledged(io.get(new)?.socket()).ok()?;
+    limit_unacknowledged(io.get(new)?.socket.as_ref()?).ok()?;
     io.block(new);
     io.set_link(link, new);
     link.moves_to.set(Some(new));

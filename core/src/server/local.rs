@@ -1,6 +1,6 @@
 //! What a server does for those who ask about its own store, beside its protocol and without the protocol's knowledge.
 
-use super::{Shared, State, operation::Operation, supervisor::assert_invariants};
+use super::{State, operation::Operation, supervisor::assert_invariants};
 use crate::{
     admission::refuse_range,
     error::ErrorCode,
@@ -34,11 +34,10 @@ pub trait LocalService<P> {
     }
 }
 
-impl<P: Protocol> Shared<P> {
+impl<P: Protocol> State<P> {
     /// Hands a question about the server's own store to whom it concerns.
-    pub(crate) fn ask_local(&self, now: Time, token: Token, question: Local) {
-        let mut state = self.state.borrow_mut();
-        let State { protocol, local, io, .. } = &mut *state;
+    pub(crate) fn ask_local(&mut self, now: Time, token: Token, question: Local) {
+        let Self { protocol, local, io, .. } = self;
         io.record_start(token, Operation::of_local(&question), now);
         let answer = match &question {
             Local::Metrics { history_since_s } => {
@@ -61,6 +60,5 @@ impl<P: Protocol> Shared<P> {
             LocalOutcome::Later => {}
         }
         assert_invariants(protocol);
-        self.turn_due(&mut state);
     }
 }

@@ -1,50 +1,52 @@
 //! The server around a protocol: it accepts, decodes, steps the protocol and writes what comes of it.
 //!
-//! One server is one thread. Its tasks share one state: each connection's task reads all that is there and steps the
-//! protocol at once; when all that were ready have run, one task ends the turn and writes one batch to each connection.
-//! So nothing is handed from thread to thread, and batches grow by themselves under load, without a timer. Whatever
-//! comes from outside (the control plane, a shell, a signal) arrives in the *command queue*.
+//! One server is one thread, and one task serves all its established connections in *turns*: it reads every ready socket, steps the
+//! protocol, and writes one batch to each connection. So batches grow with the load, without a timer. Other tasks accept and dial
+//! connections, and tick. Whatever comes from other threads arrives in the *command queue*.
 
 mod commands;
 mod connection;
 mod control;
-mod cpu_pressure;
 mod faults;
 mod files;
+mod inbox;
 mod io;
 mod lease_wait;
 mod links;
 pub(crate) mod listen;
+mod load;
 mod local;
 mod offload;
 mod operation;
+mod pipeline;
 mod reach;
-mod read_size;
 mod standby;
 mod supervisor;
 mod tcp_info;
 mod timers;
 mod turn;
 mod unread;
-mod yield_budget;
 
 use std::{
     cell::{OnceCell, RefCell},
     collections::BTreeMap,
     rc::Rc,
     sync::Arc,
+    task::Waker,
     time::Duration,
 };
 
 pub use commands::Handle;
 use commands::{Command, drain_queue};
+use connection::Reader;
 pub use control::{ControlConnection, ControlDoor, ControlHandoff};
-use cpu_pressure::CpuPressure;
 use faults::Faults;
 pub use files::make_room;
+use inbox::SharedBuffer;
 use io::{ConnectionId, Io};
 use lease_wait::LeaseWait;
 pub use listen::{BindError, bind, bind_for};
+use load::LoadMeter;
 pub use local::{LocalOutcome, LocalService};
 pub use offload::{OffloadState, OffloadedConnection, ReaderHandoff, ReaderMetrics};
 use reach::Reach;
@@ -58,6 +60,7 @@ use tokio::{
     task::JoinHandle,
 };
 use tracing::debug;
+use turn::Poller;
 
 use crate::{
     ids::{Incarnation, ServerId},
@@ -144,6 +147,8 @@ type TickHook<P> = Box<dyn FnMut(&mut P)>;
 /// A server that listens, and serves once it runs.
 pub struct Server<P: Protocol> {
     listener: TcpListener,
+    poller: Poller,
+    io: Io,
     limits: Limits,
     security: Arc<Security>,
     control_door: Option<ControlHandoff>,
@@ -151,11 +156,8 @@ pub struct Server<P: Protocol> {
     observer: Option<TickHook<P>>,
     local: Option<Box<dyn LocalService<P>>>,
     reporter: Option<watch::Sender<BTreeMap<ServerId, Time>>>,
-    placement: Option<watch::Receiver<crate::storage::PlacementStatus>>,
-    gateways: Option<Arc<crate::gateways::Registry>>,
     allows_faults: bool,
     recalls_reads: bool,
-    records_metrics: bool,
     lease_renewal_interval: Duration,
     queue: mpsc::UnboundedReceiver<Command<P>>,
     handle: Handle<P>,
@@ -166,7 +168,8 @@ pub struct Server<P: Protocol> {
 pub(crate) struct Shared<P: Protocol> {
     state: RefCell<State<P>>,
     supervisor: Rc<Supervisor>,
-    turn: Notify,
+    /// Notified when output begins to wait for a timer.
+    has_deferred: Notify,
     /// Notified by the first input while the server skips ticks.
     resume_ticks: Notify,
     /// Notifies its waiters once a second, with a tick.
@@ -184,19 +187,22 @@ pub(crate) struct Shared<P: Protocol> {
     reader_handoff: Option<ReaderHandoff>,
 }
 
-pub(crate) struct State<P> {
+pub(crate) struct State<P: Protocol> {
     protocol: P,
     local: Option<Box<dyn LocalService<P>>>,
     io: Io,
+    /// The input of each established connection that is not closed, by its slot.
+    readers: Vec<Option<Box<Reader<P>>>>,
+    buffer: SharedBuffer,
     faults: Faults,
     reach: Reach,
-    pressure: CpuPressure,
+    load: LoadMeter,
     ticks: timers::Ticks,
     lease_wait: LeaseWait,
     turn_is_due: bool,
-    /// Whether the turn has a cause that the protocol may not know of, so that it must not linger.
-    turn_must_end: bool,
-    /// Whether what may wait a little will be sent.
+    /// Wakes the task of the turns.
+    turn_waker: Waker,
+    /// Whether the timer for deferred output runs.
     later_is_due: bool,
 }
 
@@ -211,8 +217,11 @@ impl<P: Protocol + 'static> Server<P> {
         let listener = TcpListener::from_std(listener)?;
         let (sender, queue) = mpsc::unbounded_channel();
         let handle = Handle { queue: sender };
+        let poller = Poller::new()?;
         Ok(Self {
             listener,
+            io: Io::new(limits, poller.registry()?),
+            poller,
             limits,
             security,
             control_door: None,
@@ -220,11 +229,8 @@ impl<P: Protocol + 'static> Server<P> {
             observer: None,
             local: None,
             reporter: None,
-            placement: None,
-            gateways: None,
             allows_faults: false,
             recalls_reads: false,
-            records_metrics: false,
             lease_renewal_interval: Duration::ZERO,
             queue,
             handle,
@@ -269,17 +275,17 @@ impl<P: Protocol + 'static> Server<P> {
 
     /// Counts and times requests; see [`crate::message::Local::Metrics`].
     pub fn record_metrics(&mut self) {
-        self.records_metrics = true;
+        self.io.enable_metrics();
     }
 
     /// Adds the latest value of this channel to each status.
     pub fn show_placement(&mut self, placement: watch::Receiver<crate::storage::PlacementStatus>) {
-        self.placement = Some(placement);
+        self.io.placement = Some(placement);
     }
 
     /// Accepts the heartbeats of gateways, and lists the gateways in each status.
     pub fn track_gateways(&mut self, registry: crate::gateways::Registry) {
-        self.gateways = Some(Arc::new(registry));
+        self.io.gateways = Some(Arc::new(registry));
     }
 
     /// Has `observer` look at the protocol after every tick.
@@ -328,29 +334,25 @@ impl<P: Protocol + 'static> Server<P> {
     /// Fails if the protocol violates an invariant, or if a task of the server panics. The server then sends nothing more, not even what
     /// it has queued. When this returns, its sockets are closed and the protocol is dropped.
     pub async fn try_run(self, protocol: P) -> Result<P, FatalError> {
-        let mut io = Io::new(self.limits);
-        io.placement = self.placement;
-        io.gateways = self.gateways;
-        if self.records_metrics {
-            io.enable_metrics();
-        }
         let state = State {
             protocol,
             local: self.local,
-            io,
+            io: self.io,
+            readers: Vec::new(),
+            buffer: SharedBuffer::default(),
             faults: Faults::new(self.allows_faults),
             reach: Reach::default(),
-            pressure: CpuPressure::default(),
+            load: LoadMeter::new(),
             ticks: timers::Ticks::default(),
             lease_wait: LeaseWait::new(self.lease_renewal_interval),
             turn_is_due: false,
-            turn_must_end: false,
+            turn_waker: Waker::noop().clone(),
             later_is_due: false,
         };
         let shared = Rc::new(Shared {
             state: RefCell::new(state),
             supervisor: self.supervisor,
-            turn: Notify::new(),
+            has_deferred: Notify::new(),
             resume_ticks: Notify::new(),
             each_second: Notify::new(),
             lease_wait_ended: Notify::new(),
@@ -363,16 +365,18 @@ impl<P: Protocol + 'static> Server<P> {
             control_door: self.control_door,
             reader_handoff: self.reader_handoff,
         });
+        let turns = shared.supervisor.spawn(turn::run_turns(Rc::clone(&shared), self.poller));
         let tasks = [
             shared.supervisor.spawn(accept(Rc::clone(&shared), self.listener)),
-            shared.supervisor.spawn(turn::end_turns(Rc::clone(&shared))),
+            shared.supervisor.spawn(turn::send_deferred(Rc::clone(&shared))),
             shared.supervisor.spawn(timers::tick(Rc::clone(&shared), self.observer, self.reporter, self.recalls_reads)),
         ];
         let main = async {
             drain_queue(&shared, self.queue).await;
             tasks.iter().for_each(JoinHandle::abort);
             connection::close_all(&shared).await;
-            for task in tasks {
+            turns.abort();
+            for task in tasks.into_iter().chain([turns]) {
                 // An aborted task is what was asked for.
                 let _ = task.await;
             }
@@ -413,46 +417,17 @@ impl<P: Protocol> Shared<P> {
         self.turn_due(&mut state);
     }
 
-    /// Steps the protocol through inputs that came together on a connection. Leaves those of a client that has to read its
-    /// answers first.
-    pub(crate) fn step_all(&self, now: Time, from: ConnectionId, inputs: &mut Vec<Input<P::Message, P::Control>>) {
-        let mut state = self.state.borrow_mut();
-        let State { protocol, io, .. } = &mut *state;
-        if io.is_full(from) {
-            return;
-        }
-        if inputs.len() > 1 {
-            protocol.expect(inputs);
-        }
-        let mut stepped = 0;
-        for input in inputs.iter_mut() {
-            if let Input::Request { token, request } = input {
-                io.record_request(*token, request, now);
-            }
-            protocol.step(now, std::mem::replace(input, Input::Tick), io);
-            assert_invariants(protocol);
-            stepped += 1;
-            if io.is_full(from) {
-                break;
-            }
-        }
-        inputs.drain(..stepped);
-        self.wake_turn(&mut state);
-    }
-
-    /// Has the turn ended soon.
+    /// Schedules a turn.
     pub(crate) fn turn_due(&self, state: &mut State<P>) {
-        state.turn_must_end = true;
-        self.wake_turn(state);
+        if !std::mem::replace(&mut state.turn_is_due, true) {
+            state.turn_waker.wake_by_ref();
+        }
+        self.resume_ticks(state);
     }
 
-    /// Has the turn ended soon, unless the protocol lets it linger.
-    fn wake_turn(&self, state: &mut State<P>) {
-        if !std::mem::replace(&mut state.turn_is_due, true) {
-            self.turn.notify_one();
-        }
-        if state.ticks.are_paused {
-            state.ticks.are_paused = false;
+    /// Lets an idle server check whether it needs its ticks again.
+    fn resume_ticks(&self, state: &mut State<P>) {
+        if std::mem::take(&mut state.ticks.are_paused) {
             self.resume_ticks.notify_one();
         }
     }

@@ -1,15 +1,15 @@
-//! The server's periodic tasks: ticks the protocol, samples CPU pressure, reports unreachable peers, and closes stalled connections.
+//! The server's periodic tasks: ticks the protocol, measures the load, reports unreachable peers, and closes stalled connections.
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use tokio::sync::watch;
 use tracing::info;
 
-use super::{Io, Shared, State, TickHook, cpu_pressure::SchedTimes};
+use super::{Io, Shared, State, TickHook};
 use crate::{
     alarm::Alarm,
     ids::ServerId,
-    protocol::{IDLE_TICK, Input, Load, Protocol, TICK_MS},
+    protocol::{IDLE_TICK, Input, Protocol, TICK_MS},
     time::Time,
 };
 
@@ -28,7 +28,7 @@ pub(super) struct Ticks {
     needed_until: Time,
 }
 
-/// Ticks the protocol, samples CPU pressure, and reports to the observer and the agent.
+/// Ticks the protocol, measures the load, and reports to the observer and the agent.
 pub(super) async fn tick<P: Protocol + 'static>(
     shared: Rc<Shared<P>>,
     mut observer: Option<TickHook<P>>,
@@ -47,10 +47,11 @@ pub(super) async fn tick<P: Protocol + 'static>(
         let is_due = was_idle && skip_ticks(&shared, &mut alarm, last_tick).await;
         has_skipped |= was_idle;
         if !is_due && std::mem::take(&mut has_skipped) {
-            // A skipped tick must not count as late.
             timer.reset();
         }
-        let late = if is_due { Duration::ZERO } else { timer.tick().await.elapsed() };
+        if !is_due {
+            timer.tick().await;
+        }
         last_tick = shared.clock.now();
         if last_tick >= next_second {
             next_second = last_tick.next_second();
@@ -61,19 +62,12 @@ pub(super) async fn tick<P: Protocol + 'static>(
             shared.with_io(Io::close_refused);
         }
         {
-            let State { protocol, io, pressure, lease_wait, .. } = &mut *shared.state.borrow_mut();
+            let State { protocol, io, load, lease_wait, .. } = &mut *shared.state.borrow_mut();
             lease_wait.on_tick();
-            pressure.reads += io.offloaded.take_reads();
-            pressure.late += late;
-            if pressure.tick(shared.clock.now(), SchedTimes::of_this_thread) {
-                let round_trips = if pressure.is_busy { io.round_trips() } else { Vec::new() };
-                protocol.observe_load(&Load { is_busy: pressure.is_busy, round_trips, send_bytes_per_second: None });
+            if let Some(load) = load.on_tick(last_tick, io) {
+                protocol.observe_load(&load);
             }
-            if protocol.uses_ring() {
-                io.record_ring_time(TICK + late);
-            }
-            io.batches_responses = pressure.is_starved;
-            io.offloaded.recall(recalls_reads && pressure.is_starved);
+            io.offloaded.recall(recalls_reads && load.is_starved);
         }
         let now = shared.clock.now();
         if !shared.must_wait_for_lease(now) {

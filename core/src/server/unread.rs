@@ -34,11 +34,13 @@ impl Io {
     }
 
     /// How many bytes may wait for one connection before it is not read from.
+    #[inline]
     pub(super) fn outbox_bytes_max(&self) -> usize {
         if self.is_crowded() { 0 } else { self.limits.outbox_bytes_max }
     }
 
     /// How many unanswered requests one connection may have before it is not read from.
+    #[inline]
     pub(super) fn under_way_max(&self) -> usize {
         let (one, all) =
             (self.limits.requests_under_way_max, self.limits.requests_under_way_max * UNDER_WAY_CONNECTIONS);
@@ -46,6 +48,7 @@ impl Io {
     }
 
     /// Whether so much waits for a client that its next request has to wait. Cheap while little waits for all together.
+    #[inline]
     pub(crate) fn is_full(&mut self, id: ConnectionId) -> bool {
         if self.unread_bytes <= self.limits.outbox_bytes_max.min(self.limits.unread_bytes_max / 2) {
             return false;
@@ -55,6 +58,7 @@ impl Io {
     }
 
     /// Keeps count of what waits for a client.
+    #[inline]
     pub(super) fn count_unread(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
             let now =
@@ -66,6 +70,7 @@ impl Io {
 
     /// What a client is told instead of an answer for which there is no room. Outcomes of writes are short, so that they are
     /// always told.
+    #[inline]
     pub(super) fn refuse_answer(&self, body: &ResponseBody, value_bytes: usize) -> Option<ResponseBody> {
         let bytes = match body {
             ResponseBody::Keys { keys, .. } => keys.iter().map(|key| key.len()).sum(),
@@ -123,7 +128,7 @@ impl Io {
         if let Some(connection) = self.get(id) {
             connection.outbox = Outbox::default();
             // Without it the system would go on to offer the client what it does not read.
-            let _ = sockopt::set_socket_linger(connection.socket(), Some(Duration::ZERO));
+            let _ = connection.socket.as_ref().map(|socket| sockopt::set_socket_linger(socket, Some(Duration::ZERO)));
             self.count_unread(id);
             self.close(id);
         }

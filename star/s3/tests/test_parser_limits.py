@@ -638,14 +638,29 @@ def test_a_small_budget_does_not_limit_the_frames_of_other_servers(tmp_path: Pat
         wait_until(lambda: b"closing a link" in log.read_bytes())
 
 
-def test_many_short_incomplete_frames_fit_the_smallest_budget(tmp_path: Path) -> None:
-    port = free_ports(2)
-    start = compact_set(250 * KIB)[:-1]
-    with serving(tmp_path, port, 128 * MIB) as pid, ExitStack() as stack:
-        for _ in range(600):
+#: Each row has the number of connections, and the bytes that each sends before it stalls.
+STALLS: dict[str, tuple[int, Input]] = {
+    "short": (600, lambda: compact_set(250 * KIB)[:-1]),
+    "shorter": (900, lambda: compact_set(60 * KIB)[:-1]),
+    "json": (600, lambda: framed(filled(SET + '"value":"@"}', b"v", 250 * KIB))[:-1]),
+    "long": (600, lambda: compact_set(MIB)[: 60 * KIB]),
+    "behind a poll": (600, lambda: framed(b'{"type":"WATCH","prefix":"x","wait_ms":10000}') * 2000),
+}
+
+
+@pytest.mark.parametrize("name", STALLS)
+def test_stalled_connections_fit_the_smallest_budget_beside_a_full_store(full_server: tuple[int, int], name: str) -> None:
+    pid, port = full_server
+    connections, make = STALLS[name]
+    start = make()
+    before = heap_bytes(pid)
+    with ExitStack() as stack:
+        for _ in range(connections):
             link = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
             # The server disconnects those for which it has no memory.
             with suppress(ConnectionError):
                 link.sendall(start)
         assert b"status" in exchange(pid, port, framed(b'{"type":"GET","key":"none"}'))[0]
-        assert heap_bytes(pid) < 128 * MIB
+        print(name, before >> 20, heap_bytes(pid) >> 20)
+        # The limit for all input is 44 MiB.
+        assert heap_bytes(pid) - before < 50 * MIB

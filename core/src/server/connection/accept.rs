@@ -1,25 +1,32 @@
 //! The one place that accepts connections: tells TLS from plain frames, does the handshake, and sorts clients from servers.
 
-use std::{io, time::Duration};
+use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
+use bytes::BytesMut;
 use rustls::server::Acceptor;
 use tokio::{net::TcpStream, task::yield_now, time::timeout};
 use tracing::debug;
 
-use super::{Connection, shown};
+use super::{Reader, establish};
 use crate::{
     message::{
         ResponseBody,
         frame::{self, FrameKind},
         json,
     },
+    network::DetachedStream,
     protocol::Protocol,
     security::{
-        Action, Certificates, Purpose, Refusal, Session,
+        Access, Action, Certificates, Purpose, Refusal, Session,
         session::Socket,
         tls::{self, HANDSHAKE_BYTE},
     },
-    server::log_end,
+    server::{
+        ConnectionId, ControlConnection, Shared,
+        files::{FOR_SERVERS, keep_alive},
+        io::Connection,
+        log_end,
+    },
 };
 
 /// The handshakes of clients that a server begins in one turn. More would delay the requests of connected clients.
@@ -28,18 +35,95 @@ pub(in crate::server) const HANDSHAKES_PER_TURN: usize = 8;
 /// How long a connection may stay open without having proved who it is, where that is required.
 pub(in crate::server) const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 
-impl<P: Protocol + 'static> Connection<'_, P> {
+/// Starts a task that admits a new connection. If all slots are taken by clients that have sent a request, only servers are admitted.
+/// The error says why there is no slot at all.
+pub(in crate::server) fn accepted<P: Protocol + 'static>(
+    shared: &Rc<Shared<P>>,
+    stream: TcpStream,
+    from: SocketAddr,
+) -> Result<(), String> {
+    let max = shared.limits.connections_max;
+    let is_full = |over: usize| {
+        let io = &shared.state.borrow().io;
+        io.open_connections() >= max + over && io.staying() >= max + over
+    };
+    let has_freed_slot = || close_a_silent_one(shared) && !is_full(0);
+    let is_for_servers = is_full(0) && !has_freed_slot();
+    if is_for_servers && is_full(FOR_SERVERS) {
+        // Dropping the stream closes it.
+        return Err(format!("all {max} connections are in use ([limits] connections_max)"));
+    }
+    if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
+        log_end(from, &error);
+        return Ok(());
+    }
+    let io = &mut shared.state.borrow_mut().io;
+    let id = io.add(Access::new(&shared.security, Some(from.ip())));
+    let mut arrival =
+        Arrival { shared: Rc::clone(shared), id, from, is_for_servers, tls: None, input: BytesMut::new() };
+    let task = shared.supervisor.spawn(async move {
+        if arrival.admit(stream).await.is_none() {
+            arrival.shared.state.borrow_mut().io.remove(id);
+        }
+    });
+    if let Some(connection) = io.get(id) {
+        connection.admission = Some(task.abort_handle());
+    }
+    Ok(())
+}
+
+/// Frees a slot by closing a connection that has sent no complete frame. Returns false if there is none.
+pub(in crate::server) fn close_a_silent_one<P: Protocol>(shared: &Shared<P>) -> bool {
+    shared.with_io(|io| io.longest_silent().map(|id| io.close(id)).is_some())
+}
+
+/// An accepted connection that is not established yet. Closing it aborts its task.
+struct Arrival<P: Protocol> {
+    shared: Rc<Shared<P>>,
+    id: ConnectionId,
+    from: SocketAddr,
+    /// Whether a client gets no response here, because all slots are taken.
+    is_for_servers: bool,
+    tls: Option<Box<Session>>,
+    /// The frames that came with the end of the handshake.
+    input: BytesMut,
+}
+
+impl<P: Protocol> Arrival<P> {
+    /// Establishes the connection, or hands it to the control plane. Another server waits until this one has joined. `None`: it ends.
+    async fn admit(&mut self, stream: TcpStream) -> Option<()> {
+        // A dropped write half sends a FIN, so a refused client sees the end of the stream before any reset.
+        let (reader, writer) = stream.into_split();
+        let purpose = self.accept(reader.as_ref()).await?;
+        if purpose == Purpose::Peer {
+            self.with(|connection| connection.greets = true);
+            self.shared.joined().await;
+            self.with(|connection| connection.greets = false);
+        }
+        let socket = reader.reunite(writer).expect("both are halves of one stream").into_std();
+        if let Some(handoff) = self.shared.control_door.as_ref().filter(|_| purpose == Purpose::Control) {
+            let socket = socket.inspect_err(|error| log_end(self.from, error)).ok()?;
+            let (_, _, access) = self.shared.state.borrow_mut().io.release(self.id)?;
+            let stream = DetachedStream { socket, tls: self.tls.take() };
+            handoff(ControlConnection { stream, input: self.input.split(), access });
+        } else {
+            let reader = Reader::new(&self.shared.limits, Some(self.from), purpose == Purpose::Peer, &self.input);
+            establish(&self.shared, self.id, socket, self.tls.take(), reader);
+        }
+        Some(())
+    }
+
+    /// Returns `None` if the connection is gone.
+    fn with<T>(&self, use_it: impl FnOnce(&mut Connection) -> T) -> Option<T> {
+        self.shared.state.borrow_mut().io.get(self.id).map(use_it)
+    }
+
     /// Returns what a new connection is for; `None` if it ends here. Without TLS, nothing is read.
-    pub(super) async fn accept(&mut self, socket: &TcpStream) -> Option<Purpose> {
+    async fn accept(&mut self, socket: &TcpStream) -> Option<Purpose> {
         let stranger = self.shared.security.trust().check_client(socket).await.err();
         self.with(|connection| connection.access.set_stranger(stranger));
         let mut start = [0; 2];
-        socket
-            .peek(&mut start)
-            .await
-            .inspect_err(|error| log_end(shown(self.from), error))
-            .ok()
-            .filter(|count| *count > 0)?;
+        socket.peek(&mut start).await.inspect_err(|error| log_end(self.from, error)).ok().filter(|count| *count > 0)?;
         self.with(|connection| connection.begun = true);
         let purpose = match (start, self.shared.security.certificates()) {
             ([HANDSHAKE_BYTE, _], Some(certificates)) => return self.accept_tls(socket, &certificates).await,
@@ -53,8 +137,11 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             self.with(|connection| connection.access.list());
         }
         // Where keys are required, the first frame is refused like a client's.
-        let purpose =
-            if self.with_access(|access| access.refusal()).flatten().is_some() { Purpose::Client } else { purpose };
+        let purpose = if self.with(|connection| connection.access.refusal()).flatten().is_some() {
+            Purpose::Client
+        } else {
+            purpose
+        };
         self.has_space_for(purpose).then_some(purpose)
     }
 
@@ -62,7 +149,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let has_space = !self.is_for_servers || purpose != Purpose::Client;
         if !has_space {
             let max = self.shared.limits.connections_max;
-            debug!(from = ?self.from, max, "closing a client connection: the connection limit is reached");
+            debug!(from = %self.from, max, "closing a client connection: the connection limit is reached");
         }
         has_space
     }
@@ -79,7 +166,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
                         connection.access.count(cause.map_or(Refusal::BadProtocol, tls::refusal_of));
                     });
                 }
-                log_end(shown(self.from), &error);
+                log_end(self.from, &error);
                 return None;
             }
         };
@@ -87,7 +174,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let _ = rustix::net::sockopt::set_tcp_quickack(socket, true);
         self.with(|connection| connection.access.set_tls(&session));
         if purpose != Purpose::Client {
-            let decision = self.with_access(|access| access.authorize(Action::ServerFrame))?;
+            let decision = self.with(|connection| connection.access.authorize(Action::ServerFrame))?;
             let is_server = decision.is_ok();
             let mut confirmation = Vec::new();
             let body = decision.map_or_else(|denial| ResponseBody::Error(denial.failure), |()| ResponseBody::Done);
@@ -95,9 +182,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             session.send(socket, &confirmation).await.ok().filter(|()| is_server)?;
         }
         // The first frames may have come with the end of the handshake.
-        session.decrypt(&[], &mut self.buffer).ok()?;
-        self.with(|connection| connection.tls = Some(session));
-        self.is_tls = true;
+        session.decrypt(&[], &mut self.input).ok()?;
+        self.tls = Some(session);
         Some(purpose)
     }
 

@@ -1,10 +1,10 @@
 //! Passes a connection's frames to its [`Access`], and responds to those that it refuses.
 
-use super::{Connection, Next};
+use super::{Handler, Next};
 use crate::{
     message::{
         Request, ResponseBody,
-        frame::{self, Decoder, Frame, FrameKind},
+        frame::{self, Frame, FrameKind},
     },
     protocol::Protocol,
     security::{
@@ -14,37 +14,30 @@ use crate::{
     server::{io::JSON_REQUEST, operation::Operation},
 };
 
-impl<P: Protocol + 'static> Connection<'_, P> {
+impl<P: Protocol> Handler<'_, P> {
     /// Returns `None` if the connection is gone.
-    pub(super) fn with_access<T>(&self, use_it: impl FnOnce(&mut Access) -> T) -> Option<T> {
-        self.shared.state.borrow_mut().io.get(self.id).map(|connection| use_it(&mut connection.access))
+    pub(super) fn with_access<T>(&mut self, use_it: impl FnOnce(&mut Access) -> T) -> Option<T> {
+        self.state.io.get(self.id).map(|connection| use_it(&mut connection.access))
     }
 
     /// Notes whether the next frames need a check, and limits their size for a connection that is refused.
-    pub(super) fn review_access(&mut self, decoder: &mut Decoder) {
+    pub(super) fn review_access(&mut self) {
         let state = self.with_access(|access| (access.refusal().is_some(), !access.is_unrestricted()));
         let is_refused;
         (is_refused, self.is_restricted) = state.unwrap_or((true, true));
-        decoder.set_limits(if is_refused { [login::FRAME_BYTES_MAX; 2] } else { self.frame_limits });
+        self.reader.decoder.set_limits(if is_refused { [login::FRAME_BYTES_MAX; 2] } else { self.reader.frame_limits });
     }
 
     /// Checks a frame of a restricted connection before it is decoded. `None`: it may be handled.
-    pub(super) fn screen(&mut self, frame: &Frame, decoder: &mut Decoder) -> Option<Next> {
+    pub(super) fn screen(&mut self, frame: &Frame<&[u8]>) -> Option<Next> {
         // A link is made again after a change of the mode or the CA. That is no refusal.
-        if self
-            .shared
-            .state
-            .borrow_mut()
-            .io
-            .get(self.id)
-            .is_some_and(|one| one.is_between_servers() && one.access.refusal().is_some())
-        {
+        if self.state.io.get(self.id).is_some_and(|one| one.is_between_servers() && one.access.refusal().is_some()) {
             return Some(Next::End);
         }
         let (frame_id, action) = match frame {
             Frame::Json(text) if let Some(login) = self.first_login(text) => {
                 let next = self.on_login(&login);
-                self.review_access(decoder);
+                self.review_access();
                 return Some(next);
             }
             Frame::Json(_) => (JSON_REQUEST, Action::Any),
@@ -62,21 +55,22 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     /// Decodes a login on a connection that may send nothing else.
-    fn first_login(&self, text: &[u8]) -> Option<Login> {
+    fn first_login(&mut self, text: &[u8]) -> Option<Login> {
         self.with_access(Access::refusal)?.and_then(|_| Login::decode(text))
     }
 
     /// Checks an action, and may narrow it.
     #[inline]
-    pub(super) fn authorize(&self, action: Action<'_>) -> Result<(), Box<Denial>> {
+    pub(super) fn authorize(&mut self, action: Action<'_>) -> Result<(), Box<Denial>> {
         if self.is_restricted { self.authorize_restricted(|access| access.authorize(action)) } else { Ok(()) }
     }
 
     /// Checks a request, and may narrow it.
     #[inline]
-    pub(super) fn authorize_request(&self, frame_id: u64, request: &mut Request) -> Result<(), Box<Denial>> {
+    pub(super) fn authorize_request(&mut self, frame_id: u64, request: &mut Request) -> Result<(), Box<Denial>> {
         if self.is_restricted {
-            self.authorize_restricted(|access| access.authorize_request(self.now, frame_id, request))
+            let now = self.now;
+            self.authorize_restricted(|access| access.authorize_request(now, frame_id, request))
         } else {
             Ok(())
         }
@@ -84,7 +78,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
 
     #[inline(never)]
     pub(super) fn authorize_restricted(
-        &self,
+        &mut self,
         check: impl FnOnce(&mut Access) -> Result<(), Denial>,
     ) -> Result<(), Box<Denial>> {
         let gone = || Err(Access::default().deny(Refusal::NoKey));
@@ -94,19 +88,19 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     /// Responds to a request that has begun.
     #[cold]
     #[allow(clippy::boxed_local, reason = "the box keeps the result of the common case small")]
-    pub(super) fn deny(&self, frame_id: u64, denial: Box<Denial>) -> Next {
+    pub(super) fn deny(&mut self, frame_id: u64, denial: Box<Denial>) -> Next {
         self.answer(frame_id, &ResponseBody::Error(denial.failure));
         if denial.ends_connection { Next::End } else { Next::Read }
     }
 
     /// Like [`Self::deny`], and counts the error for a known operation.
     #[cold]
-    pub(super) fn deny_operation(&self, frame_id: u64, operation: Operation, denial: Box<Denial>) -> Next {
-        self.shared.state.borrow_mut().io.record_start(self.id.token(frame_id), operation, self.shared.clock.now());
+    pub(super) fn deny_operation(&mut self, frame_id: u64, operation: Operation, denial: Box<Denial>) -> Next {
+        self.state.io.record_start(self.id.token(frame_id), operation, self.now);
         self.deny(frame_id, denial)
     }
 
-    pub(super) fn on_login(&self, login: &Login) -> Next {
+    pub(super) fn on_login(&mut self, login: &Login) -> Next {
         self.begin_request();
         if let Some(failure) = &login.invalid {
             self.answer(JSON_REQUEST, &ResponseBody::Error(failure.clone()));
@@ -122,10 +116,10 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
     }
 
-    /// Refuses the frame at the front of the buffer, which is too long even to be skipped, if the connection may send nothing anyway.
-    pub(super) fn deny_long_frame(&self) -> Option<Next> {
+    /// Refuses the frame at the front of `input`, which is too long even to be skipped, if the connection may send nothing anyway.
+    pub(super) fn deny_long_frame(&mut self, input: &[u8]) -> Option<Next> {
         let denial = self.authorize(Action::Any).err()?;
-        let id = self.buffer.get(12..frame::FIXED_BYTES).filter(|_| self.buffer[0] == frame::MAGIC);
+        let id = input.get(12..frame::FIXED_BYTES).filter(|_| input[0] == frame::MAGIC);
         self.begin_request();
         Some(self.deny(id.and_then(|id| id.try_into().ok()).map_or(JSON_REQUEST, u64::from_le_bytes), denial))
     }

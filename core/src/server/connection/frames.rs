@@ -4,93 +4,98 @@
 use bytes::Bytes;
 use tracing::{debug, warn};
 
-use super::{Connection, Next};
+use super::{Handler, INPUTS_AT_A_TIME, Next};
 use crate::{
     admission::{PARTS_MAX, refuse_declared_parts},
-    error::ErrorCode,
+    error::{ErrorCode, Failure},
     gateways,
     message::{
-        Asked, Fault, Local, Request, ResponseBody, Wire,
+        Asked, Fault, Local, Request, RequestBody, ResponseBody, Wire,
         frame::{Frame, FrameError, FrameKind},
         from_postcard, json,
     },
     protocol::{Input, Protocol},
     security::{Access, Action, Refusal, login::Login, tls::HANDSHAKE_BYTE},
-    server::{Hello, State, io::JSON_REQUEST, operation::Operation},
+    server::{
+        Hello, State,
+        inbox::Received,
+        io::JSON_REQUEST,
+        operation::Operation,
+        pipeline::{GROUP_BYTES_MAX, OrderedResponses, WriteGroup},
+    },
 };
 
-impl<P: Protocol + 'static> Connection<'_, P> {
-    pub(super) fn on_frame(&mut self, frame: Frame) -> Next {
+impl<P: Protocol> Handler<'_, P> {
+    /// Handles a frame in `received`. JSON writes may take the next frames from `rest` too.
+    #[inline]
+    pub(super) fn on_frame(&mut self, frame: Frame<&[u8]>, received: &Received, rest: &mut &[u8]) -> Next {
         let is_read = frame.is_read();
-        self.streak.record(is_read);
+        self.reader.streak.record(is_read);
         match frame {
-            Frame::Compact { kind: FrameKind::Peer, header, tail, .. } => self.on_peer(&header, tail),
+            Frame::Compact { kind: FrameKind::Peer, header, tail, .. } => self.on_peer(header, received.keep(tail)),
             Frame::Compact { kind: FrameKind::Request, id, header, tail } => {
-                let next = self.on_request(id, &header, tail);
-                let pressure = &mut self.shared.state.borrow_mut().pressure;
-                if is_read {
-                    pressure.reads += 1;
-                } else {
-                    pressure.writes += 1;
-                }
-                next
+                self.state.load.reads += u64::from(is_read);
+                self.state.load.writes += u64::from(!is_read);
+                self.on_request(id, header, received.keep(tail))
             }
             other => {
                 self.step_inputs();
-                self.on_rare_frame(other)
+                self.on_rare_frame(other, received, rest)
             }
         }
     }
 
-    fn on_rare_frame(&mut self, frame: Frame) -> Next {
+    #[inline(never)]
+    fn on_rare_frame(&mut self, frame: Frame<&[u8]>, received: &Received, rest: &mut &[u8]) -> Next {
         match frame {
-            Frame::Json(text) => return self.on_json(&text),
-            Frame::Compact { kind: FrameKind::Hello, id, header, .. } => return self.on_hello(id, &header),
+            Frame::Json(text) => return self.on_json(text, rest),
+            Frame::Compact { kind: FrameKind::Hello, id, header, .. } => return self.on_hello(id, header),
             Frame::Compact { kind: FrameKind::Control, id, .. } => return self.on_control(id),
             Frame::Compact { kind: FrameKind::Fault, id, header, tail } => {
                 self.begin_request();
-                match Fault::decode(&header, tail) {
+                match Fault::decode(header, received.keep(tail)) {
                     Ok(fault) => return self.on_fault(id, &fault),
                     Err(why) => self.answer(id, &ResponseBody::error(ErrorCode::BadRequest, why)),
                 }
             }
-            Frame::Compact { kind: FrameKind::Local, id, header, tail } => return self.on_local(id, &header, tail),
-            Frame::Compact { kind: FrameKind::Gateway, id, header, .. } => return self.on_gateway_message(id, &header),
+            Frame::Compact { kind: FrameKind::Local, id, header, tail } => {
+                return self.on_local(id, header, received.keep(tail));
+            }
+            Frame::Compact { kind: FrameKind::Gateway, id, header, .. } => return self.on_gateway_message(id, header),
             Frame::Compact { kind: FrameKind::Response, header, .. } if self.is_link() => {
-                warn!(from = ?self.from, why = ?from_postcard::<ResponseBody>(&header), "a peer rejected a message");
+                warn!(from = ?self.reader.from, why = ?from_postcard::<ResponseBody>(header), "a peer rejected a message");
             }
             Frame::Compact { kind, .. } => {
                 self.refuse(ErrorCode::BadRequest, &format!("a server does not accept frames of kind {kind:?}"));
                 return Next::End;
             }
             Frame::TooLarge { id, frame_bytes } => {
-                self.on_too_large(id, frame_bytes, self.frame_limits[usize::from(id.is_none())]);
+                self.on_too_large(id, frame_bytes, self.reader.frame_limits[usize::from(id.is_none())]);
             }
         }
         Next::Read
     }
 
-    fn is_link(&self) -> bool {
-        self.shared.state.borrow_mut().io.get(self.id).is_some_and(|connection| connection.link.is_some())
+    fn is_link(&mut self) -> bool {
+        self.state.io.get(self.id).is_some_and(|connection| connection.link.is_some())
     }
 
-    fn on_json(&self, text: &[u8]) -> Next {
+    fn on_json(&mut self, text: &[u8], rest: &mut &[u8]) -> Next {
         let escaped_bytes_max = self.shared.limits.escaped_bytes_max;
         if text.len() as u64 > escaped_bytes_max && memchr::memchr(b'\\', text).is_some() {
             self.on_too_large(None, text.len() as u64, escaped_bytes_max);
             return Next::Read;
         }
-        let asked = json::check_limits(text, self.shared.limits.value_bytes_max).and_then(|()| json::asked(text));
+        let asked = self.parse_json(text);
         if let Some(login) = asked.is_err().then(|| Login::decode(text)).flatten() {
             return self.on_login(&login);
         }
-        self.begin_request();
         self.with(|connection| connection.speaks_json = true);
+        if !matches!(asked, Ok(Asked::Request(_))) {
+            self.begin_request();
+        }
         match asked {
-            Ok(Asked::Request(mut request)) => match self.authorize_request(JSON_REQUEST, &mut request) {
-                Ok(()) => self.shared.step_at(self.now, Input::Request { token: self.id.token(JSON_REQUEST), request }),
-                Err(denial) => return self.deny_operation(JSON_REQUEST, Operation::of(&request.body), denial),
-            },
+            Ok(Asked::Request(request)) => return self.on_json_request(request, rest),
             Ok(Asked::Fault(fault)) => return self.on_fault(JSON_REQUEST, &fault),
             Ok(Asked::Local(question)) => return self.ask_local(JSON_REQUEST, question),
             Err(failure) => self.answer(JSON_REQUEST, &ResponseBody::Error(failure)),
@@ -98,6 +103,61 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         Next::Read
     }
 
+    fn parse_json(&self, text: &[u8]) -> Result<Asked, Failure> {
+        json::check_limits(text, self.shared.limits.value_bytes_max).and_then(|()| json::asked(text))
+    }
+
+    /// Starts a request, and with a write also those in `rest` that may be in flight with it.
+    fn on_json_request(&mut self, first: Request, rest: &mut &[u8]) -> Next {
+        self.state.load.writes += u64::from(!matches!(first.body, RequestBody::Get { .. }));
+        let mut group = WriteGroup::default();
+        let mut others = Vec::new();
+        if !rest.is_empty() && self.state.io.requests_allowed(self.id) > 0 && group.admit(&first) {
+            let others_max = self.state.io.under_way_max().saturating_sub(1);
+            others.extend(std::iter::from_fn(|| self.next_of_group(&mut group, rest)).take(others_max));
+        }
+        if others.is_empty() {
+            self.begin_request();
+            return self.submit(JSON_REQUEST, first);
+        }
+        self.with(|connection| connection.ordered = OrderedResponses::new(1 + others.len()));
+        for (id, request) in (0..).zip(std::iter::once(first).chain(others)) {
+            self.begin_request();
+            if self.submit(id, request) == Next::End {
+                return Next::End;
+            }
+            if self.reader.inputs.len() == INPUTS_AT_A_TIME {
+                self.step_inputs();
+            }
+        }
+        Next::Read
+    }
+
+    /// Takes the next frame from `rest` if it joins the group. Any other one, also an invalid one, is parsed again after the group.
+    fn next_of_group(&self, group: &mut WriteGroup, rest: &mut &[u8]) -> Option<Request> {
+        let mut after = *rest;
+        let Ok(Some(Frame::Json(text))) = self.reader.decoder.clone().decode_in_place(&mut after) else { return None };
+        if text.len() as u64 > self.shared.limits.escaped_bytes_max.min(GROUP_BYTES_MAX as u64) {
+            return None;
+        }
+        let Ok(Asked::Request(request)) = self.parse_json(text) else { return None };
+        group.admit(&request).then(|| {
+            *rest = after;
+            request
+        })
+    }
+
+    /// Queues a request that has begun for the protocol, unless the client lacks the right.
+    #[inline]
+    fn submit(&mut self, frame_id: u64, mut request: Request) -> Next {
+        if let Err(denial) = self.authorize_request(frame_id, &mut request) {
+            return self.deny_operation(frame_id, Operation::of(&request.body), denial);
+        }
+        self.reader.inputs.push(Input::Request { token: self.id.token(frame_id), request });
+        Next::Read
+    }
+
+    #[inline]
     fn on_request(&mut self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
         if frame_id == JSON_REQUEST {
             return self.refuse_reserved_id();
@@ -110,16 +170,13 @@ impl<P: Protocol + 'static> Connection<'_, P> {
             return Next::Read;
         }
         match Request::decode(header, tail) {
-            Ok(mut request) => match self.authorize_request(frame_id, &mut request) {
-                Ok(()) => self.inputs.push(Input::Request { token: self.id.token(frame_id), request }),
-                Err(denial) => return self.deny_operation(frame_id, Operation::of(&request.body), denial),
-            },
+            Ok(request) => return self.submit(frame_id, request),
             Err(why) => self.answer(frame_id, &ResponseBody::error(ErrorCode::BadRequest, why)),
         }
         Next::Read
     }
 
-    fn on_local(&self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
+    fn on_local(&mut self, frame_id: u64, header: &[u8], tail: Bytes) -> Next {
         if frame_id == JSON_REQUEST {
             return self.refuse_reserved_id();
         }
@@ -132,7 +189,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     /// The protocol never sees the message, so an idle server stays idle.
-    fn on_gateway_message(&self, frame_id: u64, header: &[u8]) -> Next {
+    fn on_gateway_message(&mut self, frame_id: u64, header: &[u8]) -> Next {
         if frame_id == JSON_REQUEST {
             return self.refuse_reserved_id();
         }
@@ -140,7 +197,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         if let Err(denial) = self.authorize_restricted(Access::authorize_gateway) {
             return self.deny(frame_id, denial);
         }
-        let registry = self.shared.state.borrow().io.gateways.clone();
+        let registry = self.state.io.gateways.clone();
         let response = match (registry, gateways::Message::decode(header)) {
             (Some(registry), Ok(message)) => registry.handle(message),
             (None, _) => ResponseBody::error(ErrorCode::Disabled, "this server does not track gateways"),
@@ -150,37 +207,35 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         Next::Read
     }
 
-    fn ask_local(&self, frame_id: u64, mut question: Local) -> Next {
+    fn ask_local(&mut self, frame_id: u64, mut question: Local) -> Next {
         if let Err(denial) = self.authorize(Action::Local(&mut question)) {
             return self.deny_operation(frame_id, Operation::of_local(&question), denial);
         }
-        self.shared.ask_local(self.now, self.id.token(frame_id), question);
+        self.state.ask_local(self.now, self.id.token(frame_id), question);
         Next::Read
     }
 
     #[cold]
-    fn refuse_reserved_id(&self) -> Next {
+    fn refuse_reserved_id(&mut self) -> Next {
         self.refuse(ErrorCode::BadRequest, "frame id 2^64 - 1 is reserved; use another");
         Next::Read
     }
 
-    pub(super) fn begin_request(&self) {
-        self.shared.state.borrow_mut().io.begin_request(self.id);
+    pub(super) fn begin_request(&mut self) {
+        self.state.io.begin_request(self.id);
     }
 
-    fn on_fault(&self, frame_id: u64, fault: &Fault) -> Next {
+    fn on_fault(&mut self, frame_id: u64, fault: &Fault) -> Next {
         if let Err(denial) = self.authorize(Action::Fault) {
             return self.deny(frame_id, denial);
         }
-        let mut state = self.shared.state.borrow_mut();
-        let State { faults, io, .. } = &mut *state;
+        let State { faults, io, .. } = &mut *self.state;
         let answer = faults.have(fault, io);
-        drop(state);
         self.answer(frame_id, &answer);
         Next::Read
     }
 
-    fn on_hello(&self, ticket: u64, header: &[u8]) -> Next {
+    fn on_hello(&mut self, ticket: u64, header: &[u8]) -> Next {
         let Some(ours) = self.shared.hello.get() else {
             self.refuse(ErrorCode::BadRequest, "a hello must be the first frame of a connection");
             return Next::End;
@@ -188,12 +243,12 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         match from_postcard::<Hello>(header) {
             Ok(hello) if hello.cluster == ours.cluster && hello.to == ours.server && hello.server != ours.server => {
                 debug!(server = %hello.server, incarnation = %hello.incarnation, "received a peer's hello");
-                let mut state = self.shared.state.borrow_mut();
+                let state = &mut *self.state;
                 if let Some(connection) = state.io.get(self.id) {
                     connection.peer = Some(hello.server);
                 }
                 if !state.io.is_failed(hello.server) {
-                    state.reach.greeted(hello.server, self.shared.clock.now());
+                    state.reach.greeted(hello.server, self.now);
                     state.io.greeted(hello.server, ticket, self.id);
                 }
                 Next::Read
@@ -210,18 +265,18 @@ impl<P: Protocol + 'static> Connection<'_, P> {
     }
 
     fn on_peer(&mut self, header: &[u8], tail: Bytes) -> Next {
-        let peer = self.shared.state.borrow_mut().io.get(self.id).and_then(|connection| connection.peer);
+        let peer = self.state.io.get(self.id).and_then(|connection| connection.peer);
         let Some(from) = peer else {
             self.refuse(ErrorCode::BadRequest, "received a peer message before the peer's hello");
             return Next::End;
         };
-        if self.shared.state.borrow().io.is_failed(from) {
+        if self.state.io.is_failed(from) {
             return Next::Read;
         }
         match P::Message::decode(header, tail) {
             Ok(message) => {
-                self.shared.state.borrow_mut().pressure.peer_messages += 1;
-                self.inputs.push(Input::Message { from, message });
+                self.state.load.peer_messages += 1;
+                self.reader.inputs.push(Input::Message { from, message });
                 Next::Read
             }
             Err(why) => {
@@ -231,8 +286,8 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         }
     }
 
-    /// Rejects a control frame. A valid control-plane connection is handed off before it gets here (see [`Self::enter`]).
-    fn on_control(&self, frame_id: u64) -> Next {
+    /// Rejects a control frame. A valid control-plane connection is handed off before it gets here.
+    fn on_control(&mut self, frame_id: u64) -> Next {
         if self.shared.control_door.is_none() {
             let text = "this server has no control-plane replica; connect to one that has";
             self.answer(frame_id, &ResponseBody::error(ErrorCode::Disabled, text));
@@ -242,7 +297,7 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         Next::End
     }
 
-    fn on_too_large(&self, frame_id: Option<u64>, frame_bytes: u64, max: u64) {
+    fn on_too_large(&mut self, frame_id: Option<u64>, frame_bytes: u64, max: u64) {
         let hint = if max < self.shared.limits.frame_bytes_max {
             " with this server's memory budget. Store the value in chunks, or give the server more memory"
         } else {
@@ -252,23 +307,24 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         let body = ResponseBody::error(ErrorCode::TooLarge, text);
         match frame_id {
             Some(frame_id) => self.answer(frame_id, &body),
-            None => self.shared.with_io(|io| io.refuse(self.id, true, &body)),
+            None => self.state.io.refuse(self.id, true, &body),
         }
     }
 
-    pub(super) fn on_broken_stream(&self, error: FrameError) -> Next {
-        if let Some(next) = matches!(error, FrameError::Absurd { .. }).then(|| self.deny_long_frame()).flatten() {
+    pub(super) fn on_broken_stream(&mut self, error: FrameError, input: &[u8]) -> Next {
+        if let Some(next) = matches!(error, FrameError::Absurd { .. }).then(|| self.deny_long_frame(input)).flatten() {
             return next;
         }
         if let FrameError::Protocol(mismatch) = error {
-            debug!(from = ?self.from, %mismatch, "refusing a connection");
+            debug!(from = ?self.reader.from, %mismatch, "refusing a connection");
             self.with(|connection| connection.access.count(Refusal::BadProtocol));
-            self.shared.with_io(|io| io.send_unasked(self.id, |out| mismatch.refuse(out)));
+            self.state.io.send_unasked(self.id, |out| mismatch.refuse(out));
             return Next::End;
         }
-        let is_tls_offer = error == FrameError::Garbage(HANDSHAKE_BYTE) && !self.is_tls;
+        let is_tls_offer =
+            error == FrameError::Garbage(HANDSHAKE_BYTE) && self.with_access(|access| access.is_tls()) == Some(false);
         if !is_tls_offer {
-            debug!(from = ?self.from, %error, "closing a connection after an invalid frame");
+            debug!(from = ?self.reader.from, %error, "closing a connection after an invalid frame");
             self.with(|connection| connection.access.count(Refusal::BadProtocol));
         }
         let code = match error {
@@ -282,20 +338,17 @@ impl<P: Protocol + 'static> Connection<'_, P> {
         };
         let hint = if is_tls_offer { ", and this server has no key folder for TLS" } else { "" };
         let body = ResponseBody::error(code, format!("{error}{hint}; the connection is closed"));
-        self.shared.with_io(|io| io.refuse(self.id, is_json, &body));
+        self.state.io.refuse(self.id, is_json, &body);
         Next::End
     }
 
-    pub(super) fn refuse(&self, code: ErrorCode, text: &str) {
+    pub(super) fn refuse(&mut self, code: ErrorCode, text: &str) {
         let body = ResponseBody::error(code, text);
-        self.shared.with_io(|io| {
-            let as_json = io.get(self.id).is_some_and(|connection| connection.speaks_json);
-            io.refuse(self.id, as_json, &body);
-        });
+        let as_json = self.state.io.get(self.id).is_some_and(|connection| connection.speaks_json);
+        self.state.io.refuse(self.id, as_json, &body);
     }
 
-    pub(super) fn answer(&self, frame_id: u64, body: &ResponseBody) {
-        let token = self.id.token(frame_id);
-        self.shared.with_io(|io| io.respond(token, body, &[]));
+    pub(super) fn answer(&mut self, frame_id: u64, body: &ResponseBody) {
+        self.state.io.respond(self.id.token(frame_id), body, &[]);
     }
 }

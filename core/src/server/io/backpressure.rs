@@ -1,15 +1,27 @@
-//! Stops reading large requests while incomplete messages exceed their share of the memory budget.
+//! Bounds the memory of input that is read but not handled: incomplete frames, and the frames of connections that have to wait.
 //!
-//! One client at a time may continue, so that some request always completes and frees its memory. Short requests and other servers never wait.
+//! Beyond its share of the memory budget, clients are read in small steps, and only one at a time may continue a large frame. So some
+//! request always completes and frees its memory. Beyond `partial_bytes_max`, the client with the most input is closed.
+
+use tracing::info;
 
 use super::{ConnectionId, Io};
 use crate::memory::{Budget, Consumer, Gauge};
 
 /// A frame up to this length is always read.
-pub(in crate::server) const SHORT_FRAME_BYTES_MAX: usize = 256 << 10;
+const SHORT_FRAME_BYTES_MAX: usize = 256 << 10;
+
+/// Short inputs may take only this part of the limit. There can be thousands, and each also costs a socket's buffer and allocator slack.
+const SHORT_INPUTS_DIVISOR: usize = 4;
+
+fn short_part(bytes: usize) -> usize {
+    if bytes <= SHORT_FRAME_BYTES_MAX { bytes } else { 0 }
+}
 
 #[derive(Debug)]
 pub(super) struct Backpressure {
+    /// The memory of all inputs that are short.
+    short_bytes: usize,
     share_bytes: usize,
     /// The client that may exceed the share, until its frame is complete.
     exempt: Option<ConnectionId>,
@@ -22,6 +34,7 @@ impl Backpressure {
     pub(super) fn new() -> Self {
         Self {
             share_bytes: Budget::current().share(Consumer::Requests) as usize,
+            short_bytes: 0,
             exempt: None,
             waiting: Vec::new(),
             requests: Gauge::new(Consumer::Requests),
@@ -31,10 +44,15 @@ impl Backpressure {
 }
 
 impl Io {
-    /// Returns whether a connection must wait before it reads more of a large frame. It is woken when that may have changed.
-    pub(in crate::server) fn must_wait_for_memory(&mut self, id: ConnectionId) -> bool {
-        if self.partial_bytes <= self.backpressure.share_bytes || self.get(id).is_none_or(|it| it.is_between_servers())
-        {
+    /// Returns whether input exceeds its share, and this connection is a client's.
+    #[inline]
+    pub(in crate::server) fn is_memory_short_for(&mut self, id: ConnectionId) -> bool {
+        self.partial_bytes > self.backpressure.share_bytes && self.get(id).is_some_and(|it| !it.is_between_servers())
+    }
+
+    /// While memory is short, returns whether a client must wait before more of its frame is read. It is woken when that may have changed.
+    pub(in crate::server) fn must_wait_for_memory(&mut self, id: ConnectionId, frame_bytes: usize) -> bool {
+        if frame_bytes <= SHORT_FRAME_BYTES_MAX {
             return false;
         }
         let Backpressure { exempt, waiting, .. } = &mut self.backpressure;
@@ -45,14 +63,67 @@ impl Io {
         must_wait
     }
 
-    /// Records that a connection's incomplete frame is gone, and wakes those that wait for its memory.
+    /// Records a connection's complete frames, and the memory of its remaining input. If all input exceeds the limit, returns the client
+    /// that has the most. That one is closed, unless it is `id`.
     #[inline]
-    pub(super) fn on_frame_ended(&mut self, id: ConnectionId, frame_bytes: usize) {
+    pub(in crate::server) fn record_input(
+        &mut self,
+        id: ConnectionId,
+        frames: u64,
+        bytes: usize,
+    ) -> Option<ConnectionId> {
+        let connection = self.get(id)?;
+        connection.frames += frames;
+        let has_ended = frames > 0 || bytes == 0;
+        if has_ended {
+            connection.partial_age_s = 0;
+        }
+        let before = std::mem::replace(&mut connection.partial_bytes, bytes);
+        self.partial_bytes = self.partial_bytes + bytes - before;
+        if has_ended && before > 0 {
+            self.on_frame_ended(id, before);
+        }
+        let short_bytes = &mut self.backpressure.short_bytes;
+        *short_bytes = *short_bytes + short_part(bytes) - short_part(before);
+        let bytes_max = self.limits.partial_bytes_max;
+        if short_part(bytes) > before && *short_bytes > bytes_max / SHORT_INPUTS_DIVISOR {
+            self.close_largest(id, bytes_max / SHORT_INPUTS_DIVISOR, short_part)
+        } else if bytes > before && self.partial_bytes > bytes_max {
+            self.close_largest(id, bytes_max, std::convert::identity)
+        } else {
+            None
+        }
+    }
+
+    /// `counted` returns how much of a connection's input counts against `bytes_max`.
+    #[cold]
+    fn close_largest(
+        &mut self,
+        reading: ConnectionId,
+        bytes_max: usize,
+        counted: fn(usize) -> usize,
+    ) -> Option<ConnectionId> {
+        let staying = || self.connections.iter().flatten().filter(|one| !one.is_closing);
+        if staying().map(|one| counted(one.partial_bytes)).sum::<usize>() <= bytes_max {
+            return None;
+        }
+        let clients = staying().filter(|one| one.peer.is_none() && counted(one.partial_bytes) > 0);
+        let largest = clients.max_by_key(|one| one.partial_bytes)?.id;
+        if largest != reading {
+            info!(
+                "closing the client with the largest incomplete message: the buffer for incomplete messages is full \
+                 ([limits] partial_bytes_max)"
+            );
+            self.close(largest);
+        }
+        Some(largest)
+    }
+
+    /// Wakes the clients that wait for the memory of a frame that is gone.
+    fn on_frame_ended(&mut self, id: ConnectionId, frame_bytes: usize) {
         let was_exempt = self.backpressure.exempt.take_if(|exempt| *exempt == id).is_some();
         if was_exempt || frame_bytes > SHORT_FRAME_BYTES_MAX {
-            for id in std::mem::take(&mut self.backpressure.waiting) {
-                self.get(id).iter().for_each(|connection| connection.wake_reader.notify_one());
-            }
+            std::mem::take(&mut self.backpressure.waiting).into_iter().for_each(|id| self.wake(id));
         }
     }
 

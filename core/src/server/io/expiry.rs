@@ -18,8 +18,8 @@ impl Io {
         } else if connection.under_way > 0 {
             let body = ResponseBody::Error(connection.access.deny(refusal).failure);
             if connection.speaks_json {
-                self.respond(id.token(JSON_REQUEST), &body, &[]);
-                self.flush_one(id);
+                let request = connection.ordered.next_id().unwrap_or(JSON_REQUEST);
+                self.respond(id.token(request), &body, &[]);
             }
             self.close(id);
         }

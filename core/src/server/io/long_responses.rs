@@ -24,6 +24,10 @@ impl Io {
         permit: Option<LargeResponse>,
     ) {
         let id = ConnectionId::from_token(token);
+        if self.get(id).is_some_and(|connection| connection.ordered.next_id().is_some()) {
+            // The response to a write has no values.
+            return self.respond(token, body, &[]);
+        }
         let value_bytes = values.iter().map(Vec::len).sum();
         if let Some(refusal) = self.refuse_answer(body, value_bytes).filter(|_| permit.is_none()) {
             return self.respond(token, &refusal, &[]);
@@ -43,7 +47,6 @@ impl Io {
         };
         connection.outbox.push_response(pieces, encoded_bytes, value_bytes, permit);
         self.under_way -= under_way;
-        self.count_unread(id);
-        self.mark_dirty(id);
+        self.schedule_flush(id);
     }
 }

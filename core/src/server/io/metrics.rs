@@ -1,8 +1,6 @@
-//! Records the metrics of a server thread's requests, in plain fields and with one more reading of the clock per turn.
+//! Records the metrics of a server thread's requests, in plain fields.
 //!
 //! A latency runs from the start of a request's batch to the end of the turn that answers it.
-
-use std::time::Duration;
 
 use super::{ConnectionId, Io};
 use crate::{
@@ -28,7 +26,6 @@ pub(super) struct Recorder {
     answered: Vec<(Start, u64)>,
     totals: Totals,
     history: History,
-    ring_time: Duration,
 }
 
 impl Io {
@@ -80,18 +77,11 @@ impl Io {
 
     /// Records the latencies of this turn's responses.
     #[inline]
-    pub(super) fn record_turn(&mut self) {
+    pub(in crate::server) fn record_turn(&mut self, now: Time) {
         let Recorder { answered, totals, .. } = &mut self.recorder;
-        if !answered.is_empty() {
-            let now = Clock.now();
-            for ((operation, start), count) in answered.drain(..) {
-                totals[operation as usize].latency.record(start, now, count);
-            }
+        for ((operation, start), count) in answered.drain(..) {
+            totals[operation as usize].latency.record(start, now, count);
         }
-    }
-
-    pub(in crate::server) fn record_ring_time(&mut self, time: Duration) {
-        self.recorder.ring_time += time;
     }
 
     /// Extends the history. Runs once a second.
@@ -111,13 +101,12 @@ impl Io {
             operations: names.zip(self.totals().into_iter().flatten()).collect(),
             connections: self.open_connections() as u64,
             history: self.recorder.history.since(history_since_s),
-            ring_ms: self.recorder.ring_time.as_millis() as u64,
         }
     }
 
     /// Returns the totals of this thread and its reader threads.
     fn totals(&mut self) -> Option<Totals> {
-        self.record_turn();
+        self.record_turn(Clock.now());
         let mut totals = self.recorder.totals.clone();
         for reader in self.offloaded.reader_metrics.lock().as_ref()? {
             totals[Operation::Get as usize].add(&reader.lock());

@@ -1,10 +1,11 @@
 //! The server's output path: encodes peer messages and client responses, and writes them to the sockets at the end of a turn (one pass of
-//! the event loop). It also batches responses under load, and closes peer links whose outbox overflows.
+//! the event loop). It also closes peer links whose outbox overflows.
 
-use std::{io::IoSlice, rc::Rc};
+use std::{
+    io::{self, IoSlice, Write},
+    net::{Shutdown, TcpStream},
+};
 
-use rustix::net::{Shutdown, shutdown};
-use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::watch;
 use tracing::debug;
 
@@ -24,32 +25,13 @@ use crate::{
     storage::PlacementStatus,
 };
 
-/// Responses are batched only with this many other requests in flight. With fewer, one slow request would delay the responses of a client
-/// that writes one at a time.
-const BATCH_FROM: usize = 8;
-/// A batch of this many responses is sent at once.
-const BATCH_MAX: usize = 64;
-
 /// Writes without blocking, and returns how many bytes of `slices` are done.
-fn try_write(
-    stream: &OwnedWriteHalf,
-    tls: &mut Option<Box<Session>>,
-    slices: &[IoSlice<'_>],
-) -> std::io::Result<usize> {
-    match tls {
-        None => stream.try_write_vectored(slices),
-        Some(session) => session.write(slices, |bytes| stream.try_write(bytes)),
-    }
-}
-
-impl Connection {
-    /// Counts a queued response, and returns whether it should wait for the next ones. A client that receives its responses in a batch
-    /// sends its next writes in a batch, which keeps the batches of all servers large.
-    fn batch_response(&mut self) -> bool {
-        let others_min = if self.batched == 0 { BATCH_FROM } else { 1 };
-        let waits = self.under_way >= others_min && self.batched + 1 < BATCH_MAX && !self.is_paused;
-        self.batched += usize::from(waits);
-        waits
+fn try_write(socket: Option<&TcpStream>, tls: &mut Option<Box<Session>>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    let mut socket = socket.ok_or(io::ErrorKind::NotConnected)?;
+    match (tls, slices) {
+        (None, [only]) => socket.write(only),
+        (None, _) => socket.write_vectored(slices),
+        (Some(session), _) => session.write(slices, |bytes| socket.write(bytes)),
     }
 }
 
@@ -71,11 +53,13 @@ impl Io {
         self.scratch = head;
     }
 
-    pub(super) fn mark_dirty(&mut self, id: ConnectionId) {
-        if let Some(connection) = self.get(id)
-            && !connection.is_dirty
-        {
-            connection.is_dirty = true;
+    /// Counts a connection's output, and includes it in the next flush.
+    #[inline]
+    pub(super) fn schedule_flush(&mut self, id: ConnectionId) {
+        let Some(connection) = self.get(id) else { return };
+        let was_dirty = std::mem::replace(&mut connection.is_dirty, true);
+        self.count_unread(id);
+        if !was_dirty {
             self.dirty.push(id);
         }
     }
@@ -91,8 +75,7 @@ impl Io {
     pub(crate) fn send_frame(&mut self, id: ConnectionId, kind: FrameKind, frame_id: u64, header: &[u8]) {
         if let Some(connection) = self.get(id) {
             frame::encode_with(kind, frame_id, 0, connection.outbox.open(), |out| out.extend_from_slice(header));
-            self.count_unread(id);
-            self.mark_dirty(id);
+            self.schedule_flush(id);
         }
     }
 
@@ -112,23 +95,18 @@ impl Io {
     pub(crate) fn send_unasked(&mut self, id: ConnectionId, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some(connection) = self.get(id) {
             write(connection.outbox.open());
-            self.count_unread(id);
-            self.mark_dirty(id);
+            self.schedule_flush(id);
         }
     }
 
-    /// Writes queued output without blocking. Returns the connections whose socket buffer is full.
-    pub(crate) fn flush(&mut self) -> Vec<(ConnectionId, Rc<OwnedWriteHalf>)> {
-        let mut dirty = std::mem::take(&mut self.dirty);
-        for id in dirty.drain(..) {
+    /// Writes queued output without blocking.
+    pub(crate) fn flush(&mut self) {
+        for index in 0..self.dirty.len() {
+            let id = self.dirty[index];
             self.flush_one(id);
             self.count_unread(id);
         }
-        // Keeps the list's memory, which would otherwise be allocated in every turn.
-        dirty.append(&mut self.dirty);
-        self.dirty = dirty;
-        self.record_turn();
-        std::mem::take(&mut self.blocked)
+        self.dirty.clear();
     }
 
     /// Whether any output waits for [`Io::schedule_deferred`].
@@ -141,42 +119,42 @@ impl Io {
         for id in std::mem::take(&mut self.later) {
             if let Some(connection) = self.get(id) {
                 connection.is_later = false;
+                if connection.has_output() {
+                    self.schedule_flush(id);
+                }
             }
-            self.mark_dirty(id);
         }
     }
 
     /// Suspends writes to a connection until [`Io::unblock`].
     pub(crate) fn block(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
-            connection.is_blocked = true;
+            connection.is_held = true;
         }
     }
 
-    /// Resumes writes to a blocked connection.
+    /// Resumes writes to a connection.
     pub(crate) fn unblock(&mut self, id: ConnectionId) {
         if let Some(connection) = self.get(id) {
-            connection.is_blocked = false;
-            self.mark_dirty(id);
+            connection.is_held = false;
+            self.schedule_flush(id);
         }
     }
 
-    pub(super) fn flush_one(&mut self, id: ConnectionId) {
+    fn flush_one(&mut self, id: ConnectionId) {
         let Some(connection) = self.get(id) else { return };
         connection.is_dirty = false;
-        connection.batched = 0;
-        if connection.is_blocked {
+        if connection.is_blocked || connection.is_held {
             return;
         }
         while connection.has_output() {
-            let Connection { outbox, stream, tls, .. } = connection;
+            let Connection { outbox, socket, tls, .. } = connection;
             let written = match outbox.only_slice() {
-                Some(bytes) if tls.is_none() => stream.try_write(bytes),
-                Some(bytes) => try_write(stream, tls, &[IoSlice::new(bytes)]),
+                Some(bytes) => try_write(socket.as_ref(), tls, &[IoSlice::new(bytes)]),
                 None => {
                     let mut slices: Vec<IoSlice<'_>> = Vec::new();
                     outbox.slices(&mut slices);
-                    try_write(stream, tls, &slices)
+                    try_write(socket.as_ref(), tls, &slices)
                 }
             };
             match written {
@@ -184,10 +162,8 @@ impl Io {
                     connection.unread_age_s = 0;
                     connection.outbox.advance(count);
                 }
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     connection.is_blocked = true;
-                    let stream = Rc::clone(&connection.stream);
-                    self.blocked.push((id, stream));
                     return;
                 }
                 Err(error) => {
@@ -197,13 +173,13 @@ impl Io {
                     }
                     // The reading side still receives the peer's last messages, and then sees the end of the stream.
                     connection.outbox = Outbox::default();
-                    let _ = shutdown(connection.socket(), Shutdown::Both);
+                    connection.shut_down(Shutdown::Both);
                     break;
                 }
             }
         }
-        if connection.is_paused {
-            connection.wake_reader.notify_one();
+        if std::mem::take(&mut connection.is_paused) {
+            self.wake(id);
         }
     }
 
@@ -244,7 +220,7 @@ impl<M: Wire> Effects<M> for Io {
     }
 
     fn broadcast(&mut self, to: &[ServerId], message: &M) {
-        self.queue_message(to, message, Self::mark_dirty);
+        self.queue_message(to, message, Self::schedule_flush);
     }
 
     fn broadcast_later(&mut self, to: &[ServerId], message: &M) {
@@ -256,7 +232,7 @@ impl<M: Wire> Effects<M> for Io {
         let Some(connection) = self.get(id).filter(|connection| !connection.is_closing) else { return };
         frame::encode_head(FrameKind::Peer, 0, message, message.tail().len(), connection.outbox.open());
         connection.outbox.push(message.tail());
-        self.mark_dirty(id);
+        self.schedule_flush(id);
         self.check_link(to, id);
     }
 
@@ -286,99 +262,27 @@ impl Io {
         let refusal = self.refuse_answer(body, value.len());
         let (body, value) = refusal.as_ref().map_or((body, value), |refusal| (refusal, &[]));
         self.record_response(token, body, value.len());
-        let may_wait = self.batches_responses && matches!(body, ResponseBody::Written { .. });
         let Some(connection) = self.get(id) else { return };
         connection.access.end_request(token.request);
         let under_way = connection.under_way.min(1);
         connection.under_way -= under_way;
         let out = connection.outbox.open();
-        if token.request == JSON_REQUEST {
+        if connection.ordered.next_id().is_some() {
+            connection.ordered.add(token.request, body, out);
+        } else if token.request == JSON_REQUEST {
             json::response(body, value, out);
         } else {
             frame::encode_with(FrameKind::Response, token.request, value.len(), out, |out| to_postcard(body, out));
-            let Connection { outbox, stream, tls, is_blocked, unread_age_s, .. } = connection;
+            let Connection { outbox, socket, tls, is_blocked, is_held, unread_age_s, .. } = connection;
             outbox.write_through(value, |slices| {
-                if *is_blocked { Ok(0) } else { try_write(stream, tls, slices).inspect(|_| *unread_age_s = 0) }
+                if *is_blocked || *is_held {
+                    Ok(0)
+                } else {
+                    try_write(socket.as_ref(), tls, slices).inspect(|_| *unread_age_s = 0)
+                }
             });
         }
-        let waits = may_wait && connection.batch_response();
         self.under_way -= under_way;
-        self.count_unread(id);
-        if waits { self.defer_flush(id) } else { self.mark_dirty(id) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::net::{TcpListener, TcpStream};
-
-    use super::*;
-    use crate::{Version, message::NoMessage, server::Limits};
-
-    const WRITTEN: ResponseBody = ResponseBody::Written { version: Version(1) };
-
-    /// A server's connection to a client with requests in flight.
-    struct Fixture {
-        io: Io,
-        id: ConnectionId,
-        _client: TcpStream,
-    }
-
-    impl Fixture {
-        async fn new(is_starved: bool, in_flight: usize) -> Self {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("a connection");
-            let (stream, _) = listener.accept().await.expect("a client");
-            stream.writable().await.expect("a new socket");
-            let mut io = Io::new(Limits::default());
-            let id = io.add(stream.into_split().1, None, crate::security::Access::default());
-            io.batches_responses = is_starved;
-            (0..in_flight).for_each(|_| io.begin_request(id));
-            Self { io, id, _client: client }
-        }
-
-        /// Ends a turn, and returns whether all responses were sent.
-        fn flush(&mut self) -> bool {
-            assert!(self.io.flush().is_empty(), "the socket buffer is not full");
-            let is_sent = self.io.get(self.id).expect("an open connection").outbox.len() == 0;
-            assert!(is_sent || self.io.has_deferred(), "no timer would send the answers");
-            is_sent
-        }
-
-        fn answer(&mut self, body: &ResponseBody) -> bool {
-            Effects::<NoMessage>::reply(&mut self.io, self.id.token(0), body, &[]);
-            self.flush()
-        }
-    }
-
-    #[tokio::test]
-    async fn only_a_starved_server_batches_responses_and_only_with_many_writes_in_flight() {
-        for (is_starved, in_flight, sent_after) in [
-            (false, 10, (1..=10).collect()),
-            (true, 8, (1..=8).collect()),
-            (true, 9, vec![9]),
-            (true, 150, vec![64, 128, 150]),
-        ] {
-            let mut fixture = Fixture::new(is_starved, in_flight).await;
-            let sends: Vec<usize> = (1..=in_flight).filter(|_| fixture.answer(&WRITTEN)).collect();
-            assert_eq!(sends, sent_after, "{is_starved} {in_flight}");
-        }
-    }
-
-    #[tokio::test]
-    async fn batched_responses_are_sent_with_any_other_response_and_by_the_timer() {
-        let mut fixture = Fixture::new(true, 100).await;
-        assert!(!fixture.answer(&WRITTEN) && fixture.answer(&ResponseBody::NotFound));
-        for _ in 0..2 {
-            assert!(!fixture.answer(&WRITTEN));
-            fixture.io.schedule_deferred();
-            assert!(fixture.flush());
-        }
-    }
-
-    #[tokio::test]
-    async fn a_client_that_is_not_read_from_gets_each_answer_at_once() {
-        let mut fixture = Fixture::new(true, Limits::default().requests_under_way_max).await;
-        assert!(fixture.io.must_pause(fixture.id) && fixture.answer(&WRITTEN));
+        self.schedule_flush(id);
     }
 }

@@ -81,11 +81,6 @@ pub(super) async fn respond(state: &State, detail: Detail) -> Response {
             }
             if let Some(requests) = requests {
                 add_requests(&mut out, "star", &requests);
-                out.add(
-                    "star_ring_seconds_total",
-                    "Time in which batches took the ring.",
-                    requests.ring_ms as f64 / 1e3,
-                );
             }
         }
     }

@@ -1,0 +1,99 @@
+"""Tests that a JSON client's pipelined writes share their syncs, and that effects and responses keep the order of the requests."""
+
+from __future__ import annotations
+
+import json
+import random
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from deployment import Deployment, eventually, program
+from times import TIMEOUT
+
+Message = dict[str, Any]
+
+
+def pipeline(address: str, requests: list[Message]) -> list[Message]:
+    """Sends all requests and the end of the stream without waiting, and returns the responses."""
+    host, port = address.split(":")
+    texts = [json.dumps(request).encode() for request in requests]
+    with socket.create_connection((host, int(port)), TIMEOUT) as link, link.makefile("rb") as stream:
+
+        def send() -> None:
+            link.sendall(b"".join(len(text).to_bytes(8, "big") + text for text in texts))
+            link.shutdown(socket.SHUT_WR)
+
+        with ThreadPoolExecutor(1) as pool:
+            sent = pool.submit(send)
+            responses = [json.loads(stream.read(int.from_bytes(stream.read(8), "big"))) for _ in requests]
+            sent.result()
+        assert stream.read() == b""
+    return responses
+
+
+def await_writes(address: str) -> None:
+    """Waits until the server takes writes for all shards."""
+    requests = [{"type": "SET", "key": f"first/{number}", "value": 0} for number in range(64)]
+    eventually(lambda: {response["status"] for response in pipeline(address, requests)}, {"OK"})
+
+
+def test_pipelined_writes_share_their_syncs(star: Deployment) -> None:
+    trace = star.directory / "trace"
+    star.configure("a")
+    tracer = [program("strace"), "-D", "-f", "--seccomp-bpf", "-y", f"-o{trace}", "-etrace=fdatasync,fsync"]
+    star.start("a", wrapper=tracer)
+    star.await_ready("a")
+    await_writes(star.addrs["a"])
+
+    def syncs() -> int:
+        return trace.read_text().count("/journal/")
+
+    for kind, fields in [("SET", {"value": "v"}), ("PUT", {"value": "v", "ttl_ms": 3_600_000}), ("DELETE", {})]:
+        before = syncs()
+        responses = pipeline(star.addrs["a"], [{"type": kind, "key": f"k{n}", **fields} for n in range(500)])
+        assert {response["status"] for response in responses} == {"OK"}
+        assert 1 <= syncs() - before <= 50, kind
+
+
+def test_pipelined_requests_have_the_results_of_one_at_a_time(star: Deployment) -> None:
+    star.configure("abc")
+    star.start("abc")
+    star.await_ready("abc")
+    choices = random.Random(1)
+    for name in "abc":
+        await_writes(star.addrs[name])
+        values: dict[str, int] = {}
+        requests: list[Message] = []
+        expected: list[tuple[str, int | None]] = []
+        for _ in range(10):
+            kind = choices.choice(["SET", "SET", "PUT", "if_absent", "entries", "DELETE", "GET", "invalid"])
+            for _ in range(choices.randrange(1, 25)):
+                key = f"{name}/{choices.randrange(40)}"
+                number = len(requests)
+                if kind in ("GET", "DELETE"):
+                    requests.append({"type": kind, "key": key})
+                    value = values.get(key) if kind == "GET" else None
+                    expected.append(("OK" if key in values else "NOT_FOUND", value))
+                    if kind == "DELETE":
+                        values.pop(key, None)
+                elif kind == "invalid":
+                    requests.append({"type": "SET", "key": choices.choice(["", None]), "value": number})
+                    expected.append(("ERROR", None))
+                elif kind == "if_absent" and key in values:
+                    requests.append({"type": "SET", "key": key, "value": number, "if_version": 0})
+                    expected.append(("CONFLICT", None))
+                else:
+                    fields: Message = {"key": key, "value": number}
+                    fields = {"entries": [fields]} if kind == "entries" else fields
+                    requests.append({"type": "PUT" if kind == "PUT" else "SET", **fields})
+                    expected.append(("OK", None))
+                    values[key] = number
+        responses = pipeline(star.addrs[name], requests)
+        assert [(response["status"], response.get("value")) for response in responses] == expected
+
+        # Each key's version is that of the response to its last write.
+        reads = pipeline(star.addrs[name], [{"type": "GET", "key": key} for key in values])
+        writes = [responses[number].get("results", [responses[number]])[0] for number in values.values()]
+        assert [read["value"] for read in reads] == list(values.values())
+        assert [read["version"] for read in reads] == [write["version"] for write in writes]
