@@ -649,7 +649,7 @@ STALLS: dict[str, tuple[int, Input]] = {
 
 
 @pytest.mark.parametrize("name", STALLS)
-def test_stalled_connections_fit_the_smallest_budget_beside_a_full_store(full_server: tuple[int, int], name: str) -> None:
+def test_stalled_clients_fit_the_smallest_budget_beside_a_full_store(full_server: tuple[int, int], name: str) -> None:
     pid, port = full_server
     connections, make = STALLS[name]
     start = make()
@@ -661,6 +661,5 @@ def test_stalled_connections_fit_the_smallest_budget_beside_a_full_store(full_se
             with suppress(ConnectionError):
                 link.sendall(start)
         assert b"status" in exchange(pid, port, framed(b'{"type":"GET","key":"none"}'))[0]
-        print(name, before >> 20, heap_bytes(pid) >> 20)
-        # The limit for all input is 44 MiB.
-        assert heap_bytes(pid) - before < 50 * MIB
+        # The limit for short inputs is 11 MiB.
+        assert heap_bytes(pid) - before < 25 * MIB
