@@ -42,6 +42,7 @@ RESPONSE = 2
 HELLO = 3
 PEER = 4
 CONTROL = 5
+CONTROL_ANSWER = 6
 LOCAL = 8
 GATEWAY = 9
 
@@ -156,6 +157,36 @@ def raft(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
     return native(frame)
 
 
+def control_reply(start: bytes, element: bytes) -> Callable[[bytes], Iterator[bytes]]:
+    """Returns the reply of a stub that is a member of a control plane. Its list fills the header."""
+
+    def reply(request: bytes) -> Iterator[bytes]:
+        yield compact(CONTROL_ANSWER, start + longest(element), int.from_bytes(request[12:20], "little"))
+
+    return reply
+
+
+def raft_probe(site: Site) -> tuple[bytes, int]:
+    """Starts a server whose other member responds to its probe with too many members. Its status has the refusal."""
+    port = free_ports(2)
+    reply = control_reply(b"\0\1\1", b"\0")
+
+    def status() -> bytes:
+        with suppress(ConnectionError), socket.create_connection(("127.0.0.1", port), TIMEOUT) as link:
+            link.sendall(framed(b'{"type":"STATUS"}'))
+            with link.makefile("rb") as stream:
+                return stream.read(int.from_bytes(stream.read(8), "big"))
+        return b""
+
+    # The stub responds only to the calls of a member.
+    with stub(lambda request: reply(request) if request[20:21] == b"\1" else iter([])) as other:
+        servers = f'{{ name = "b", addr = "127.0.0.1:{other}" }}, {{ name = "c", addr = "127.0.0.1:{free_ports(1)}" }}'
+        with running(Path(tempfile.mkdtemp(dir=site.directory)), port, CAP_BYTES, others=servers) as pid:
+            wait_until(lambda: TOO_MANY.encode() in status(), explain=lambda: status().decode())
+            assert cpu_seconds(pid) < CAP_SECONDS
+            return status(), heap_bytes(pid)
+
+
 def admin(method: str, headers: dict[str, str], body: bytes = b"") -> Attempt:
     def attempt(site: Site) -> tuple[bytes, int]:
         usual = {"host": f"127.0.0.1:{site.admin_port}", "x-star-console": "1"}
@@ -219,7 +250,11 @@ def response(start: bytes, element: bytes, end: bytes = b"") -> Attempt:
 
 
 def command(
-    line: str, file: Input = bytes, reply: Callable[[bytes], Iterator[bytes]] | None = None, name: str = "in/input"
+    line: str,
+    file: Input = bytes,
+    reply: Callable[[bytes], Iterator[bytes]] | None = None,
+    name: str = "in/input",
+    fails: bool = True,
 ) -> Attempt:
     """Runs `star` on the gateway's store, or Python for a line that begins with `import`. Its stdin is endless.
 
@@ -258,7 +293,7 @@ def command(
                 time.sleep(0.002)
             output.seek(0)
             refusal = output.read(4 * KIB)
-            assert process.returncode > 0, refusal
+            assert process.returncode > 0 if fails else process.returncode == 0, refusal
             return refusal, peak
 
     return attempt
@@ -292,6 +327,33 @@ def run_record(start: Input, size: int = 0) -> Attempt:
         return command(f"repo verify --repo {repository} --passphrase-file passphrase")(site)
 
     return attempt
+
+
+def unpack_repository(site: Site, name: str) -> Path:
+    directory = Path(tempfile.mkdtemp(dir=site.directory))
+    subprocess.run(["tar", "-xf", REPOSITORIES, "--no-same-owner", name], cwd=directory, check=True)
+    (directory / "passphrase").write_text(PASSPHRASE)
+    return directory / name
+
+
+def repository(name: str, line: str = "repo verify", change_pack: Callable[[Path], object] = str) -> Attempt:
+    """Runs a command on one of `REPOSITORIES`. A backup skips what is damaged."""
+
+    def attempt(site: Site) -> tuple[bytes, int]:
+        path = unpack_repository(site, name)
+        for pack in list(path.glob("packs/*/*")):
+            change_pack(pack)
+        return command(f"{line} --repo {path} --passphrase-file passphrase", fails="verify" in line)(site)
+
+    return attempt
+
+
+def enlarge(pack: Path, table_bytes: int = 0) -> None:
+    """Replaces a pack by a sparse one of 1 GiB, whose first table has this length."""
+    pack.unlink()
+    with pack.with_name(f"1-00000000-0.{1 << 30}.2.00000000").open("wb") as file:
+        file.write(struct.pack("<I", table_bytes))
+        file.truncate(1 << 30)
 
 
 def model_record(record: Input) -> Attempt:
@@ -353,11 +415,18 @@ INFER = "model infer m x=@in/input --triton 127.0.0.1:PORT"
 TOO_MANY = "too many elements"
 #: The start of a Raft call with one entry, which changes the members.
 MEMBERSHIP = b"\2" + bytes(4) + b"\1" + bytes(3) + b"\2"
+PUT_OPTIONS = bytes(8)
+RUNS_RESPONSE = b"\x0c\2" + bytes(7)
 PASSPHRASE = "a passphrase for tests"
 LIST_RUNS = "repo list --repo in --passphrase-file passphrase"
 #: A key file for which scrypt takes 1 GiB. Its name starts with its XXH3.
 COSTLY_KEY = b"age-encryption.org/v1\n-> scrypt %s 20\n%s\n--- %s\n%s" % (b"A" * 22, b"A" * 43, b"A" * 43, bytes(32))
 KEY_NAME = "in/keys/cfc8259ea5e4925f.00000000.age"
+#: Repositories with one run of one key, encrypted by Star. In all but `valid`, one list or size is too large.
+REPOSITORIES = Path(__file__).parent / "data/oversized-repositories.tar.xz"
+NO_RECORD = "both copies of its record are missing or damaged"
+NO_KEYS = "its list of the keys from"
+PLANE = '--config in/input --set cluster.servers=[{name="a",addr="127.0.0.1:PORT"}]'
 
 #: Each row has the input, a part of the refusal, and the most memory in MiB.
 TABLE: dict[str, tuple[Attempt, str, int]] = {
@@ -396,6 +465,9 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
         "too many elements",
         12,
     ),
+    "compact runs": (native(lambda: compact(REQUEST, b"\7\0\1k" + PUT_OPTIONS + longest(bytes(3)))), TOO_MANY, 12),
+    "compact held runs": (native(lambda: compact(REQUEST, b"\7\2\1k\0" + longest(b"\0"))), TOO_MANY, 12),
+    "compact shards": (native(lambda: compact(REQUEST, b"\7\6\0\0" + longest(b"\0"))), TOO_MANY, 12),
     "local header": (native(lambda: compact(LOCAL, bytes(3 * MIB))), "the message has", 12),
     "gateway message": (native(lambda: compact(GATEWAY, bytes(MIB))), "bytes", 12),
     "peer length": (native(lambda: compact(PEER, b"", tail_bytes=1 << 31)), "the limit is 25165824", 12),
@@ -410,6 +482,8 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "peer kept objects": (peer(b"\x0a" + bytes(5), bytes(4)), TOO_MANY, 12),
     "peer changes": (peer(b"\x0b" + bytes(7), b"\0\1k\0", bytes(4)), TOO_MANY, 12),
     "peer results": (peer(b"\x0b" + bytes(8), b"\1\0\0\2", bytes(3)), TOO_MANY, 12),
+    "peer stamps": (peer(b"\7\0", b"\0\0\2\0"), TOO_MANY, 16),
+    "peer results of a client": (peer(b"\x0b" + bytes(8) + b"\1" + bytes(5), b"\0\0\2", bytes(3)), TOO_MANY, 16),
     "peer slow links": (peer(b"\x10", b"\0"), TOO_MANY, 12),
     "peer salvaged writes": (peer(b"\x13\0\0", bytes(4) + b"\2" + bytes(3), bytes(2)), TOO_MANY, 12),
     "peer salvaged commits": (peer(b"\x13\0\0\0", bytes(2), b"\0"), TOO_MANY, 12),
@@ -423,6 +497,8 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
         "100000 values",
         12,
     ),
+    "raft probe's response": (raft_probe, TOO_MANY, 64),
+    "control response": (command(f"{PLANE} server drain a", reply=control_reply(b"\0\5", b"\0")), TOO_MANY, 64),
     # The admin port and the console.
     "admin headers": (admin("GET", {"x": "x" * 100 * KIB}), " 431 ", 12),
     "admin header count": (admin("GET", {f"x{number}": "" for number in range(200)}), " 431 ", 12),
@@ -453,6 +529,7 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "client's keys": (response(b"\4", b"\0", b"\0"), TOO_MANY, 64),
     "client's keys in a result": (response(b"\5\1\4", b"\0", b"\0\0"), TOO_MANY, 64),
     "client's notices": (response(b"\x0b", bytes(3), bytes(3)), TOO_MANY, 64),
+    "client's runs": (response(RUNS_RESPONSE, bytes(3)), TOO_MANY, 64),
     "import response size": (command(IMPORT, reply=http(None)), "exceeds 16777216 bytes", 112),
     "import response elements": (command(IMPORT, reply=http(text("<a>@", b"<a/>", 15 * MIB))), "100000 elements", 112),
     "import response nesting": (command(IMPORT, reply=http(text("@", b"<a>", MIB))), "16 levels", 80),
@@ -511,6 +588,19 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
     "repository's key cost": (command(LIST_RUNS, lambda: COSTLY_KEY, name=KEY_NAME), "more than 256 MiB", 96),
     "run record size": (run_record(bytes, 400 * MIB), "1-00000000", 320),
     "run record header": (run_record(text("age-encryption.org/v1\n@", b"-> a\n\n", MIB)), "1-00000000", 192),
+    "run record's plain size": (repository("record-size"), NO_RECORD, 64),
+    "run record's shards": (repository("shards"), NO_RECORD, 96),
+    "run record's gaps": (repository("gaps"), NO_RECORD, 96),
+    "checkpoint's items": (repository("checkpoint", "backup --prefix none/"), "has 0 objects", 160),
+    "pack size": (repository("valid", change_pack=enlarge), NO_KEYS, 320),
+    "pack table size": (repository("valid", "repo verify --quick", lambda pack: enlarge(pack, 1 << 29)), NO_KEYS, 64),
+    "pack table's plain size": (repository("table-size"), NO_KEYS, 64),
+    "pack table's blocks": (repository("table-blocks"), NO_KEYS, 64),
+    "pack table's blobs": (repository("table-blobs"), NO_KEYS, 64),
+    "block's plain size": (repository("block-size"), NO_KEYS, 64),
+    "manifest's keys": (repository("entries"), NO_KEYS, 160),
+    "manifest's changes": (repository("patch"), NO_KEYS, 160),
+    "manifest's extents": (repository("extents"), NO_KEYS, 96),
     "history": (command("check /dev/zero"), "larger than 96 MiB", 160),
     "shell script": (command("shell"), "larger than 96 MiB", 160),
     "model input": (command("model infer m x=@/dev/zero"), "larger than 128 MiB", 192),
@@ -544,12 +634,12 @@ TABLE: dict[str, tuple[Attempt, str, int]] = {
 
 
 @contextmanager
-def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> Iterator[int]:
+def running(directory: Path, port: int, cap_bytes: int, setting: str = "", others: str = "") -> Iterator[int]:
     """Runs a server under a cap on its memory, and provides its process id."""
     with ExitStack() as stack:
         shm = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
         config = f"""
-            cluster.servers = [{{ name = "a", addr = "127.0.0.1:{port}" }}]
+            cluster.servers = [{{ name = "a", addr = "127.0.0.1:{port}" }}, {others}]
             admin.listen = "127.0.0.1:{port + 1}"
             store.directory = "{shm}"
             control.lease_ttl_ms = {LONG_LEASE_MS}
@@ -561,8 +651,14 @@ def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> It
         program = stack.enter_context(memory_limit(cap_bytes)).command(*words)
         log = stack.enter_context((directory / "server.log").open("w"))
         server = stack.enter_context(subprocess.Popen(program, cwd=directory, stdin=subprocess.PIPE, stderr=log))
-        wait_until(lambda: is_serving(server.pid, port))
         yield server.pid
+
+
+@contextmanager
+def serving(directory: Path, port: int, cap_bytes: int, setting: str = "") -> Iterator[int]:
+    with running(directory, port, cap_bytes, setting) as pid:
+        wait_until(lambda: is_serving(pid, port))
+        yield pid
 
 
 @pytest.fixture(scope="module")
@@ -590,6 +686,11 @@ def test_an_input_past_a_limit_is_refused_within_the_caps(site: Site, name: str)
     assert expected.encode() in refusal and taken < mib * MIB, (refusal, taken // MIB)
     assert is_serving(site.pid, site.port)
     assert b" 200 " in s3(lambda signer: signer.request("GET", "/"))(site)[0]
+
+
+def test_the_repository_within_all_limits_is_intact(site: Site) -> None:
+    path = unpack_repository(site, "valid")
+    site.gateway.star("repo", "verify", "--repo", str(path), "--passphrase-file", str(path.parent / "passphrase"))
 
 
 def compact_set(size: int) -> bytes:
