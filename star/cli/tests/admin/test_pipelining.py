@@ -1,4 +1,4 @@
-"""Tests that a JSON client's pipelined writes share their syncs, and that effects and responses keep the order of the requests."""
+"""Tests that a JSON client's pipelined writes share their syncs, and keep their order."""
 
 from __future__ import annotations
 
