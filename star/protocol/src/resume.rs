@@ -219,7 +219,8 @@ impl Replica {
         self.reset_log(record.committed);
         self.copy.recent = RecentChanges::after(record.committed);
         // Writes that this store lacks had versions too, and clients may have seen them.
-        let is_certain = !view.may_lack_writes && record.is_exact();
+        // A repeated resumption finds the raised floor in the journal. Raising it again would differ from a joining member's copy.
+        let is_certain = (!view.may_lack_writes && record.is_exact()) || view.resumed == self.view.resumed;
         self.version_floor = if is_certain { record.version_floor } else { record.version_floor.after_loss() };
         if !cx.config.has_bug(Bug::ResumedSessionsNew) {
             self.sessions = Sessions::after(record.committed, self.version_floor);
