@@ -128,9 +128,11 @@ impl Replica {
 
     /// Adapts a decision that changes the copy. While the shard lacks copies, this one may be the second of every acknowledged write. So
     /// the writes that `leave_view` has kept are discarded only in the turn that stores their keys from the source.
-    fn protect_second_copy(&mut self, cx: &mut Context<'_, impl Io>, decision: Decision) -> Decision {
-        let is_needed =
-            cx.config.is_durable && self.copy_shortage.exists() && !cx.config.has_bug(Bug::CatchUpDropsSecondCopy);
+    fn protect_second_copy(&mut self, cx: &mut Context<'_, impl Io>, mut decision: Decision) -> Decision {
+        let is_needed = self.needs_second_copy(cx.config);
+        if let Decision::Send(_, Body::CatchUp { last_kept, .. }) = &mut decision {
+            *last_kept = self.last_kept();
+        }
         match decision {
             Decision::Send(..) | Decision::Poll => return decision,
             Decision::Retry(_) if is_needed => return decision,
@@ -144,23 +146,30 @@ impl Replica {
         if self.ready == self.committed || self.view.is_member(cx.me()) {
             return decision;
         }
-        let is_protected = self.disk.kept_up_to >= self.ready;
+        if self.disk.kept_up_to < self.ready {
+            self.leave(cx);
+            return decision;
+        }
         match decision {
-            Decision::Apply(Some(part), step) if is_protected && step.follows_up_to(self.ready) == Some(false) => {
+            Decision::Apply(Some(part), step) if step.follows_up_to(self.ready) == Some(false) => {
                 self.copy.learner.stage(*part);
                 Decision::Apply(None, step)
             }
-            // A scan reaches their keys too late. `forget_order` stores the writes as objects, which the scan then compares.
-            _ if is_protected
-                && !matches!(&decision, Decision::Apply(_, step) if step.follows_up_to(self.ready).is_some()) =>
+            Decision::Apply(Some(ref part), ref step)
+                if step.follows_up_to(self.ready) == Some(true)
+                    && Part::can_store_all(self.copy.learner.staged().iter().chain([&**part]), cx.store) =>
             {
-                Decision::Restart
-            }
-            _ => {
                 self.leave(cx);
                 decision
             }
+            // Nothing replaces the writes in this turn. `forget_order` stores them as objects, which a scan then compares.
+            _ => Decision::Restart,
         }
+    }
+
+    /// Returns whether a journal outside the view may have the only other copy of acknowledged writes.
+    pub(crate) fn needs_second_copy(&self, config: &NodeConfig) -> bool {
+        config.is_durable && self.copy_shortage.exists() && !config.has_bug(Bug::CatchUpDropsSecondCopy)
     }
 
     /// Applies the parts that have waited for the next one. Returns false if they do not fit, and must be fetched again.
@@ -254,7 +263,7 @@ impl Replica {
             return self.fail_as_behind(cx);
         }
         let from = request.from;
-        if self.view.learners.contains(&from) && self.may_lack_acknowledged(cx) {
+        if self.view.learners.contains(&from) && self.may_lack_acknowledged(cx, request.last_kept) {
             return; // The learner would replace its copy of those writes with older objects. It asks again.
         }
         let contents = Contents {
@@ -270,12 +279,12 @@ impl Replica {
         }
     }
 
-    /// Returns whether a short view has yet to apply writes that an earlier one may have acknowledged. With a failing disk it never will,
-    /// and its copy must be saved.
-    fn may_lack_acknowledged(&self, cx: &Context<'_, impl Io>) -> bool {
+    /// Returns whether a short view has yet to apply writes that an earlier one may have acknowledged. With a failing disk it may never
+    /// do so, and its copy must be saved. It then withholds that only from a learner whose own copy, up to `last_kept`, has later writes.
+    fn may_lack_acknowledged(&self, cx: &Context<'_, impl Io>, last_kept: Seq) -> bool {
         let base = if self.installed { self.base } else { self.ready };
         let is_sound = || cx.shared.cluster.as_ref().is_some_and(|cluster| !cluster.is_ailing(cx.me()));
-        cx.config.is_durable && self.copy_shortage.exists() && self.committed < base && is_sound()
+        self.needs_second_copy(cx.config) && self.committed < base && (self.committed < last_kept || is_sound())
     }
 
     /// Handles the requests again that have waited for the disk.

@@ -107,6 +107,8 @@ pub enum Body {
         /// Objects that are still the same are not sent again.
         #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         kept: Vec<Kept>,
+        /// The last write of the asker's copy, which may be the second copy of acknowledged writes.
+        last_kept: Seq,
     },
     /// The answer: a part of what the asker lacks. The values follow one another in the message's tail.
     Changes {

@@ -217,8 +217,8 @@ impl Replica {
             Body::Install { from: base, stamps } => self.on_install(cx, from, base, &stamps),
             Body::AskUnderWay { writes } => self.on_ask_under_way(cx, from, writes),
             Body::Finished { writes } => self.on_finished(cx, &writes),
-            Body::CatchUp { ask, value_bytes_max, since, kept } => {
-                self.on_catch_up(cx, Request { from, ask, value_bytes_max, since, kept });
+            Body::CatchUp { ask, value_bytes_max, since, kept, last_kept } => {
+                self.on_catch_up(cx, Request { from, ask, value_bytes_max, since, kept, last_kept });
             }
             Body::Changes { ask, changes } => {
                 cx.shared.probes.record_copy(cx.now, message.tail.len());

@@ -89,6 +89,23 @@ impl Part {
         };
         Some(Self { since: None, changes, values: self.values.slice_ref(values) })
     }
+
+    /// Returns whether these parts have all their values intact, and the store has space for them at once. It changes no object.
+    #[cold]
+    pub(super) fn can_store_all<'p>(parts: impl Iterator<Item = &'p Self>, store: &mut impl Store) -> bool {
+        let mut places = Vec::new();
+        let can_store = parts.flat_map(|part| &part.changes.objects).all(|Changed { key, object, .. }| {
+            object.is_none_or(|object| match object.content {
+                Content::Kept => true,
+                Content::Damaged { .. } => false,
+                Content::Value { bytes } => {
+                    store.place_in_reserve(key, object.encoding, bytes as usize).map(|place| places.push(place)).is_ok()
+                }
+            })
+        });
+        places.into_iter().for_each(|place| store.discard(place));
+        can_store
+    }
 }
 
 /// Calls `publish_damaged`, which takes the time of a plain value in place of a trailer. Returns false if there is no space.

@@ -143,6 +143,10 @@ impl Learner {
         self.staged.push(part);
     }
 
+    pub(super) fn staged(&self) -> &[Part] {
+        &self.staged
+    }
+
     pub(super) fn take_staged(&mut self) -> Vec<Part> {
         std::mem::take(&mut self.staged)
     }
@@ -274,7 +278,9 @@ impl Learner {
             Some(part) if part.requests.has_sent() => part.value_bytes,
             _ => allowed_bytes(facts.config),
         };
-        Some(Decision::Send(source, Body::CatchUp { ask: number, value_bytes_max, since, kept }))
+        // The replica raises this to the end of its uncommitted writes.
+        let last_kept = facts.committed;
+        Some(Decision::Send(source, Body::CatchUp { ask: number, value_bytes_max, since, kept, last_kept }))
     }
 
     /// Whom to ask: when the leader waits for this server, the leader; else a member that has less to do, another one

@@ -38,6 +38,7 @@ pub(crate) struct Request {
     pub(crate) value_bytes_max: u32,
     pub(crate) since: Since,
     pub(crate) kept: Vec<Kept>,
+    pub(crate) last_kept: Seq,
 }
 
 /// What a part is built from, besides the store.

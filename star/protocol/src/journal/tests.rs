@@ -310,7 +310,7 @@ fn omits_copied_objects(bug: Option<JournalBug>) -> bool {
     c.turn(vec![
         view(2, 4, [&[0, 1, 2], &[], &[]]),
         from_leader(4, Body::Install { from: Seq(60), stamps: Vec::new() }, b""),
-        from_leader(4, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new() }, b""),
+        from_leader(4, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new(), last_kept: Seq(0) }, b""),
     ]);
     let mut answers = c.effects.iter().filter_map(|effect| match effect {
         Effect::Send { message: Message { body, .. }, .. } => Some(body),

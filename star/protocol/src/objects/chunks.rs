@@ -129,7 +129,8 @@ impl Replica {
     /// At the leader: stamps deletes of chunks without references. The delay lets readers finish, unless space is short.
     pub(super) fn collect_chunks(&mut self, cx: &mut Context<'_, impl Io>, was_refused: bool) {
         let garbage = cx.store.catalog(self.star).garbage();
-        if garbage.is_empty() || cx.config.has_bug(ObjectBug::GarbageKept) {
+        // The second copy may still have an earlier object of these chunks, and its scan would remove them before it replaces that.
+        if garbage.is_empty() || self.needs_second_copy(cx.config) || cx.config.has_bug(ObjectBug::GarbageKept) {
             return;
         }
         if was_refused || !cx.store.has_disk_room() || cx.store.free_bytes() < cx.store.usage().capacity_bytes / 4 {

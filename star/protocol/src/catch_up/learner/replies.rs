@@ -59,8 +59,8 @@ pub(crate) struct Step {
 impl Step {
     /// Returns whether the step ends at `seq` or later, or with the source's last write. `None` during a scan.
     pub(crate) fn follows_up_to(&self, seq: Seq) -> Option<bool> {
-        let (Kind::LastChanges, Since::Writes { after, .. }) = (self.kind, &self.next) else { return None };
-        Some(*after >= seq.min(self.committed))
+        let Since::Writes { after, .. } = self.next else { return None };
+        (self.kind == Kind::LastChanges).then(|| after >= seq.min(self.committed))
     }
 }
 
@@ -143,10 +143,8 @@ impl Learner {
 
     /// The next position is that of the scan, with a later seq.
     fn on_followed(&mut self, facts: &Facts<'_, impl Store>, mut part: Box<Part>) -> Option<Decision> {
-        let (Some(Since::Objects { after: key, .. }), Since::Writes { after, .. }) = (&part.since, &part.changes.next)
-        else {
-            return None;
-        };
+        let Some(Since::Objects { after: key, .. }) = &part.since else { return None };
+        let Since::Writes { after, .. } = &part.changes.next else { return None };
         let step = self.step(Kind::Follow, Since::Objects { begun: Some(*after), after: key.clone() }, &part.changes);
         if !self.may_follow(facts) {
             return None; // The disk has filled up since the request.

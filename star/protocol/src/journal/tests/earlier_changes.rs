@@ -26,7 +26,7 @@ fn a_replica_that_is_just_behind_a_snapshot_needs_no_scan_after_a_restart() {
     c.turn(vec![
         view(2, 4, [&[0, 1, 2], &[], &[]]),
         from_leader(4, Body::Install { from: Seq(1), stamps: Vec::new() }, b""),
-        from_leader(4, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new() }, b""),
+        from_leader(4, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new(), last_kept: Seq(0) }, b""),
     ]);
     let part = c.effects.iter().find_map(|effect| match effect {
         Effect::Send { message: Message { body: Body::Changes { changes, .. }, .. }, .. } => Some(changes),

@@ -40,7 +40,12 @@ fn a_value_without_a_sound_copy_costs_only_its_key() {
 
     // A learner gets the star with that key as damaged, not as missing.
     let since = Since::Objects { begun: None, after: None };
-    c.turn(vec![from(A, 1, Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new() }, b"")]);
+    c.turn(vec![from(
+        A,
+        1,
+        Body::CatchUp { ask: 1, value_bytes_max: 0, since, kept: Vec::new(), last_kept: Seq(0) },
+        b"",
+    )]);
     let (_, part, values) = c.sent().pop().expect("an answer");
     let mut learner = Server::start(1, Vec::new(), None);
     learner.turn(vec![state(1, 1, [&[0, 1], &[], &[2]], |_| {}), from(A, 1, part, &values)]);
