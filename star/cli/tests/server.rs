@@ -136,7 +136,7 @@ fn a_server_that_alone_had_the_objects_is_given_up_on_redis() {
     assert!(place.run(&["status"]).expect(0).stdout.contains(AWAITED), "nothing was changed");
 
     let removed = place.run(&["server", "remove", "d", "--lose-objects"]).expect(0);
-    assert!(removed.stdout.contains("the objects of stars 0 1 2 3 4 5 6 7 are lost"), "{removed:?}");
+    assert!(removed.stdout.contains("writes that only server d had are lost"), "{removed:?}");
     wait_until("the others serve", || place.run(&["set", "after", "empty", "--timeout", "500ms"]).code == Some(0));
     assert_eq!(get(&place, "after").expect(0).stdout, "empty");
     assert_eq!(get(&place, "early").expect(0).stdout, "all have it", "the others had it still");

@@ -40,7 +40,7 @@ pub use forecast::{Move, forecast};
 pub(crate) use join::restarted_joins;
 pub use leaders::Leaders;
 pub use leave::{advanced, stopped};
-pub use left::{Left, awaited, given_up, left};
+pub use left::{Left, awaited, given_up, last_members, left};
 pub use placement::Placement;
 pub use recovery::{
     compare_logs::{diverged_stars, needs_comparison, publish_logs, servers_yet_to_publish},
@@ -159,15 +159,14 @@ pub fn plan_with(
         leave::stop(&mut next, wanted.replicas, alive);
         leaders::replace_demoted(&mut next, alive);
     }
-    // After a recovery, the configuration may list servers that are lost.
-    let initial_servers = if state.recovery.is_some() { 1 } else { wanted.initial_servers.max(1) };
-    if alive.len() >= initial_servers {
+    if !alive.is_empty() {
         // A disk that is mounted late would hide the new star.
         let has_journal = |id: &ServerId| next.server(*id).is_none_or(|server| !server.lacks_journal());
         let founders: BTreeSet<ServerId> = alive.iter().copied().filter(has_journal).collect();
         for star in 0..next.stars.len() {
             // A star whose objects may be in some store waits for that store.
             if next.stars[star].members.is_empty()
+                && alive.len() >= left::servers_for_reset(state, &next.stars[star], wanted.initial_servers)
                 && (next.stars[star].is_lost() || !placement.adds_no_members)
                 && left::left(&next, star, alive) == left::Left::Nothing
                 && let Some(permit) = Permit::to_reset(&next, &next.stars[star])

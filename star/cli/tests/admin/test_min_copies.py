@@ -27,13 +27,15 @@ def ask(star: Deployment, name: str, **message: object) -> Any:  # noqa: ANN401
     return json.loads(star.ask(name, message))
 
 
-def start(star: Deployment, names: str, settings: str, on_redis: bool = False, lease_ms: int = LONG_LEASE_MS) -> None:
-    """Starts a cluster with one shard. With Redis, its control plane outlasts any number of servers."""
+def start(
+    star: Deployment, names: str, settings: str, on_redis: bool = False, lease_ms: int = LONG_LEASE_MS, shards: int = 1
+) -> None:
+    """Starts a cluster. With Redis, its control plane outlasts any number of servers."""
     if on_redis:
         host, port = star.reserve().split(":")
         star.spawn(program("redis-server"), "--bind", host, "--port", port, "--save", "", "--logfile", "redis.log")
         settings += f'\n[control]\nbackend = "redis"\nredis_url = "redis://{host}:{port}/0"'
-    star.configure(names, f"stars = 1\n{settings}\n{ON_DISK}", lease_ms)
+    star.configure(names, f"stars = {shards}\n{settings}\n{ON_DISK}", lease_ms)
     star.start(names)
     star.run("status", "--check", "--wait", f"{TIMEOUT}s")
     star.run("set", "early", "all have it")
@@ -42,6 +44,35 @@ def start(star: Deployment, names: str, settings: str, on_redis: bool = False, l
 def stop(star: Deployment, name: str) -> None:
     star.servers[name].terminate()
     assert star.servers[name].wait(TIMEOUT) == 0
+
+
+def destroy(star: Deployment, name: str) -> None:
+    """Kills a server, and deletes its journal and its store."""
+    star.kill(name)
+    shutil.rmtree(star.directory / "data/journal/star" / name)
+    for path in Path(star.environment["STAR_STORE__DIRECTORY"], "star").glob(f"{name}*"):
+        path.unlink()
+
+
+def remove(star: Deployment, name: str) -> str:
+    """Removes a dead server, and returns what the command prints."""
+    attempts = []
+
+    def succeeds() -> bool:
+        attempts.append(star.attempt("server", "remove", name, "--lose-objects"))
+        return attempts[-1].returncode == 0
+
+    eventually(succeeds)
+    return attempts[-1].stdout.decode()
+
+
+def is_scanning(star: Deployment, name: str) -> bool:
+    """Returns whether a server has applied some parts of a scan of the first shard, but not all."""
+    try:
+        shards = ask(star, name, type="STATUS").get("server", {}).get("stars", [])
+    except ConnectionError:
+        return False
+    return bool(shards and shards[0]["objects_scanned"])
 
 
 def test_writes_fail_below_the_minimum_and_continue_with_the_copy_on_redis(star: Deployment) -> None:
@@ -90,15 +121,57 @@ def test_a_stopped_server_has_every_acknowledged_write_on_redis(star: Deployment
             stop(star, "b")
         for writer in writers:
             writer.result()
-    star.kill("a")
-    shutil.rmtree(star.directory / "data/journal/star/a")
-    for path in Path(star.environment["STAR_STORE__DIRECTORY"], "star").glob("a*"):
-        path.unlink()
+    destroy(star, "a")
 
     star.start("b")
-    eventually(lambda: star.attempt("server", "remove", "a", "--lose-objects").returncode, 0)
+    remove(star, "a")
     star.run("get", "early", "--timeout", f"{TIMEOUT}s")
     assert [key for key in acknowledged if ask(star, "b", type="GET", key=key)["status"] != "OK"] == []
+
+
+@pytest.mark.timed
+def test_the_only_holder_is_lost_during_the_catch_up_of_the_second_copy_on_redis(star: Deployment) -> None:
+    # The source remembers so few changes that the learner must scan, and the rate delays each part by seconds.
+    settings = '[replication]\nsessions_max = 2\ncopy_bytes_per_second = "64 KiB"'
+    start(star, "abc", settings, on_redis=True, lease_ms=3000)
+    stop(star, "c")
+    holder = status(star)["stars"][0]["leader"]
+    second = "b" if holder == "a" else "a"
+    acknowledged = {f"key-{number}": f"value {number}" for number in range(50)}
+    for key, value in acknowledged.items():
+        assert ask(star, holder, type="SET", key=key, value=value)["status"] == "OK"
+    star.kill(second)
+    with ThreadPoolExecutor(6) as pool:
+        unacknowledged = pool.map(lambda key: ask(star, holder, type="SET", key=key, value="v" * 500_000), "012345")
+        assert "OK" not in [response["status"] for response in unacknowledged]
+
+    star.start(second)
+    eventually(lambda: is_scanning(star, second))
+    destroy(star, holder)
+    printed = remove(star, holder)
+
+    star.run("get", "early", "--timeout", f"{TIMEOUT}s")
+    assert {key: ask(star, second, type="GET", key=key).get("value") for key in acknowledged} == acknowledged
+    assert "are lost" not in printed
+
+
+@pytest.mark.timed
+def test_a_removal_after_a_full_stop_waits_only_for_the_second_copy_on_redis(star: Deployment) -> None:
+    start(star, "abc", "", on_redis=True, lease_ms=1500, shards=4)
+    stop(star, "c")
+    star.run("set", "early", "two have it")
+    stop(star, "b")
+    destroy(star, "a")
+
+    star.start("c")
+    printed = remove(star, "a")
+    assert "wait for b" in printed
+    assert "are lost" not in printed
+    star.start("b")
+    assert star.run("get", "early", "--timeout", f"{TIMEOUT}s") == b"two have it"
+    # Three of the shards never had a write.
+    for number in range(20):
+        star.run("set", f"late-{number}", "v", "--timeout", f"{TIMEOUT}s")
 
 
 def test_an_orderly_stop_waits_for_a_spare_to_copy(star: Deployment) -> None:

@@ -55,7 +55,8 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
     let has_come_back =
         |id: &ServerId| is_removed(id) || alive.contains(id) || stores.iter().any(|store| store.id == *id);
     let is_to_say = |id: &ServerId| state.server(*id).is_some_and(|server| has_yet_to_report(server, view));
-    let ended = before.iter().filter(|id| !has_come_back(id));
+    let second = second_copies_to_await(state, view, &stores);
+    let ended = before.union(&second).filter(|id| !has_come_back(id));
     let missing: BTreeSet<ServerId> = ended.chain(alive.iter().filter(|id| is_to_say(id))).copied().collect();
     if !missing.is_empty() {
         return Left::Missing(missing);
@@ -85,6 +86,44 @@ pub fn left(state: &ClusterState, star: usize, alive: &BTreeSet<ServerId>) -> Le
         None if stores.is_empty() => Left::Nothing,
         None => Left::Older(stores.iter().map(|store| store.id).collect()),
     }
+}
+
+/// Returns the servers that may have the second copy of a removed last holder's writes, unless one of them has reported it.
+fn second_copies_to_await(state: &ClusterState, view: &View, stores: &[Store<'_>]) -> BTreeSet<ServerId> {
+    if !has_removed_holder(state, view) || !state.relies_on_journals() {
+        return BTreeSet::new();
+    }
+    let present: BTreeSet<ServerId> = state.data_servers().map(|server| server.id).collect();
+    let latest = last_members(view, |id| present.contains(&id));
+    // The view of the second copy may be too old to be remembered.
+    if latest.is_empty() && view.past.first().is_some_and(|past| past.epoch > view.history()) {
+        return present;
+    }
+    if stores.iter().any(|store| latest.contains(&store.id)) { BTreeSet::new() } else { latest }
+}
+
+/// Returns how many servers must run before a shard without any copy starts empty, if the configuration asks for `initial_servers`.
+///
+/// One that has yet to start may bring a copy. But the configuration may still list servers that are lost or removed.
+pub(super) fn servers_for_reset(state: &ClusterState, view: &View, initial_servers: usize) -> usize {
+    if state.recovery.is_some() || has_removed_holder(state, view) {
+        return 1;
+    }
+    let has_removed = state.present().count() < state.servers.len();
+    let registered = if has_removed { state.data_servers().count() } else { usize::MAX };
+    initial_servers.min(registered)
+}
+
+/// Returns whether the operator has removed one of the servers that held a shard last.
+fn has_removed_holder(state: &ClusterState, view: &View) -> bool {
+    view.last_holders.iter().filter_map(|id| state.server(*id)).any(|server| server.standing == Standing::Removed)
+}
+
+/// Returns the members that `counts` selects, in the latest remembered view that has any.
+pub fn last_members(view: &View, counts: impl Fn(ServerId) -> bool) -> BTreeSet<ServerId> {
+    let views = view.past.iter().map(|past| &past.members).chain([&view.members]);
+    let mut selected = views.map(|members| members.iter().copied().filter(|id| counts(*id)).collect::<BTreeSet<_>>());
+    selected.rfind(|members| !members.is_empty()).unwrap_or_default()
 }
 
 /// Has stars without members go on with the store that has committed most, if its server lives.

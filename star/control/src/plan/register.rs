@@ -292,6 +292,10 @@ pub fn removed(
             if has_any(&next.stars[star]) {
                 take_out(&mut next, star, &all);
             }
+            // A comparison has left these servers in the view with shorter logs, and has recorded the removed server's log end for them.
+            for id in named(&state.stars[star]).filter(|_| state.stars[star].holders().all(|id| all.contains(&id))) {
+                next.servers[usize::from(id.0)].held.remove(&state.stars[star].star);
+            }
         }
         if next == *state {
             return Ok(None);

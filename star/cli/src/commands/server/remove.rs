@@ -1,15 +1,18 @@
 //! Forgetting a server, and giving up what only it has.
 
+mod fates;
+
 use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
 use star_control::{
-    ClusterState, ControlPlane, PlanConfig, Plane, ServerRecord, Standing,
-    plan::{SeenRenewed, alive, awaited, chronicled, plan, removed},
+    ClusterState, ControlPlane, Plane, ServerRecord, Standing,
+    plan::{SeenRenewed, alive, awaited, removed},
 };
 use star_core::{Clock, ServerId, config::Config};
 
-use super::{LOOK_EVERY, SHOW_EVERY, change, cluster_settings, remaining, state};
+use self::fates::Fates;
+use super::{LOOK_EVERY, SHOW_EVERY, change, remaining, state};
 use crate::{
     args::GlobalArgs,
     error::{CliError, CliResult, Exit},
@@ -26,30 +29,18 @@ const WAIT_LEASES: u32 = 3;
 /// How much longer it waits, for that election and for the other servers to change the views.
 const WAIT_EXTRA: Duration = Duration::from_secs(5);
 
-/// What became of the stars of a server that was given up.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Fates {
-    /// They begin empty.
-    lost: Vec<u16>,
-    /// They go on with older objects, if a server has some: that is to be heard from those that live.
-    older: Vec<u16>,
-    /// The ones that nobody is there to serve yet.
-    waiting: Vec<u16>,
-    /// They go on with what another server's store held.
-    resumed: Vec<u16>,
-}
-
 pub(super) async fn run(global: &GlobalArgs, config: &Config, name: &str, loses: bool) -> CliResult {
-    let fates = remove(&star::control_plane(config)?, config, name, loses).await?;
+    let plane = star::control_plane(config)?;
+    let mut fates = remove(&plane, config, name, loses).await?;
+    fates.follow(&plane).await;
     if global.json {
         let standing = Standing::Removed;
-        let Fates { lost, older, resumed, .. } = &fates;
-        let lost: Vec<&u16> = lost.iter().chain(older).collect();
-        let line = json!({ "status": "OK", "server": name, "standing": standing, "lost": lost, "resumed": resumed });
+        let mut line = json!({ "status": "OK", "server": name, "standing": standing });
+        fates.add_to_json(&mut line);
         output::json_line(&line)?;
     } else {
         output::line(format!("server {name} is removed"))?;
-        fates.sentences().into_iter().try_for_each(output::line)?;
+        fates.sentences(name).into_iter().try_for_each(output::line)?;
     }
     Ok(Exit::Done)
 }
@@ -60,7 +51,6 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
     if let Some(server) = before.server_named(name).filter(|server| server.standing != Standing::Removed) {
         check_same_protocol(config, server).await?;
     }
-    let replicas = cluster_settings::replicas(plane, &before, config).await?;
     let began = Clock.now();
     let mut ttl = Duration::from_millis(config.control.lease_ttl_ms);
     let (mut seen, mut has_waited) = (SeenRenewed::default(), false);
@@ -82,7 +72,7 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
                 Err(_) => !stars_awaiting(state, id, &alive).is_empty(),
             };
             pending = state.server(id).filter(|_| !is_final).cloned();
-            let Some(after) = outcome.map_err(|why| refused(state, id, &alive, &why))? else { return Ok(None) };
+            let Some(mut after) = outcome.map_err(|why| refused(state, id, &alive, &why))? else { return Ok(None) };
             if !loses {
                 check_not_last_copy(state, id, &alive)?;
             }
@@ -90,9 +80,8 @@ async fn remove(plane: &Plane, config: &Config, name: &str, loses: bool) -> Resu
                 unchecked = Some((state.clone(), id));
                 return Ok(None);
             }
-            let mut after = begun_again(state, after, replicas, &alive);
             after.servers[usize::from(id.0)].is_barred = true;
-            fates = Fates::of(state, &after, &alive);
+            fates = Fates::of(state, &after);
             Ok(Some(after))
         };
         let Err(error) = change(plane, name, next).await else {
@@ -180,60 +169,6 @@ fn refused(state: &ClusterState, id: ServerId, alive: &BTreeSet<ServerId>, why: 
         .hint(format!("restart it, or accept the loss of that data: star server remove {name} --lose-objects"))
 }
 
-/// The state in which the stars that a removal leaves without members have some again. Planners wait with such stars until as
-/// many servers are alive as are configured, for one of them may come with a store that certainly holds everything. Here
-/// it is known that none will, since only the server that is given up could tell what was done at the end; and as it counts
-/// among the configured ones they might wait for good.
-fn begun_again(
-    before: &ClusterState,
-    removed: ClusterState,
-    replicas: Option<usize>,
-    alive: &BTreeSet<ServerId>,
-) -> ClusterState {
-    let wanted = PlanConfig { stars: removed.stars.len() as u16, initial_servers: 1, replicas, follow_alive: true };
-    let Some(planned) = plan(&removed, &wanted, alive) else { return removed };
-    let mut next = removed;
-    for (star, view) in next.stars.iter_mut().enumerate() {
-        if view.members.is_empty() && !before.stars[star].members.is_empty() {
-            view.clone_from(&planned.stars[star]);
-        }
-    }
-    chronicled(before, next)
-}
-
-impl Fates {
-    fn of(before: &ClusterState, after: &ClusterState, alive: &BTreeSet<ServerId>) -> Self {
-        let mut fates = Self::default();
-        for (old, new) in before.stars.iter().zip(&after.stars).filter(|(old, _)| !old.members.is_empty()) {
-            if new.members.is_empty() && !alive.is_empty() {
-                fates.older.push(new.star.0);
-                continue;
-            }
-            if new.members.is_empty() {
-                fates.waiting.push(new.star.0);
-            }
-            if new.members.is_empty() || new.founded > old.founded {
-                fates.lost.push(new.star.0);
-            } else if new.resumed > old.resumed {
-                fates.resumed.push(new.star.0);
-            }
-        }
-        fates
-    }
-
-    fn sentences(&self) -> Vec<String> {
-        let lost = "the objects of stars";
-        let fates = [
-            (lost, &self.lost, "are lost: these stars start empty"),
-            (lost, &self.older, "are lost: these stars fall back to an older copy, if another server has one"),
-            ("stars", &self.waiting, "have no server yet: start one"),
-            ("stars", &self.resumed, "resume from another server's store"),
-        ];
-        let met = fates.into_iter().filter(|(_, stars, _)| !stars.is_empty());
-        met.map(|(subject, stars, fate)| format!("{subject} {} {fate}", listed(stars))).collect()
-    }
-}
-
 /// Numbers of stars, for people.
 fn listed(stars: &[u16]) -> String {
     stars.iter().map(u16::to_string).collect::<Vec<_>>().join(" ")
@@ -241,15 +176,15 @@ fn listed(stars: &[u16]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use star_control::{ServerRecord, View, plan::ended_lives};
+    use star_control::View;
     use star_core::{Epoch, StarId};
 
     use super::*;
 
-    const D: ServerId = ServerId(3);
+    pub(super) const D: ServerId = ServerId(3);
 
     /// Four servers, of which d has star 0 alone, star 1 with a, and a has star 2; star 3 lost its objects before.
-    fn cluster() -> ClusterState {
+    pub(super) fn cluster() -> ClusterState {
         let mut state = ClusterState::new("test-1", 4);
         for (id, name) in (0..).zip(["a", "b", "c", "d"]) {
             state.servers.push(ServerRecord { id: ServerId(id), name: name.into(), ..ServerRecord::default() });
@@ -260,38 +195,6 @@ mod tests {
             state.stars[star] = View { star: star_id, epoch, founded, members, leader, ..View::default() };
         }
         state
-    }
-
-    fn given_up(state: &ClusterState, alive: &[u16]) -> (ClusterState, Fates) {
-        let alive = alive.iter().copied().map(ServerId).collect();
-        let next = removed(state, D, true).expect("it may be removed").expect("that is a change");
-        let next = begun_again(state, next, None, &alive);
-        next.check().expect("a sound state");
-        next.check_follows(state).expect("the history goes on");
-        assert_eq!(ended_lives(state, &next, None), ["d"], "nobody else ends");
-        let fates = Fates::of(state, &next, &alive);
-        (next, fates)
-    }
-
-    #[test]
-    fn a_star_that_the_server_had_alone_begins_again_with_whoever_lives() {
-        let state = cluster();
-        let (next, fates) = given_up(&state, &[0, 1]);
-        assert_eq!(fates, Fates { lost: vec![0], ..Fates::default() });
-        assert_eq!(next.stars[0].members, [ServerId(0), ServerId(1)], "though not all of four are there");
-        assert!(next.stars[0].founded > Epoch(1));
-        assert_eq!((&next.stars[1].members, next.stars[1].founded), (&vec![ServerId(0)], Epoch(1)));
-        assert_eq!(next.stars[2], state.stars[2], "nothing of it is given up");
-        assert_eq!(next.stars[3], state.stars[3], "somebody may come with its objects still");
-        assert_eq!(fates.sentences(), ["the objects of stars 0 are lost: these stars start empty"]);
-    }
-
-    #[test]
-    fn where_nobody_lives_a_star_has_to_wait() {
-        let (next, fates) = given_up(&cluster(), &[]);
-        assert_eq!(next.stars[0].members, []);
-        assert_eq!(fates, Fates { lost: vec![0], waiting: vec![0], ..Fates::default() });
-        assert_eq!(fates.sentences().len(), 2);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::{
     restart::register_restarted,
 };
 use crate::{
-    plan::{Left, PlanConfig, advanced, left, plan, take_out},
+    plan::{Left, PlanConfig, advanced, awaited, left, plan, removed, take_out},
     view::{Claim, ClusterState, ServerRecord, Standing, View},
 };
 
@@ -198,6 +198,35 @@ fn a_server_that_was_compared_earlier_compares_nothing() {
     let mut state = stopped([Some(20), None]);
     state.servers[0].returning.as_mut().expect("published logs").is_compared = true;
     assert!(registered_again(&state, A).servers[1].missed.is_empty());
+}
+
+/// Returns the state after a plan in which only a runs. The configuration lists both servers.
+fn planned_without_b(state: &ClusterState) -> ClusterState {
+    let wanted = PlanConfig { stars: 1, initial_servers: 2, replicas: None, follow_alive: true };
+    plan(state, &wanted, &BTreeSet::from([A])).unwrap_or_else(|| state.clone())
+}
+
+fn without_b(state: &ClusterState) -> ClusterState {
+    removed(state, B, true).expect("a permitted removal").expect("a change")
+}
+
+#[test]
+fn a_shard_resumes_from_a_shorter_log_once_the_server_of_the_longest_is_removed() {
+    let mut state = without_b(&registered_again(&stopped([Some(20), Some(22)]), A));
+    report(&mut state, A, log(9, 20, 19));
+    let view = &planned_without_b(&state).stars[0];
+    assert_eq!((&view.members, view.resumed.map(|resumed| resumed.seq)), (&vec![A], Some(Seq(20))));
+}
+
+#[test]
+fn a_shard_without_writes_waits_for_its_second_copy_but_not_for_a_removed_server() {
+    let mut state = stopped([None, None]);
+    state.servers.iter_mut().for_each(|server| server.journals = true);
+    let before = state.clone();
+    take_out(&mut state, 0, &BTreeSet::from([A]));
+    let state = without_b(&crate::plan::chronicled(&before, state));
+    assert_eq!(awaited(&state, 0, &BTreeSet::new()), BTreeSet::from([A]));
+    assert_eq!(planned_without_b(&state).stars[0].members, [A]);
 }
 
 #[test]
