@@ -178,6 +178,7 @@ steps() {
         echo "sim/$mode/plain simulate 600 --mode $mode"
         echo "sim/$mode/ring simulate 400 --mode $mode --ring --late --objects"
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
+        echo "sim/$mode/lose-disk-mixed simulate 400 --mode $mode --lose-disk --mixed"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"
     done
     cat << 'END'
@@ -197,6 +198,9 @@ sim/churn/sick simulate 100 --mode churn --sick
 sim/churn/min-copies simulate 400 --mode churn --min-copies --mixed
 sim/kills/min-copies simulate 400 --mode kills --min-copies --mixed
 sim/kills/lose-disk simulate 400 --mode kills --lose-disk
+sim/kills/lose-disk-objects simulate 400 --mode kills --lose-disk --objects
+sim/kills/lose-disk-settings simulate 400 --mode kills --lose-disk --settings
+sim/kills/lose-disk-disaster simulate 400 --mode kills --lose-disk --disaster
 sim/churn/backups simulate 400 --mode churn --backups --no-damage
 sim/kills/holes simulate 400 --mode kills --holes
 sim/kills/disaster simulate 400 --mode kills --disaster

@@ -53,7 +53,7 @@ pub struct Campaign {
     pub witness: bool,
     /// Whether there are at least three servers, and the minimum of copies is automatic instead of 1.
     pub min_copies: bool,
-    /// Whether the disk of a shard's only holder is destroyed, which ends the run. It implies the minimum of copies.
+    /// Whether one disk is destroyed, which ends the run. It implies the minimum of copies.
     pub lose_disk: bool,
     /// Whether one server is slow or keeps losing its lease. In [`Mode::Links`] nothing else breaks then.
     pub sick: bool,

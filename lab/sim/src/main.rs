@@ -42,7 +42,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --settings      the servers' files have different values of replicas, and an operator changes the cluster's value
   --witness       one more server is a witness, which must never get a star or count as a copy
   --min-copies    with three or more replicas, every acknowledged write must be on two servers
-  --lose-disk     as --min-copies, and the disk of a shard's only holder is destroyed; no other fault loses data
+  --lose-disk     as --min-copies, and one disk is destroyed, mostly that of a shard's only holder; no acknowledged write may be lost
   --sick          one server is slow or keeps losing its lease; in the mode links nothing else breaks, and writes must recover
   --disaster      some servers and the control plane's majority are lost, and the others recover from an old cluster
                   document; the control plane's voters change too, and no disk is damaged

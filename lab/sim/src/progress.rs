@@ -162,7 +162,7 @@ impl Run {
             let _ = write!(text, "\n{:?}", total.objects);
         }
         if total.lost_disks > 0 {
-            let _ = write!(text, "\n{} disks of only holders destroyed", total.lost_disks);
+            let _ = write!(text, "\n{} disks destroyed", total.lost_disks);
         }
         if total.ring_sections > 0 {
             let _ = write!(text, "\n{} sections sent along a ring", total.ring_sections);

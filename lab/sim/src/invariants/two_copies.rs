@@ -35,18 +35,19 @@ impl TwoCopies {
         &mut self,
         (star, server): (StarId, ServerId),
         life: u64,
-        glance: &Glance,
+        copy: &Glance,
         may_discard: bool,
     ) -> Result<(), String> {
-        let history = (glance.founded, glance.resumed);
         let holding = self.holdings.entry((star, server)).or_default();
         let before = *holding;
+        // A server that a fault has left without any record of the shard still counts as that destroyed copy.
+        let history = if copy.founded == Epoch(0) { before.history } else { (copy.founded, copy.resumed) };
         let is_same = before.history == history;
         let is_destroyed = |(_, seq): &(History, Seq)| before.last.1 < *seq && *seq <= before.counted;
         let may_discard = may_discard || self.acknowledged.get(&star).is_some_and(is_destroyed);
-        let discards = is_same && before.last.0 == life && glance.ready < before.last.1 && !may_discard;
-        let counted = if is_same && !discards { before.counted.max(glance.ready) } else { glance.ready };
-        *holding = Holding { history, last: (life, glance.ready), counted };
+        let discards = is_same && before.last.0 == life && copy.ready < before.last.1 && !may_discard;
+        let counted = if is_same && !discards { before.counted.max(copy.ready) } else { copy.ready };
+        *holding = Holding { history, last: (life, copy.ready), counted };
         let is_needed = |(of, seq): &(History, Seq)| *of == history && (counted.next()..=before.counted).contains(seq);
         if discards && self.acknowledged.get(&star).is_some_and(is_needed) {
             return self.check(star, &format!("server {server} discards"));
@@ -55,9 +56,9 @@ impl TwoCopies {
     }
 
     /// Records that a server has acknowledged a write in the step after which it was [observed](Self::observe).
-    pub(crate) fn acknowledge(&mut self, star: StarId, server: ServerId, glance: &Glance) -> Result<(), String> {
+    pub(crate) fn acknowledge(&mut self, star: StarId, server: ServerId, copy: &Glance) -> Result<(), String> {
         let acknowledged = self.acknowledged.entry(star).or_default();
-        let new = ((glance.founded, glance.resumed), glance.committed);
+        let new = ((copy.founded, copy.resumed), copy.committed);
         if new <= *acknowledged {
             return Ok(());
         }

@@ -146,7 +146,8 @@ impl<S: Subject> World<S> {
     /// Where copies are lost, people give them up in the end.
     fn store_facts(&self) -> StoreFacts {
         let is_lost = (self.settings.loses_copies && !self.settings.keeps_stores) || self.disasters.lossy > 0;
-        StoreFacts { lose_objects: self.healing && (is_lost || self.is_lost_disk_given_up()), ..StoreFacts::default() }
+        let lose_objects = if self.lost_disk.is_some() { self.accepts_further_loss } else { self.healing && is_lost };
+        StoreFacts { lose_objects, ..StoreFacts::default() }
     }
 
     /// People tell the servers that run what they have given up.
@@ -352,7 +353,9 @@ impl<S: Subject> World<S> {
         unleased: &[String],
     ) -> Result<CasOutcome, String> {
         let before = self.plane.document();
-        if self.would_skip_comparison(by, &before.1, after) || self.leaves_only_unsynced(&before.1, after) {
+        if self.lost_disk.is_none()
+            && (self.would_skip_comparison(by, &before.1, after) || self.leaves_only_unsynced(&before.1, after))
+        {
             return Ok(CasOutcome::Conflict);
         }
         // What comes after a star went on with a store that lacks writes cannot be judged. So people mostly remove all stores
@@ -373,13 +376,11 @@ impl<S: Subject> World<S> {
             let has_log =
                 |view: &View| *healing && view.holders().filter(has_end).any(|id| has_intact_post(state, id, view));
             let kept = |view| has_log(view) || servers.iter().enumerate().any(|(at, one)| one.is_copy(at, state, view));
-            settings.loses_copies
-                || settings.loses_disk
-                || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
+            settings.loses_copies || state.stars.iter().all(|view| view.founded.0 == 0 || kept(view))
         };
         let outcome = plane.compare_and_set(self.now, expected, after, unleased, is_kept);
-        if matches!(outcome, CasOutcome::Done(_)) && after.rollback != before.1.rollback {
-            // No view has changed, and the checks would compare the older document with the latest.
+        if matches!(outcome, CasOutcome::Done(_)) && (after.rollback != before.1.rollback || self.has_history_ended()) {
+            // After a rollback no view has changed, and the checks would compare the older document with the latest.
             self.views_changed(by);
         } else if let CasOutcome::Done(_) = outcome {
             self.check_consent(by, &before.1, self.store_facts().lose_objects)?;
@@ -408,7 +409,14 @@ impl<S: Subject> World<S> {
         let may_lack_writes = self.plane.state().stars.iter().any(|view| view.may_lack_writes);
         self.is_over |= resumed > 0 && may_lack_writes && !self.settings.keeps_stores;
         for star in self.foundations.note(self.now, self.plane.state()) {
-            self.book.begin_anew(star, self.settings.stars);
+            // The lost disk excuses no reset.
+            if self.lost_disk.is_none() {
+                self.book.begin_anew(star, self.settings.stars);
+                self.copies.forget(star, Some(self.now));
+            }
+        }
+        if !self.plane.has_lost_memory() && !self.has_history_ended() {
+            self.copies.record_views(self.plane.state());
         }
         for id in (0..self.settings.servers).map(ServerId) {
             if self.plane.is_reached_by(id) {

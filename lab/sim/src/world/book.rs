@@ -51,15 +51,10 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Returns whether any write of the key was acknowledged.
-    pub(crate) fn is_acknowledged(&self) -> bool {
-        self.acknowledged.0 > Version(0)
-    }
-
     /// Checks that the key has its last acknowledged write or a later one. `stored` is its version, if it exists.
     pub(crate) fn check_acknowledged(&self, stored: Option<Version>) -> Result<(), String> {
         let (version, is_delete) = self.acknowledged;
-        let may_be_absent = !self.is_acknowledged() || is_delete || self.open_deletes > 0;
+        let may_be_absent = version == Version(0) || is_delete || self.open_deletes > 0;
         if stored.map_or(may_be_absent, |stored| stored >= version) {
             return Ok(());
         }
@@ -98,7 +93,8 @@ impl Book {
     /// A star begins anew, without an object: what was promised of it is gone.
     pub(crate) fn begin_anew(&mut self, star: StarId, stars: u16) {
         for (_, page) in self.pages.iter_mut().filter(|(key, _)| key.star(stars) == star) {
-            *page = Page { first_write_answered: NEVER, promised: (Version(0), false), ..*page };
+            let promised = (Version(0), false);
+            *page = Page { first_write_answered: NEVER, promised, acknowledged: promised, ..*page };
         }
     }
 

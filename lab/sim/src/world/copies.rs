@@ -11,7 +11,7 @@ use crate::subject::{Glance, Subject};
 impl<S: Subject> World<S> {
     /// Checks a step that has sent `sent`.
     pub(super) fn check_copies(&mut self, id: ServerId, sent: &[Sent<S::Message>]) -> Result<(), String> {
-        let has_all_servers = self.disasters.count == 0 && !self.is_lost_disk_given_up();
+        let has_all_servers = self.disasters.count == 0 && !self.has_history_ended();
         let Self { settings, servers, clients, checks, .. } = self;
         // A disaster removes servers, and differing files change the number of replicas.
         let has_three = settings.data_servers().min(settings.replicas.unwrap_or(usize::MAX)) >= 3;
@@ -23,9 +23,9 @@ impl<S: Subject> World<S> {
             return Ok(());
         };
         for (star, replica) in (0..).map(StarId).zip(replicas) {
-            let glance = Glance { ready: replica.last_kept(), ..node.glance(star) };
+            let copy = Glance { ready: replica.last_kept(), ..node.glance(star) };
             // Without a journal there is no disk.
-            checks.two_copies.observe((star, id), server.life, &glance, settings.sync.is_none())?;
+            checks.two_copies.observe((star, id), server.life, &copy, settings.sync.is_none())?;
         }
         for effect in sent {
             if let Sent::Answer { token, answer } = effect

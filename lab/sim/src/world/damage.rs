@@ -79,6 +79,7 @@ impl<S: Subject> World<S> {
         if let Some(what) = what {
             server.document = None;
             self.damaged += 1;
+            self.record_damage(id);
             self.trace.event(self.now, &[16, id.0.into(), choice], &[], || format!("FAULT {id}: {what}"));
         }
     }
@@ -131,6 +132,7 @@ impl<S: Subject> World<S> {
             server.document = None;
             server.faults.has_seen_damage = server.disk.hides_any();
             self.trace.event(self.now, &[17, id.0.into()], &[], || format!("END OF FAULT {id}: its disk is mounted"));
+            self.record_damage(id);
         }
     }
 

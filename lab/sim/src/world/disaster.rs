@@ -109,6 +109,9 @@ impl<S: Subject> World<S> {
         if is_lossy {
             self.restart_checks(plan.state.stars[0].epoch);
         }
+        for star in (0..self.settings.stars).map(StarId) {
+            self.copies.forget(star, is_lossy.then_some(self.now));
+        }
         self.plane.recover(self.now, plan.revision, plan.state);
         self.views_changed(all[0]);
     }
@@ -162,6 +165,7 @@ impl<S: Subject> World<S> {
         server.left = None;
         server.backup = None;
         self.disasters.with_old_data.remove(&id);
+        self.record_damage(id);
     }
 
     /// Returns a survivor's copy of the cluster document: the latest, an earlier one, or one from before the last server was added.

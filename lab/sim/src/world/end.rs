@@ -80,7 +80,7 @@ pub struct Summary {
     /// How often a lost server came back with its data, and was refused.
     #[serde(default)]
     pub refused: u64,
-    /// How often the disk of a shard's only holder was destroyed.
+    /// How often `--lose-disk` has destroyed a disk, and a shard was then checked.
     #[serde(default)]
     pub lost_disks: u64,
     /// What the clients of objects met.
@@ -169,18 +169,14 @@ impl<S: Subject> World<S> {
     }
 
     fn run_to_the_end(&mut self) -> Result<Summary, String> {
-        while self.steps < self.settings.steps && self.now < self.settings.time_max && self.next()? {
-            if let Some(id) = self.lost_disk {
-                self.give_up_lost_disk(id)?;
-            }
-        }
+        self.run_with_faults()?;
         for _ in 0..self.settings.disasters {
             self.cause_disaster();
-            let (steps, time) = (self.steps + self.settings.steps, self.now + self.settings.time_max);
-            while self.steps < steps && self.now < time && self.next()? {}
+            self.run_with_faults()?;
         }
-        if self.lost_disk.is_none() {
-            self.heal_and_check()?;
+        match self.lost_disk {
+            Some(id) => self.give_up_lost_disk(id)?,
+            None => self.heal_and_check()?,
         }
         let objects = self.finish_objects();
         // Requests that are under way at an early end are in no history yet, and others may have read what they wrote.
@@ -209,7 +205,7 @@ impl<S: Subject> World<S> {
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,
             refused: self.disasters.refused,
-            lost_disks: self.lost_disk.is_some().into(),
+            lost_disks: (self.lost_disk.is_some() && self.protected_shards().next().is_some()).into(),
             objects,
             messages: self.network.sent,
             lost: self.network.lost,
@@ -217,6 +213,14 @@ impl<S: Subject> World<S> {
             by_versions_alone: judged.by_versions_alone,
             undecided: judged.undecided,
         })
+    }
+
+    /// Runs for the steps and the time of the settings, or until the disk of `--lose-disk` is lost.
+    fn run_with_faults(&mut self) -> Result<(), String> {
+        let last_step = self.steps + self.settings.steps;
+        let end = self.now + self.settings.time_max;
+        while self.steps < last_step && self.now < end && self.lost_disk.is_none() && self.next()? {}
+        Ok(())
     }
 
     fn heal_and_check(&mut self) -> Result<(), String> {

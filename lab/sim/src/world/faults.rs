@@ -409,6 +409,9 @@ impl<S: Subject> World<S> {
         server.open.clear();
         server.stop = None;
         server.life += 1;
+        if has_journal && !in_order && (!keeps || (syncs_soon && !only_process)) {
+            self.record_damage(id);
+        }
         self.network.forget(id);
         for other in (0..self.settings.servers).map(ServerId).filter(|other| *other != id) {
             let generation = self.network.link(other, id).generation;
@@ -479,6 +482,7 @@ impl<S: Subject> World<S> {
             let server = &mut self.servers[usize::from(id.0)];
             if let Some(backup) = server.backup.take() {
                 (server.disk, server.document) = (backup, None);
+                self.record_damage(id);
             }
         }
         self.damage_disk(id);

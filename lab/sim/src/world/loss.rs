@@ -99,6 +99,7 @@ impl<S: Subject> World<S> {
         for id in &holders {
             if self.server(*id).node.is_none() {
                 (self.server(*id).disk, self.server(*id).document) = (Disk::default(), None);
+                self.record_damage(*id);
                 continue; // Its disk is lost while it is down.
             }
             let lasts = self.fault_random.between(MS, self.settings.faults.down_max.max(MS));
@@ -126,6 +127,7 @@ impl<S: Subject> World<S> {
         let server = self.server(id);
         (server.disk, server.document, server.backup) = (Disk::default(), None, None);
         server.faults = DiskFaults::default();
+        self.record_damage(id);
         let lasts = self.fault_random.between(MS, self.settings.faults.down_max.max(MS));
         self.plan_undo(Undo::Restart(id), lasts);
     }
@@ -134,6 +136,7 @@ impl<S: Subject> World<S> {
     pub(super) fn start_anew(&mut self) {
         self.faults[FaultKind::StartAnew as usize] += 1;
         for id in (0..self.settings.servers).map(ServerId) {
+            self.record_damage(id);
             let server = self.server(id);
             (server.left, server.backup, server.ghost) = (None, None, None);
             (server.disk, server.document, server.faults) = (Disk::default(), None, DiskFaults::default());

@@ -14,6 +14,7 @@ mod disk_latency;
 mod end;
 pub mod faults;
 mod foundations;
+mod intact_copies;
 mod loss;
 mod lost_disk;
 mod moves;
@@ -48,6 +49,7 @@ use self::{
     client::Client,
     disaster::Disasters,
     faults::{FaultKind, Undo},
+    intact_copies::IntactCopies,
     network::Network,
     objects::{ObjectEvent, Objects, is_object_request},
     parcel::{Outgoing, Parcel},
@@ -118,8 +120,11 @@ pub struct World<S: Subject> {
     /// Whether a machine has failed whose server acknowledged before it synced.
     has_failed_machines: bool,
     disasters: Disasters,
-    /// The server whose disk was destroyed while it was a shard's only holder.
+    /// The server whose disk `--lose-disk` has destroyed.
     lost_disk: Option<ServerId>,
+    /// Whether the operator has started servers with `--lose-objects` after that.
+    accepts_further_loss: bool,
+    copies: IntactCopies,
     objects: Option<Objects>,
     replicas: Option<Replicas>,
 }
@@ -238,6 +243,8 @@ impl<S: Subject> World<S> {
             has_failed_machines: false,
             disasters: Disasters::default(),
             lost_disk: None,
+            accepts_further_loss: false,
+            copies: IntactCopies::default(),
             objects: Objects::new(seed, &settings),
             replicas: Replicas::new(seed, &settings),
             settings,
@@ -301,6 +308,7 @@ impl<S: Subject> World<S> {
                 }
             }
             Event::Wake(client) => self.wake(client),
+            Event::Answer { token, .. } if is_object_request(token) && self.has_history_ended() => {}
             Event::Answer { token, answer } if is_object_request(token) => {
                 self.on_object_response(token, &answer.0, &answer.1)?;
             }
@@ -310,6 +318,7 @@ impl<S: Subject> World<S> {
             Event::Fault => self.fault(),
             Event::Cut(cut) => self.cut_as_scripted(cut),
             Event::Undo(number) => self.undo(number),
+            Event::Object(_) if self.has_history_ended() => {}
             Event::Object(event) => self.on_object_event(event),
             Event::Sickness(event) => self.on_sickness_event(event)?,
         }
@@ -319,6 +328,11 @@ impl<S: Subject> World<S> {
     fn lives(&self, server: ServerId, life: u64) -> bool {
         let server = &self.servers[usize::from(server.0)];
         server.life == life && server.node.is_some()
+    }
+
+    /// Records that a fault has destroyed or damaged data on a server's disk.
+    fn record_damage(&mut self, id: ServerId) {
+        self.copies.record_damage(id, self.servers[usize::from(id.0)].incarnation);
     }
 
     /// What a paused server would do waits until it goes on.

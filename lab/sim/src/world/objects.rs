@@ -1,6 +1,7 @@
 //! The option `--objects`: clients upload and read objects in chunks and with lifetimes, while wall clocks are wrong and values are
 //! damaged. This file connects them to the world. `DESIGN/testing.md` lists the checks.
 
+mod acknowledged;
 mod client;
 mod clocks;
 mod damaged_values;
@@ -186,8 +187,10 @@ impl<S: Subject> World<S> {
         if std::mem::replace(&mut objects.checked[usize::from(id.0)], state) == state {
             return Ok(());
         }
-        stores::with_all_keys(node, |node| stores::check(node, &mut objects.ledger, &objects.clocks, self.now))
-            .map_err(|what| format!("server {id}: {what}"))
+        stores::with_all_keys(node, |node| {
+            stores::check(node, &mut objects.ledger, &objects.clocks, self.now, self.settings.has_min_copies)
+        })
+        .map_err(|what| format!("server {id}: {what}"))
     }
 
     fn may_have_lost_writes(&self) -> bool {

@@ -349,7 +349,7 @@ impl<S: Subject> World<S> {
         }
         self.sync(id);
         self.lease_is_held(id)?;
-        if self.is_lost_disk_given_up() {
+        if self.has_history_ended() {
             return self.servers[at].node.as_ref().map_or(Ok(()), S::check);
         }
         // These run first, because they find the writes that a recovery has renumbered. A failure of the objects is more specific.

@@ -73,6 +73,11 @@ impl Client {
         }
     }
 
+    /// Returns whether its request in flight is a delete of this key.
+    pub(super) fn is_deleting(&self, index: usize) -> bool {
+        matches!(self.call, Some(Call { step: Step::Delete { key, .. }, .. }) if key == index)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.call.is_none() && self.steps.is_empty()
     }

@@ -27,7 +27,15 @@ pub(super) fn with_all_keys<N: Deref<Target = Star>, T>(mut node: N, inspect: im
 }
 
 /// Checks the modification times, that the catalogs match the objects, and that each readable head has all its chunks.
-pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64) -> Result<(), String> {
+///
+/// `has_min_copies`: a server outside a view may have applied uncommitted writes, to keep them during its catch-up.
+pub(super) fn check(
+    node: &Star,
+    ledger: &mut Ledger,
+    clocks: &Clocks,
+    now: u64,
+    has_min_copies: bool,
+) -> Result<(), String> {
     let store = node.store();
     let stars = node.config().stars;
     let values: BTreeMap<&Key, &[u8]> = store.objects().map(|(key, _, value)| (key, value)).collect();
@@ -36,6 +44,9 @@ pub(super) fn check(node: &Star, ledger: &mut Ledger, clocks: &Clocks, now: u64)
         let header = store.header_of(key).expect("a listed key has an object");
         let star = key.star(stars);
         catalogs[usize::from(star.0)].add(key, header.trailer);
+        if has_min_copies && !node.replicas()[usize::from(star.0)].view().is_member(node.config().me) {
+            continue;
+        }
         if header.trailer.is_none() {
             ledger.check_time(key, header.version, header.modified.ms())?;
         }
