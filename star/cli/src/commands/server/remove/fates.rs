@@ -82,7 +82,8 @@ impl Fates {
             let Some(view) = state.stars.get(usize::from(*shard)) else { continue };
             let down = &awaited(state, usize::from(*shard), alive) - alive;
             // The first view after a resumption has only the server that it resumed from.
-            let source = view.past.first().map_or(&view.members, |first| &first.members);
+            let mut earlier = view.past.iter().map(|past| &past.members);
+            let source = earlier.find(|members| !members.is_empty()).unwrap_or(&view.members);
             orphan.fate = match view.founded > orphan.founded {
                 _ if view.is_lost() && down.is_empty() => Fate::Undecided,
                 _ if view.is_lost() => Fate::Awaits(state.names(down.iter().copied())),
