@@ -4,7 +4,7 @@ use star_core::{
     ids::{StarId, Version},
     key::Key,
     object::Expiry,
-    store::Store,
+    store::prelude::*,
 };
 
 use super::{Objects, ledger::WRITE_NUMBER, stores::with_all_keys};
