@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures Star beside CRAQ and Redis, and prints the tables of DESIGN/benchmarks/craq.md. The rows with a delay need root.
+"""Measures Star beside CRAQ and Redis, and prints the tables of DESIGN/benchmarks/craq.md. Needs root.
 
     scripts/measure-craq.py target/release/star report
     scripts/measure-craq.py target/release/star report --limits virtual core --loads 64 256 --servers 7 --rounds 1
