@@ -194,7 +194,7 @@ impl Agent {
 
     /// Takes the next step out of the views. Returns whether the handover is finished; `None` if a call is now in flight.
     fn continue_handover(&mut self, now: Time, report: &ServerReport, leases: &[Lease]) -> Option<bool> {
-        let Some((revision, state)) = self.knowledge.known() else { return Some(true) };
+        let Some((revision, state)) = self.known_for_write(leases) else { return Some(false) };
         let alive = self.alive(state, leases);
         let state = Arc::clone(state);
         let (next, is_last) = if self.delays_handover(now) || self.waits_for_replacement(now, &state, &alive) {

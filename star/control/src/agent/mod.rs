@@ -474,6 +474,12 @@ impl Agent {
         self.knowledge.effects.push(Effect::End(outcome));
     }
 
+    /// Returns the known document, if a write may be based on it. A control plane that lacks this server's lease may have lost its state,
+    /// and have another document under the same revision.
+    fn known_for_write(&self, leases: &[Lease]) -> Option<(Revision, &Arc<ClusterState>)> {
+        self.known().filter(|_| leases.iter().any(|lease| lease.name == self.me.name))
+    }
+
     /// The servers that live, as far as their leases say.
     fn alive(&self, state: &ClusterState, leases: &[Lease]) -> BTreeSet<ServerId> {
         match self.planted.bug() {

@@ -236,7 +236,7 @@ impl Agent {
 
     /// Looks whether the views are as they should be, and installs what is missing.
     fn propose(&mut self, now: Time, report: &ServerReport, asked: Time, leases: &[Lease]) {
-        let Some((revision, state)) = self.knowledge.known() else { return };
+        let Some((revision, state)) = self.known_for_write(leases) else { return };
         let (me, state, alive) = (self.me.id, Arc::clone(state), self.alive_with_siblings(now, state, leases));
         self.tending.expired.update(me, &state, &alive);
         let has_journal = self.journal.is_some() || (self.me.journals && state.relies_on_journals());
