@@ -55,17 +55,26 @@ pub enum Mistake {
     OrderIsWhatIsCommitted,
     /// A joining member answers reads.
     JoiningServes,
+    /// A follower commits when it has seen all acks, without the leader.
+    FollowerCommits,
+    /// A new leader's reads wait for nothing, although the leader before it may have committed more.
+    PromiseForgotten,
+    /// After a full stop, one store proves that nothing beyond its own commits was observed.
+    OwnCommitsProve,
 }
 
 impl Mistake {
     /// All of them.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 9] = [
         Self::RemovedWhileLeased,
         Self::LeaseRevived,
         Self::LateGrantCounts,
         Self::AcksOfOtherEpochs,
         Self::OrderIsWhatIsCommitted,
         Self::JoiningServes,
+        Self::FollowerCommits,
+        Self::PromiseForgotten,
+        Self::OwnCommitsProve,
     ];
 }
 
@@ -100,6 +109,9 @@ impl Model for Bounds {
                 properties::reads_are_latest(bounds, state)
             }),
             Property::always("committed survives takeover", |_, state: &State| properties::committed_survives(state)),
+            Property::always("a proven store is complete", |bounds: &Self, state: &State| {
+                properties::progress_records_are_bounds(bounds, state)
+            }),
             Property::sometimes("a write is told in the last epoch", |bounds: &Self, state: &State| {
                 properties::works_to_the_end(bounds, state)
             }),

@@ -2,7 +2,7 @@
 
 use crate::{
     Bounds, Mistake,
-    state::{Lease, SERVERS, Servers, State},
+    state::{Lease, SERVERS, Server, Servers, State},
 };
 
 /// The servers that answer reads of keys that are clean there.
@@ -23,10 +23,40 @@ pub(crate) fn leases_exclude(bounds: &Bounds, state: &State) -> bool {
     (0..SERVERS).all(|id| !counts(id) || state.leased.has(id)) && answering(bounds, state).all(|id| latest.has(id))
 }
 
-/// Whoever answers reads is ready for all that a client was told: a key of it is dirty there, so the read waits, or it
-/// is applied.
+/// Returns the seq up to which a server's reads wait for the writes to their keys.
+fn promised(bounds: &Bounds, state: &State, id: usize) -> u8 {
+    let Server { epoch, installed, log, committed, .. } = state.servers[id];
+    let epoch = state.epoch(epoch);
+    if !installed {
+        log.last()
+    } else if usize::from(epoch.view.leader) != id {
+        epoch.acked[id].max(epoch.base)
+    } else if bounds.has(Mistake::PromiseForgotten) {
+        committed
+    } else {
+        committed.max(epoch.base)
+    }
+}
+
+/// Whoever answers reads has promised all that a client was told: a read waits for a key of it, or that is applied.
 pub(crate) fn reads_are_latest(bounds: &Bounds, state: &State) -> bool {
-    answering(bounds, state).all(|id| state.servers[id].log.begins_with(state.told))
+    answering(bounds, state).all(|id| state.servers[id].log.up_to(promised(bounds, state, id)).begins_with(state.told))
+}
+
+/// If all servers stopped now without journals, their progress records would bound what clients were told. A store that has committed up
+/// to a bound then has every observed write, although followers learn of commits late.
+pub(crate) fn progress_records_are_bounds(bounds: &Bounds, state: &State) -> bool {
+    let epoch = state.epoch(state.latest);
+    let members = || epoch.view.members.iter().map(|id| &state.servers[id]);
+    let has_installed = |server: &&Server| server.epoch == state.latest && server.installed;
+    let is_bound = |seq: u8| state.told.last() <= seq.max(epoch.base);
+    let alone =
+        |server: &Server| if bounds.has(Mistake::OwnCommitsProve) { server.committed } else { server.log.last() };
+    let is_void = members().any(|server| !server.was_down && !has_installed(&server));
+    let highest_commit = members().map(|server| server.committed).max().unwrap_or(0);
+    members().filter(has_installed).all(|server| is_bound(alone(server)))
+        && (!members().all(|server| has_installed(&server)) || is_bound(highest_commit))
+        && (!is_void || state.told_in < state.latest)
 }
 
 /// What was committed is in every order that is installed from then on, and all have committed the same.

@@ -113,6 +113,8 @@ pub struct Epoch {
     pub from: u8,
     /// The last seq of the order at that time.
     pub base: u8,
+    /// What the leader has announced as committed.
+    pub committed: u8,
     /// The highest seq that each server has acked.
     pub acked: [u8; SERVERS],
 }

@@ -20,7 +20,7 @@ pub enum Action {
     Stamp(usize, u8),
     /// A member becomes ready for the next place of the order, and acks.
     Ready(usize),
-    /// A member sees that all have acked the next place.
+    /// The leader sees that all have acked the next place, or a follower hears that it is committed.
     Commit(usize),
     /// The control plane gives a lease; its answer is under way.
     Grant(usize),
@@ -129,7 +129,9 @@ fn replication(bounds: &Bounds, state: &State, id: usize, actions: &mut Vec<Acti
             if log.last() < order.last() {
                 actions.push(Action::Ready(id));
             }
-            if committed < log.last() && committed < all_acked(bounds, state, id) {
+            let counts_acks = leads || bounds.has(Mistake::FollowerCommits);
+            let known = if counts_acks { all_acked(bounds, state, id) } else { epoch.committed };
+            if committed < log.last().min(known) {
                 actions.push(Action::Commit(id));
             }
         }
@@ -254,6 +256,10 @@ fn commit(next: &mut State, id: usize, seq: u8) {
     let server = &mut next.servers[id];
     server.committed = seq;
     let Server { log, epoch, .. } = *server;
+    let said = next.epoch_mut(epoch);
+    if usize::from(said.view.leader) == id {
+        said.committed = seq;
+    }
     if seq > next.told.last() {
         (next.told, next.told_in) = (log.up_to(seq), epoch);
     }

@@ -17,7 +17,7 @@ fn every_state_of_four_epochs_and_a_write_is_safe() {
 }
 
 /// A mistake, the epochs, writes and lapses that it needs to show, and the property that it breaks.
-const STATED: [(Mistake, u8, u8, u8, &str); 9] = [
+const STATED: [(Mistake, u8, u8, u8, &str); 12] = [
     (Mistake::RemovedWhileLeased, 2, 1, 0, LEASES),
     (Mistake::RemovedWhileLeased, 2, 1, 0, READS),
     (Mistake::LeaseRevived, 2, 1, 1, LEASES),
@@ -27,11 +27,15 @@ const STATED: [(Mistake, u8, u8, u8, &str); 9] = [
     (Mistake::AcksOfOtherEpochs, 2, 2, 0, READS),
     (Mistake::OrderIsWhatIsCommitted, 2, 1, 0, COMMITTED),
     (Mistake::JoiningServes, 3, 1, 1, READS),
+    (Mistake::FollowerCommits, 1, 1, 0, READS),
+    (Mistake::PromiseForgotten, 2, 1, 0, READS),
+    (Mistake::OwnCommitsProve, 1, 1, 0, PROVEN),
 ];
 
 const LEASES: &str = "lease exclusion";
 const READS: &str = "no stale read";
 const COMMITTED: &str = "committed survives takeover";
+const PROVEN: &str = "a proven store is complete";
 
 #[test]
 fn each_mistake_is_found_and_nothing_without_it() {
@@ -40,7 +44,7 @@ fn each_mistake_is_found_and_nothing_without_it() {
         let found = bounds.clone().checker().spawn_dfs().join().discovery(property).is_some();
         assert!(found, "{mistake:?} does not break {property:?}");
         let sound = Bounds { mistake: None, ..bounds }.checker().spawn_dfs().join();
-        for safety in [LEASES, READS, COMMITTED] {
+        for safety in [LEASES, READS, COMMITTED, PROVEN] {
             assert!(sound.discovery(safety).is_none(), "{safety:?} is broken without a mistake");
         }
     }
