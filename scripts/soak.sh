@@ -176,7 +176,7 @@ steps() {
         echo "sim/$mode/mixed simulate 2000 --mode $mode --mixed"
         echo "sim/$mode/objects simulate 1000 --mode $mode --objects"
         echo "sim/$mode/plain simulate 600 --mode $mode"
-        echo "sim/$mode/ring simulate 400 --mode $mode --ring --late --objects"
+        echo "sim/$mode/laps simulate 400 --mode $mode --laps --late --objects"
         echo "sim/$mode/cold-keys simulate 400 --mode $mode --cold-keys --objects"
         echo "sim/$mode/lose-disk-mixed simulate 400 --mode $mode --lose-disk --mixed"
         echo "sim/$mode/no-journals simulate 1000 --mode $mode --no-journals"

@@ -32,8 +32,8 @@ use layers::Layers;
 pub use paths::Located;
 use paths::Surroundings;
 pub use sections::{
-    Backend, ClientConfig, ClusterConfig, ControlConfig, DirtyReads, FaultsConfig, GroupAccess, LimitsConfig,
-    LogConfig, LogFormat, ReaderIo, ReplicationConfig, Route, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
+    Backend, ClientConfig, ClusterConfig, ControlConfig, FaultsConfig, GroupAccess, LimitsConfig, LogConfig, LogFormat,
+    ReaderIo, ReplicationConfig, ServerConfig, ServiceConfig, StoreConfig, TritonConfig,
 };
 use serde::{Deserialize, Serialize};
 pub use stars::StarsSetting;

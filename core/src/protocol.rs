@@ -82,11 +82,9 @@ pub const TICK_MS: u64 = 20;
 /// wake-ups then serve for the ticks too.
 pub const IDLE_TICK: Duration = Duration::from_millis(250);
 
-/// What a driver has measured of its own thread and its links.
+/// What a driver has measured of its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Whether the thread's turns took most of the time.
-    pub is_busy: bool,
     /// The shortest round-trip time of each link.
     pub round_trips: Vec<(ServerId, Duration)>,
     /// An estimate of the rate at which this server can send to its peers. It is `None` unless the network has recently limited a link.
@@ -118,12 +116,6 @@ pub trait Protocol {
     /// These inputs come next, together: whatever makes their steps faster may be done. Changes nothing.
     fn expect(&self, _inputs: &[Input<Self::Message, Self::Control>]) {}
 
-    /// Whether the turn may stay open, so that later inputs share its messages. A driver that leaves it open sends the effects so
-    /// far, asks again after the next inputs, and ends the turn with the next tick at the latest.
-    fn may_linger(&self) -> bool {
-        false
-    }
-
     /// Returns whether the protocol is idle, and needs a tick only once in [`IDLE_TICK`]. A driver asks again after each input.
     fn may_skip_ticks(&self) -> bool {
         false
@@ -141,12 +133,6 @@ pub trait Protocol {
 
     /// Takes the driver's latest measurement. It may affect performance only.
     fn observe_load(&mut self, _load: &Load) {}
-
-    /// Returns whether the protocol sends its batches along a ring. A turn may then linger even if the thread is not busy, and until the
-    /// next tick.
-    fn uses_ring(&self) -> bool {
-        false
-    }
 
     /// Returns the invariant that the protocol has found violated, if any. A driver asks after each step and after each turn, and
     /// then stops without sending the effects that it has queued.

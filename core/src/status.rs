@@ -103,6 +103,8 @@ pub struct Counters {
     pub slow_links_found: u64,
     /// Writes of this server that went another way than they would have, because of slow links.
     pub went_around: u64,
+    /// Batches that this leader sent on a lap through the members.
+    pub laps: u64,
     /// Messages of an older epoch.
     pub ignored_old_epoch: u64,
     /// Messages of servers that are not of the view.

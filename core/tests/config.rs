@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use star_core::config::{Config, ConfigError, DirtyReads, Located, Route};
+use star_core::config::{Config, ConfigError, Located, ReaderIo};
 use tempfile::NamedTempFile;
 
 fn file(text: &str) -> NamedTempFile {
@@ -66,12 +66,12 @@ fn only_a_number_of_stars_that_is_given_is_fixed() {
 
 #[test]
 fn variables_win_over_the_file_and_flags_over_both() {
-    let text = "[log]\nlevel = \"warn\"\n[replication]\nroute = \"chain\"\ndirty_reads = \"leader\"\n";
+    let text = "[log]\nlevel = \"warn\"\n[server]\nreader_io = \"epoll\"\nwriters = 3\n";
     let config =
-        load(text, &[("STAR_REPLICATION__ROUTE", "fanout"), ("STAR_LOG__LEVEL", "debug")], &[("log.level", "trace")]);
+        load(text, &[("STAR_SERVER__READER_IO", "off"), ("STAR_LOG__LEVEL", "debug")], &[("log.level", "trace")]);
     let config = config.unwrap();
-    assert_eq!(config.replication.dirty_reads, DirtyReads::Leader);
-    assert_eq!(config.replication.route, Route::Fanout);
+    assert_eq!(config.server.writers, 3);
+    assert_eq!(config.server.reader_io, ReaderIo::Off);
     assert_eq!(config.log.level, "trace");
 }
 
@@ -177,7 +177,7 @@ fn errors_say_which_line_which_key_and_what_is_allowed() {
         ("[limits]\nvalue_bytes_max = -1\n", &["FILE:2: limits.value_bytes_max: -1 is not", "64 MiB"]),
         ("[control]\nlease_ttl_ms = \"1 fortnight\"\n", &["FILE:2: control.lease_ttl_ms:", "min"]),
         ("[cluster]\nstars = \"many\"\n", &["FILE:2: cluster.stars: invalid type"]),
-        ("[replication]\nroute = \"circle\"\n", &["FILE:2: replication.route: unknown variant `circle`", "`fanout`"]),
+        ("[server]\nreader_io = \"circle\"\n", &["FILE:2: server.reader_io: unknown variant `circle`", "`epoll`"]),
         ("[log]\nlevel = \"info\"\n[log\n", &["FILE:3: "]),
         ("[log]\nlevel = \"info\"\nlevel = \"info\"\n", &["FILE:3: duplicate key"]),
         ("limits.key_bytes_max = true", &["FILE:1: limits.key_bytes_max: true is not"]),
@@ -198,8 +198,8 @@ fn errors_say_which_line_which_key_and_what_is_allowed() {
     );
     let error = load("", &[("STAR_LIMITS__KEYS", "3\nx = 4")], &[]).unwrap_err();
     assert!(error.contains("limits.keys: unknown field `keys`"), "{error}");
-    let error = load("", &[], &[("replication.route", "circle")]).unwrap_err();
-    assert!(error.starts_with("command line: replication.route: unknown variant `circle`"), "{error}");
+    let error = load("", &[], &[("server.reader_io", "circle")]).unwrap_err();
+    assert!(error.starts_with("command line: server.reader_io: unknown variant `circle`"), "{error}");
     let error = load("", &[], &[("route", "chain")]).unwrap_err();
     assert!(error.contains("section.key"), "{error}");
     let missing = Config::load(Some(Path::new("/nonexistent/config.toml")), std::iter::empty(), &[]);

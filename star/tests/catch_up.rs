@@ -12,7 +12,7 @@ use star_core::{
     store::{Commit, Encoding, MemoryStore, prelude::*},
 };
 
-use crate::support::{Net, Node, is_ack};
+use crate::support::{Net, Node, is_commit};
 
 const LEARNER: u16 = 2;
 const OBJECTS: u64 = 200;
@@ -268,14 +268,18 @@ fn a_joining_member_fetches_an_object_again_that_its_log_has_overwritten() {
     cluster.run_until(Cluster::may_advance);
     let mut net = cluster.net;
     let value = |net: &Net| net.nodes[usize::from(LEARNER)].store().get(&Key::new("k")).object.map(|it| it.value[0]);
-    // Server 1 commits four writes, and the leader none. The learner gets one part, which is full after the third.
+    net.view(0, &[0, 1], 1, &[], &[LEARNER]);
+    net.tell_all();
+    net.settle(10);
+    // Server 1 commits four writes, and the next leader none. The learner gets one part, which is full after the third.
     let parts = Cell::new(0);
     net.loses = Box::new(move |from, to, message| match message.body {
+        Body::CatchUp { .. } => to == 0,
         Body::Changes { .. } => parts.replace(parts.get() + 1) > 0,
-        _ => (from, to) == (1, 0) && is_ack(message),
+        _ => (from, to) == (1, 0) && is_commit(message),
     });
     for (number, key, bytes) in [(1, "k", SMALL), (2, "k", SMALL), (3, "x", LARGE), (4, "y", SMALL)] {
-        net.set(0, number, key, vec![number as u8; bytes], &format!("new {number}"));
+        net.set(1, number, key, vec![number as u8; bytes], &format!("new {number}"));
     }
     net.run();
     for _ in 0..1000 {

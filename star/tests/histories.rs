@@ -11,7 +11,7 @@ use star_core::{
     protocol::Input,
 };
 
-use crate::support::{Net, Node, has_stamps, is_ack, node, node_of_small_parts};
+use crate::support::{Net, Node, has_stamps, is_ack, is_commit, is_forwarded, node, node_of_small_parts};
 
 #[test]
 fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behind() {
@@ -23,8 +23,8 @@ fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behin
         net.set(0, i, &format!("k{i}"), vec![b'o'; 256 << 10], &format!("r{i}"));
         net.run();
     }
-    // server 1 acks the last write but does not hear the others' acks
-    net.loses = Box::new(|_, t, m| t == 1 && is_ack(m));
+    // server 1 acks the last write but does not hear of its commit
+    net.loses = Box::new(|_, t, m| t == 1 && is_commit(m));
     net.set(0, 99, "k9", b"new".to_vec(), "new");
     net.run();
     assert!(matches!(net.answer(99), Some((ResponseBody::Written { .. }, _))));
@@ -35,7 +35,7 @@ fn a_learner_misses_no_write_when_a_later_part_comes_from_a_member_that_is_behin
         net.tell(i);
     }
     net.run();
-    net.loses = Box::new(|_, t, m| t == 1 && is_ack(m));
+    net.loses = Box::new(|_, t, m| t == 1 && is_commit(m));
     net.set(0, 100, "k9", b"newer".to_vec(), "newer");
     net.run();
     assert!(matches!(net.answer(100), Some((ResponseBody::Written { .. }, _))));
@@ -70,7 +70,7 @@ fn a_list_has_every_write_that_was_answered_before_it_was_asked_for() {
     net.tell_all();
     net.settle(20);
     // Server 2 does not hear that writes are committed.
-    let is_lost = |_, to, m: &Message| to == 2 && is_ack(m);
+    let is_lost = |_, to, m: &Message| to == 2 && is_commit(m);
     net.loses = Box::new(is_lost);
     net.set(0, 1, &first, b"1".to_vec(), "1");
     net.run();
@@ -140,24 +140,24 @@ fn a_learner_remembers_requests_over_a_change_of_epoch() {
     assert_eq!(first, again, "the request took effect twice");
 }
 
-/// A client's results are listed where its latest one is. Server 1 is ahead and lists them later than the leader: what
+/// A client's results are listed where its latest one is. Server 1 is ahead and lists them later than the next leader: what
 /// the joining server had of the one list must not count for the other.
 #[test]
 fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
     let mut net = Net::new(3, 1, 1 << 30);
     net.nodes = (0..3).map(node_of_small_parts).collect();
-    net.view(0, &[0, 1], 0, &[], &[2]);
+    net.view(0, &[0, 1], 1, &[], &[2]);
     net.tell_all();
     let named = |number, behind| RequestId::Counted { client: ClientId { born: 1, draw: 7 }, number, behind };
     net.set(0, 1, "a", vec![1], "r1");
     net.settle(50);
     assert_eq!(net.nodes[2].may_advance().len(), 1, "the planner may act on this at any time from now on");
-    // The leader does not hear the ack of the last write, so its committed stays one behind server 1's.
+    // Server 0 does not hear of the last commit, so it stays one behind server 1.
     net.set_as(0, 11, "b", vec![11], named(11, 0));
     net.run();
     net.set(0, 2, "c", vec![2], "r2");
     net.run();
-    net.loses = Box::new(|from, to, message| (from, to) == (1, 0) && is_ack(message));
+    net.loses = Box::new(|from, to, message| (from, to) == (1, 0) && is_commit(message));
     net.set_as(1, 12, "b", vec![12], named(12, 1));
     net.run();
     assert!(net.answer(12).is_some());
@@ -165,7 +165,7 @@ fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
     let mut parts = 0;
     net.loses = Box::new(move |from, to, message| {
         parts += u32::from((from, to) == (1, 2) && matches!(message.body, Body::Changes { .. }));
-        parts > 2 || (from, to) == (1, 0) && (is_ack(message) || matches!(message.body, Body::Hello { .. }))
+        parts > 2 || (from, to) == (1, 0) && is_commit(message)
     });
     net.settle(4);
     net.loses = Box::new(|_, _, _| false);
@@ -184,13 +184,13 @@ fn a_joining_server_knows_all_results_though_it_asked_a_member_that_is_ahead() {
 fn a_joining_server_falls_behind_in_the_next_view() {
     let mut net = Net::new(3, 1, 1 << 30);
     net.nodes = (0..3).map(node_of_small_parts).collect();
-    net.view(0, &[0, 1], 0, &[], &[2]);
+    net.view(0, &[0, 1], 1, &[], &[2]);
     net.tell_all();
     net.set(0, 1, "a", vec![1], "r1");
     net.settle(50);
     assert_eq!(net.nodes[2].may_advance().len(), 1);
-    // The leader does not hear that the others have acked, so it does not know these to be committed.
-    net.loses = Box::new(|_, to, message| to == 2 || to == 0 && is_ack(message));
+    // The next leader does not hear that these are committed.
+    net.loses = Box::new(|_, to, message| to == 2 || to == 0 && is_commit(message));
     for number in 2..6 {
         net.set(1, number, &format!("k{number}"), vec![1], &format!("r{number}"));
         net.run();
@@ -303,11 +303,10 @@ fn a_lost_write_is_sent_again_however_many_were_done_before_it() {
     net.view(0, &[0, 1], 0, &[], &[]);
     net.tell_all();
     net.run();
-    net.loses = Box::new(|_, _, m| matches!(&m.body, Body::Write(h) if h.key.as_str() == "k299"));
     for i in 0..300 {
         net.set(1, i, &format!("k{i}"), vec![1], &format!("r{i}"));
     }
-    net.loses = Box::new(|_, _, _| false);
+    assert!(net.wire.pop_back().is_some_and(|(_, _, lost)| is_forwarded(&lost)));
     net.settle(3000);
     assert!(net.answer(298).is_some());
     assert!(net.answer(299).is_some(), "the lost write is never answered");
@@ -366,18 +365,17 @@ fn a_write_stays_when_a_repeat_of_it_is_taken_back() {
     net.tell_all();
     net.set(2, 1, "k", b"old".to_vec(), "r1");
     net.settle(20);
-    // Server 1 does not hear that server 2 has the next one.
-    net.loses = Box::new(|from, to, message| (from, to) == (2, 1) && is_ack(message));
+    // Server 1 does not hear that the next one is committed.
+    net.loses = Box::new(|from, to, message| (from, to) == (0, 1) && is_commit(message));
     net.set(2, 2, "k", b"new".to_vec(), "r2");
-    let is_copy =
-        |(from, to, message): &&(u16, u16, Message)| (*from, *to) == (2, 0) && matches!(message.body, Body::Write(_));
+    let is_copy = |(from, to, message): &&(u16, u16, Message)| (*from, *to) == (2, 0) && is_forwarded(message);
     let copy = net.wire.iter().find(is_copy).expect("sent to the leader").clone();
     net.run();
     assert!(matches!(net.answer(2), Some((ResponseBody::Written { .. }, _))));
     // The repeat's stamp does not reach the leader to come.
     net.loses = Box::new(|from, to, message| {
         let is_stamp = (from, to) == (0, 2) && has_stamps(message);
-        is_stamp || (from, to) == (2, 1) && is_ack(message)
+        is_stamp || (from, to) == (0, 1) && is_commit(message)
     });
     net.wire.push_back(copy);
     net.run();

@@ -156,7 +156,7 @@ fn a_server_that_passes_on_to_somebody_who_is_no_member_does_nothing() {
     net.view(0, &[0, 1, 2], 2, &[], &[]);
     net.tell_all();
     net.run();
-    net.set(0, 1, "k", vec![1], "r1");
+    net.set(0, 1, "k", vec![1; VALUE_BYTES], "r1");
     let messages: Vec<_> = std::mem::take(&mut net.wire).into();
     for (from, to, mut message) in messages {
         if let Body::Write(head) = &mut message.body {

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use star::protocol::{Control, NodeConfig, Route, StarNode};
+use star::protocol::{Control, LinkWatch, NodeConfig, StarNode};
 use star_control::{ClusterState, ServerRecord, View};
 use star_core::{
     config::LimitsConfig,
@@ -94,12 +94,12 @@ fn cluster() -> ClusterState {
 }
 
 /// Servers that run until they are told to stop, and their addresses.
-fn start(route: Route) -> (Vec<Running>, Vec<String>) {
+fn start(link_watch: LinkWatch) -> (Vec<Running>, Vec<String>) {
     let start_one = |id: u16| {
         let listener = bind("127.0.0.1:0").expect("an address");
         let addr = listener.local_addr().expect("an address").to_string();
         let name = format!("s{id}");
-        let config = NodeConfig { route, ..NodeConfig::new(ServerId(id), name.clone(), Incarnation(1), STARS) };
+        let config = NodeConfig { link_watch, ..NodeConfig::new(ServerId(id), name.clone(), Incarnation(1), STARS) };
         let node = StarNode::new(config, MemoryStore::new(STARS, 1 << 30));
         let server = spawn_server(&name, listener, LimitsConfig::default().server(), async move |server| {
             server.run(node).await;
@@ -136,8 +136,8 @@ async fn slow_links_to(addr: &str) -> Vec<ServerId> {
 /// Returns the write rate at the server with the slow link, and the links that were detected as slow.
 ///
 /// Repeats the measurement until the rate exceeds `above` or [`TIMEOUT`] has passed, because a loaded machine can spoil one.
-fn writes_per_second(route: Route, above: f64) -> (f64, Vec<(ServerId, u16)>) {
-    let (servers, addrs) = start(route);
+fn writes_per_second(link_watch: LinkWatch, above: f64) -> (f64, Vec<(ServerId, u16)>) {
+    let (servers, addrs) = start(link_watch);
     let addr = addrs[0].clone();
     let (warm_up, counted_for) = (Duration::from_secs(3), Duration::from_secs(3));
     let done = AtomicU64::new(0);
@@ -199,8 +199,8 @@ fn writes_per_second(route: Route, above: f64) -> (f64, Vec<(ServerId, u16)>) {
 /// The bytes that wait lie in the kernel's buffers, where no program sees them: what comes late shows it.
 #[test]
 fn writes_go_around_a_slow_socket() {
-    let (fanout, none) = writes_per_second(Route::Fanout, 0.0);
-    let (auto, found) = writes_per_second(Route::Auto, 3.0 * fanout);
+    let (fanout, none) = writes_per_second(LinkWatch { from_bytes: u64::MAX, ..LinkWatch::default() }, 0.0);
+    let (auto, found) = writes_per_second(LinkWatch::default(), 3.0 * fanout);
     eprintln!("{fanout:.0} writes a second straight, {auto:.0} around {found:?}");
     assert!(fanout < 2.0 * SLOW / VALUE_BYTES as f64, "{fanout} a second: the link is slow");
     assert_eq!((none, found), (vec![], vec![(ServerId(0), 1)]));

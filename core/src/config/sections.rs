@@ -206,20 +206,16 @@ impl Default for ServerConfig {
     }
 }
 
-/// `[replication]`: how writes reach everybody, and how reads are answered.
+/// `[replication]`: how writes reach every member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReplicationConfig {
-    /// How values travel from their origin to the other members.
-    pub route: Route,
-    /// From this size on, the route `auto` takes the chain.
+    /// From this size on, each member passes a large value to the next.
     #[serde(deserialize_with = "units::bytes")]
     pub chain_from_bytes: u64,
     /// Values longer than this travel in pieces of this size.
     #[serde(deserialize_with = "units::bytes")]
     pub piece_bytes: u64,
-    /// What a read of a dirty key does.
-    pub dirty_reads: DirtyReads,
     /// Per star: results remembered of typed clients, and of requests with a text, so that a repeated request takes
     /// effect once; and changed keys.
     pub sessions_max: usize,
@@ -244,10 +240,8 @@ pub struct ReplicationConfig {
 impl Default for ReplicationConfig {
     fn default() -> Self {
         Self {
-            route: Route::Auto,
             chain_from_bytes: 256 << 10,
             piece_bytes: 256 << 10,
-            dirty_reads: DirtyReads::Wait,
             sessions_max: 65_536,
             session_age_ms_max: 300_000,
             copy_bytes_per_second: 128 << 20,
@@ -257,28 +251,6 @@ impl Default for ReplicationConfig {
             repair_after_ms: 100,
         }
     }
-}
-
-/// How values travel from their origin to the other members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Route {
-    /// By size: `fanout` for small values, `chain` for large ones; around links that are found to be slow.
-    Auto,
-    /// The origin sends to each member: the lowest latency.
-    Fanout,
-    /// Each member passes the value on to the next, so that it leaves the origin once.
-    Chain,
-}
-
-/// What a read of a dirty key does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DirtyReads {
-    /// Wait until the write that made the key dirty is committed here: no message.
-    Wait,
-    /// Ask the leader.
-    Leader,
 }
 
 /// `[store]`: where objects are kept.

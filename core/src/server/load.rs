@@ -40,11 +40,10 @@ impl LoadMeter {
 
     /// Starts the next period if this one is over. Returns its load if it had writes or peer messages.
     pub(super) fn on_tick(&mut self, now: Time, io: &Io) -> Option<Load> {
-        let period = now.since(self.began);
-        if period < PERIOD {
+        if now.since(self.began) < PERIOD {
             return None;
         }
-        let load = (self.writes + self.peer_messages > 0).then(|| self.measure(now, period, io));
+        let load = (self.writes + self.peer_messages > 0).then(|| self.measure(now, io));
         let cpu_time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
         self.reads += io.offloaded.take_reads();
         let is_starved = self.was_starved(cpu_time.saturating_sub(self.cpu_time));
@@ -62,13 +61,12 @@ impl LoadMeter {
             && self.reads <= self.writes * reads_per_write_max
     }
 
-    fn measure(&mut self, now: Time, period: Duration, io: &Io) -> Load {
+    fn measure(&mut self, now: Time, io: &Io) -> Load {
         let links = io.link_statistics();
         let rate = links.iter().filter_map(|(_, info)| info.network_bytes_per_second).max();
         let recent = self.highest_rate.filter(|(_, seen)| now.since(*seen) < RATE_LIFETIME);
         self.highest_rate = recent.max(rate.map(|rate| (rate, now)));
         Load {
-            is_busy: self.turn_time >= period / 2,
             round_trips: links.iter().filter_map(|(to, info)| Some((*to, info.min_round_trip?))).collect(),
             send_bytes_per_second: self.highest_rate.map(|(rate, _)| rate),
         }

@@ -108,7 +108,7 @@ pub(crate) fn request_seeds() -> Vec<Vec<u8>> {
     requests.windows(6).map(parts::join).collect()
 }
 
-/// Decodes a peer's message. Formatting it decodes the sections, writes and stamps of a batch.
+/// Decodes a peer's message. Formatting it decodes the sections and records of a batch.
 pub(crate) fn peer(input: &[u8]) -> bool {
     let (header, tail) = parts::first(input);
     messages::wire::<Message>(header, tail.unwrap_or_default()).as_ref().map(format_message).is_some()
@@ -125,25 +125,11 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
         r#"{"SnapshotPiece":{"owner":1,"offset":2,"is_last":true}}"#,
         r#"{"ProbeReply":{"sent_ns":1,"sync_wait_us":2,"stall_us":3,"is_copying":true}}"#,
         r#"{"Copy":"Verified"}"#,
+        r#"{"Lap":{"leader":1,"rest":[2,3]}}"#,
         r#"{"Fragments":{"after":[1,1],"writes":[],"commits":[[1,2]],"is_last":true}}"#,
     ];
     seeds.extend(bodies.map(|body| seed::<(u16, u64, Body)>(&format!("[0,1,{body}]"))));
-    seeds.push(messages::input_of(&ring_batch()));
     seeds
-}
-
-/// Returns a peer batch with one item of each kind of the ring route, which two servers never take.
-fn ring_batch() -> Message {
-    let item =
-        |(kind, length): (u8, u32)| [&[kind, 1, 0], &length.to_le_bytes()[..], &vec![0; length as usize]].concat();
-    let items = [(0, 41), (1, 28), (2, 8), (3, 1)].map(item).concat();
-    let mut header = [0; 35];
-    header[10] = 4;
-    header[27..31].copy_from_slice(&(items.len() as u32).to_le_bytes());
-    let tail = [&header[..], &items].concat().into();
-    let batch = Message { star: StarId(0), epoch: Epoch(1), body: Body::Letter, tail };
-    assert!(format_message(&batch).contains("Choice"), "all items are decoded");
-    batch
 }
 
 /// Decodes journal records. The input has the header and the value of each, and the target adds their lengths.

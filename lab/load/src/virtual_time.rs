@@ -72,7 +72,6 @@ impl Cluster {
             let load = Load {
                 round_trips: peers.map(|peer| (peer, 2 * network.delay)).collect(),
                 send_bytes_per_second: Some(network.bytes_per_second),
-                ..Load::default()
             };
             servers.push(Server::new(protocol, first_inputs, load, count, now)?);
         }

@@ -2,8 +2,7 @@
 
 use star_core::store::MemoryStore;
 use star_protocol::{
-    Bug as StarBug, CatchUpBug, DropBug, DropPolicy, IndexBug, JournalBug, LoneWriteBug, MergeBug, ObjectBug,
-    RecoveryBug, RingBug, StarNode,
+    Bug as StarBug, CatchUpBug, DropBug, DropPolicy, IndexBug, JournalBug, MergeBug, ObjectBug, RecoveryBug, StarNode,
 };
 
 use crate::{
@@ -37,8 +36,8 @@ pub struct Campaign {
     pub damage: bool,
     /// Whether all worlds have damage, and most of it is holes in snapshots.
     pub holes: bool,
-    /// Whether there are at least three servers, which often send their batches along a ring.
-    pub ring: bool,
+    /// Whether there are at least three servers, whose batches often take a lap.
+    pub laps: bool,
     /// Whether some messages arrive behind later ones, as those of a broken connection may.
     pub late: bool,
     /// Whether joins have so short a timeout that they often start again.
@@ -120,10 +119,6 @@ pub enum Bug {
     Disk(DiskBug),
     /// In the rules of chunks and expiry.
     Object(ObjectBug),
-    /// In the ring route.
-    Ring(RingBug),
-    /// In ack summaries or the relay.
-    LoneWrite(LoneWriteBug),
     /// In the catch-up.
     CatchUp(CatchUpBug),
     /// In disaster recovery.
@@ -147,10 +142,8 @@ impl Bug {
     pub fn all() -> impl Iterator<Item = Self> {
         let protocol = StarBug::ALL.into_iter().map(Self::Star).chain(JournalBug::ALL.into_iter().map(Self::Journal));
         let protocol = protocol.chain(ObjectBug::ALL.map(Self::Object));
-        let protocol =
-            protocol.chain(MergeBug::ALL.map(Self::Merge)).chain(RingBug::ALL.iter().copied().map(Self::Ring));
+        let protocol = protocol.chain(MergeBug::ALL.map(Self::Merge));
         let protocol = protocol.chain(DropBug::ALL.map(Self::Drop)).chain(IndexBug::ALL.map(Self::Index));
-        let protocol = protocol.chain(LoneWriteBug::ALL.iter().copied().map(Self::LoneWrite));
         let protocol = protocol.chain([Self::Recovery(RecoveryBug::TailKeepsVersions)]);
         let protocol = protocol.chain([Self::CatchUp(CatchUpBug::StoredPrefixNotLogged)]);
         let agents = ControlBug::ALL.into_iter().map(Self::Control).chain(SettingsBug::ALL.map(Self::Settings));
@@ -161,10 +154,10 @@ impl Bug {
 
     /// Whether the bug leaves one holder with a short log. Comparing logs after a full stop repairs that, so it is switched off too.
     fn is_masked_by_comparison(self) -> bool {
-        use JournalBug::{GreetingBeforeSync, InstallIsAck, ServesBeforeSync, StampIsAck};
+        use JournalBug::{GreetingBeforeSync, ServesBeforeSync};
         matches!(
             self,
-            Self::Journal(StampIsAck | InstallIsAck | GreetingBeforeSync | ServesBeforeSync)
+            Self::Journal(GreetingBeforeSync | ServesBeforeSync)
                 | Self::Control(ControlBug::AnyJournalTrusted)
                 | Self::Disk(DiskBug::DamageIgnored)
         )
@@ -179,8 +172,6 @@ impl Bug {
             Self::Merge(bug) => format!("{bug:?}"),
             Self::Disk(bug) => format!("{bug:?}"),
             Self::Object(bug) => format!("{bug:?}"),
-            Self::Ring(bug) => format!("{bug:?}"),
-            Self::LoneWrite(bug) => format!("{bug:?}"),
             Self::CatchUp(bug) => format!("{bug:?}"),
             Self::Recovery(bug) => format!("{bug:?}"),
             Self::Drop(bug) => format!("{bug:?}"),
@@ -212,7 +203,7 @@ impl Campaign {
             holes: draw(10) && journals && self.damage || self.holes,
             backups: draw(10) && journals || self.backups,
             cold_keys: draw(45) && journals || self.cold_keys,
-            ring: draw(35) || self.ring,
+            laps: draw(35) || self.laps,
             late: draw(30) || self.late,
             restart_joins: draw(20) || self.restart_joins,
             moves: draw(25) || self.moves,
@@ -261,8 +252,8 @@ impl Campaign {
             settings = settings.with_objects(&mut random);
             subject.objects = settings.objects;
         }
-        if self.ring {
-            subject = subject.with_ring(&mut random);
+        if self.laps {
+            subject = subject.with_laps(&mut random);
             settings.servers = settings.servers.max(3);
         }
         if self.min_copies || self.lose_disk {
@@ -291,8 +282,6 @@ impl Campaign {
             Some(Bug::Demotion(bug)) => settings.demotion_bug = Some(bug),
             Some(Bug::Drop(bug)) => subject.drop_bug = Some(bug),
             Some(Bug::Index(bug)) => subject.index_bug = Some(bug),
-            Some(Bug::Ring(bug)) => subject.ring_bug = Some(bug),
-            Some(Bug::LoneWrite(bug)) => subject.lone_write_bug = Some(bug),
             Some(Bug::CatchUp(bug)) => subject.catch_up_bug = Some(bug),
             Some(Bug::Recovery(bug)) => subject.recovery_bug = Some(bug),
             Some(Bug::Star(bug)) => subject.bug = Some(bug),
@@ -357,7 +346,7 @@ impl Campaign {
             (self.holes, " --holes"),
             (self.soon, " --soon"),
             (self.backups, " --backups"),
-            (self.ring, " --ring"),
+            (self.laps, " --laps"),
             (self.late, " --late"),
             (self.restart_joins, " --restart-joins"),
             (self.moves, " --moves"),

@@ -34,7 +34,7 @@ sim: runs the Star protocol in a deterministic simulation, injects faults, and c
   --holes         most damage is holes in the snapshots of starting servers, which they must merge
   --soon          servers acknowledge before they sync: a machine that fails loses the last writes
   --backups       a server's journal is sometimes replaced by an older backup
-  --ring          servers send their batches along a ring under the least load, and change the route often
+  --laps          batches take a lap through the members under the least load
   --late          some messages arrive out of order, as after a broken connection
   --restart-joins joins have so short a timeout that they often start again
   --moves         a star has fewer replicas than there are servers, often moves, and is dropped by its former members
@@ -149,7 +149,7 @@ fn options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
             "--no-damage" => options.campaign.damage = false,
             "--soon" => (options.campaign.journals, options.campaign.soon) = (true, true),
             "--holes" => options.campaign.holes = true,
-            "--ring" => options.campaign.ring = true,
+            "--laps" => options.campaign.laps = true,
             "--disaster" => options.campaign.disaster = true,
             "--objects" => options.campaign.objects = true,
             "--cold-keys" => options.campaign.cold_keys = true,

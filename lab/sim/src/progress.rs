@@ -164,8 +164,8 @@ impl Run {
         if total.lost_disks > 0 {
             let _ = write!(text, "\n{} disks destroyed", total.lost_disks);
         }
-        if total.ring_sections > 0 {
-            let _ = write!(text, "\n{} sections sent along a ring", total.ring_sections);
+        if total.laps > 0 {
+            let _ = write!(text, "\n{} batches took a lap", total.laps);
         }
         if total.went_around > 0 {
             let _ = write!(

@@ -13,8 +13,8 @@ use star_core::{
     time::Time,
 };
 use star_protocol::{
-    Body, Bug, CatchUpBug, Control, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, LoneWriteBug, MergeBug,
-    NodeConfig, ObjectBug, Recovered, RecoveryBug, RingBug, RingPolicy, SnapshotObject, SnapshotPart, StarNode,
+    Body, Bug, CatchUpBug, Control, DropBug, DropPolicy, IndexBug, JournalBug, LinkWatch, MergeBug, NodeConfig,
+    ObjectBug, Recovered, RecoveryBug, SnapshotObject, SnapshotPart, StarNode,
 };
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -42,16 +42,14 @@ const OBJECTS_CAPACITY_BYTES: u64 = 1 << 20;
 pub struct StarSettings {
     /// Values longer than this travel in pieces of this size, in bytes.
     pub piece_bytes: usize,
-    /// From which size on a value takes the chain, in bytes.
+    /// The longest value that travels in the leader's batches.
+    pub small_value_bytes_max: u16,
+    /// From which size on a longer one takes a chain, in bytes.
     pub chain_from_bytes: usize,
-    /// How servers find slow links.
+    /// How slow links are found.
     pub link_watch: LinkWatch,
-    /// When batches take the ring. With `None`, no server is ever busy enough for that.
-    pub ring: Option<RingPolicy>,
-    /// A planted bug of the ring route.
-    pub ring_bug: Option<RingBug>,
-    /// A planted bug of ack summaries or of the relay.
-    pub lone_write_bug: Option<LoneWriteBug>,
+    /// The bytes in flight beyond which batches take a lap. With `None`, no server knows its interface's rate.
+    pub lap_bytes: Option<u64>,
     /// A planted bug of the catch-up.
     pub catch_up_bug: Option<CatchUpBug>,
     /// A planted bug of disaster recovery.
@@ -100,11 +98,10 @@ impl StarSettings {
         let config = NodeConfig::new(ServerId(0), "", Incarnation(1), 1);
         Self {
             piece_bytes: config.piece_bytes,
+            small_value_bytes_max: config.small_value_bytes_max,
             chain_from_bytes: config.chain_from_bytes,
             link_watch: config.link_watch,
-            ring: None,
-            ring_bug: None,
-            lone_write_bug: None,
+            lap_bytes: None,
             catch_up_bug: None,
             recovery_bug: None,
             drop_policy: None,
@@ -130,14 +127,12 @@ impl StarSettings {
 
     /// Settings drawn at random, small enough that a short run meets every limit.
     pub fn random(random: &mut Random) -> Self {
-        let chain_from_bytes = random.between(16, 128) as usize;
         Self {
+            small_value_bytes_max: *random.pick(&[0, 32, 4 << 10, 4 << 10]),
             piece_bytes: random.between(16, 128) as usize,
-            chain_from_bytes: *random.pick(&[chain_from_bytes, chain_from_bytes, usize::MAX, 1]),
+            chain_from_bytes: *random.pick(&[0, 32, 96, usize::MAX]),
             link_watch: LinkWatch::default(),
-            ring: None,
-            ring_bug: None,
-            lone_write_bug: None,
+            lap_bytes: None,
             catch_up_bug: None,
             recovery_bug: None,
             drop_policy: None,
@@ -174,19 +169,10 @@ impl StarSettings {
         self
     }
 
-    /// The same, with servers that take the ring under the least load, and change the route often.
+    /// The same, with so slow interfaces that all batches take a lap, or that few writes in flight suffice for that.
     #[must_use]
-    pub fn with_ring(mut self, random: &mut Random) -> Self {
-        let policy = RingPolicy {
-            period: Duration::from_millis(random.between(20, 100)),
-            in_flight_min: 0.0,
-            direct_up_to: *random.pick(&[0, 0, 1, 2]),
-            batched_share_min: 0.0,
-            deficit_max: *random.pick(&[0.0, 1.0, 1.0]),
-            first_trial_periods: 1,
-            cpu_bound_trial_periods: 1,
-        };
-        self.ring = Some(policy);
+    pub fn with_laps(mut self, random: &mut Random) -> Self {
+        self.lap_bytes = Some(*random.pick(&[0, 100, 200]));
         self
     }
 }
@@ -194,7 +180,8 @@ impl StarSettings {
 /// Tells a new server what its driver would measure. From now on, it gets no key for which it has not waited.
 fn with_load(mut node: StarNode<MemoryStore>, settings: &StarSettings) -> StarNode<MemoryStore> {
     node.store().hide_cold_keys(true);
-    let load = Load { is_busy: settings.ring.is_some(), ..Load::default() };
+    let round_trips = (0..16).map(|id| (ServerId(id), Duration::from_secs(1))).collect();
+    let load = Load { round_trips, send_bytes_per_second: settings.lap_bytes };
     node.observe_load(&load);
     node
 }
@@ -209,11 +196,9 @@ fn store(settings: &StarSettings, identity: &Identity) -> MemoryStore {
 fn config(settings: &StarSettings, identity: &Identity) -> NodeConfig {
     let mut config = NodeConfig {
         piece_bytes: settings.piece_bytes,
+        small_value_bytes_max: settings.small_value_bytes_max,
         chain_from_bytes: settings.chain_from_bytes,
         link_watch: settings.link_watch,
-        ring: settings.ring.unwrap_or_default(),
-        ring_bug: settings.ring_bug,
-        lone_write_bug: settings.lone_write_bug,
         catch_up_bug: settings.catch_up_bug,
         recovery_bug: settings.recovery_bug,
         drop_policy: settings.drop_policy,

@@ -27,9 +27,9 @@ fn run(mode: Mode, faults: &[FaultKind]) -> Summary {
         assert!(total.faults_by_kind[*kind as usize] > SEEDS / 20, "{kind:?} is rare: {total:?}");
     }
     let ObjectCounts { uploads, abandoned, incomplete, assembled, replaced, due, .. } = total.objects;
-    let Summary { ring_sections, dropped, damaged, disasters, resumed, .. } = total;
+    let Summary { laps, dropped, damaged, disasters, resumed, .. } = total;
     let of_objects = [uploads, abandoned, incomplete, assembled, replaced, due];
-    let of_servers = [ring_sections, dropped, damaged, disasters, resumed];
+    let of_servers = [laps, dropped, damaged, disasters, resumed];
     assert!(!of_objects.contains(&0) && !of_servers.contains(&0), "{total:?}");
     total
 }
@@ -68,7 +68,7 @@ fn links_are_slow() {
 
 #[test]
 fn every_flag_meets_every_other() {
-    let flags = ["soon", "holes", "backups", "ring", "late", "restart-joins", "moves", "objects", "cold-keys"];
+    let flags = ["soon", "holes", "backups", "laps", "late", "restart-joins", "moves", "objects", "cold-keys"];
     let drawn: Vec<String> = (0..6 * SEEDS).map(|seed| mixed(Mode::Churn).for_seed(seed).options()).collect();
     for first in flags.iter().chain(&["disaster"]) {
         for second in flags {

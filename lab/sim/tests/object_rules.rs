@@ -270,9 +270,11 @@ fn a_read_of_a_due_object_waits_until_the_leader_knows_enough_clocks() {
 #[test]
 fn a_member_that_learns_of_a_commit_late_does_not_return_the_due_object() {
     check(ObjectBug::UncommittedDeadlineIgnored, |net| {
-        // The origin's summary of the acks does not reach server 1.
-        net.stalled = vec![(2, 1)];
+        // Server 1 acks, but the commit does not reach it.
+        net.stalled = vec![(1, 0)];
         let write = net.ask(2, put(Some(SHORT_MS), Vec::new(), Condition::Always));
+        net.stalled = vec![(0, 1)];
+        net.deliver();
         assert!(net.is_written(write));
         net.now_ms += SHORT_MS;
         let read = net.ask(1, get());

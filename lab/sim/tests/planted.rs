@@ -2,8 +2,8 @@
 //! cannot find, they do not check. The same seed without the bug must pass, or the finding says nothing.
 
 use star_protocol::{
-    Bug as Star, CatchUpBug as CatchUp, DropBug, IndexBug as Index, JournalBug as Journal, LoneWriteBug as Lone,
-    MergeBug as Merge, ObjectBug as Object, RecoveryBug, RingBug as Ring,
+    Bug as Star, CatchUpBug as CatchUp, DropBug, IndexBug as Index, JournalBug as Journal, MergeBug as Merge,
+    ObjectBug as Object, RecoveryBug,
 };
 use star_sim::{
     campaign::{Bug, Campaign, Mode},
@@ -58,11 +58,9 @@ const STATED: [(Bug, Mode, &str, u64); 43] = [
 ];
 
 /// The same with servers that have journals.
-const WITH_JOURNALS: [(Bug, Mode, &str, u64); 22] = [
+const WITH_JOURNALS: [(Bug, Mode, &str, u64); 20] = [
     (Bug::Journal(Journal::AckBeforeSync), Mode::Churn, "committed on all members", 10),
     (Bug::Journal(Journal::OwnAckBeforeSync), Mode::Churn, "committed on all members", 10),
-    (Bug::Journal(Journal::StampIsAck), Mode::Churn, "committed on all members", 20),
-    (Bug::Journal(Journal::InstallIsAck), Mode::Churn, "committed on all members", 100),
     (Bug::Journal(Journal::GreetingBeforeSync), Mode::Churn, "committed on all members", 20),
     (Bug::Journal(Journal::ServesBeforeSync), Mode::Churn, "committed on all members", 400),
     (Bug::Journal(Journal::ResultsNotInJournal), Mode::Churn, "remembers other results", 10),
@@ -126,17 +124,12 @@ const WITH_OBJECTS: [(Bug, Mode, &str, u64); 11] = [
     (Bug::Object(Object::TimesNotCopied), Mode::Turnover, "replicas agree on times", 20),
 ];
 
-/// The bugs of the ring route.
-const WITH_RING: [(Bug, Mode, &str, u64); 2] = [
-    (Bug::Ring(Ring::ForwardedAckRaised), Mode::Churn, "committed on all members", 20),
-    (Bug::Ring(Ring::ForwardedStampsAreAck), Mode::Churn, "committed on all members", 20),
-];
-
-/// The bugs of ack summaries and of the relay.
-const OF_LONE_WRITES: [(Bug, Mode, &str, u64); 3] = [
-    (Bug::LoneWrite(Lone::SummaryOfReady), Mode::Churn, "committed on all members", 40),
-    (Bug::LoneWrite(Lone::SummaryWithoutOwnAck), Mode::Links, "committed on all members", 200),
-    (Bug::LoneWrite(Lone::RelayTakenForOrigin), Mode::Churn, "agreement", 20),
+/// The bugs of the leader's batches, and of the rule for reads.
+const OF_BATCHES: [(Bug, Mode, &str, u64); 4] = [
+    (Bug::Star(Star::UncommittedAnnounced), Mode::Links, "committed on all members", 10),
+    (Bug::Star(Star::EpochMissingFromBatches), Mode::Turnover, "agreement", 100),
+    (Bug::Star(Star::GapInOrderIgnored), Mode::Links, "agreement", 10),
+    (Bug::Star(Star::PromiseForgottenAtTakeover), Mode::Turnover, "not linearizable", 200),
 ];
 
 /// The bugs of keys on disk. `index_rules.rs` has scripts for the others.
@@ -201,9 +194,6 @@ const DROP_SCRIPTS: [DropBug; 5] = [
     DropBug::OrderKept,
     DropBug::CatchUpDuringDrop,
 ];
-
-/// `star_protocol::ring_route` has a script for each.
-const RING_SCRIPTS: [Ring; 2] = [Ring::OldEpochForwarded, Ring::StampsNotRepeated];
 
 /// Those that hardly any seed shows; `object_rules.rs` has a script for each.
 const OBJECT_SCRIPTS: [Object; 10] = [
@@ -294,13 +284,8 @@ fn each_planted_bug_of_objects_is_found_by_its_check() {
 }
 
 #[test]
-fn each_planted_bug_of_the_ring_is_found_by_its_check() {
-    are_found(&WITH_RING, Campaign { ring: true, journals: true, ..Campaign::default() });
-}
-
-#[test]
-fn each_planted_bug_of_lone_writes_is_found_by_its_check() {
-    are_found(&OF_LONE_WRITES, Campaign { journals: true, ..Campaign::default() });
+fn each_planted_bug_of_batches_is_found_by_its_check() {
+    are_found(&OF_BATCHES, Campaign { laps: true, late: true, ..Campaign::default() });
 }
 
 #[test]
@@ -343,8 +328,7 @@ fn every_bug_is_stated() {
         .chain(&WITH_HOLES)
         .chain(&WITH_DISASTERS)
         .chain(&WITH_OBJECTS)
-        .chain(&WITH_RING)
-        .chain(&OF_LONE_WRITES)
+        .chain(&OF_BATCHES)
         .chain(&WITH_COLD_KEYS)
         .chain(&WITH_SETTINGS)
         .chain(&WITH_WITNESS)
@@ -356,7 +340,6 @@ fn every_bug_is_stated() {
         .chain(HISTORIES)
         .chain([Index::DamagedCopyKept, Index::RequestNumbersReused].map(Bug::Index))
         .chain(DROP_SCRIPTS.map(Bug::Drop))
-        .chain(RING_SCRIPTS.map(Bug::Ring))
         .chain(OBJECT_SCRIPTS.map(Bug::Object))
         .collect();
     for bug in Bug::all() {

@@ -29,12 +29,12 @@ fn the_route_auto_goes_around_a_slow_link() {
     }
 }
 
-/// Three hops whatever the number of servers, where a chain takes two for each.
+/// Two delays at the leader whatever the number of servers, where a chain takes two for each.
 #[test]
-fn a_write_takes_three_hops() {
+fn a_write_takes_two_delays_and_the_clients_two() {
     let figure = latency_by_servers();
     for servers in ["3", "5", "7"] {
-        assert!(figure.get(servers, "Star").is_some_and(|delays| delays <= 5.01), "{figure}");
+        assert!(figure.get(servers, "Star").is_some_and(|delays| delays <= 4.01), "{figure}");
     }
     assert!(figure.get("7", "CRAQ").is_some_and(|delays| delays > 10.0), "{figure}");
 }

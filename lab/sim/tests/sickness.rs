@@ -15,7 +15,7 @@ fn runs_with_demotion(campaign: Campaign, seeds: u64) -> usize {
 fn a_sick_server_is_demoted_and_writes_recover() {
     let sick = Campaign { sick: true, journals: true, ..Campaign::default() };
     assert!(runs_with_demotion(sick, 12) >= 4);
-    assert!(runs_with_demotion(Campaign { ring: true, journals: false, ..sick }, 6) >= 2);
+    assert!(runs_with_demotion(Campaign { laps: true, journals: false, ..sick }, 6) >= 2);
 }
 
 #[test]

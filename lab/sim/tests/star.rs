@@ -89,14 +89,14 @@ fn links_are_slow_and_values_go_around_them() {
 }
 
 #[test]
-fn batches_take_the_ring_under_every_kind_of_fault() {
-    let ring = Campaign { ring: true, ..Campaign::default() };
+fn batches_take_laps_under_every_kind_of_fault() {
+    let laps = Campaign { laps: true, ..Campaign::default() };
     for mode in Mode::ALL {
-        let in_memory = Campaign { mode, late: true, ..ring };
-        let durable = Campaign { mode, journals: true, damage: true, objects: true, ..ring };
+        let in_memory = Campaign { mode, late: true, ..laps };
+        let durable = Campaign { mode, journals: true, damage: true, objects: true, ..laps };
         for campaign in [in_memory, durable] {
             let total = run_seeds(campaign, 0..25);
-            assert!(total.ring_sections > 1_000 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
+            assert!(total.laps > 1_000 && total.faults > 50 && total.undecided == 0, "{mode:?}: {total:?}");
         }
     }
 }
@@ -219,7 +219,7 @@ fn a_shown_run_is_the_same_run_and_shows_it() {
     let shown = campaign.run_traced(7, Trace::to(Box::new(out.clone()))).expect("a good seed");
     assert_eq!(shown.digest, campaign.run(7).expect("a good seed").digest);
     let text = String::from_utf8(out.0.lock().expect("no panic holds it").clone()).expect("text");
-    for wanted in ["client 0", "Stamps", "Ack", "EVERYTHING IS HEALED"] {
+    for wanted in ["client 0", "Order", "Ack", "EVERYTHING IS HEALED"] {
         assert!(text.contains(wanted), "the trace lacks {wanted}");
     }
 }

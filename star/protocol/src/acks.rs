@@ -1,108 +1,170 @@
-//! Sends and counts the replicas' acks of replicated writes, and decides which peers get an ack immediately and which may get it later.
+//! The two ends of a shard's replication in one epoch: the leader's record of its followers, and a follower's of its leader.
 //!
-//! A late ack only causes delay, so it is sent immediately only to peers where a request waits for it. The other peers need it to apply the
-//! writes and mark their keys clean. They get it with the next message, or as part of a [summary](crate::ack_summary). A single write
-//! therefore does not make every server wake every other one.
+//! Followers ack only to the leader, and only the leader commits. It announces a commit at once to the followers where a request waits for
+//! it. The others get it with the next batch, so a lone write wakes each follower once.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use star_core::{
-    ClusterState,
     ids::{Seq, ServerId},
     time::Time,
 };
 
-use super::{
-    config::{DirtyReads, NodeConfig},
-    context::{Context, Io},
-    journal::JournalBug,
-    replica::Replica,
-    ring_route::RingState,
-};
+/// How long a follower asks for immediate commits after a read had to wait. More such reads are likely to follow.
+const WANTS_COMMITS_FOR: Duration = Duration::from_millis(500);
 
-/// How long this server requests immediate acks after a read had to wait. More such reads are likely to follow.
-const URGENT_ACKS_FOR: Duration = Duration::from_millis(500);
+/// The most bytes of records that a follower keeps while earlier ones are missing. The leader sends further ones again.
+const AHEAD_BYTES_MAX: usize = 4 << 20;
 
-impl Replica {
-    /// Returns whether an ack must be sent in this turn, and clears that flag.
-    pub(crate) fn take_ack_due(&mut self, config: &NodeConfig) -> bool {
-        if !self.outgoing.stamps_due.is_empty() && !config.is_durable {
-            // Without journals the leader's stamps count as its acks, because it holds every write that it stamps.
-            self.outgoing.ack_due = self.ready != self.log.last();
+/// What the leader announces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Commit {
+    /// Every member has every write up to here.
+    pub(crate) seq: Seq,
+    /// Whether every holder has acked the view's base. Joining members wait for that.
+    pub(crate) holders_have_base: bool,
+}
+
+#[derive(Debug)]
+struct Follower {
+    id: ServerId,
+    acked: Seq,
+    wants_commits: bool,
+    /// Whether a request there waits for the next announcement.
+    is_waiting: bool,
+}
+
+/// At the leader: what the followers have, and what they were sent. It is empty at other members.
+#[derive(Debug, Default)]
+pub(crate) struct Followers {
+    followers: Vec<Follower>,
+    /// The lowest of their acks. `None` without followers.
+    lowest: Option<Seq>,
+    /// The last seq whose record has left.
+    sent: Seq,
+    announced: Option<Commit>,
+}
+
+impl Followers {
+    pub(crate) fn new(peers: &[ServerId]) -> Self {
+        let follower = |id: &ServerId| Follower { id: *id, acked: Seq(0), wants_commits: false, is_waiting: false };
+        Self {
+            followers: peers.iter().map(follower).collect(),
+            lowest: peers.first().map(|_| Seq(0)),
+            ..Self::default()
         }
-        std::mem::take(&mut self.outgoing.ack_due) && self.installed
     }
 
-    /// Returns the seq that an ack reports now.
-    pub(crate) fn seq_to_ack(&self, config: &NodeConfig) -> Seq {
-        if config.has_bug(JournalBug::AckBeforeSync) { self.ready } else { self.ackable_seq(config) }
+    /// Counts an ack. `wants_commits` is `None` if the message does not say.
+    pub(crate) fn record_ack(&mut self, from: ServerId, seq: Seq, wants_commits: Option<bool>) {
+        let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == from) else { return };
+        follower.acked = follower.acked.max(seq);
+        if let Some(wants) = wants_commits
+            && !mem::replace(&mut follower.wants_commits, wants)
+            && wants
+        {
+            // The last announcement may still be deferred.
+            self.announced = None;
+        }
+        self.lowest = self.acks().map(|(_, acked)| acked).min();
     }
 
-    /// Returns whether a member gets the ack immediately: an origin whose clients wait, a member where reads wait, or the leader if dirty
-    /// reads ask it what is committed.
-    pub(crate) fn is_ack_urgent(&self, config: &NodeConfig, to: ServerId) -> bool {
-        let is_asked = || config.dirty_reads == DirtyReads::Leader && to == self.view.leader;
-        self.outgoing.ack_awaited_by.contains(&to) || self.outgoing.urgent_ack_peers.contains(&to) || is_asked()
+    pub(crate) fn acks(&self) -> impl Iterator<Item = (ServerId, Seq)> {
+        self.followers.iter().map(|follower| (follower.id, follower.acked))
     }
 
-    /// Records that a client of `origin` waits for a write that becomes ready in this turn.
-    pub(crate) fn add_ack_waiter(&mut self, origin: ServerId) {
-        if !self.outgoing.ack_awaited_by.contains(&origin) {
-            self.outgoing.ack_awaited_by.push(origin);
+    /// Returns the seq that all members have, given the leader's own ack.
+    #[inline]
+    pub(crate) fn acked_by_all(&self, own: Seq) -> Seq {
+        self.lowest.map_or(own, |lowest| lowest.min(own))
+    }
+
+    pub(crate) fn sent(&self) -> Seq {
+        self.sent
+    }
+
+    /// Counts the records up to `last` as sent. Returns the seq after which they begin.
+    pub(crate) fn advance_sent(&mut self, last: Seq) -> Seq {
+        mem::replace(&mut self.sent, last)
+    }
+
+    /// Has the next announcement reach a follower at once. With `None`, it reaches all at once.
+    #[inline]
+    pub(crate) fn add_waiter(&mut self, id: Option<ServerId>) {
+        let waiters = self.followers.iter_mut().filter(|follower| id.is_none_or(|id| id == follower.id));
+        waiters.for_each(|follower| follower.is_waiting = true);
+    }
+
+    pub(crate) fn has_announced(&self, seq: Seq) -> bool {
+        self.followers.is_empty() || self.announced.is_some_and(|commit| commit.seq == seq)
+    }
+
+    /// Counts a commit as announced, and returns the followers that need it at once. Returns `None` if it is not new.
+    pub(crate) fn announce(&mut self, commit: Commit) -> Option<impl Iterator<Item = ServerId>> {
+        let before = self.announced.replace(commit);
+        let is_for_all = commit.holders_have_base && !before.is_some_and(|before| before.holders_have_base);
+        let if_urgent = move |follower: &mut Follower| {
+            (mem::take(&mut follower.is_waiting) || follower.wants_commits || is_for_all).then_some(follower.id)
+        };
+        (before != Some(commit)).then(|| self.followers.iter_mut().filter_map(if_urgent))
+    }
+}
+
+/// At a follower: what it owes the leader, and what it has from the leader beside the log.
+#[derive(Debug, Default)]
+pub(crate) struct LeaderLink {
+    /// The numbers of this server's small writes that leave at the end of the turn.
+    pub(crate) unsent: Vec<u64>,
+    pub(crate) is_ack_due: bool,
+    /// See [`Commit::holders_have_base`].
+    pub(crate) holders_have_base: bool,
+    /// The seq at which the last request for missing values ended, if more are missing.
+    pub(crate) fetched_up_to: Option<Seq>,
+    /// The end of the log when lost records were last requested, and the time.
+    gap: Option<(Seq, Time)>,
+    wants_commits_until: Time,
+    has_asked_for_commits: bool,
+    /// Records that have overtaken earlier ones or the view's order, by their first seq.
+    ahead: BTreeMap<Seq, Vec<u8>>,
+    ahead_bytes: usize,
+}
+
+impl LeaderLink {
+    /// Asks for immediate commits, because a read waits here.
+    pub(crate) fn ask_for_commits(&mut self, now: Time) {
+        self.is_ack_due |= !self.has_asked_for_commits;
+        self.wants_commits_until = now + WANTS_COMMITS_FOR;
+    }
+
+    /// If an ack is due, counts it as sent, and returns whether it asks for immediate commits.
+    pub(crate) fn take_ack(&mut self, now: Time, has_waiting_reads: bool) -> Option<bool> {
+        mem::take(&mut self.is_ack_due).then(|| {
+            self.has_asked_for_commits = has_waiting_reads || now < self.wants_commits_until;
+            self.has_asked_for_commits
+        })
+    }
+
+    /// Counts a request for the records after `last`. Returns false if the same one is younger than `timeout`.
+    pub(crate) fn try_request(&mut self, now: Time, last: Seq, timeout: Duration) -> bool {
+        let is_due = self.gap.is_none_or(|(seq, at)| seq != last || now.since(at) >= timeout);
+        if is_due {
+            self.gap = Some((last, now));
+        }
+        is_due
+    }
+
+    /// Keeps records until the log reaches them.
+    pub(crate) fn keep_ahead(&mut self, first: Seq, records: &[u8]) {
+        if self.ahead_bytes < AHEAD_BYTES_MAX && !self.ahead.contains_key(&first) {
+            self.ahead_bytes += records.len();
+            self.ahead.insert(first, records.to_vec());
         }
     }
 
-    /// Requests immediate acks, because a read waits here. The request is sent to all peers at once, unless it is already in effect.
-    pub(crate) fn request_urgent_acks(&mut self, now: Time, ring: &RingState) {
-        // While the ring is chosen, all members get all acks.
-        let is_due = !self.wants_urgent_acks(now) || self.outgoing.summary.is_request_due(true);
-        if is_due && !ring.is_chosen_for(now, &self.outgoing.ring) {
-            self.outgoing.ack_due = true;
-            self.outgoing.ack_awaited_by.clone_from(&self.peers);
-        }
-        self.outgoing.urgent_acks_until = now + URGENT_ACKS_FOR;
-    }
-
-    /// Returns whether this server currently requests immediate acks.
-    pub(crate) fn wants_urgent_acks(&self, now: Time) -> bool {
-        now < self.outgoing.urgent_acks_until
-    }
-
-    pub(crate) fn on_ack(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, ready: Seq, hurry: bool) {
-        self.record_ack(from, ready, hurry);
-        self.advance(cx);
-    }
-
-    pub(crate) fn record_ack(&mut self, from: ServerId, ready: Seq, hurry: bool) {
-        let index = self.outgoing.urgent_ack_peers.iter().position(|member| *member == from);
-        match index {
-            Some(index) if !hurry => drop(self.outgoing.urgent_ack_peers.swap_remove(index)),
-            None if hurry => {
-                // Send it the ack that may have been deferred.
-                self.outgoing.urgent_ack_peers.push(from);
-                self.outgoing.ack_due = true;
-            }
-            _ => {}
-        }
-        self.count_ack(from, ready);
-    }
-
-    /// Whether this joining member still waits until every holder has the base of this epoch on disk.
-    ///
-    /// Logs are ranked by epoch after a full stop. If this server became a holder earlier, and its log were then cut short, an
-    /// incomplete log could outrank a complete one. A holder with a failing disk is exempt, because it may be waiting for this
-    /// server to replace it.
-    pub(crate) fn awaits_holders(&self, config: &NodeConfig, cluster: Option<&ClusterState>) -> bool {
-        let is_exempt = |id: ServerId| self.view.joining.contains(&id) || cluster.is_some_and(|it| it.is_ailing(id));
-        self.view.joining.contains(&config.me)
-            && config.is_durable
-            && !config.has_bug(JournalBug::PromotedBeforeHoldersSync)
-            && self.acked.iter().any(|(member, acked)| *acked < self.base && !is_exempt(*member))
-    }
-
-    pub(crate) fn count_ack(&mut self, from: ServerId, ready: Seq) {
-        if let Some((_, acked)) = self.acked.iter_mut().find(|(member, _)| *member == from) {
-            *acked = ready.max(*acked);
-        }
+    /// Returns kept records that leave no gap after the seq `last`.
+    pub(crate) fn take_ahead(&mut self, last: Seq) -> Option<(Seq, Vec<u8>)> {
+        let entry = self.ahead.first_entry().filter(|entry| *entry.key() <= last.next())?;
+        self.ahead_bytes -= entry.get().len();
+        Some(entry.remove_entry())
     }
 }

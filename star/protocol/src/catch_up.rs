@@ -342,7 +342,7 @@ impl Replica {
         // Nobody knows which epochs that goes through.
         self.disk.journaled.taken_over = self.disk.journaled.taken_over.max(self.view.founded);
         if cx.config.is_durable {
-            self.schedule_ack_to_all(cx);
+            self.schedule_ack(cx);
             // A member that started again with writes under way may have been asked for a list meanwhile.
             self.release_waiters(cx);
         }

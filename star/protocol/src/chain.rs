@@ -1,4 +1,4 @@
-//! Chains: the cyclic sequences in which members pass a large write on. Small writes may take the [ring route](super::ring_route).
+//! Chains: the cyclic sequences in which members pass on a large write, or a batch that takes a lap.
 
 use std::hash::BuildHasher;
 

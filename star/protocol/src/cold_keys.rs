@@ -110,7 +110,6 @@ impl Replica {
             cx.answer(asker, &self.index_damage_error(cx), &[]);
         }
         self.add_stamp(stamp);
-        self.outgoing.stamps_due.push(stamp);
         self.advance_ready(cx);
     }
 

@@ -1,9 +1,9 @@
-//! The third hop: a member that holds stamp and value marks the key dirty and acks; what all have acked is committed,
-//! applied and answered.
+//! A member that has a write's stamp and value marks its key dirty, and acks. The leader commits what all have acked, and each member
+//! then applies it.
 
 use star_core::{
     error::ErrorCode,
-    ids::{Seq, ServerId},
+    ids::Seq,
     message::ResponseBody,
     replication::{dirty_keys, requests::charged_bytes},
     store::prelude::*,
@@ -11,7 +11,7 @@ use star_core::{
 
 use super::{
     catch_up::changes_retained,
-    config::{Bug, NodeConfig},
+    config::Bug,
     context::{Context, Io},
     invariants::Invariant,
     journal::JournalBug,
@@ -24,36 +24,6 @@ use super::{
 const AHEAD: u32 = 16;
 
 impl Replica {
-    /// Stamps from the leader.
-    pub(crate) fn on_stamps(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, first: Seq, stamps: &[Stamp]) {
-        self.take_stamps(cx.config, from, first, stamps.iter().copied());
-        self.advance(cx);
-    }
-
-    /// Adds those to the order that are new. The first of them has this seq.
-    pub(crate) fn take_stamps(
-        &mut self,
-        config: &NodeConfig,
-        from: ServerId,
-        first: Seq,
-        stamps: impl Iterator<Item = Stamp>,
-    ) {
-        if !self.installed || from != self.view.leader {
-            return;
-        }
-        let mut next = first;
-        for stamp in stamps {
-            if next == self.log.last().next() {
-                self.add_stamp(stamp);
-            }
-            next = next.next();
-        }
-        // The leader holds what it stamps: without a journal a stamp is also its ack.
-        if !self.leader_acks || config.has_bug(JournalBug::StampIsAck) {
-            self.count_ack(from, Seq(next.0.saturating_sub(1)));
-        }
-    }
-
     /// Adds the next stamp to the log and ties it to its write.
     #[inline]
     pub(crate) fn add_stamp(&mut self, stamp: Stamp) {
@@ -92,10 +62,6 @@ impl Replica {
             }
             self.ready = self.ready.next();
             self.journal_ready(cx, &stamp);
-            self.add_ack_waiter(stamp.write.origin);
-            if stamp.write.origin == cx.me() {
-                self.record_own_ready(cx, &stamp);
-            }
         }
         if self.ready != before {
             self.schedule_ack(cx);
@@ -161,21 +127,22 @@ impl Replica {
         }
     }
 
-    /// Applies what every member has acked.
+    /// At the leader: commits what every member has acked.
+    #[inline]
     fn advance_committed(&mut self, cx: &mut Context<'_, impl Io>) {
-        if !self.installed {
+        if !self.installed || !self.leads(cx.me()) {
             return;
         }
-        let mut acks: Vec<Seq>;
-        let lowest = if cx.config.has_bug(Bug::MajorityCommits) {
-            acks = self.acked.iter().map(|(_, acked)| *acked).collect();
+        let own =
+            if cx.config.has_bug(JournalBug::OwnAckBeforeSync) { self.ready } else { self.ackable_seq(cx.config) };
+        let mut seq = self.followers.acked_by_all(own);
+        if cx.config.has_bug(Bug::MajorityCommits) {
+            let mut acks: Vec<Seq> = self.followers.acks().map(|(_, acked)| acked).chain([own]).collect();
             acks.sort_unstable();
-            acks.get(acks.len() / 2).copied()
-        } else {
-            self.acked.iter().map(|(_, acked)| *acked).min()
-        };
-        if let Some(lowest) = lowest {
-            self.commit_to(cx, lowest.min(self.ready));
+            seq = acks[acks.len() / 2];
+        }
+        if seq > self.committed {
+            self.commit_to(cx, seq);
         }
     }
 
@@ -185,7 +152,6 @@ impl Replica {
         if seq <= self.committed || !self.verify_order(cx.shared) {
             return;
         }
-        cx.shared.linger.record_commit();
         let mut expected = 0_u32;
         while self.committed < seq {
             // The objects that these writes replace were looked at long ago.
@@ -210,6 +176,9 @@ impl Replica {
     /// Applies one committed write and answers its client if this server is its origin.
     fn apply(&mut self, cx: &mut Context<'_, impl Io>, seq: Seq, stamp: &Stamp) {
         cx.shared.counters.committed += 1;
+        if stamp.write.origin != cx.me() {
+            self.followers.add_waiter(Some(stamp.write.origin));
+        }
         if !self.missing.is_empty() {
             self.missing.remove(&stamp.write);
         }
@@ -226,6 +195,10 @@ impl Replica {
         let (head, asker) = (&write.head, write.asker);
         let (key, value_bytes) = (&head.key, head.value_bytes);
         if let Some(version) = stamp.effect() {
+            if head.operation == Operation::Delete || !cx.config.is_small(head) {
+                // The client's next write may need the space that this one frees.
+                self.followers.add_waiter(None);
+            }
             let after = (head.operation != Operation::Delete).then_some(version);
             cx.store.note_applying(self.star, seq, key, after);
             let written = (version, head.modified);
@@ -240,7 +213,7 @@ impl Replica {
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(value_bytes);
             cx.shared.own_values -= u64::from(head.operation != Operation::Delete);
-            cx.shared.linger.finish_write();
+            cx.shared.own_writes -= 1;
         }
         self.buffer.forget(&stamp.write);
         self.note_settled(cx, value_bytes, stamp);

@@ -2,21 +2,19 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-pub use star_core::config::{DirtyReads, Route};
 use star_core::{
     ids::{Incarnation, ServerId},
     planted,
 };
 
 use super::{
-    ack_summary::LoneWriteBug,
     catch_up::CatchUpBug,
     cold_keys::IndexBug,
     journal::{JournalBug, MergeBug},
+    message::WriteHead,
     moved::{DropBug, DropPolicy},
     objects::ObjectBug,
     recovered_tail::RecoveryBug,
-    ring_route::{RingBug, RingPolicy},
 };
 
 /// The settings of a [`super::StarNode`].
@@ -41,18 +39,14 @@ pub struct NodeConfig {
     pub value_bytes_max: usize,
     /// The most bytes of values that this server holds as origin before they are committed, all stars together.
     pub buffer_bytes_max: u64,
-    /// How values reach the members.
-    pub route: Route,
-    /// From which size on [`Route::Auto`] takes the chain, in bytes.
+    /// The longest value that travels in the leader's batches. A longer one goes from its origin to all members.
+    pub small_value_bytes_max: u16,
+    /// From which size on such a value takes a chain, in bytes.
     pub chain_from_bytes: usize,
     /// Values longer than this travel in pieces of this size, in bytes.
     pub piece_bytes: usize,
-    /// How [`Route::Auto`] finds slow links.
+    /// How slow links are found.
     pub link_watch: LinkWatch,
-    /// When [`Route::Auto`] sends batches along a ring.
-    pub ring: RingPolicy,
-    /// What a read of a dirty key does.
-    pub dirty_reads: DirtyReads,
     /// Per star: results remembered of typed clients, as many of requests with a text, so that a repeated request takes
     /// effect once; and keys known as changed lately.
     pub sessions_max: usize,
@@ -64,8 +58,6 @@ pub struct NodeConfig {
     pub part_bytes: usize,
     /// The most keys or requests in such an answer.
     pub part_entries: usize,
-    /// With so many earlier writes of its clients in flight, a busy server keeps new ones for its next message.
-    pub linger_from: usize,
     /// How many bytes of values a second a server takes over at most of stars that it comes into, all together; 0 for no limit.
     pub copy_bytes_per_second: u64,
     /// The memory for the replies that a learner has requested, for all stars together. One reply may always exceed it.
@@ -99,10 +91,6 @@ pub struct NodeConfig {
     pub index_bug: Option<IndexBug>,
     /// A bug of chunks or expiry to plant. It has an effect only with the cargo feature `planted-bugs`.
     pub object_bug: Option<ObjectBug>,
-    /// A bug of the ring route to plant. It has an effect only with the cargo feature `planted-bugs`.
-    pub ring_bug: Option<RingBug>,
-    /// A planted bug of ack summaries or of the relay.
-    pub lone_write_bug: Option<LoneWriteBug>,
     /// A planted bug of the catch-up.
     pub catch_up_bug: Option<CatchUpBug>,
     /// A planted bug of disaster recovery.
@@ -124,18 +112,15 @@ impl NodeConfig {
             key_bytes_max: 1 << 10,
             value_bytes_max: 64 << 20,
             buffer_bytes_max: 256 << 20,
-            route: Route::Auto,
+            small_value_bytes_max: 4 << 10,
             chain_from_bytes: 256 << 10,
             piece_bytes: 256 << 10,
             link_watch: LinkWatch::default(),
-            ring: RingPolicy::default(),
-            dirty_reads: DirtyReads::Wait,
             sessions_max: 1 << 16,
             recent_bytes_max: 64 << 20,
             session_age_max: Duration::from_secs(300),
             part_bytes: 256 << 10,
             part_entries: 1024,
-            linger_from: 8,
             copy_bytes_per_second: 128 << 20,
             catch_up_bytes_max: 64 << 20,
             assembly_bytes_max: usize::MAX,
@@ -152,12 +137,16 @@ impl NodeConfig {
             object_bug: None,
             journal_bug: None,
             merge_bug: None,
-            ring_bug: None,
-            lone_write_bug: None,
             catch_up_bug: None,
             recovery_bug: None,
             bug: None,
         }
+    }
+
+    /// Returns whether a write travels in batches.
+    #[inline]
+    pub(crate) fn is_small(&self, head: &WriteHead) -> bool {
+        head.value_bytes <= self.small_value_bytes_max.into() && u16::try_from(head.key.len()).is_ok()
     }
 
     /// Returns whether this bug is planted. Always false without the feature `planted-bugs`.
@@ -197,7 +186,6 @@ macro_rules! planted_in {
 }
 
 planted_in! {
-    LoneWriteBug => lone_write_bug,
     CatchUpBug => catch_up_bug,
     RecoveryBug => recovery_bug,
     Bug => bug,
@@ -206,7 +194,6 @@ planted_in! {
     JournalBug => journal_bug,
     MergeBug => merge_bug,
     ObjectBug => object_bug,
-    RingBug => ring_bug,
 }
 
 /// When a link counts as slow, and for how long (see `sounding`).
@@ -312,11 +299,23 @@ pub enum Bug {
     ChangesLostInScan,
     /// A client's id is accepted although it is born beyond the shard's order.
     FutureIdAccepted,
+    /// The leader announces writes as committed that only it has.
+    UncommittedAnnounced,
+    /// Records and commits of older epochs count.
+    EpochMissingFromBatches,
+    /// A follower appends records although earlier ones are missing.
+    GapInOrderIgnored,
+    /// A new leader's reads do not wait for the writes that the leader before it may have committed.
+    PromiseForgottenAtTakeover,
 }
 
 impl Bug {
     /// All of them.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 39] = [
+        Self::UncommittedAnnounced,
+        Self::EpochMissingFromBatches,
+        Self::GapInOrderIgnored,
+        Self::PromiseForgottenAtTakeover,
         Self::OlderSourceTaken,
         Self::AckBeforeDirty,
         Self::DirtyReadAtOnce,

@@ -19,13 +19,11 @@ use star_core::{
 };
 
 use super::{
-    ack_summary::SummaryQueue,
     catch_up::{CopyPace, LargePartQueue},
     config::NodeConfig,
     idle::Activity,
     invariants::Violation,
     journal::Journal,
-    linger::Linger,
     message::Message,
     moved::Drops,
     node::StarNode,
@@ -35,10 +33,8 @@ use super::{
     probes::Probes,
     repair::RepairPass,
     replica::Replica,
-    ring_route::RingState,
     slow::SlowLinks,
     status::Counters,
-    write_batch::BatchedWrite,
     write_queue::WriteQueue,
 };
 
@@ -97,17 +93,12 @@ pub(crate) struct Shared {
     pub(crate) touched: Vec<StarId>,
     /// The messages to peers that are sent at the end of this turn.
     pub(crate) peer_batches: PeerBatches,
-    pub(crate) ring: RingState,
-    pub(crate) summaries: SummaryQueue,
-    /// Whether this turn may stay open for more writes.
-    pub(crate) linger: Linger,
-    /// A reusable buffer for the decoded writes of a batch; empty between messages.
-    pub(crate) decoded_writes: Vec<BatchedWrite>,
     /// The number of this server's latest write.
     pub(crate) last_write: u64,
     /// Bytes of values of this server's own clients that are not committed yet.
     pub(crate) own_bytes: u64,
-    /// The number of those values.
+    /// The number of those writes, and of those with a value.
+    pub(crate) own_writes: u64,
     pub(crate) own_values: u64,
     pub(crate) write_queue: WriteQueue,
     pub(crate) overload: OverloadDetector,

@@ -37,7 +37,7 @@ pub struct Observation<'a> {
     pub serving: bool,
     /// The members of its view.
     pub members: &'a [ServerId],
-    /// See [`super::message::Body::Ack`].
+    /// It has every stamp and value up to here.
     pub ready: Seq,
     /// What it has applied.
     pub committed: Seq,
@@ -141,7 +141,8 @@ impl<S: Store> StarNode<S> {
             let counted = self.shared.own_values;
             return Err(format!("{held} values of this server are in flight, but the counter is {counted}"));
         }
-        let (held, counted) = (own().count(), self.shared.linger.unfinished);
+        let held = own().count() as u64;
+        let counted = self.shared.own_writes;
         if held != counted {
             return Err(format!("{held} writes of this server are in flight, but the counter is {counted}"));
         }

@@ -97,7 +97,7 @@ impl Journal {
             return true;
         }
         // Record the value even if the write changes nothing: other servers may have to fetch it from here.
-        let value = write.and_then(|write| write.place).map_or(&[][..], |place| store.placed(place));
+        let value = write.map_or(&[][..], |write| write.value(store));
         self.add_with(|out| put_ready(star, stamp, write.map(|write| &write.head), out), value);
         false
     }
@@ -128,13 +128,6 @@ struct DueAck {
     seq: Seq,
 }
 
-/// An origin whose clients wait for the ack of `turn`.
-#[derive(Debug)]
-struct AckWaiter {
-    turn: u64,
-    origin: ServerId,
-}
-
 /// A replica's progress in the journal.
 #[derive(Debug, Default)]
 pub(crate) struct JournalProgress {
@@ -142,8 +135,6 @@ pub(crate) struct JournalProgress {
     pub(crate) synced: Option<Seq>,
     /// The acks that wait for a sync, one for each turn, oldest first.
     due: VecDeque<DueAck>,
-    /// The origins that wait for those acks, oldest first.
-    awaited_by: VecDeque<AckWaiter>,
     /// The committed seq according to the journal.
     committed: Seq,
     /// The last write that was recorded with a reference.
@@ -158,18 +149,7 @@ impl Replica {
         if config.is_durable { self.disk.journaled.synced.unwrap_or_default().min(self.ready) } else { self.ready }
     }
 
-    /// Returns the seq to acknowledge in a `Hello`, or in the reply to one.
-    pub(crate) fn seq_for_hello(&self, config: &NodeConfig) -> Seq {
-        if config.has_bug(JournalBug::GreetingBeforeSync) { self.ready } else { self.ackable_seq(config) }
-    }
-
-    /// Schedules an immediate ack to all peers, after a view is installed or a copy is complete. Any member may be waiting for that.
-    pub(crate) fn schedule_ack_to_all(&mut self, cx: &Context<'_, impl Io>) {
-        self.outgoing.ack_awaited_by.clone_from(&self.peers);
-        self.schedule_ack(cx);
-    }
-
-    /// Schedules an ack after `ready` has advanced. It is sent once that is on disk, and then without delay to origins whose clients wait.
+    /// Schedules an ack after `ready` has advanced. It is sent once that is on disk.
     pub(crate) fn schedule_ack(&mut self, cx: &Context<'_, impl Io>) {
         if cx.config.is_durable {
             // If this turn has no record, everything that the ack depends on is in earlier batches.
@@ -178,17 +158,8 @@ impl Replica {
                 Some(due) => due.seq = self.ready,
                 None => self.disk.journaled.due.push_back(DueAck { turn, seq: self.ready }),
             }
-            let awaited_by = &mut self.disk.journaled.awaited_by;
-            for origin in &self.outgoing.ack_awaited_by {
-                if !awaited_by.iter().rev().take_while(|one| one.turn == turn).any(|one| one.origin == *origin) {
-                    awaited_by.push_back(AckWaiter { turn, origin: *origin });
-                }
-            }
         }
-        if !cx.config.is_durable || cx.config.has_bug(JournalBug::OwnAckBeforeSync) {
-            self.count_ack(cx.me(), self.ready);
-        }
-        self.outgoing.ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
+        self.leader_link.is_ack_due |= !cx.config.is_durable || cx.config.has_bug(JournalBug::AckBeforeSync);
     }
 
     /// Returns whether `seq` is on disk in this epoch. Always true without a journal.
@@ -202,14 +173,10 @@ impl Replica {
         while let Some(DueAck { seq, .. }) = self.disk.journaled.due.pop_front_if(|due| due.turn <= turn) {
             self.disk.journaled.synced = Some(seq);
         }
-        while let Some(AckWaiter { origin, .. }) = self.disk.journaled.awaited_by.pop_front_if(|one| one.turn <= turn) {
-            self.add_ack_waiter(origin);
-        }
         if self.disk.journaled.synced == before || !self.installed {
             return;
         }
-        self.outgoing.ack_due = true;
-        self.count_ack(cx.me(), self.ackable_seq(cx.config));
+        self.leader_link.is_ack_due = true;
         self.advance(cx);
     }
 
@@ -217,7 +184,6 @@ impl Replica {
     pub(crate) fn journal_epoch(&mut self, cx: &mut Context<'_, impl Io>) {
         self.disk.journaled.synced = None;
         self.disk.journaled.due.clear();
-        self.disk.journaled.awaited_by.clear();
         self.write(cx, Change::epoch(self.view.epoch, &self.view), &[]);
     }
 

@@ -1,4 +1,4 @@
-//! The second hop: the leader gives each write its place in the order, its version and its outcome.
+//! The leader gives each write its place in the order, its version and its outcome.
 
 use star_core::{
     ids::Version,
@@ -48,7 +48,6 @@ impl Replica {
             (write.seq, write.hint) = (Some(seq), hint);
         }
         cx.shared.counters.stamped += 1;
-        self.outgoing.stamps_due.push(stamp);
         // `ready` follows at once, because the decision about the next write rests on the dirty marks of this one.
         self.advance_ready(cx);
     }
@@ -121,7 +120,6 @@ impl Replica {
         }
         let stamp = self.sessions.judge(head, || self.log.last().next(), cx.config.planted_bug()).refusal(head.id);
         self.add_stamp(stamp);
-        self.outgoing.stamps_due.push(stamp);
         self.advance(cx);
     }
 

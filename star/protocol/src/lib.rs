@@ -1,14 +1,13 @@
 //! The Star protocol as pure code: no clock, socket, task, thread or random source.
 //!
 //! [`StarNode`] is one server: it holds a [`replica::Replica`] for each star, the store, and the lease. The modules
-//! follow the life of a write: `propagate` brings it to every member, `leader` gives it its place and version,
-//! `commit` counts who has it and applies it, `read` answers from what was applied, `takeover` carries all of this over
+//! follow the life of a write: `propagate` brings it to the leader, `leader` gives it its place and version, `replicate`
+//! brings it to every member, `commit` applies it, `read` answers from what was applied, `takeover` carries all of this over
 //! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
 //!
 //! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state
 //! and return decisions.
 
-mod ack_summary;
 mod acks;
 mod catch_up;
 mod chain;
@@ -21,7 +20,6 @@ mod idle;
 pub mod invariants;
 mod journal;
 mod leader;
-mod linger;
 mod list;
 pub mod message;
 mod min_copies;
@@ -33,13 +31,13 @@ mod peer_batch;
 mod probes;
 mod propagate;
 mod read;
+mod record;
 mod recovered_tail;
-mod relay;
 mod repair;
 pub mod replica;
+mod replicate;
 mod resume;
 mod retransmit;
-mod ring_route;
 pub mod salvage;
 pub mod sessions;
 mod slow;
@@ -50,13 +48,11 @@ mod takeover;
 #[cfg(test)]
 mod test_cluster;
 mod uncommitted_writes;
-mod write_batch;
 mod write_queue;
 
-pub use ack_summary::LoneWriteBug;
 pub use catch_up::CatchUpBug;
 pub use cold_keys::IndexBug;
-pub use config::{Bug, DirtyReads, LinkWatch, NodeConfig, Route};
+pub use config::{Bug, LinkWatch, NodeConfig};
 pub use journal::{JournalBug, MergeBug, RecoverError, Recovered, SnapshotObject, SnapshotPart};
 pub use message::{Body, Message, Operation, Outcome, PassOn, Stamp, WriteHead, WriteId};
 pub use moved::{DropBug, DropPolicy};
@@ -64,5 +60,4 @@ pub use node::{Control, StarNode, claims};
 pub use objects::ObjectBug;
 pub use peer_batch::format_message;
 pub use recovered_tail::RecoveryBug;
-pub use ring_route::{RingBug, RingPolicy};
 pub use status::{Counters, PlaneRole, PlaneStatus};

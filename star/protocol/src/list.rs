@@ -34,9 +34,12 @@ impl<S: Store> StarNode<S> {
         let serves_all = list.stars.iter().all(|star| self.replicas[usize::from(star.0)].serves(self.config.me));
         for star in list.stars.iter().filter(|_| serves_all) {
             let replica = &mut self.replicas[usize::from(star.0)];
-            if let Some(seq) = replica.last_change_under(&list.prefix) {
+            // An uncommitted write may be the one that removes an expired object.
+            let may_wait =
+                self.store.catalog(*star).has_deadlines() || replica.promised(&self.config) > replica.committed;
+            if may_wait && let Some(seq) = replica.last_change_under(&list.prefix) {
                 replica.touch(&mut self.shared);
-                replica.request_urgent_acks(self.shared.now, &self.shared.ring);
+                replica.leader_link.ask_for_commits(self.shared.now);
                 replica.wait(seq, Waiter::List(number));
                 waits_for.insert(replica.star);
             }

@@ -24,7 +24,7 @@ const LIST_MAX: usize = 1 << 14;
 /// The limit of a list with an element for each write in flight. So many real elements, of 8 bytes or more, fit no frame's header.
 const WRITES_MAX: usize = star_core::message::frame::HEADER_BYTES_MAX / 8;
 
-/// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Letter`.
+/// A message between servers. Its tail has bytes of values for `Write`, `Piece` and `Changes`, and all of `Batch` and `Lap`.
 pub type Message = PeerMessage<Body>;
 
 /// What a message says.
@@ -41,20 +41,13 @@ pub enum Body {
         /// See [`WriteHead::pass_on`].
         pass_on: PassOn,
     },
-    /// The sender holds every stamp and value up to `ready`.
-    Ack {
-        /// The highest seq without a gap before it.
-        ready: Seq,
-        /// Whether the sender wants acks at once: reads wait there for what is to be committed.
-        hurry: bool,
-    },
     /// Asks the leader for values that the sender lacks.
     Fetch {
         /// The writes.
         #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         writes: Vec<WriteId>,
     },
-    /// Asks the leader which write to a key is the latest (`dirty_reads = "leader"`).
+    /// Asks the leader which write to a key is the latest, because its object seems to have expired.
     Read {
         /// The asker's number for it.
         read: u64,
@@ -70,7 +63,7 @@ pub enum Body {
     },
     /// To the leader of a new view: what the sender holds from the view before.
     Report {
-        /// See [`Body::Ack`].
+        /// The sender has every stamp and value up to here.
         ready: Seq,
         /// What the sender knows to be committed.
         committed: Seq,
@@ -129,12 +122,20 @@ pub enum Body {
         /// The length of that value.
         value_bytes: u32,
     },
-    /// Nothing has moved here for a while, or the link is new: tell me what I may have missed.
+    /// To the leader: nothing has moved here for a while, or the link is new. The answer is `Poll`.
     Hello {
-        /// Whether the sender has installed this epoch.
-        installed: bool,
-        /// See [`Body::Ack`].
-        ready: Seq,
+        /// The sender's ack.
+        acked: Seq,
+    },
+    /// From the leader: asks for an ack, and for `Resend` if records are missing.
+    Poll {
+        /// The last seq whose record it has sent.
+        sent: Seq,
+    },
+    /// To the leader: the records after this seq are lost.
+    Resend {
+        /// The end of the sender's log.
+        after: Seq,
     },
     /// To all members at once, and passed on by one of them: the copy that takes two links should come later than the other.
     Sounding {
@@ -149,8 +150,16 @@ pub enum Body {
         #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
         from: Vec<ServerId>,
     },
-    /// A peer batch: one section per star in the tail (see `peer_batch`). The message's own star and epoch mean nothing.
-    Letter,
+    /// Sections of several shards, in the tail (see `peer_batch`). The message's own shard and epoch mean nothing.
+    Batch,
+    /// A batch that each member passes to the next.
+    Lap {
+        /// Its author.
+        leader: ServerId,
+        /// The members that get it after the receiver, in order.
+        #[serde(deserialize_with = "bounded::list::<_, _, LIST_MAX>")]
+        rest: Vec<ServerId>,
+    },
     /// Asks for the receiver's salvaged log entries of a star without members (see `repair`). This message and the next three count
     /// in any epoch.
     AskFragments {

@@ -30,7 +30,7 @@ use super::{
     journal::{Attachment, JournalBug},
     message::{Body, Message},
     objects::Arrived,
-    peer_batch::Section,
+    peer_batch::{continue_lap, sections},
     replica::Replica,
     space::Allowance,
     status::PlaneStatus,
@@ -155,8 +155,9 @@ impl<S: Store> StarNode<S> {
 
     /// The stars of which this server has noted all that it can, in their epochs: nothing is under way.
     pub fn settled(&self) -> Vec<(StarId, Epoch)> {
-        let is_settled =
-            |one: &&Replica| one.installed && one.committed == one.log.last() && !one.outgoing.summary.is_owed();
+        let is_settled = |one: &&Replica| {
+            one.installed && one.committed == one.log.last() && one.followers.has_announced(one.committed)
+        };
         self.replicas.iter().filter(is_settled).map(|one| (one.star, one.epoch())).collect()
     }
 
@@ -210,8 +211,13 @@ impl<S: Store> StarNode<S> {
     }
 
     fn on_peer<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, message: Message) {
-        if matches!(message.body, Body::Letter) {
-            return self.on_peer_batch(effects, from, &message.tail);
+        match &message.body {
+            Body::Batch => return self.on_peer_batch(effects, from, &message.tail),
+            Body::Lap { leader, rest } => {
+                continue_lap(effects, *leader, rest, &message.tail);
+                return self.on_peer_batch(effects, *leader, &message.tail);
+            }
+            _ => {}
         }
         let star = usize::from(message.star.0);
         if star < self.replicas.len() && message.epoch > Epoch(0) {
@@ -222,13 +228,11 @@ impl<S: Store> StarNode<S> {
     }
 
     fn on_peer_batch<E: Effects<Message>>(&mut self, effects: &mut E, from: ServerId, batch: &Bytes) {
-        let mut at = 0;
-        while let Some(section) = Section::read(batch, at) {
-            at = section.end();
+        for (section, records) in sections(batch) {
             let star = usize::from(section.star.0);
             if star < self.replicas.len() && section.epoch > Epoch(0) {
                 let (replica, mut cx) = self.parts(star, effects);
-                replica.on_section(&mut cx, from, &section, batch);
+                replica.on_section(&mut cx, from, section, records);
                 replica.verify(cx.shared);
             }
         }
@@ -246,8 +250,6 @@ impl<S: Store> StarNode<S> {
 
     /// Has the stars say what this turn gave cause to say.
     fn end_turn_of_touched<E: Effects<Message>>(&mut self, effects: &mut E) {
-        self.plan_summaries();
-        self.count_in_flight();
         let mut touched = std::mem::take(&mut self.shared.touched);
         touched.sort_unstable();
         for star in touched.drain(..) {
@@ -258,9 +260,8 @@ impl<S: Store> StarNode<S> {
             replica.is_touched = false;
         }
         self.shared.touched = touched;
-        self.shared.summaries.end_turn();
         if self.shared.violation.is_none() {
-            self.shared.peer_batches.send(effects);
+            self.shared.counters.laps += self.shared.peer_batches.send(self.config.me, &self.shared.slow, effects);
         }
     }
 
@@ -343,7 +344,6 @@ impl<S: Store> Protocol for StarNode<S> {
             return;
         }
         self.shared.now = now;
-        self.shared.linger.record_input(matches!(input, Input::Request { .. }));
         self.record_activity(&input);
         match input {
             Input::Request { token, request } => self.on_request(effects, token, request),
@@ -361,8 +361,6 @@ impl<S: Store> Protocol for StarNode<S> {
                 self.shared.overload.on_tick(now);
                 self.watch_links(effects);
                 self.send_probes(effects);
-                self.choose_route(effects);
-                self.shared.summaries.on_tick(now, self.shared.counters.committed);
                 self.send_wall_clock(effects);
                 self.retry_awaiting_clocks(effects);
                 self.repair_values(effects);
@@ -384,11 +382,6 @@ impl<S: Store> Protocol for StarNode<S> {
         Some(self.violation()?)
     }
 
-    fn may_linger(&self) -> bool {
-        // On a ring, the writes of other origins also bring another batch.
-        self.shared.linger.is_allowed(if self.uses_ring() { 0 } else { self.config.linger_from })
-    }
-
     fn may_skip_ticks(&self) -> bool {
         self.is_quiet()
     }
@@ -403,11 +396,7 @@ impl<S: Store> Protocol for StarNode<S> {
     }
 
     fn observe_load(&mut self, load: &Load) {
-        self.record_load(load);
-    }
-
-    fn uses_ring(&self) -> bool {
-        self.shared.ring.is_active(self.shared.now, &self.config.ring)
+        self.shared.peer_batches.set_load(load);
     }
 
     fn end_turn<E: Effects<Message>>(&mut self, now: Time, effects: &mut E) {
@@ -415,7 +404,6 @@ impl<S: Store> Protocol for StarNode<S> {
         if self.shared.violation.is_some() {
             return;
         }
-        self.shared.linger.end_turn();
         self.shared.now = now;
         // Written down first: a journal in memory keeps it at once, and then it is acknowledged with all else that is said.
         self.end_batch(effects);

@@ -1,466 +1,273 @@
-//! Encodes and handles peer batches: all writes, ordering decisions (*stamps*) and acks that a server has for one peer after a turn (one
-//! pass of its event loop), in one message ([`Body::Letter`]).
+//! Batches: what a server has for the same peers after a turn, for all shards, in one message ([`Body::Batch`]).
 //!
-//! Each star with writes, stamps or an ack to send has one section. The receiver advances that star once per section.
-//!
-//! All fields have fixed offsets, so a section is read without copying.
+//! A batch is a sequence of sections, each of one shard. Those with [records](super::record) and those without travel in separate
+//! batches, because only the first kind may take a lap, and only the second kind may wait.
 //!
 //! ```text
-//!  byte 0      2        10      11       19            27        31            35
-//!  +-----------+--------+-------+--------+-------------+---------+-------------+--------+--------+
-//!  | star      | epoch  | flags | ready  | first stamp | writes  | stamps      | writes | stamps |
-//!  | u16       | u64    | u8    | u64    | its seq u64 | bytes   | their count |        |        |
-//!  +-----------+--------+-------+--------+-------------+---------+-------------+--------+--------+
-//!
-//!  a stamp:  origin u16 | number u64 | outcome u8 | version u64 | repeat u8
+//!  shard u16 | epoch u64 | kind u8 | flag u8 | seq u64 | bytes u32 | records
 //! ```
-//!
-//! A section with [`FLAG_ITEMS`] has the items of the [ring route](super::ring_route) in place of the writes, and nothing else. One with
-//! [`FLAG_SUMMARY`] has only a [summary of acks](super::ack_summary), in place of `ready`. One with [`FLAG_RELAY`] has only a
-//! [relayed write](super::relay), and its origin in place of `ready`.
 
-use std::{mem, ops::Range};
+use std::{iter, mem};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use star_core::{
-    ids::{Epoch, Seq, ServerId, StarId, Version, WriteId},
-    protocol::Effects,
+    ids::{Epoch, Seq, ServerId, StarId},
+    protocol::{Effects, Load},
 };
 
 use super::{
-    config::Bug,
-    context::{Context, Io},
-    message::{Body, Message, Outcome, Stamp},
-    replica::Replica,
-    ring_route::format_items,
-    write_batch::decode_heads,
+    acks::Commit,
+    chain::{CHAINS, chain_of, links_of},
+    message::{Body, Message},
+    record::{decode_all, field},
+    slow::SlowLinks,
 };
 
-const HEADER_BYTES: usize = 35;
-pub(crate) const STAMP_BYTES: usize = 20;
+const HEADER_BYTES: usize = 24;
 
-/// Section flags: `ready` is a valid ack; the sender requests immediate acks.
-const FLAG_ACK: u8 = 1;
-const FLAG_URGENT: u8 = 2;
-/// The section has items of the ring route.
-const FLAG_ITEMS: u8 = 4;
-/// The sender has several writes of its own clients in flight.
-const FLAG_CONCURRENT: u8 = 8;
-/// Not all members get the ack; `ready` is a summary; the write is relayed.
-const FLAG_PARTIAL: u8 = 16;
-const FLAG_SUMMARY: u8 = 32;
-const FLAG_RELAY: u8 = 64;
+/// A batch of records ends at a path's capacity, within these limits. A member passes a batch on only when it has all of it.
+const BATCH_BYTES_MIN: usize = 4 << 10;
+const BATCH_BYTES_MAX: usize = 64 << 10;
 
-/// The peer batches of the current turn. Stars with the same set of peers share one batch.
-#[derive(Debug, Default)]
-pub(crate) struct PeerBatches(Vec<PeerBatch>);
-
-#[derive(Debug)]
-struct PeerBatch {
-    to: Vec<ServerId>,
-    /// The peers that get the batch immediately.
-    urgent: Vec<ServerId>,
-    /// Whether the others get it later. They need no batch that has only partial acks.
-    is_for_all: bool,
-    /// The star and the epoch of the first section.
-    star: StarId,
-    epoch: Epoch,
-    sections: BytesMut,
-}
-
-/// The maximum number of batch buffers that are kept for reuse.
+/// The most sets of peers whose buffers are kept for reuse.
 const REUSED_MAX: usize = 16;
 
-impl PeerBatches {
-    /// Returns the batch for these peers, to which a section of this star and epoch is added next.
-    fn for_peers(&mut self, servers: &[ServerId], star: StarId, epoch: Epoch) -> &mut PeerBatch {
-        let index = self.0.iter().position(|batch| batch.to == servers).unwrap_or_else(|| {
-            let to = servers.to_vec();
-            self.0.push(PeerBatch {
-                to,
-                urgent: Vec::new(),
-                is_for_all: false,
-                star,
-                epoch,
-                sections: BytesMut::new(),
-            });
-            self.0.len() - 1
-        });
-        let batch = &mut self.0[index];
-        if batch.sections.is_empty() {
-            batch.star = star;
-            batch.epoch = epoch;
-        }
-        batch
-    }
-
-    /// Returns the buffer for a star's section that these servers get immediately.
-    pub(crate) fn urgent_for(&mut self, servers: &[ServerId], star: StarId, epoch: Epoch) -> &mut BytesMut {
-        let batch = self.for_peers(servers, star, epoch);
-        batch.urgent.clone_from(&batch.to);
-        &mut batch.sections
-    }
-
-    /// Sends all batches that are not empty.
-    pub(crate) fn send<E: Effects<Message>>(&mut self, effects: &mut E) {
-        for batch in self.0.iter_mut().filter(|batch| !batch.sections.is_empty()) {
-            let PeerBatch { to, urgent, is_for_all, star, epoch, sections } = batch;
-            let is_for_all = mem::take(is_for_all);
-            let message = Message { star: *star, epoch: *epoch, body: Body::Letter, tail: sections.split().freeze() };
-            if urgent.len() == to.len() {
-                effects.broadcast(to, &message);
-            } else {
-                effects.broadcast(urgent, &message);
-                to.iter()
-                    .filter(|one| is_for_all && !urgent.contains(one))
-                    .for_each(|one| effects.broadcast_later(&[*one], &message));
-            }
-            urgent.clear();
-        }
-        self.0.truncate(REUSED_MAX);
-    }
+/// What a section says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// To the leader: the records are writes of the sender's clients.
+    Forward,
+    /// To the leader: the sender has every write up to `seq`.
+    Ack { seq: Seq, wants_commits: bool },
+    /// From the leader: the records are the order from `first` on.
+    Order { first: Seq },
+    /// From the leader.
+    Commit(Commit),
 }
 
-/// The ack in a section.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ack {
-    /// The seq that the sender acknowledges.
-    ready: Seq,
-    /// Whether the sender requests immediate acks.
-    hurry: bool,
-    is_partial: bool,
-}
-
-/// One star's section of a peer batch.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The header of a section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Section {
     pub(crate) star: StarId,
     pub(crate) epoch: Epoch,
-    flags: u8,
-    ready: Seq,
-    first: Seq,
-    writes: Range<usize>,
-    stamps: Range<usize>,
+    pub(crate) kind: Kind,
 }
 
 impl Section {
-    /// Parses the section at offset `at`. Returns `None` at the end of the batch, or if the section is truncated.
-    pub(crate) fn read(batch: &[u8], at: usize) -> Option<Self> {
-        let header: &[u8; HEADER_BYTES] = batch.get(at..)?.first_chunk()?;
-        let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
-        let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes")) as usize;
-        let flags = header[10];
-        let writes = at + HEADER_BYTES..(at + HEADER_BYTES).checked_add(u32_at(27))?;
-        let stamps = writes.end..writes.end.checked_add(u32_at(31).checked_mul(STAMP_BYTES)?)?;
-        (stamps.end <= batch.len()).then(|| Self {
-            star: StarId(u16::from_le_bytes([header[0], header[1]])),
-            epoch: Epoch(u64_at(2)),
-            flags,
-            ready: Seq(u64_at(11)),
-            first: Seq(u64_at(19)),
-            writes,
-            stamps,
-        })
+    fn header(&self, record_bytes: usize) -> [u8; HEADER_BYTES] {
+        let (kind, flag, seq) = match self.kind {
+            Kind::Forward => (0, false, Seq(0)),
+            Kind::Ack { seq, wants_commits } => (1, wants_commits, seq),
+            Kind::Order { first } => (2, false, first),
+            Kind::Commit(Commit { seq, holders_have_base }) => (3, holders_have_base, seq),
+        };
+        let mut header = [0; HEADER_BYTES];
+        header[..2].copy_from_slice(&self.star.0.to_le_bytes());
+        header[2..10].copy_from_slice(&self.epoch.0.to_le_bytes());
+        header[10] = kind;
+        header[11] = flag.into();
+        header[12..20].copy_from_slice(&seq.0.to_le_bytes());
+        header[20..].copy_from_slice(&(record_bytes as u32).to_le_bytes());
+        header
     }
 
-    fn has_flag(&self, flag: u8) -> bool {
-        self.flags & flag != 0
-    }
-
-    fn ack(&self) -> Option<Ack> {
-        let ack = Ack { ready: self.ready, hurry: self.has_flag(FLAG_URGENT), is_partial: self.has_flag(FLAG_PARTIAL) };
-        self.has_flag(FLAG_ACK).then_some(ack)
-    }
-
-    /// Returns the offset of the next section.
-    pub(crate) fn end(&self) -> usize {
-        self.stamps.end
+    /// Returns a batch that has only this section.
+    pub(crate) fn alone(&self, records: &[u8]) -> Message {
+        message(Body::Batch, [&self.header(records.len()), records].concat().into())
     }
 }
 
-/// Appends a section that consists of these encoded items.
-pub(crate) fn put_item_section(out: &mut BytesMut, star: StarId, epoch: Epoch, items: &[u8]) {
-    out.extend_from_slice(&header(star, epoch, FLAG_ITEMS, items.len()));
-    out.extend_from_slice(items);
+/// Decodes a batch's sections with their records, up to the first malformed one.
+pub(crate) fn sections(mut batch: &[u8]) -> impl Iterator<Item = (Section, &[u8])> {
+    iter::from_fn(move || {
+        let (header, rest) = batch.split_first_chunk::<HEADER_BYTES>()?;
+        let records;
+        (records, batch) = rest.split_at_checked(u32::from_le_bytes(field(header, 20)) as usize)?;
+        let flag = header[11] != 0;
+        let seq = Seq(u64::from_le_bytes(field(header, 12)));
+        let kind = match header[10] {
+            0 => Kind::Forward,
+            1 => Kind::Ack { seq, wants_commits: flag },
+            2 => Kind::Order { first: seq },
+            3 => Kind::Commit(Commit { seq, holders_have_base: flag }),
+            _ => return None,
+        };
+        let star = StarId(u16::from_le_bytes(field(header, 0)));
+        Some((Section { star, epoch: Epoch(u64::from_le_bytes(field(header, 2))), kind }, records))
+    })
 }
 
-/// Appends a section that consists of a relayed write batch.
-pub(crate) fn put_relay_section(out: &mut BytesMut, star: StarId, epoch: Epoch, origin: ServerId, batch: &[u8]) {
-    let mut header = header(star, epoch, FLAG_RELAY, batch.len());
-    header[11..13].copy_from_slice(&origin.0.to_le_bytes());
-    out.extend_from_slice(&header);
-    out.extend_from_slice(batch);
+fn message(body: Body, tail: Bytes) -> Message {
+    Message { star: StarId(0), epoch: Epoch(0), body, tail }
 }
 
-/// Returns the header of a section without an ack or stamps.
-fn header(star: StarId, epoch: Epoch, flags: u8, write_bytes: usize) -> [u8; HEADER_BYTES] {
-    let mut header = [0; HEADER_BYTES];
-    header[..2].copy_from_slice(&star.0.to_le_bytes());
-    header[2..10].copy_from_slice(&epoch.0.to_le_bytes());
-    header[10] = flags;
-    header[27..31].copy_from_slice(&(write_bytes as u32).to_le_bytes());
-    header
+/// Passes a batch of the leader to the next member of its lap, if there is one.
+pub(crate) fn continue_lap(effects: &mut impl Effects<Message>, leader: ServerId, members: &[ServerId], batch: &Bytes) {
+    if let Some((next, rest)) = members.split_first() {
+        effects.send(*next, &message(Body::Lap { leader, rest: rest.to_vec() }, batch.clone()));
+    }
 }
 
-pub(crate) fn put_stamp(out: &mut BytesMut, stamp: &Stamp) {
-    let (outcome, version) = match stamp.outcome {
-        Outcome::Written(version) => (0, version),
-        Outcome::Conflict(version) => (1, version),
-        Outcome::NotFound => (2, Version(0)),
-        Outcome::NoSpace => (3, Version(0)),
-        Outcome::Forgotten => (4, Version(0)),
-        Outcome::Incomplete => (5, Version(0)),
-    };
-    let mut bytes = [0; STAMP_BYTES];
-    bytes[..2].copy_from_slice(&stamp.write.origin.0.to_le_bytes());
-    bytes[2..10].copy_from_slice(&stamp.write.number.to_le_bytes());
-    bytes[10] = outcome;
-    bytes[11..19].copy_from_slice(&version.0.to_le_bytes());
-    bytes[19] = stamp.repeat.into();
-    out.extend_from_slice(&bytes);
+/// What this turn has for one set of peers.
+#[derive(Debug, Default)]
+pub(crate) struct PeerBatch {
+    to: Vec<ServerId>,
+    /// The bytes that this server's interface sends in the shortest round trip to one of them, if that is known.
+    capacity: Option<usize>,
+    /// The sections without records.
+    notices: Vec<u8>,
+    /// The peers that get the notices at once, also without records.
+    urgent: Vec<ServerId>,
+    /// The open batch of records, and those before it.
+    records: Vec<u8>,
+    sealed: Vec<Bytes>,
+    /// An estimate of the bytes of records that this leader has sent, and not committed.
+    in_flight: usize,
 }
 
-/// Decodes stamps, up to the first invalid one.
-pub(crate) fn read_stamps(bytes: &[u8]) -> impl Iterator<Item = Stamp> {
-    bytes.as_chunks().0.iter().map_while(read_stamp)
-}
-
-/// Decodes a stamp. Returns `None` if its outcome is invalid.
-fn read_stamp(bytes: &[u8; STAMP_BYTES]) -> Option<Stamp> {
-    let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
-    let version = Version(u64_at(11));
-    let outcome = match bytes[10] {
-        0 => Outcome::Written(version),
-        1 => Outcome::Conflict(version),
-        2 => Outcome::NotFound,
-        3 => Outcome::NoSpace,
-        4 => Outcome::Forgotten,
-        5 => Outcome::Incomplete,
-        _ => return None,
-    };
-    let write = WriteId { origin: ServerId(u16::from_le_bytes([bytes[0], bytes[1]])), number: u64_at(2) };
-    Some(Stamp { write, outcome, repeat: bytes[19] != 0 })
-}
-
-impl Replica {
-    /// Adds this turn's writes, stamps and ack to the batch for this star's peers.
-    pub(crate) fn add_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
-        let hurry = self.wants_urgent_acks(cx.now);
-        let is_urgent = self.outgoing.has_writes_or_stamps();
-        // A leader without a journal sends no acks otherwise, and so could not request immediate ones.
-        let has_request = is_urgent && self.installed && self.outgoing.summary.is_request_due(hurry);
-        let is_ack_due = self.take_ack_due(cx.config) || has_request;
-        if self.peers.is_empty() || (!is_urgent && !is_ack_due) {
-            return self.outgoing.stamps_due.clear();
+impl PeerBatch {
+    /// Adds a section without records. The `urgent` peers get it at once, and the others with their next message, or after 1 ms.
+    pub(crate) fn add_notice(&mut self, section: Section, urgent: impl Iterator<Item = ServerId>) {
+        self.notices.extend_from_slice(&section.header(0));
+        for peer in urgent {
+            if !self.urgent.contains(&peer) {
+                self.urgent.push(peer);
+            }
         }
-        let ack = is_ack_due.then(|| {
-            let ready = self.seq_to_ack(cx.config);
-            Ack { ready, hurry, is_partial: self.choose_partial_ack(cx, ready, hurry) }
-        });
-        let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);
-        batch.is_for_all |= !ack.is_some_and(|ack| ack.is_partial);
-        if is_urgent {
-            batch.urgent.clone_from(&batch.to);
-        } else if batch.urgent.len() < batch.to.len() {
-            for peer in &self.peers {
-                if !batch.urgent.contains(peer) && self.is_ack_urgent(cx.config, *peer) {
-                    batch.urgent.push(*peer);
+    }
+
+    /// Adds a record for each item, in as many sections as it takes. `uncommitted` counts the shard's writes that are in flight.
+    pub(crate) fn add_records<T>(
+        &mut self,
+        mut section: Section,
+        uncommitted: usize,
+        items: impl Iterator<Item = T>,
+        encode: impl Fn(&mut Vec<u8>, T),
+    ) {
+        let limit = self.capacity.map_or(BATCH_BYTES_MAX, |bytes| bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX));
+        let mut items = items.peekable();
+        let mut record_bytes = 0;
+        while items.peek().is_some() {
+            if self.records.len() >= limit {
+                self.seal();
+            }
+            let start = self.records.len() + HEADER_BYTES;
+            self.records.resize(start, 0);
+            let mut count = 0;
+            for item in items.by_ref() {
+                encode(&mut self.records, item);
+                count += 1;
+                if self.records.len() >= limit {
+                    break;
                 }
             }
-        }
-        self.put_section(&mut batch.sections, ack, cx.shared.linger.has_concurrent_writes());
-    }
-
-    /// Adds this star's summary of acks to the batch for its peers, if one is due.
-    pub(crate) fn add_summary_to_peer_batch(&mut self, cx: &mut Context<'_, impl Io>) {
-        let Some(acked) = self.take_summary(cx) else { return };
-        let mut header = header(self.star, self.view.epoch, FLAG_SUMMARY, 0);
-        header[11..19].copy_from_slice(&acked.0.to_le_bytes());
-        let batch = cx.shared.peer_batches.for_peers(&self.peers, self.star, self.view.epoch);
-        batch.is_for_all = true;
-        batch.sections.extend_from_slice(&header);
-    }
-
-    /// Appends this star's section, and clears the pending writes and stamps.
-    fn put_section(&mut self, out: &mut BytesMut, ack: Option<Ack>, is_concurrent: bool) {
-        let Ack { ready, hurry, is_partial } = ack.unwrap_or_default();
-        let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let flags = flag(FLAG_ACK, ack.is_some())
-            | flag(FLAG_URGENT, hurry)
-            | flag(FLAG_PARTIAL, is_partial)
-            | flag(FLAG_CONCURRENT, is_concurrent);
-        let mut header = header(self.star, self.view.epoch, flags, self.outgoing.write_batch.len());
-        header[11..19].copy_from_slice(&ready.0.to_le_bytes());
-        header[19..27].copy_from_slice(&self.first_stamp_due().0.to_le_bytes());
-        header[31..].copy_from_slice(&(self.outgoing.stamps_due.len() as u32).to_le_bytes());
-        out.reserve(HEADER_BYTES + self.outgoing.write_batch.len() + self.outgoing.stamps_due.len() * STAMP_BYTES);
-        out.extend_from_slice(&header);
-        out.extend_from_slice(&self.outgoing.write_batch);
-        self.outgoing.write_batch.clear();
-        self.outgoing.stamps_due.drain(..).for_each(|stamp| put_stamp(out, &stamp));
-    }
-
-    /// Returns the seq of the first stamp that this turn sends.
-    pub(crate) fn first_stamp_due(&self) -> Seq {
-        Seq(self.log.last().0 + 1 - self.outgoing.stamps_due.len() as u64)
-    }
-
-    /// Sends the write batch before the turn ends.
-    pub(crate) fn flush_write_batch(&mut self, cx: &mut Context<'_, impl Io>) {
-        let mut section = BytesMut::new();
-        let stamps = mem::take(&mut self.outgoing.stamps_due);
-        self.put_section(&mut section, None, true);
-        self.outgoing.stamps_due = stamps;
-        cx.effects.broadcast(&self.peers, &Message { tail: section.freeze(), ..self.message(Body::Letter) });
-    }
-
-    /// Processes this star's section of a received peer batch.
-    pub(crate) fn on_section(
-        &mut self,
-        cx: &mut Context<'_, impl Io>,
-        from: ServerId,
-        section: &Section,
-        batch: &Bytes,
-    ) {
-        if section.epoch > self.view.epoch {
-            // One section alone is a valid peer batch.
-            let tail = batch.slice(section.writes.start - HEADER_BYTES..section.end());
-            return self.early.push(from, Message { epoch: section.epoch, tail, ..self.message(Body::Letter) });
-        }
-        if !self.listens_to(cx, from, section.epoch) {
-            if let Some(Ack { ready, hurry, .. }) =
-                section.ack().filter(|_| cx.config.has_bug(Bug::EpochMissingFromAcks))
-            {
-                self.on_ack(cx, from, ready, hurry);
+            let bytes = self.records.len() - start;
+            self.records[start - HEADER_BYTES..start].copy_from_slice(&section.header(bytes));
+            record_bytes = bytes / count;
+            if let Kind::Order { first } = &mut section.kind {
+                first.0 += count as u64;
             }
-            return;
         }
-        if section.has_flag(FLAG_ITEMS) {
-            self.on_items(cx, from, &batch[section.writes.clone()]);
-            return self.advance(cx);
+        self.in_flight += uncommitted * record_bytes;
+    }
+
+    fn seal(&mut self) {
+        let capacity = self.records.len().next_power_of_two();
+        self.sealed.push(mem::replace(&mut self.records, Vec::with_capacity(capacity)).into());
+    }
+
+    /// Returns the peers in the order of a lap, if the records take one: they exceed the capacity, or a link to a peer is slow.
+    fn lap(&self, me: ServerId, slow: &SlowLinks) -> Option<Vec<ServerId>> {
+        let is_full = self.capacity.is_some_and(|capacity| self.in_flight > capacity);
+        if self.to.len() < 2 || !(is_full || slow.any() && self.to.iter().any(|peer| slow.is_slow(me, *peer))) {
+            return None;
         }
-        if section.has_flag(FLAG_RELAY) {
-            self.on_relayed(cx, from, ServerId(section.ready.0 as u16), &batch[section.writes.clone()]);
-            return self.advance(cx);
-        }
-        let writes = self.on_write_batch(cx, from, &batch[section.writes.clone()]);
-        if section.has_flag(FLAG_CONCURRENT) {
-            cx.shared.ring.selector.batched += writes;
-        }
-        if !section.stamps.is_empty() {
-            self.take_stamps(cx.config, from, section.first, read_stamps(&batch[section.stamps.clone()]));
-        }
-        if let Some(Ack { ready, hurry, is_partial }) = section.ack() {
-            self.record_ack(from, ready, hurry);
-            if is_partial {
-                self.outgoing.summary.record_partial_ack(ready);
+        let members = [&self.to[..], &[me]].concat();
+        let mut chains = (0..CHAINS).map(|chain| chain_of(&members, 0, chain));
+        let chain = chains.find(|chain| links_of(chain, me).all(|(from, to)| !slow.is_slow(from, to)))?;
+        Some(links_of(&chain, me).map(|(_, to)| to).collect())
+    }
+
+    /// Returns the number of batches that took a lap.
+    fn send(&mut self, me: ServerId, slow: &SlowLinks, effects: &mut impl Effects<Message>) -> u64 {
+        let has_records = !self.records.is_empty();
+        let lap = if has_records { self.lap(me, slow) } else { None };
+        if !self.notices.is_empty() {
+            let notices = message(Body::Batch, Bytes::copy_from_slice(&self.notices));
+            if self.urgent.len() == self.to.len() || (has_records && lap.is_none()) {
+                effects.broadcast(&self.to, &notices);
+            } else if self.urgent.is_empty() {
+                effects.broadcast_later(&self.to, &notices);
+            } else {
+                let others: Vec<_> = self.to.iter().copied().filter(|peer| !self.urgent.contains(peer)).collect();
+                effects.broadcast(&self.urgent, &notices);
+                effects.broadcast_later(&others, &notices);
             }
-        } else if section.has_flag(FLAG_SUMMARY) {
-            self.on_summary(cx.me(), section.ready);
+            self.notices.clear();
+            self.urgent.clear();
         }
-        self.advance(cx);
+        if has_records {
+            self.seal();
+        }
+        self.in_flight = 0;
+        let laps = if lap.is_some() { self.sealed.len() } else { 0 };
+        for batch in self.sealed.drain(..) {
+            match &lap {
+                Some(members) => continue_lap(effects, me, members, &batch),
+                None => effects.broadcast(&self.to, &message(Body::Batch, batch)),
+            }
+        }
+        laps as u64
     }
 }
 
-/// Formats a message for humans. The sections of a peer batch are decoded.
+/// The batches of the current turn. Shards with the same peers share them.
+#[derive(Debug, Default)]
+pub(crate) struct PeerBatches {
+    batches: Vec<PeerBatch>,
+    load: Load,
+}
+
+impl PeerBatches {
+    pub(crate) fn set_load(&mut self, load: &Load) {
+        self.load.clone_from(load);
+        self.batches.iter_mut().for_each(|batch| batch.capacity = capacity(load, &batch.to));
+    }
+
+    pub(crate) fn to(&mut self, peers: &[ServerId]) -> &mut PeerBatch {
+        let index = self.batches.iter().position(|batch| batch.to == peers).unwrap_or_else(|| {
+            let capacity = capacity(&self.load, peers);
+            self.batches.push(PeerBatch { to: peers.to_vec(), capacity, ..PeerBatch::default() });
+            self.batches.len() - 1
+        });
+        &mut self.batches[index]
+    }
+
+    /// Sends all batches. Returns how many of them took a lap.
+    pub(crate) fn send(&mut self, me: ServerId, slow: &SlowLinks, effects: &mut impl Effects<Message>) -> u64 {
+        let laps = self.batches.iter_mut().map(|batch| batch.send(me, slow, effects)).sum();
+        self.batches.truncate(REUSED_MAX);
+        laps
+    }
+}
+
+/// Beyond this many bytes in flight, sending each peer a copy takes longer than a lap. One peer needs no lap.
+fn capacity(load: &Load, peers: &[ServerId]) -> Option<usize> {
+    let round_trip = peers.iter().filter_map(|peer| load.round_trip(*peer)).min().filter(|_| peers.len() > 1)?;
+    Some((load.send_bytes_per_second? as f64 * round_trip.as_secs_f64()) as usize)
+}
+
+/// Formats a message for humans. The sections of a batch are decoded.
 pub fn format_message(message: &Message) -> String {
-    if !matches!(message.body, Body::Letter) {
+    if !matches!(message.body, Body::Batch | Body::Lap { .. }) {
         return format!("{message:?}");
     }
-    let mut sections = Vec::new();
-    let mut at = 0;
-    while let Some(section) = Section::read(&message.tail, at) {
-        at = section.end();
-        if section.has_flag(FLAG_ITEMS) {
-            let items = format_items(&message.tail[section.writes.clone()]).join(", ");
-            sections.push(format!("{:?} {:?} Ring({items})", section.star, section.epoch));
-            continue;
-        }
-        let writes = decode_heads(&message.tail[section.writes.clone()]);
-        let stamps: Vec<Stamp> = read_stamps(&message.tail[section.stamps.clone()]).collect();
-        let origin = if section.has_flag(FLAG_RELAY) { format!("{}: ", section.ready.0) } else { String::new() };
-        let writes = (!writes.is_empty()).then(|| format!("{origin}Writes({writes:?})"));
-        let stamps = (!stamps.is_empty()).then(|| format!("Stamps({:?}, {stamps:?})", section.first));
-        let kind = if section.has_flag(FLAG_PARTIAL) { "PartialAck" } else { "Ack" };
-        let ack = section.ack().map(|Ack { ready, hurry, .. }| format!("{kind}({ready:?}, {hurry})"));
-        let summary = section.has_flag(FLAG_SUMMARY).then(|| format!("Summary({:?})", section.ready));
-        let items: Vec<String> = [writes, stamps, ack, summary].into_iter().flatten().collect();
-        sections.push(format!("{:?} {:?} {}", section.star, section.epoch, items.join(", ")));
-    }
-    format!("PeerBatch {{ {} }}", sections.join("; "))
-}
-
-/// Returns a peer batch of star 0 that has only these stamps.
-#[cfg(test)]
-pub(crate) fn batch_of_stamps(epoch: Epoch, first: Seq, stamps: &[Stamp]) -> Message {
-    let mut header = header(StarId(0), epoch, 0, 0);
-    header[19..27].copy_from_slice(&first.0.to_le_bytes());
-    header[31..].copy_from_slice(&(stamps.len() as u32).to_le_bytes());
-    let mut tail = BytesMut::from(&header[..]);
-    stamps.iter().for_each(|stamp| put_stamp(&mut tail, stamp));
-    Message { star: StarId(0), epoch, body: Body::Letter, tail: tail.freeze() }
-}
-
-/// Returns the seq that a message, or the first section of a peer batch, acknowledges.
-#[cfg(test)]
-pub(crate) fn acked_seq(message: &Message) -> Option<Seq> {
-    match message.body {
-        Body::Ack { ready, .. } => Some(ready),
-        Body::Letter => Some(Section::read(&message.tail, 0)?.ack()?.ready),
-        _ => None,
-    }
+    let format_section = |(Section { star, epoch, kind }, records)| {
+        let records: Vec<_> = decode_all(records).map(|one| (one.stamp, one.write.map(|(head, _)| head))).collect();
+        format!("{star:?} {epoch:?} {kind:?} {records:?}")
+    };
+    format!("{:?} [{}]", message.body, sections(&message.tail).map(format_section).collect::<Vec<_>>().join("; "))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn replica(star: u16, epoch: u64) -> Replica {
-        let mut replica = Replica::new(StarId(star));
-        replica.view.epoch = Epoch(epoch);
-        replica
-    }
-
-    #[test]
-    fn a_peer_batch_round_trips_the_section_of_each_star() {
-        let stamp = |number: u64, outcome, repeat| {
-            let write = WriteId { origin: ServerId(number as u16), number: number << 40 };
-            Stamp { write, outcome, repeat }
-        };
-        let stamps = [
-            stamp(1, Outcome::Written(Version(1 << 60)), false),
-            stamp(2, Outcome::Conflict(Version(7)), true),
-            stamp(3, Outcome::NotFound, false),
-            stamp(4, Outcome::NoSpace, false),
-            stamp(5, Outcome::Forgotten, true),
-            stamp(6, Outcome::Incomplete, false),
-        ];
-        let mut one = replica(3, 1 << 33);
-        let mut other = replica(1023, 2);
-        for stamp in stamps {
-            one.log.push(stamp);
-            one.outgoing.stamps_due.push(stamp);
-        }
-        other.outgoing.write_batch.extend_from_slice(b"writes");
-        let mut batch = BytesMut::new();
-        one.put_section(&mut batch, None, false);
-        let ack = Ack { ready: Seq(9), hurry: true, is_partial: true };
-        other.put_section(&mut batch, Some(ack), true);
-        assert!(one.outgoing.stamps_due.is_empty() && other.outgoing.write_batch.is_empty(), "nothing is pending");
-
-        let first = Section::read(&batch, 0).expect("a section");
-        assert_eq!((first.star, first.epoch, first.ack(), first.first), (StarId(3), Epoch(1 << 33), None, Seq(1)));
-        let found: Vec<Stamp> = batch[first.stamps.clone()].as_chunks().0.iter().map_while(read_stamp).collect();
-        assert_eq!(found, stamps);
-        let second = Section::read(&batch, first.end()).expect("another section");
-        assert_eq!((second.star, second.epoch, second.ack()), (StarId(1023), Epoch(2), Some(ack)));
-        assert_eq!((&batch[second.writes.clone()], second.end()), (&b"writes"[..], batch.len()));
-        for end in 0..batch.len() {
-            assert_eq!(
-                Section::read(&batch[..end], 0).is_some(),
-                end >= first.end(),
-                "a truncated section is rejected"
-            );
-        }
-    }
-}
+mod tests;

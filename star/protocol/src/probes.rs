@@ -1,6 +1,6 @@
 //! Finds the servers that delay writes, by probes that take the path of a write: the link, the server's thread, and a sync of its journal.
 //!
-//! Acks cannot show who is late. On a ring one slow server delays them all, and with summaries only the origin sees them. A demoted
+//! Acks cannot show who is late. On a lap one slow server delays them all, and only the leader sees them. A demoted
 //! server sends none. So each server probes its peers directly, but only while writes flow or while it reports one of them.
 //!
 //! Probes travel out of band. Behind large values they would measure who sends the most, and not who is sick.
@@ -195,7 +195,7 @@ impl<S: Store> StarNode<S> {
         let now = self.shared.now;
         let Some(cluster) = self.shared.cluster.as_deref().filter(|_| self.config.probes_peers) else { return };
         self.shared.probes.delays.on_tick(now, |one, other| cluster.share_machine(one, other));
-        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.linger.unfinished > 0) {
+        if !self.shared.probes.on_tick(now, self.shared.counters.committed, self.shared.own_writes > 0) {
             return;
         }
         if self.has_under_way(BULK_BYTES_MIN) {

@@ -1,4 +1,4 @@
-//! The first hop: a write and its value go from the origin to every member, along a route.
+//! A write leaves its origin: a small one for the leader, and a large one for every member.
 
 use bytes::Bytes;
 use star_core::{
@@ -14,7 +14,7 @@ use star_core::{
 
 use super::{
     chain::{CHAINS, chain_of, links_of, next_in_chain},
-    config::{Bug, Route},
+    config::Bug,
     context::{Context, Io},
     message::{Body, Message, PassOn, WriteHead, WriteId},
     min_copies,
@@ -115,9 +115,9 @@ impl Replica {
         cx.shared.own_bytes += charged_bytes(value_bytes);
         cx.shared.overload.record_accepted(charged_bytes(value_bytes));
         cx.shared.own_values += u64::from(write.operation != Operation::Delete);
-        cx.shared.linger.begin_write();
+        cx.shared.own_writes += 1;
         let number = cx.shared.last_write;
-        let head = WriteHead {
+        let mut head = WriteHead {
             id: WriteId { origin: cx.me(), number },
             request_id: write.request_id,
             key: write.key,
@@ -127,10 +127,10 @@ impl Replica {
             behind: WriteHead::behind_for(number - self.oldest_own(cx.me(), number)),
             modified,
             uses_reserve: allowance == Allowance::Reserve,
-            pass_on: self.way_of(cx, number, value_bytes as usize),
+            pass_on: PassOn::No,
         };
         if self.installed {
-            self.send_out(cx, &head, &write.value);
+            self.send_out(cx, &mut head, &write.value);
         }
         let id = head.id;
         let epoch = self.view.epoch;
@@ -192,18 +192,14 @@ impl Replica {
         (!cx.lease_valid()).then(|| no_lease(&cx.config.name))
     }
 
-    /// How a new write of this server goes on from whom it is sent to.
-    fn way_of(&self, cx: &mut Context<'_, impl Io>, number: u64, value_bytes: usize) -> PassOn {
-        let takes_chain = self.peers.len() > 1
-            && match cx.config.route {
-                Route::Fanout => false,
-                Route::Chain => true,
-                Route::Auto => value_bytes >= cx.config.chain_from_bytes,
-            };
-        match cx.config.route {
-            _ if !takes_chain => PassOn::No,
-            Route::Auto if cx.shared.slow.any() => self.chain_without_slow_links(cx, number),
-            _ => PassOn::Chain,
+    /// How a large write of this server goes on from whom it is sent to.
+    fn way_of(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead) -> PassOn {
+        if self.peers.len() < 2 || (head.value_bytes as usize) < cx.config.chain_from_bytes {
+            PassOn::No
+        } else if cx.shared.slow.any() {
+            self.chain_without_slow_links(cx, head.id.number)
+        } else {
+            PassOn::Chain
         }
     }
 
@@ -223,29 +219,52 @@ impl Replica {
         }
     }
 
-    /// Sends a write of this server on its way, as its head says.
-    fn send_out(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, value: &Bytes) {
-        if let Some((next, _)) = self.passes_on(cx.me(), head.id, head.pass_on) {
-            self.send_value(cx, &[next], head, value);
-        } else if cx.shared.slow.any() && cx.config.route == Route::Auto {
-            self.send_around(cx, head, value);
-        } else if !self.add_to_write_batch(cx, head, value) {
-            self.send_value(cx, &self.peers, head, value);
+    /// Sends a new write of this server. The leader's small ones leave with their stamps.
+    #[inline]
+    fn send_out(&mut self, cx: &mut Context<'_, impl Io>, head: &mut WriteHead, value: &Bytes) {
+        let leader = self.view.leader;
+        if !cx.config.is_small(head) {
+            head.pass_on = self.way_of(cx, head);
+            match self.passes_on(cx.me(), head.id, head.pass_on) {
+                Some((next, _)) => self.send_value(cx, &[next], head, value),
+                None => self.send_around(cx, &self.peers, head, value),
+            }
+        } else if leader != cx.me() {
+            if cx.shared.slow.any() && cx.shared.slow.is_slow(cx.me(), leader) {
+                self.send_around(cx, &[leader], head, value);
+            } else {
+                self.leader_link.unsent.push(head.id.number);
+            }
         }
     }
 
-    /// Sends a write to each member, to those behind a slow link by another one, which passes it on: one for each.
-    fn send_around(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead, value: &Bytes) {
+    /// Sends an unstamped write of this server again, to those of these members that need it.
+    pub(crate) fn send_own_again(&mut self, cx: &mut Context<'_, impl Io>, to: &[ServerId], id: WriteId) {
+        if !self.buffer.get(&id).is_some_and(|write| cx.config.is_small(&write.head)) {
+            self.send_again(cx, to, id);
+        } else if to.contains(&self.view.leader) {
+            cx.shared.counters.sent_again += 1;
+            self.leader_link.unsent.push(id.number);
+        }
+    }
+
+    /// Sends a write to some members, to those behind a slow link by another one, which passes it on: one for each.
+    fn send_around(&self, cx: &mut Context<'_, impl Io>, to: &[ServerId], head: &WriteHead, value: &Bytes) {
+        if !cx.shared.slow.any() {
+            return self.send_value(cx, to, head, value);
+        }
         let (me, slow) = (cx.me(), &cx.shared.slow);
-        let mut straight = self.peers.clone();
+        let mut straight = to.to_vec();
+        let mut free = self.peers.clone();
         let mut around: Vec<(ServerId, ServerId)> = Vec::new();
-        for member in self.peers.iter().copied().filter(|member| slow.is_slow(me, *member)) {
+        for member in to.iter().copied().filter(|member| slow.is_slow(me, *member)) {
             let helps = |by: &ServerId| !slow.is_slow(me, *by) && !slow.is_slow(*by, member);
-            let helpers: Vec<ServerId> = straight.iter().copied().filter(|by| *by != member && helps(by)).collect();
+            let helpers: Vec<ServerId> = free.iter().copied().filter(|by| *by != member && helps(by)).collect();
             if !helpers.is_empty() {
                 // By turns, so that the links to the member share what the slow one does not carry.
                 let by = helpers[(head.id.number % helpers.len() as u64) as usize];
                 straight.retain(|one| *one != member && *one != by);
+                free.retain(|one| *one != member && *one != by);
                 around.push((by, member));
             }
         }
@@ -284,7 +303,7 @@ impl Replica {
     /// Sends a write that is held here to one server directly, from the store.
     pub(crate) fn send_again(&self, cx: &mut Context<'_, impl Io>, to: &[ServerId], id: WriteId) {
         let Some(write) = self.buffer.get(&id).filter(|write| write.is_complete()) else { return };
-        let value = write.place.map_or_else(Bytes::new, |place| Bytes::copy_from_slice(cx.store.placed(place)));
+        let value = Bytes::copy_from_slice(write.value(cx.store));
         cx.shared.counters.sent_again += 1;
         self.send_value(cx, to, &WriteHead { pass_on: PassOn::No, ..write.head.clone() }, &value);
     }
@@ -306,10 +325,35 @@ impl Replica {
         if arrival == Arrival::Finished {
             return;
         }
-        self.observe_time(cx, head.modified);
         if arrival == Arrival::Buffered {
             return self.receive(cx, id, 0, bytes);
         }
+        let seq = if arrival == Arrival::Stamped { self.missing.get(&id).copied() } else { None };
+        let is_whole = bytes.len() == head.value_bytes as usize;
+        if !self.place_write(cx, head, bytes, seq) {
+            return;
+        }
+        if seq.is_some() {
+            self.missing.remove(&id);
+        }
+        if is_whole {
+            self.on_complete(cx, id);
+        } else {
+            self.receive(cx, id, 0, bytes);
+        }
+    }
+
+    /// Adds another server's write to the buffer, with its value if `bytes` is all of that. Returns false if there is no space. The write
+    /// then stays unknown here, and `retransmit` asks for it again.
+    #[inline]
+    pub(crate) fn place_write(
+        &mut self,
+        cx: &mut Context<'_, impl Io>,
+        head: WriteHead,
+        bytes: &[u8],
+        seq: Option<Seq>,
+    ) -> bool {
+        self.observe_time(cx, head.modified);
         let value_bytes = head.value_bytes as usize;
         let is_whole = bytes.len() == value_bytes;
         let place = match head.operation {
@@ -321,36 +365,39 @@ impl Replica {
                     cx.store.place(&head.key, encoding, value_bytes)
                 };
                 let placed = placed.or_else(|refusal| {
-                    let allowance = if arrival == Arrival::Stamped { Allowance::Reserve } else { head.allowance() };
+                    let allowance = if seq.is_some() { Allowance::Reserve } else { head.allowance() };
                     let whole = if is_whole { bytes } else { &[] };
                     allowance.place_after(refusal, cx.store, (&head.key, encoding, value_bytes), whole)
                 });
-                // Without room the write stays unknown here; `retransmit` asks for it again.
-                let Ok(place) = placed else { return self.no_room_for(cx, &head) };
+                let Ok(place) = placed else {
+                    self.no_room_for(cx, &head, seq.is_some());
+                    return false;
+                };
                 Some(place)
             }
         };
-        let seq = if arrival == Arrival::Stamped { self.missing.remove(&id) } else { None };
-        let epoch = self.view.epoch;
-        let hint = Hint::default();
-        let (is_own, asker, said_at, repeats) = (false, None, cx.now, 0);
-        let received_bytes = if is_whole { head.value_bytes } else { 0 };
-        let write = Buffered { head, place, received_bytes, seq, hint, epoch, is_own, asker, said_at, repeats };
-        self.buffer.insert(write);
-        if is_whole {
-            self.on_complete(cx, id);
-        } else {
-            self.receive(cx, id, 0, bytes);
-        }
+        self.buffer.insert(Buffered {
+            received_bytes: if is_whole { head.value_bytes } else { 0 },
+            head,
+            place,
+            seq,
+            hint: Hint::default(),
+            epoch: self.view.epoch,
+            is_own: false,
+            asker: None,
+            said_at: cx.now,
+            repeats: 0,
+        });
+        true
     }
 
     /// There is no room for another server's write. The leader refuses it; at a member with its stamp, writes without one
     /// make room for it, and then `retransmit` asks for it again.
-    fn no_room_for(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead) {
+    fn no_room_for(&mut self, cx: &mut Context<'_, impl Io>, head: &WriteHead, is_stamped: bool) {
         cx.shared.counters.no_space += 1;
         if self.installed && self.leads(cx.me()) {
             self.refuse_unheld(cx, head);
-        } else if self.missing.contains_key(&head.id) {
+        } else if is_stamped {
             self.record_stall(cx.now);
             let unstamped = self.buffer.ids_where(|write| write.seq.is_none() && !write.is_own);
             unstamped.into_iter().for_each(|id| self.drop_write(cx, id));
@@ -411,7 +458,7 @@ impl Replica {
         if write.is_own {
             cx.shared.own_bytes -= charged_bytes(write.head.value_bytes);
             cx.shared.own_values -= u64::from(write.head.operation != Operation::Delete);
-            cx.shared.linger.finish_write();
+            cx.shared.own_writes -= 1;
         }
         if let Some(asker) = write.asker {
             let text = "this server was removed from the star before the write was acknowledged, so the write may or may not \

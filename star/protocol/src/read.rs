@@ -2,7 +2,8 @@
 //!
 //! Why this is linearizable: a write is answered only after every member has marked its key dirty or has applied it. A
 //! read that starts after that answer therefore meets the write here, as dirty (and waits for it) or as applied. The
-//! lease makes sure that this server is still one of those members.
+//! lease makes sure that this server is still one of those members. A read ignores the writes that this server has not
+//! acked, because no server has committed them.
 
 use std::{collections::BTreeMap, mem};
 
@@ -20,7 +21,7 @@ use star_core::{
 use super::{
     catch_up::Learner,
     cold_keys::{IndexBug, fetch_key},
-    config::{Bug, DirtyReads},
+    config::{Bug, NodeConfig},
     context::{Context, Io},
     message::Body,
     objects::{Assembly, Expiration, ObjectBug},
@@ -111,9 +112,9 @@ impl Replica {
         } else if self.seems_due(cx, &read.key) {
             return self.ask_leader(cx, read);
         }
-        if cx.store.look_up(&read.key).1 && !cx.config.has_bug(Bug::DirtyReadAtOnce) {
+        if let Some(seq) = self.awaited_by_read(cx, &read.key).filter(|_| !cx.config.has_bug(Bug::DirtyReadAtOnce)) {
             cx.shared.counters.reads_dirty += 1;
-            return self.read_dirty(cx, read);
+            return self.wait_for_commit(cx, seq, read);
         }
         let waiting = self.reads.disk.reads.len();
         self.respond(cx, read);
@@ -130,12 +131,32 @@ impl Replica {
         None
     }
 
-    fn read_dirty(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
-        if cx.config.dirty_reads == DirtyReads::Leader && !self.leads(cx.me()) {
-            return self.ask_leader(cx, read);
+    /// Returns the last seq that a client may have observed anywhere. Each commit needs this server's ack, and the leader's commit is its
+    /// ack. The base covers the acks of earlier epochs.
+    pub(crate) fn promised(&self, config: &NodeConfig) -> Seq {
+        if !self.installed {
+            self.ready
+        } else if !self.leads(config.me) {
+            self.ackable_seq(config).max(self.base)
+        } else if config.has_bug(Bug::PromiseForgottenAtTakeover) {
+            self.committed
+        } else {
+            self.committed.max(self.base)
         }
-        self.request_urgent_acks(cx.now, &cx.shared.ring);
-        self.wait(self.last_change(&read.key), Waiter::Read(read));
+    }
+
+    /// Returns the uncommitted seq that a read of this key must wait for, if there is one.
+    fn awaited_by_read(&self, cx: &Context<'_, impl Io>, key: &Key) -> Option<Seq> {
+        let last = self.dirty.get(key)?.last;
+        // An expired object must not be returned, although the write that replaces it is uncommitted.
+        let may_expire = cx.store.catalog(self.star).has_deadlines()
+            && cx.store.header_of(key).and_then(|header| header.trailer?.expires_ms()).is_some();
+        (may_expire || self.promised(cx.config) > self.committed).then_some(last)
+    }
+
+    fn wait_for_commit(&mut self, cx: &Context<'_, impl Io>, seq: Seq, read: Read) {
+        self.leader_link.ask_for_commits(cx.now);
+        self.wait(seq, Waiter::Read(read));
     }
 
     fn ask_leader(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
@@ -261,7 +282,7 @@ impl Replica {
     fn wait_for_disk(&mut self, cx: &mut Context<'_, impl Io>, read: Read) {
         if cx.store.value_fault(&read.key).is_some() && self.dirty.contains_key(&read.key) {
             // The unreadable value is about to be replaced.
-            self.read_dirty(cx, read);
+            self.wait_for_commit(cx, self.last_change(&read.key), read);
         } else if let Some(refusal) = self.refuse_unreadable(cx, &read.key) {
             cx.answer(read.asker, &refusal, &[]);
         } else {
@@ -320,7 +341,6 @@ impl Replica {
         if seq <= self.committed {
             self.send(cx, from, Body::ReadAnswer { read, seq });
         } else {
-            self.request_urgent_acks(cx.now, &cx.shared.ring);
             self.wait(seq, Waiter::Remote { from, read });
         }
     }

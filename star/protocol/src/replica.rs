@@ -14,12 +14,13 @@ use star_core::{
         dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave, log::Log, requests::Asker,
         retransmit::RetransmitTimer,
     },
-    store::{Hint, Place},
+    store::{Hint, Place, Store},
     time::Time,
 };
 
-pub(crate) use self::parts::{Copying, Durability, Outgoing, WaitingReads};
+pub(crate) use self::parts::{Copying, Durability, WaitingReads};
 use super::{
+    acks::{Followers, LeaderLink},
     catch_up::{Reply, Request},
     cold_keys::KeyWaits,
     config::Bug,
@@ -29,7 +30,7 @@ use super::{
     min_copies::CopyShortage,
     moved::DropProgress,
     objects::{Collector, GuardChanges, WriteClock},
-    peer_batch::Section,
+    peer_batch::sections,
     read::Read,
     retransmit::Obstacle,
     sessions::Sessions,
@@ -43,8 +44,6 @@ pub struct Replica {
     pub(crate) star: StarId,
     /// The view that this server acts on. Its epoch only grows.
     pub(crate) view: View,
-    /// Whether the leader keeps a journal: then it acks like everybody, once it has synced. Else its stamps are its acks.
-    pub(crate) leader_acks: bool,
     /// The other members, if this server is one: who is sent what this server says to all.
     pub(crate) peers: Vec<ServerId>,
     /// Whether this server has taken over the order of this view: nothing is stamped, acked or counted before.
@@ -60,8 +59,8 @@ pub struct Replica {
     /// Every member has every write up to here; they are applied here. Never falls.
     pub(crate) committed: Seq,
     pub(crate) watermarks: Watermarks,
-    /// What each member of the view, this server too, has acked in this epoch.
-    pub(crate) acked: Vec<(ServerId, Seq)>,
+    pub(crate) followers: Followers,
+    pub(crate) leader_link: LeaderLink,
     /// At the leader of a view that is not installed: `(ready, committed)` of each member that has reported.
     pub(crate) reports: BTreeMap<ServerId, (Seq, Seq)>,
 
@@ -92,7 +91,6 @@ pub struct Replica {
     pub(crate) base: Seq,
     pub(crate) moved: DropProgress,
     pub(crate) reads: WaitingReads,
-    pub(crate) outgoing: Outgoing,
     pub(crate) copy: Copying,
     pub(crate) disk: Durability,
     pub(crate) leaving: GracefulLeave,
@@ -126,6 +124,12 @@ pub(crate) struct Buffered {
 impl Buffered {
     pub(crate) fn is_complete(&self) -> bool {
         self.received_bytes == self.head.value_bytes
+    }
+
+    /// Returns its value, which is empty for a delete.
+    #[inline]
+    pub(crate) fn value<'a>(&self, store: &'a impl Store) -> &'a [u8] {
+        self.place.map_or(&[], |place| store.placed(place))
     }
 }
 
@@ -183,6 +187,7 @@ impl Replica {
             | Body::SnapshotPiece { .. }
             | Body::SnapshotReceived { .. }
             | Body::Probe { .. }
+            | Body::Batch
             | Body::ProbeReply(_) => return self.dispatch(cx, from, message),
             Body::AskCopy | Body::Copy(_) => {
                 if message.epoch == self.view.epoch {
@@ -196,7 +201,7 @@ impl Replica {
             return self.early.push(from, message);
         }
         let counted_anyway = match message.body {
-            Body::Ack { .. } => cx.config.has_bug(Bug::EpochMissingFromAcks),
+            Body::Hello { .. } => cx.config.has_bug(Bug::EpochMissingFromAcks),
             Body::Install { .. } => cx.config.has_bug(Bug::StaleInstallAccepted),
             _ => false,
         };
@@ -209,7 +214,6 @@ impl Replica {
         match message.body {
             Body::Write(head) => self.on_write(cx, head, &message.tail),
             Body::Piece { write, offset, pass_on } => self.on_piece(cx, (write, offset), pass_on, &message.tail),
-            Body::Ack { ready, hurry } => self.on_ack(cx, from, ready, hurry),
             Body::Fetch { writes } => writes.into_iter().for_each(|write| self.send_again(cx, &[from], write)),
             Body::Read { read, key } => self.on_read(cx, from, read, &key),
             Body::ReadAnswer { read, seq } => self.on_read_answer(cx, read, seq),
@@ -234,7 +238,9 @@ impl Replica {
             Body::Space { write, is_allocated } => self.on_space(cx, from, write, is_allocated),
             Body::MemoryLow => self.on_memory_low(cx.now),
             Body::DiskFull { write } => self.on_disk_full(write),
-            Body::Hello { installed, ready } => self.on_hello(cx, from, installed, ready),
+            Body::Hello { acked } => self.on_hello(cx, from, acked),
+            Body::Poll { sent } => self.on_poll(cx, sent),
+            Body::Resend { after } => self.on_resend(cx, from, after),
             Body::Sounding { origin, number } => self.on_sounding(cx, from, origin, number),
             Body::SlowLinks { from: senders } => cx.shared.slow.on_told(cx.now, from, &senders),
             Body::AskFragments { after } => self.on_ask_salvaged(cx, from, after),
@@ -256,10 +262,9 @@ impl Replica {
                 self.send(cx, from, Body::Copy(state));
             }
             Body::Copy(state) => self.moved.record_reply(cx.now, from, state),
-            Body::Letter => {
-                if let Some(section) = Section::read(&message.tail, 0) {
-                    self.on_section(cx, from, &section, &message.tail);
-                }
+            // The node divides batches. This one has waited for its epoch.
+            Body::Batch | Body::Lap { .. } => {
+                sections(&message.tail).for_each(|(section, records)| self.on_section(cx, from, section, records));
             }
         }
     }
@@ -276,11 +281,7 @@ impl Replica {
     pub(crate) fn end_turn(&mut self, cx: &mut Context<'_, impl Io>) {
         self.collect_released(cx);
         self.reserve_memory(cx);
-        self.add_to_ring_batch(cx);
-        self.add_to_relay_batch(cx);
-        self.add_to_peer_batch(cx);
-        self.add_summary_to_peer_batch(cx);
-        self.outgoing.ack_awaited_by.clear();
+        self.add_to_batches(cx);
         // Nothing of this turn has left yet.
         self.record_progress(cx);
     }

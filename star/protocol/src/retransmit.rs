@@ -10,6 +10,7 @@ use star_core::{
 use super::{
     config::{Bug, NodeConfig},
     context::{Context, Io},
+    journal::JournalBug,
     message::{Body, WriteId},
     replica::Replica,
 };
@@ -51,15 +52,17 @@ pub(crate) struct Obstacle {
     committed: Seq,
     /// The write that `ready` waits for, and how much of it has come.
     lacks: Option<(Seq, u32)>,
+    /// At a follower: records that still arrive may be ahead of a commit on its link.
+    ready: Option<Seq>,
 }
 
 impl Replica {
-    fn obstacle(&self) -> Obstacle {
+    fn obstacle(&self, me: ServerId) -> Obstacle {
         let lacks = self.log.get(self.ready.next()).map(|stamp| {
             let received_bytes = self.buffer.get(&stamp.write).map_or(0, |write| write.received_bytes);
             (self.ready, received_bytes)
         });
-        Obstacle { committed: self.committed, lacks }
+        Obstacle { committed: self.committed, lacks, ready: (!self.leads(me)).then_some(self.ready) }
     }
 
     /// Says again what may have been lost, if nothing has moved for long enough.
@@ -68,7 +71,7 @@ impl Replica {
             return;
         }
         self.retransmit_own(cx);
-        let obstacle = self.obstacle();
+        let obstacle = self.obstacle(cx.me());
         let is_idle = self.is_idle() && !self.awaits_holders(cx.config, cx.shared.cluster.as_deref());
         if !self.progress.is_stuck(cx.now, cx.config.repair_after, is_idle, obstacle) {
             return;
@@ -77,12 +80,13 @@ impl Replica {
         if !self.installed {
             return self.report(cx);
         }
-        for peer in self.peers.clone() {
-            self.greet(cx, peer);
-        }
-        self.fetch_missing(cx);
         if self.leads(cx.me()) {
+            let behind = self.followers.acks().filter(|(_, acked)| *acked < self.ready);
+            behind.for_each(|(follower, _)| self.poll(cx, follower));
             self.stamp_waiting(cx);
+        } else {
+            self.greet_leader(cx);
+            self.fetch_missing(cx);
         }
         self.ask_under_way(cx);
         self.advance(cx);
@@ -104,7 +108,7 @@ impl Replica {
             if cx.now.since(write.said_at) >= timeout {
                 write.said_at = cx.now;
                 write.repeats += 1;
-                self.send_again(cx, &[leader], id);
+                self.send_own_again(cx, &[leader], id);
             }
         }
     }
@@ -120,46 +124,57 @@ impl Replica {
             }
             return;
         }
-        self.greet(cx, peer);
+        if self.leads(cx.me()) {
+            self.poll(cx, peer);
+        } else if peer == self.view.leader {
+            self.greet_leader(cx);
+        }
         self.send_own(cx, &[peer]);
     }
 
-    /// Tells a server where this one stands, so that it says what is missing.
-    fn greet(&self, cx: &mut Context<'_, impl Io>, peer: ServerId) {
-        self.send(cx, peer, Body::Hello { installed: self.installed, ready: self.seq_for_hello(cx.config) });
-        // The leader adds the stamps that the server may lack. INSTALL also does for one that has installed.
-        if self.leads(cx.me()) && self.acked.iter().any(|(member, acked)| *member == peer && *acked < self.ready) {
-            self.send_install(cx, peer);
-        }
+    fn greet_leader(&self, cx: &mut Context<'_, impl Io>) {
+        let acked =
+            if cx.config.has_bug(JournalBug::GreetingBeforeSync) { self.ready } else { self.ackable_seq(cx.config) };
+        self.send(cx, self.view.leader, Body::Hello { acked });
     }
 
-    pub(crate) fn on_hello(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, installed: bool, ready: Seq) {
-        if installed {
-            self.count_ack(from, ready);
+    pub(crate) fn on_hello(&mut self, cx: &mut Context<'_, impl Io>, from: ServerId, acked: Seq) {
+        if self.installed && self.leads(cx.me()) {
+            self.followers.record_ack(from, acked, None);
             self.advance(cx);
+            self.poll(cx, from);
         }
-        if !self.installed {
-            return;
-        }
-        if self.leads(cx.me()) && (!installed || ready < self.ready) {
-            self.send_install(cx, from);
-        }
-        self.send(cx, from, Body::Ack { ready: self.seq_for_hello(cx.config), hurry: self.wants_urgent_acks(cx.now) });
     }
 
-    /// Asks the leader for the values of stamps that wait for them.
-    pub(crate) fn fetch_missing(&self, cx: &mut Context<'_, impl Io>) {
-        if self.leads(cx.me()) {
-            return;
+    /// At the leader: tells a follower where the order ends. The message follows the records on its link, so only lost ones are sent again.
+    pub(crate) fn poll(&self, cx: &mut Context<'_, impl Io>, to: ServerId) {
+        self.repeat_commit(cx, to);
+        self.send(cx, to, Body::Poll { sent: self.followers.sent() });
+    }
+
+    pub(crate) fn on_poll(&mut self, cx: &mut Context<'_, impl Io>, sent: Seq) {
+        // A member that has not installed the view repeats its report by itself.
+        self.leader_link.is_ack_due = true;
+        let after = self.log.last();
+        if self.installed && after < sent && self.leader_link.try_request(cx.now, after, cx.config.repair_after) {
+            self.send(cx, self.view.leader, Body::Resend { after });
         }
-        let writes: Vec<WriteId> = self
-            .log
-            .iter_after(self.ready)
-            .filter(|(_, stamp)| !self.is_held(stamp))
-            .map(|(_, stamp)| stamp.write)
-            .take(WRITES_AT_A_TIME)
-            .collect();
-        if !writes.is_empty() {
+    }
+
+    pub(crate) fn on_resend(&self, cx: &mut Context<'_, impl Io>, from: ServerId, after: Seq) {
+        if self.installed && self.leads(cx.me()) {
+            cx.shared.counters.sent_again += self.followers.sent().0.saturating_sub(after.0);
+            self.add_order(cx, &[from], after);
+        }
+    }
+
+    /// Asks the leader for the values of stamps that wait for them. If there are many, the next request follows when these have come.
+    pub(crate) fn fetch_missing(&mut self, cx: &mut Context<'_, impl Io>) {
+        let missing = self.log.iter_after(self.ready).filter(|(_, stamp)| !self.is_held(stamp));
+        let (seqs, writes): (Vec<Seq>, Vec<WriteId>) =
+            missing.map(|(seq, stamp)| (seq, stamp.write)).take(WRITES_AT_A_TIME).unzip();
+        if !writes.is_empty() && !self.leads(cx.me()) {
+            self.leader_link.fetched_up_to = seqs.get(WRITES_AT_A_TIME - 1).copied();
             cx.shared.counters.fetches += 1;
             self.send(cx, self.view.leader, Body::Fetch { writes });
         }

@@ -9,7 +9,6 @@
 use star_core::{ids::ServerId, protocol::Effects, store::Store};
 
 use super::{
-    config::Route,
     context::{Context, Io},
     message::{Body, Message},
     node::StarNode,
@@ -23,7 +22,7 @@ impl<S: Store> StarNode<S> {
         if let Some(senders) = self.shared.slow.on_tick(now, self.config.me) {
             self.tell_slow_links(effects, &senders);
         }
-        if self.config.route == Route::Auto && now.since(self.shared.slow.sounded_at) >= watch.every {
+        if now.since(self.shared.slow.sounded_at) >= watch.every {
             self.shared.slow.sounded_at = now;
             if self.has_under_way(watch.from_bytes) {
                 self.sound_links(effects);

@@ -152,7 +152,6 @@ impl<S: Store> StarNode<S> {
     pub fn is_idle(&self) -> bool {
         self.shared.awaiting_clocks.is_empty()
             && self.replicas.iter().all(super::replica::Replica::is_idle)
-            && self.shared.summaries.is_empty()
             && self.shared.lists.is_empty()
             && self.shared.gathers.is_empty()
     }

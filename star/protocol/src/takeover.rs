@@ -15,12 +15,13 @@ use star_core::{
 };
 
 use super::{
+    acks::{Followers, LeaderLink},
     cold_keys::IndexBug,
     config::Bug,
     context::{Context, Io},
     journal::{Attachment, JournalBug},
     message::{Body, Stamp, WriteId},
-    replica::{Buffered, Durability, Outgoing, Replica, Waiter},
+    replica::{Buffered, Durability, Replica, Waiter},
     sessions::Sessions,
 };
 
@@ -86,8 +87,6 @@ impl Replica {
         if self.disk.has_old_tail && cx.config.has_bug(JournalBug::TailForgotten) {
             self.forget_old_tail(cx);
         }
-        let leader = cx.shared.cluster.as_ref().and_then(|cluster| cluster.server(view.leader));
-        self.leader_acks = leader.is_some_and(|leader| leader.journals);
         self.journal_epoch(cx);
         if is_to_resume || has_new_floor {
             self.journal_resumed(cx);
@@ -95,16 +94,10 @@ impl Replica {
         self.installed = false;
         self.review_copies(cx);
         self.recount_promised(cx);
-        self.outgoing.write_batch.clear();
-        self.outgoing.stamps_due.clear();
-        self.outgoing.ack_due = false;
-        self.outgoing.ack_awaited_by.clear();
-        self.outgoing.urgent_ack_peers.clear();
         self.reports.clear();
-        self.acked = view.members.iter().map(|member| (*member, Seq(0))).collect();
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
-        self.reset_ring(cx);
-        self.reset_summary();
+        self.followers = Followers::new(if view.leader == me { &self.peers } else { &[] });
+        self.leader_link = LeaderLink::default();
         self.restart_catch_up(cx);
         self.update_resumability(me);
         self.restart_drop(cx);
@@ -166,7 +159,7 @@ impl Replica {
         }
         if self.installed {
             self.send_install(cx, from);
-            return;
+            return self.poll(cx, from);
         }
         if self.is_behind(cx, committed) {
             return self.fail_as_behind(cx);
@@ -203,10 +196,8 @@ impl Replica {
     }
 
     /// At the leader: brings a member to its order.
-    pub(crate) fn send_install(&self, cx: &mut Context<'_, impl Io>, to: ServerId) {
-        // Stamps of this very turn go out at its end, after this.
-        let last = Seq(self.log.last().0 - self.outgoing.stamps_due.len() as u64);
-        let stamps = self.stamps_after(self.committed, last);
+    fn send_install(&self, cx: &mut Context<'_, impl Io>, to: ServerId) {
+        let stamps = self.stamps_after(self.committed, self.base);
         self.send(cx, to, Body::Install { from: self.committed, stamps });
     }
 
@@ -220,9 +211,7 @@ impl Replica {
             return;
         }
         if self.installed {
-            // It came twice; only what is new in it counts.
-            let first = from.next();
-            return self.on_stamps(cx, leader, first, stamps);
+            return;
         }
         if std::mem::take(&mut self.disk.has_old_tail) {
             self.forget_old_tail(cx);
@@ -234,9 +223,7 @@ impl Replica {
             return self.fall_behind(cx, from);
         }
         self.replace_order(cx, from, stamps);
-        if !self.leader_acks || cx.config.has_bug(JournalBug::InstallIsAck) {
-            self.count_ack(leader, self.base);
-        }
+        self.append_kept_records(cx);
         self.after_install(cx);
     }
 
@@ -256,11 +243,12 @@ impl Replica {
             stamps.iter().for_each(|stamp| self.add_stamp(*stamp));
         }
         self.installed = true;
+        self.followers.advance_sent(self.log.last());
         cx.shared.counters.takeovers += 1;
         self.record_install(cx);
         self.recount_promised(cx);
         self.drop_stale(cx);
-        self.schedule_ack_to_all(cx);
+        self.schedule_ack(cx);
         self.advance_ready(cx);
         self.journal_taken_over(cx);
         // Only now, so that no reader sees a key clean that is dirty again a moment later.
@@ -332,8 +320,7 @@ impl Replica {
 
     /// What is to be said and done once the order is known.
     fn after_install(&mut self, cx: &mut Context<'_, impl Io>) {
-        self.outgoing.ack_due = true;
-        self.outgoing.ack_awaited_by.clone_from(&self.peers);
+        self.leader_link.is_ack_due = true;
         self.progress.touch(cx.now);
         self.advance(cx);
         let peers = self.peers.clone();
@@ -342,13 +329,13 @@ impl Replica {
         self.read_again(cx);
     }
 
-    /// Sends this server's own writes that the leader has not stamped.
+    /// Sends this server's own writes that the leader has not stamped. Only the leader gets the small ones.
     pub(crate) fn send_own(&mut self, cx: &mut Context<'_, impl Io>, to: &[ServerId]) {
         if cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
         }
         for id in self.buffer.ids_where(|write| write.is_own && write.seq.is_none()) {
-            self.send_again(cx, to, id);
+            self.send_own_again(cx, to, id);
         }
     }
 
@@ -384,11 +371,9 @@ impl Replica {
         let (view, early, is_touched) = (self.view.clone(), std::mem::take(&mut self.early), self.is_touched);
         let (tally, attachment, log_repair) = (self.disk.tally, self.disk.attachment, self.disk.log_repair.take());
         let watermarks = self.watermarks;
-        let ring = std::mem::take(&mut self.outgoing.ring);
         let disk = Durability { tally, attachment, log_repair, ..Durability::default() };
-        let outgoing = Outgoing { ring, ..Outgoing::default() };
         let learner = std::mem::take(&mut self.copy.learner);
-        *self = Self { view, watermarks, early, outgoing, disk, is_touched, ..Self::new(self.star) };
+        *self = Self { view, watermarks, early, disk, is_touched, ..Self::new(self.star) };
         if !cx.config.has_bug(IndexBug::RequestNumbersReused) {
             self.copy.learner = learner.for_new_copy();
         }

@@ -8,7 +8,7 @@ use star_core::{
     ids::{Epoch, Incarnation, RequestId, ServerId},
     key::Key,
     message::{Condition, Request, RequestBody, ResponseBody},
-    protocol::{Effect, Input, Protocol, TICK_MS, Token},
+    protocol::{Effects, Input, Protocol, TICK_MS, Token},
     store::{Encoding, MemoryStore},
     time::Time,
     view::ServerRecord,
@@ -22,6 +22,8 @@ pub(crate) struct Cluster {
     pub(crate) now: Time,
     /// Senders, receivers and messages, in the order of sending.
     pub(crate) in_flight: VecDeque<(u16, u16, Message)>,
+    /// The messages that wait for the next one on their link.
+    deferred: Vec<(u16, u16, Message)>,
     /// The links of all delivered messages.
     pub(crate) delivered: Vec<(u16, u16)>,
     pub(crate) written: usize,
@@ -29,8 +31,34 @@ pub(crate) struct Cluster {
     pub(crate) values_read: usize,
 }
 
+/// Takes the effects of one server.
+struct Sender<'a> {
+    id: u16,
+    cluster: &'a mut Cluster,
+}
+
+impl Effects<Message> for Sender<'_> {
+    fn send(&mut self, to: ServerId, message: &Message) {
+        let Cluster { in_flight, deferred, .. } = self.cluster;
+        in_flight.extend(deferred.extract_if(.., |(from, peer, _)| (*from, *peer) == (self.id, to.0)));
+        in_flight.push_back((self.id, to.0, message.clone()));
+    }
+
+    fn broadcast_later(&mut self, to: &[ServerId], message: &Message) {
+        self.cluster.deferred.extend(to.iter().map(|to| (self.id, to.0, message.clone())));
+    }
+
+    fn reply(&mut self, _token: Token, body: &ResponseBody, _value: &[u8]) {
+        match body {
+            ResponseBody::Written { .. } => self.cluster.written += 1,
+            ResponseBody::Value { .. } => self.cluster.values_read += 1,
+            _ => panic!("{body:?}"),
+        }
+    }
+}
+
 impl Cluster {
-    /// Starts the servers. Server 0 leads and coordinates.
+    /// Starts the servers. Server 0 leads.
     pub(crate) fn new(servers: u16, configure: impl Fn(&mut NodeConfig)) -> Self {
         let node = |id: u16| {
             let mut config = NodeConfig::new(ServerId(id), id.to_string(), Incarnation(1), 1);
@@ -43,6 +71,7 @@ impl Cluster {
 
             now: Time::ZERO,
             in_flight: VecDeque::new(),
+            deferred: Vec::new(),
             delivered: Vec::new(),
             written: 0,
             values_read: 0,
@@ -52,6 +81,7 @@ impl Cluster {
             cluster.turn(id, vec![cluster.view(1), lease]);
         }
         cluster.deliver_all();
+        cluster.send_deferred();
         cluster.delivered.clear();
         cluster
     }
@@ -72,18 +102,19 @@ impl Cluster {
     }
 
     pub(crate) fn turn(&mut self, id: u16, inputs: Vec<Input<Message, Control>>) {
-        let node = &mut self.nodes[usize::from(id)];
-        let mut effects = Vec::new();
-        inputs.into_iter().for_each(|input| node.step(self.now, input, &mut effects));
-        node.end_turn(self.now, &mut effects);
-        for effect in effects {
-            match effect {
-                Effect::Send { to, message } => self.in_flight.push_back((id, to.0, message)),
-                Effect::Reply { body: ResponseBody::Written { .. }, .. } => self.written += 1,
-                Effect::Reply { body: ResponseBody::Value { .. }, .. } => self.values_read += 1,
-                Effect::Reply { body, .. } => panic!("{body:?}"),
-            }
-        }
+        let now = self.now;
+        let mut nodes = std::mem::take(&mut self.nodes);
+        let node = &mut nodes[usize::from(id)];
+        let mut effects = Sender { id, cluster: self };
+        inputs.into_iter().for_each(|input| node.step(now, input, &mut effects));
+        node.end_turn(now, &mut effects);
+        self.nodes = nodes;
+    }
+
+    /// Delivers the deferred messages, as their timers would.
+    pub(crate) fn send_deferred(&mut self) {
+        self.in_flight.extend(self.deferred.drain(..));
+        self.deliver_all();
     }
 
     pub(crate) fn write_bytes(&mut self, origin: u16, count: u64, value_bytes: usize) {
@@ -111,7 +142,7 @@ impl Cluster {
     pub(crate) fn tick(&mut self) {
         self.now = self.now + Duration::from_millis(TICK_MS);
         (0..self.nodes.len() as u16).for_each(|id| self.turn(id, vec![Input::Tick]));
-        self.deliver_all();
+        self.send_deferred();
     }
 
     /// Delivers the oldest or the newest message, if there is one.

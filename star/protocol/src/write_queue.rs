@@ -131,11 +131,7 @@ impl<S: Store> StarNode<S> {
     #[inline]
     pub(crate) fn start_queued_writes<E: Effects<Message>>(&mut self, effects: &mut E) -> bool {
         let length = self.shared.write_queue.writes.len();
-        if length > 0 {
-            while self.start_first_queued(effects).is_some() {}
-            // They belong to the turn that is ending.
-            self.shared.linger.end_turn();
-        }
+        while length > 0 && self.start_first_queued(effects).is_some() {}
         self.shared.write_queue.writes.len() < length
     }
 

@@ -143,10 +143,8 @@ impl ServerOptions {
                 key_bytes_max: limits.key_bytes_max as usize,
                 value_bytes_max: limits.value_bytes_max as usize,
                 buffer_bytes_max: limits.buffer_bytes(),
-                route: replication.route,
                 chain_from_bytes: replication.chain_from_bytes as usize,
                 piece_bytes: replication.piece_bytes as usize,
-                dirty_reads: replication.dirty_reads,
                 sessions_max: replication.sessions_max,
                 recent_bytes_max: limits.budget().share(star_core::memory::Consumer::Keys) as usize
                     / usize::from(stars.max(1)),

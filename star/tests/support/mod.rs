@@ -37,45 +37,24 @@ fn node_with(config: NodeConfig, capacity_bytes: u64) -> Node {
     StarNode::new(config, MemoryStore::new(stars, capacity_bytes))
 }
 
-/// Splits a peer batch into batches that have only the writes, the stamps or the ack of one star, so that a test can lose each alone.
-fn split_batch(message: Message) -> Vec<Message> {
-    // The layout is that of `peer_batch.rs`.
-    const HEADER_BYTES: usize = 35;
-    const STAMP_BYTES: usize = 20;
-    const ACK: u8 = 1;
-    if message.body != Body::Letter {
-        return vec![message];
-    }
-    let mut rest = message.tail.clone();
-    let mut sections = Vec::new();
-    while !rest.is_empty() {
-        let header = rest.split_to(HEADER_BYTES);
-        let number_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes")) as usize;
-        let writes = rest.split_to(number_at(27));
-        let stamps = rest.split_to(number_at(31) * STAMP_BYTES);
-        let section = |flags: u8, writes: &[u8], stamps: &[u8]| {
-            let [write_bytes, count] = [writes.len(), stamps.len() / STAMP_BYTES].map(|one| (one as u32).to_le_bytes());
-            [&header[..10], &[flags], &header[11..27], &write_bytes, &count, writes, stamps].concat()
-        };
-        let flags = header[10];
-        sections.extend((!writes.is_empty()).then(|| section(flags & !ACK, &writes, &[])));
-        sections.extend((!stamps.is_empty()).then(|| section(0, &[], &stamps)));
-        sections.extend((flags & ACK != 0 || writes.is_empty() && stamps.is_empty()).then(|| section(flags, &[], &[])));
-    }
-    sections.into_iter().map(|section| Message { tail: section.into(), ..message.clone() }).collect()
+fn is_batch_of(message: &Message, kind: &str) -> bool {
+    message.body == Body::Batch && format_message(message).contains(kind)
 }
 
-fn is_batch_of(message: &Message, item: &str) -> bool {
-    message.body == Body::Letter && format_message(message).contains(item)
-}
-
-/// Whether a message is an ack, or a summary of acks.
 pub(crate) fn is_ack(message: &Message) -> bool {
-    matches!(message.body, Body::Ack { .. }) || is_batch_of(message, "Ack(") || is_batch_of(message, "Summary(")
+    matches!(message.body, Body::Hello { .. }) || is_batch_of(message, "Ack {")
+}
+
+pub(crate) fn is_commit(message: &Message) -> bool {
+    is_batch_of(message, "Commit(")
+}
+
+pub(crate) fn is_forwarded(message: &Message) -> bool {
+    is_batch_of(message, "Forward ")
 }
 
 pub(crate) fn has_stamps(message: &Message) -> bool {
-    is_batch_of(message, "Stamps(")
+    is_batch_of(message, "Order {")
 }
 
 /// Whether a message from one server to another is lost.
@@ -123,8 +102,9 @@ impl Net {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {
-                    let arriving = split_batch(message).into_iter().filter(|message| !(self.loses)(id, to.0, message));
-                    self.wire.extend(arriving.map(|message| (id, to.0, message)));
+                    if !(self.loses)(id, to.0, &message) {
+                        self.wire.push_back((id, to.0, message));
+                    }
                 }
                 Effect::Reply { token, body, value } => self.answers.push((token.request, body, value)),
             }

@@ -67,7 +67,7 @@ fn grouped(number: f64) -> String {
 }
 
 fn star(settings: &StarSettings, net: Net, load: Load, seconds: f64) -> Outcome {
-    all_done(run::<StarNode<MemoryStore>>(settings, net, load, seconds))
+    all_done(run::<StarNode<MemoryStore>>(settings, Net { has_one_leader: true, ..net }, load, seconds))
 }
 
 /// Returns the settings of servers that never look for slow links.

@@ -39,8 +39,10 @@ const SECOND: u64 = 1_000_000_000;
 pub struct Net {
     /// How many servers; all are members of every star.
     pub servers: u16,
-    /// How many stars, or chains; leaders are spread evenly.
+    /// How many stars, or chains.
     pub stars: u16,
+    /// Whether the first server leads them all. Otherwise the leaders are spread evenly.
+    pub has_one_leader: bool,
     /// What each link carries in one direction, in bytes a second.
     pub bytes_per_second: u64,
     /// How long each message is under way beside that, in nanoseconds; also between clients and servers.
@@ -56,7 +58,16 @@ pub struct Net {
 impl Default for Net {
     /// Three servers, links of a gigabit, and nothing else that limits.
     fn default() -> Self {
-        Self { servers: 3, stars: 8, bytes_per_second: SECOND / 8, latency: 50_000, cost: 0, slow: None, warm_up: 0 }
+        Self {
+            servers: 3,
+            stars: 8,
+            has_one_leader: false,
+            bytes_per_second: SECOND / 8,
+            latency: 50_000,
+            cost: 0,
+            slow: None,
+            warm_up: 0,
+        }
     }
 }
 
@@ -198,7 +209,7 @@ impl<S: Subject> World<S> {
             counted: None,
             value: Bytes::from(vec![b'v'; load.value_bytes]),
         };
-        let state = Arc::new(whole(servers, stars, name));
+        let state = Arc::new(whole(net, name));
         for id in (0..servers).map(ServerId) {
             world.plan(0, Event::Arrive(id, Input::Control(S::cluster(Arc::clone(&state)))));
             world.plan(0, Event::Arrive(id, Input::Control(S::lease(Time(u64::MAX)))));
@@ -285,7 +296,9 @@ impl<S: Subject> World<S> {
             RequestBody::Get { key }.into()
         };
         let token = Token { connection: at, request: client.number };
-        let server = ServerId((at % u64::from(self.net.servers)) as u16);
+        // Like real clients, these send each large value to the next server.
+        let turn = if client.is_write && self.load.value_bytes > 4 << 10 { client.number } else { 0 };
+        let server = ServerId(((at + turn) % u64::from(self.net.servers)) as u16);
         // Writers, where only some write, are clients of the first server.
         let server = if self.load.writers.is_some() && client.is_write { ServerId(0) } else { server };
         self.plan(self.now + self.net.latency, Event::Arrive(server, Input::Request { token, request }));
@@ -318,7 +331,7 @@ impl PopBefore for BinaryHeap<Reverse<(u64, u64)>> {
 }
 
 /// All servers are serving members of every star.
-fn whole(servers: u16, stars: u16, name: impl Fn(u16) -> String) -> ClusterState {
+fn whole(Net { servers, stars, has_one_leader, .. }: Net, name: impl Fn(u16) -> String) -> ClusterState {
     let record =
         |id| ServerRecord { id: ServerId(id), name: name(id), incarnation: Incarnation(1), ..ServerRecord::default() };
     let view = |star| View {
@@ -326,7 +339,7 @@ fn whole(servers: u16, stars: u16, name: impl Fn(u16) -> String) -> ClusterState
         epoch: Epoch(1),
         founded: Epoch(1),
         members: (0..servers).map(ServerId).collect(),
-        leader: ServerId(star % servers),
+        leader: ServerId(if has_one_leader { 0 } else { star % servers }),
         ..View::default()
     };
     let empty = ClusterState::new("rates-1", stars);

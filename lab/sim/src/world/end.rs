@@ -57,8 +57,8 @@ pub struct Summary {
     /// Writes that went around slow links, as far as the servers' last lives know.
     #[serde(default)]
     pub went_around: u64,
-    /// Sections of peer batches that were sent along a ring.
-    pub ring_sections: u64,
+    /// Batches that took a lap.
+    pub laps: u64,
     /// How often a server was demoted.
     #[serde(default)]
     pub demotions: u64,
@@ -134,7 +134,7 @@ impl Summary {
         self.resumed += other.resumed;
         self.over += other.over;
         self.went_around += other.went_around;
-        self.ring_sections += other.ring_sections;
+        self.laps += other.laps;
         self.demotions += other.demotions;
         self.damaged += other.damaged;
         self.logs_repaired += other.logs_repaired;
@@ -200,7 +200,7 @@ impl<S: Subject> World<S> {
             logs_repaired: self.logs_repaired + nodes().map(S::logs_repaired).sum::<u64>(),
             dropped: nodes().filter_map(S::as_star).map(star_protocol::StarNode::moved_objects_dropped).sum(),
             went_around: nodes().map(S::went_around).sum(),
-            ring_sections: self.ring_sections,
+            laps: self.laps,
             demotions: self.demotions,
             disasters: self.disasters.count,
             lossy_disasters: self.disasters.lossy,

@@ -109,7 +109,7 @@ pub struct World<S: Subject> {
     views: u64,
     /// How often a star went on with what a store held.
     resumed: u64,
-    ring_sections: u64,
+    laps: u64,
     demotions: u64,
     /// A star has gone on with a store that may lack writes that clients were told of. What comes after cannot be judged.
     is_over: bool,
@@ -235,7 +235,7 @@ impl<S: Subject> World<S> {
             forgotten: 0,
             views: 0,
             resumed: 0,
-            ring_sections: 0,
+            laps: 0,
             demotions: 0,
             is_over: false,
             damaged: 0,

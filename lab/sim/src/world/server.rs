@@ -326,10 +326,10 @@ impl<S: Subject> World<S> {
             if takes_snapshots && server.turn_random.chance(SNAPSHOT_CHANCE) {
                 node.want_snapshot(StarId(server.turn_random.below(stars) as u16));
             }
-            let ring_sections = |node: &S| node.as_star().map_or(0, |star| star.ring_sections_sent());
-            let before = ring_sections(node);
+            let laps = |node: &S| node.as_star().map_or(0, |star| star.counters().laps);
+            let before = laps(node);
             node.end_turn(now, &mut effects);
-            self.ring_sections += ring_sections(node) - before;
+            self.laps += laps(node) - before;
             server.disk.write(node.take_written(), node.take_snapshots());
             if let Some((turn, records)) = node.take_checkpoint() {
                 server.disk.checkpoint(turn, records);

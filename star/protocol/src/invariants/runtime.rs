@@ -105,7 +105,7 @@ impl Replica {
         if self.dirty.len() as u64 > self.ready.0.wrapping_sub(self.committed.0) {
             self.record_violation(shared, Invariant::DirtyKeysBounded);
         }
-        if shared.linger.unfinished == 0 && shared.own_bytes != 0 {
+        if shared.own_writes == 0 && shared.own_bytes != 0 {
             self.record_violation(shared, Invariant::BufferAccounting);
         }
     }

@@ -7,10 +7,6 @@
 pub enum JournalBug {
     /// An ack reports what is ready, even if it is not on disk.
     AckBeforeSync,
-    /// A stamp counts as the leader's ack although the leader has not synced it.
-    StampIsAck,
-    /// The `Install` with which a leader begins an epoch counts as its ack.
-    InstallIsAck,
     /// A server counts its own ack before it has synced.
     OwnAckBeforeSync,
     /// A `Hello`, or the reply to one, reports what is ready, even if it is not on disk.
@@ -55,14 +51,12 @@ pub enum JournalBug {
 
 impl JournalBug {
     /// All bugs that are detectable on their own.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 20] = [
         Self::GapIgnored,
         Self::MissingFragmentSkipped,
         Self::AckBeforeAttached,
         Self::PromotedBeforeHoldersSync,
         Self::AckBeforeSync,
-        Self::StampIsAck,
-        Self::InstallIsAck,
         Self::OwnAckBeforeSync,
         Self::GreetingBeforeSync,
         Self::ServesBeforeSync,

@@ -22,10 +22,11 @@ use star_core::{
 use super::*;
 use crate::{
     Bug, Control,
+    acks::Commit,
     message::{
         Body, Changed, ChangedObject, Changes, Content, Evicted, Operation, Outcome, PassOn, WriteHead, WriteId,
     },
-    peer_batch::{acked_seq, batch_of_stamps},
+    peer_batch::{Kind, Section, sections},
 };
 
 const A: ServerId = ServerId(0);
@@ -110,7 +111,27 @@ fn from_leader(epoch: u64, body: Body, tail: &'static [u8]) -> Input<Message, Co
 
 /// Returns a stamp from the leader of epoch 1.
 fn stamp_from_leader(seq: Seq, stamp: Stamp) -> Input<Message, Control> {
-    Input::Message { from: A, message: batch_of_stamps(Epoch(1), seq, &[stamp]) }
+    let mut records = Vec::new();
+    crate::record::encode(&mut records, &stamp, None);
+    section(A, 1, Kind::Order { first: seq }, &records)
+}
+
+/// Returns a commit from the leader of epoch 1.
+fn commit(seq: u64) -> Input<Message, Control> {
+    section(A, 1, Kind::Commit(Commit { seq: Seq(seq), holders_have_base: false }), b"")
+}
+
+fn section(from: ServerId, epoch: u64, kind: Kind, records: &[u8]) -> Input<Message, Control> {
+    Input::Message { from, message: Section { star: StarId(0), epoch: Epoch(epoch), kind }.alone(records) }
+}
+
+/// Returns the receiver and the content of each section that was sent.
+fn sent_sections(effects: &[Effect<Message>]) -> impl Iterator<Item = (ServerId, Kind)> {
+    let batches = effects.iter().filter_map(|effect| match effect {
+        Effect::Send { to, message: Message { body: Body::Batch, tail, .. } } => Some((*to, tail)),
+        _ => None,
+    });
+    batches.flat_map(|(to, tail)| sections(tail).map(move |(section, _)| (to, section.kind)))
 }
 
 /// Returns server c with a write that is ready, but not known to be committed.
@@ -203,6 +224,7 @@ fn serves_with_a_partial_copy(bug: Option<JournalBug>) -> bool {
     c.turn(vec![
         view(2, 4, [&[0, 1, 2], &[2], &[]]),
         from_leader(4, Body::Install { from: Seq(0), stamps: Vec::new() }, b""),
+        section(A, 4, Kind::Commit(Commit { seq: Seq(0), holders_have_base: true }), b""),
     ]);
     !c.node.may_advance().is_empty()
 }
@@ -329,11 +351,8 @@ fn objects_copied_before_a_snapshot_count_as_newer_than_its_seq() {
 #[test]
 fn nothing_is_acknowledged_before_it_is_on_disk() {
     let acked = |effects: &[Effect<Message>]| -> Map<ServerId, Seq> {
-        let ack = |effect: &Effect<Message>| match effect {
-            Effect::Send { to, message } => Some((*to, acked_seq(message)?)),
-            Effect::Reply { .. } => None,
-        };
-        effects.iter().filter_map(ack).collect()
+        let ack = |(to, kind)| if let Kind::Ack { seq, .. } = kind { Some((to, seq)) } else { None };
+        sent_sections(effects).filter_map(ack).collect()
     };
     let mut c = Server::start(1, Vec::new(), None);
     let install = from_leader(1, Body::Install { from: Seq(0), stamps: vec![] }, b"");
@@ -352,13 +371,7 @@ fn nothing_is_acknowledged_before_it_is_on_disk() {
 fn learns_from_an_older_source(bug: Option<Bug>) -> bool {
     let mut c = ready_for_a_write(None);
     c.node.config.bug = bug;
-    let ack = |from| {
-        let Input::Message { message, .. } = from_leader(1, Body::Ack { ready: Seq(1), hurry: false }, b"") else {
-            panic!()
-        };
-        Input::Message { from: ServerId(from), message }
-    };
-    c.turn(vec![ack(0), ack(1)]);
+    c.turn(vec![commit(1)]);
     assert_eq!(c.value("k"), Some(&b"never"[..]), "it is committed");
     c.turn(vec![view(1, 2, [&[0, 1], &[], &[2]])]);
     let asked = c.effects.iter().rev().find_map(|effect| match effect {

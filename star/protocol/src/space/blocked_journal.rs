@@ -109,10 +109,7 @@ impl Replica {
     /// Returns whether no write that is uncommitted here can be committed elsewhere, because this server has not acked it.
     /// The committed objects are then the latest ones.
     fn has_all_committed(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.installed
-            && self.committed >= self.base
-            && self.committed >= self.ackable_seq(cx.config)
-            && self.refuse_service(cx).is_none()
+        self.installed && self.committed >= self.promised(cx.config) && self.refuse_service(cx).is_none()
     }
 
     /// Serves the reads and lists that wait from the committed objects where that is linearizable, and refuses the others.

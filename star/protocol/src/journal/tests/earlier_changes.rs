@@ -4,13 +4,8 @@ use super::*;
 
 /// Returns the snapshots and the batches of server c, which has committed one write and then taken a snapshot in the last batch.
 fn with_a_snapshot() -> (Vec<Snapshot>, Vec<Vec<u8>>) {
-    let ack = |from| {
-        let body = Body::Ack { ready: Seq(1), hurry: false };
-        let message = Message { star: StarId(0), epoch: Epoch(1), body, tail: Bytes::new() };
-        Input::Message { from: ServerId(from), message }
-    };
     let mut c = ready_for_a_write(None);
-    c.turn(vec![ack(0), ack(1)]);
+    c.turn(vec![commit(1)]);
     assert_eq!(c.value("k"), Some(&b"never"[..]), "it is committed");
     c.node.store_mut().want_snapshot(StarId(0));
     c.turn(Vec::new());

@@ -7,17 +7,12 @@ use crate::invariants::Invariant;
 
 type Node = StarNode<MemoryStore>;
 
-/// Returns server c with write 1 committed, and write 2, which deletes its key, ready and acknowledged by all but the leader.
+/// Returns server c with write 1 committed, and write 2, which deletes its key, ready.
 fn about_to_commit() -> Server {
     let mut c = ready_for_a_write(None);
     let id = WriteId { origin: A, number: 2 };
     let stamp = Stamp { write: id, outcome: Outcome::Written(Version(2)), repeat: false };
-    c.turn(vec![
-        ack(A, 1),
-        ack(ServerId(1), 2),
-        from_leader(1, Body::Write(delete(id)), b""),
-        stamp_from_leader(Seq(2), stamp),
-    ]);
+    c.turn(vec![commit(1), from_leader(1, Body::Write(delete(id)), b""), stamp_from_leader(Seq(2), stamp)]);
     assert_eq!((c.node.replicas[0].committed, c.node.replicas[0].ready), (Seq(1), Seq(2)));
     c.effects.clear();
     c
@@ -38,12 +33,7 @@ fn delete(id: WriteId) -> WriteHead {
     }
 }
 
-fn ack(from: ServerId, ready: u64) -> Input<Message, Control> {
-    let body = Body::Ack { ready: Seq(ready), hurry: true };
-    Input::Message { from, message: Message { star: StarId(0), epoch: Epoch(1), body, tail: Bytes::new() } }
-}
-
-/// Corrupts the node, and delivers `input`, then the ack that would commit write 2, and a view that would be logged.
+/// Corrupts the node, and delivers `input`, then the commit of write 2, and a view that would be logged.
 #[track_caller]
 fn assert_caught(invariant: Invariant, input: Input<Message, Control>, corrupt: impl FnOnce(&mut Node)) {
     let mut c = about_to_commit();
@@ -52,7 +42,7 @@ fn assert_caught(invariant: Invariant, input: Input<Message, Control>, corrupt: 
     let progress = |node: &Node| node.store().noted(StarId(0)).map(|note| (note.epoch, note.ready, note.committed));
     let recorded = progress(&c.node);
     corrupt(&mut c.node);
-    c.turn(vec![input, ack(A, 2), view(1, 2, [&[0, 2], &[], &[]])]);
+    c.turn(vec![input, commit(2), view(1, 2, [&[0, 2], &[], &[]])]);
     assert_eq!(c.node.violation().map(|violation| violation.invariant), Some(invariant));
     assert!(c.node.violated_invariant().is_some_and(|error| error.to_string().contains(&invariant.to_string())));
     assert!(c.node.check().is_err(), "the simulator would see it");
@@ -68,25 +58,25 @@ fn assert_caught(invariant: Invariant, input: Input<Message, Control>, corrupt: 
 fn an_intact_server_commits_and_logs() {
     let mut c = about_to_commit();
     let batches = c.disk.len();
-    c.turn(vec![ack(A, 2), view(1, 2, [&[0, 2], &[], &[]])]);
+    c.turn(vec![commit(2), view(1, 2, [&[0, 2], &[], &[]])]);
     assert_eq!((c.node.violation(), c.value("k")), (None, None));
     assert!(c.disk.len() > batches && !c.effects.is_empty());
 }
 
 #[test]
 fn seqs_out_of_order_are_caught() {
-    assert_caught(Invariant::SeqOrder, ack(A, 2), |node| node.replicas[0].ready = Seq(3));
+    assert_caught(Invariant::SeqOrder, commit(2), |node| node.replicas[0].ready = Seq(3));
     assert_caught(Invariant::SeqOrder, from_leader(1, Body::MemoryLow, b""), |node| node.replicas[0].ready = Seq(0));
 }
 
 #[test]
 fn a_log_that_skips_a_seq_is_caught() {
-    assert_caught(Invariant::LogFollowsCommitted, ack(A, 2), |node| node.replicas[0].log = Log::after(Seq(2)));
+    assert_caught(Invariant::LogFollowsCommitted, commit(2), |node| node.replicas[0].log = Log::after(Seq(2)));
 }
 
 #[test]
 fn a_decrease_of_committed_is_caught() {
-    assert_caught(Invariant::CommittedMonotonic, ack(A, 2), |node| {
+    assert_caught(Invariant::CommittedMonotonic, commit(2), |node| {
         let replica = &mut node.replicas[0];
         replica.committed = Seq(0);
         replica.ready = Seq(0);
@@ -96,26 +86,26 @@ fn a_decrease_of_committed_is_caught() {
 
 #[test]
 fn a_decrease_of_the_epoch_is_caught() {
-    assert_caught(Invariant::EpochMonotonic, ack(A, 2), |node| node.replicas[0].view.epoch = Epoch(0));
+    assert_caught(Invariant::EpochMonotonic, commit(2), |node| node.replicas[0].view.epoch = Epoch(0));
 }
 
 #[test]
 fn a_dirty_key_without_a_write_is_caught() {
-    assert_caught(Invariant::DirtyKeysBounded, ack(A, 1), |node| {
+    assert_caught(Invariant::DirtyKeysBounded, commit(1), |node| {
         dirty_keys::record(&mut node.replicas[0].dirty, Seq(1), &Key::new("other"), Operation::Delete, Version(1));
     });
 }
 
 #[test]
 fn a_commit_without_its_write_is_caught() {
-    assert_caught(Invariant::CommittedWriteHeld, ack(A, 2), |node| {
+    assert_caught(Invariant::CommittedWriteHeld, commit(2), |node| {
         node.replicas[0].buffer.forget(&WriteId { origin: A, number: 2 });
     });
 }
 
 #[test]
 fn leaked_buffer_bytes_are_caught() {
-    assert_caught(Invariant::BufferAccounting, ack(A, 1), |node| node.shared.own_bytes += 1);
+    assert_caught(Invariant::BufferAccounting, commit(1), |node| node.shared.own_bytes += 1);
 }
 
 #[test]
@@ -139,7 +129,7 @@ fn stale_and_impossible_messages_violate_nothing() {
     let mut c = about_to_commit();
     let stamps = vec![Stamp { write: WriteId { origin: A, number: 9 }, outcome: Outcome::NotFound, repeat: false }];
     c.turn(vec![
-        ack(A, 1 << 60),
+        commit(1 << 60),
         stamp_from_leader(Seq(1 << 60), stamps[0]),
         view(1, 3, [&[0, 2], &[], &[]]),
         view(1, 2, [&[0, 1, 2], &[], &[]]),

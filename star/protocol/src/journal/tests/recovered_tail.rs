@@ -9,11 +9,6 @@ const GENERATION: u32 = 1024;
 
 /// Returns the journal of server c, in which the write of "k" is committed and that of "tail" is not. Both have version 1.
 pub(super) fn log_with_a_tail() -> Vec<Vec<u8>> {
-    let ack = |from| {
-        let body = Body::Ack { ready: Seq(1), hurry: false };
-        let message = Message { star: STAR, epoch: Epoch(1), body, tail: Bytes::new() };
-        Input::Message { from: ServerId(from), message }
-    };
     let id = WriteId { origin: A, number: 2 };
     let head = WriteHead {
         id,
@@ -29,7 +24,7 @@ pub(super) fn log_with_a_tail() -> Vec<Vec<u8>> {
     };
     let stamp = Stamp { write: id, outcome: Outcome::Written(Version(1)), repeat: false };
     let mut c = ready_for_a_write(None);
-    c.turn(vec![ack(0), ack(1)]);
+    c.turn(vec![commit(1)]);
     c.turn(vec![from_leader(1, Body::Write(head), b"maybe"), stamp_from_leader(Seq(2), stamp)]);
     assert_eq!(c.node.replicas()[0].log_end(), star_core::view::LogEnd::new(Epoch(1), Seq(2), Seq(1)));
     c.disk

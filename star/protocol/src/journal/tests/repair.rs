@@ -73,7 +73,7 @@ fn after_three_writes(mut c: Server) -> (Server, usize) {
     for seq in 1..=3 {
         let (head, stamp) = write(seq);
         c.turn(vec![from_leader(1, Body::Write(head), b"value"), stamp_from_leader(Seq(seq), stamp)]);
-        c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(seq), hurry: false }, b"")).into());
+        c.turn(vec![commit(seq)]);
     }
     (c, second)
 }
@@ -427,46 +427,74 @@ fn a_repaired_replica_joins_only_after_its_snapshot() {
     assert!(!joins_before_its_snapshot(None));
 }
 
-/// Server c joins and has the base on disk. The leader has acknowledged the base, and the disk of b has not synced it yet.
-fn joining_beside_a_slow_disk(bug: Option<JournalBug>) -> Server {
+/// Server c joins and has the base on disk. The leader has not said that the holders have it too.
+fn joining(bug: Option<JournalBug>) -> Server {
     let (mut c, _) = with_three_writes(bug);
     c.turn(vec![
         state(1, 2, [&[0, 1, 2], &[2], &[]], |_| {}),
         from_leader(2, Body::Install { from: Seq(3), stamps: Vec::new() }, b""),
-        from(A, 2, Body::Ack { ready: Seq(3), hurry: false }, b""),
-        from(B, 2, Body::Ack { ready: Seq(0), hurry: false }, b""),
     ]);
     c
 }
 
 #[test]
 fn a_joining_member_becomes_a_holder_only_when_all_holders_have_synced_its_epoch() {
-    let planted = joining_beside_a_slow_disk(Some(JournalBug::PromotedBeforeHoldersSync));
+    let planted = joining(Some(JournalBug::PromotedBeforeHoldersSync));
     assert!(!planted.node.may_advance().is_empty(), "the test detects the planted bug");
-    let mut c = joining_beside_a_slow_disk(None);
+    let mut c = joining(None);
     assert!(c.node.may_advance().is_empty());
-    c.turn(vec![from(B, 2, Body::Ack { ready: Seq(3), hurry: false }, b"")]);
+    c.turn(vec![section(A, 2, Kind::Commit(Commit { seq: Seq(3), holders_have_base: true }), b"")]);
     assert_eq!(c.node.may_advance(), [(StarId(0), Epoch(2))]);
 }
 
-#[test]
-fn a_joining_member_does_not_wait_for_a_holder_with_a_failing_disk() {
-    let mut c = joining_beside_a_slow_disk(None);
-    c.turn(vec![state(1, 2, [&[0, 1, 2], &[2], &[]], |state| state.servers[1].disk_trouble = true)]);
-    assert_eq!(c.node.may_advance(), [(StarId(0), Epoch(2))]);
+fn a_joins_under_c(has_disk_trouble: bool) -> Input<Message, Control> {
+    state(1, 2, [&[0, 1, 2], &[0], &[]], |state| {
+        state.stars[0].leader = C;
+        state.servers[1].disk_trouble = has_disk_trouble;
+    })
+}
+
+/// Server c leads, a joins, and the disk of b has not synced the base yet.
+fn leading_beside_a_slow_disk() -> Server {
+    let (mut c, _) = with_three_writes(None);
+    let report = |server| from(server, 2, Body::Report { ready: Seq(3), committed: Seq(3) }, b"");
+    c.turn(vec![a_joins_under_c(false), report(A), report(B), ack(A, 3), ack(B, 0)]);
+    assert!(!announces_base(&c));
+    c
+}
+
+fn ack(from: ServerId, seq: u64) -> Input<Message, Control> {
+    section(from, 2, Kind::Ack { seq: Seq(seq), wants_commits: false }, b"")
+}
+
+fn announces_base(leader: &Server) -> bool {
+    sent_sections(&leader.effects)
+        .any(|sent| sent == (A, Kind::Commit(Commit { seq: Seq(3), holders_have_base: true })))
 }
 
 #[test]
-fn a_joining_member_asks_again_for_a_lost_acknowledgement() {
-    let mut c = joining_beside_a_slow_disk(None);
-    c.effects.clear();
-    for seconds in [1, 2] {
-        c.node.step(Time::ZERO + std::time::Duration::from_secs(seconds), Input::Tick, &mut c.effects);
+fn the_leader_announces_the_base_when_each_holder_has_it_or_has_a_failing_disk() {
+    for input in [ack(B, 3), a_joins_under_c(true)] {
+        let mut c = leading_beside_a_slow_disk();
+        c.turn(vec![input]);
+        assert!(announces_base(&c));
     }
-    let is_request = |effect: &Effect<Message>| {
-        matches!(effect, Effect::Send { to: B, message: Message { body: Body::Hello { .. }, .. } })
-    };
-    assert!(c.effects.iter().any(is_request));
+}
+
+#[test]
+fn a_joining_member_and_its_leader_ask_again_for_a_lost_acknowledgement() {
+    let requests = [
+        (joining(None), A, Body::Hello { acked: Seq(3) }),
+        (leading_beside_a_slow_disk(), B, Body::Poll { sent: Seq(3) }),
+    ];
+    for (mut c, peer, request) in requests {
+        c.effects.clear();
+        for seconds in [1, 2] {
+            c.node.step(Time::ZERO + std::time::Duration::from_secs(seconds), Input::Tick, &mut c.effects);
+        }
+        let is_request = |effect: &Effect<Message>| matches!(effect, Effect::Send { to, message } if *to == peer && message.body == request);
+        assert!(c.effects.iter().any(is_request), "{request:?}");
+    }
 }
 
 #[test]

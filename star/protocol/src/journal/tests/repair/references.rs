@@ -54,8 +54,7 @@ fn with_large_writes(committed: u64) -> (Server, Arc<Files>) {
     for seq in 1..=3 {
         let (head, stamp) = large_write(seq);
         c.turn(vec![from(A, 1, Body::Write(head), &large(seq)), stamp_from_leader(Seq(seq), stamp)]);
-        let ready = Seq(seq.min(committed));
-        c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready, hurry: false }, b"")).into());
+        c.turn(vec![commit(seq.min(committed))]);
     }
     assert!(c.disk.concat().len() < REFERENCED_BYTES_MIN, "the log has no value");
     (c, files)

@@ -35,7 +35,7 @@ impl History {
             }
             let value = &b"value"[..head.value_bytes as usize];
             c.turn(vec![from(A, 1, Body::Write(head), value), stamp_from_leader(Seq(writes), stamp)]);
-            c.turn([A, B].map(|server| from(server, 1, Body::Ack { ready: Seq(writes), hurry: false }, b"")).into());
+            c.turn(vec![commit(writes)]);
         }
         Self { disk: c.disk, snapshots, writes }
     }
