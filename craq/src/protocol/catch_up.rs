@@ -20,7 +20,7 @@ use star_core::{
         catch_up::{Since, store_object},
         log::Log,
     },
-    store::{Modified, Store, first_keys},
+    store::{Modified, Objects, first_keys},
 };
 
 use super::{
@@ -44,7 +44,7 @@ impl Part {
         self.values.len() >= config.part_bytes || self.objects.len() >= config.part_entries
     }
 
-    fn add_object(&mut self, store: &impl Store, key: Key) {
+    fn add_object(&mut self, store: &impl Objects, key: Key) {
         let object = store.get(&key).object.map(|object| {
             self.values.extend_from_slice(object.value);
             let value_bytes = object.value.len() as u32;
@@ -77,7 +77,7 @@ impl Replica {
     }
 
     /// A joining member is behind what the others have committed.
-    pub(crate) fn fall_behind<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn fall_behind<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.catch_up.is_behind {
             self.catch_up.is_behind = true;
             self.ask_for_changes(cx);
@@ -85,13 +85,13 @@ impl Replica {
     }
 
     /// Asks for the next part, unless an answer is still to be expected.
-    pub(crate) fn tend_catch_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn tend_catch_up<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if self.catch_up.is_due(cx.now, cx.config.repair_after) && self.lacks_objects(cx.me()) {
             self.ask_for_changes(cx);
         }
     }
 
-    fn ask_for_changes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn ask_for_changes<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let (ask, since) = self.catch_up.next_request(cx.now, self.committed);
         if let Some(source) = self.source(cx.me()) {
             self.send(cx, source, Body::CatchUp { ask, since });
@@ -109,7 +109,7 @@ impl Replica {
         self.catch_up.choose_source(me, &others)
     }
 
-    pub(crate) fn on_catch_up<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_catch_up<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -136,7 +136,7 @@ impl Replica {
         cx.effects.send(from, &Message { tail: Bytes::from(values), ..self.message(body) });
     }
 
-    fn part_of_objects<S: Store, E: Effects<Message>>(
+    fn part_of_objects<S: Objects, E: Effects<Message>>(
         &self,
         cx: &Context<'_, S, E>,
         begun: Option<Seq>,
@@ -163,7 +163,7 @@ impl Replica {
         Since::Writes { after: Seq(0), objects_after: begun }
     }
 
-    fn part_of_writes<S: Store, E: Effects<Message>>(
+    fn part_of_writes<S: Objects, E: Effects<Message>>(
         &self,
         cx: &Context<'_, S, E>,
         after: Seq,
@@ -190,7 +190,7 @@ impl Replica {
     }
 
     /// The member that was asked has forgotten what was done since: everything is wanted again.
-    pub(crate) fn on_too_old<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, ask: u64) {
+    pub(crate) fn on_too_old<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, ask: u64) {
         if self.catch_up.is_latest(ask) && self.lacks_objects(cx.me()) {
             self.forget_objects(cx);
             self.ask_for_changes(cx);
@@ -198,7 +198,7 @@ impl Replica {
     }
 
     /// A part of what this server lacks.
-    pub(crate) fn on_changes<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_changes<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         ask: u64,
@@ -228,7 +228,7 @@ impl Replica {
     }
 
     /// This server holds the star as it was at `seq`.
-    fn now_exact<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    fn now_exact<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         self.cut_after(cx, self.committed);
         self.committed = seq;
         self.log = Log::after(seq);
@@ -239,7 +239,7 @@ impl Replica {
     }
 
     /// Forgets all objects of the star, to begin with nothing.
-    pub(crate) fn forget_objects<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn forget_objects<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.cut_after(cx, self.committed);
         first_keys(cx.store, self.star, usize::MAX).iter().for_each(|key| cx.store.remove(key, false));
         self.committed = Seq(0);
@@ -251,7 +251,7 @@ impl Replica {
 }
 
 /// Applies objects as they are at another server; false if there is no room for one.
-fn take_objects<S: Store, E: Effects<Message>>(
+fn take_objects<S: Objects, E: Effects<Message>>(
     cx: &mut Context<'_, S, E>,
     objects: &[Changed],
     values: &Bytes,

@@ -7,7 +7,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::dirty_keys,
-    store::{Modified, Store},
+    store::{Modified, Objects},
 };
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
 
 impl Replica {
     /// Something has come: at the tail it is committed by that.
-    pub(crate) fn advance<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn advance<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if self.installed && self.is_tail(cx.me()) {
             self.commit_to(cx, self.ready());
             self.answer_questions(cx);
@@ -30,13 +30,13 @@ impl Replica {
     }
 
     /// What this server says to be committed.
-    pub(crate) fn acknowledged<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Seq {
+    pub(crate) fn acknowledged<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Seq {
         if cx.config.has_bug(Bug::AckBeforeTail) { self.ready() } else { self.committed }
     }
 
     /// Another node says what is committed. It is of this epoch, and this server has taken over the order, so its log
     /// holds the same writes up to there.
-    pub(crate) fn on_ack<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_ack<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -48,7 +48,7 @@ impl Replica {
     }
 
     /// Applies the writes up to `seq`, which the tail has, in order.
-    pub(crate) fn commit_to<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
+    pub(crate) fn commit_to<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq) {
         let seq = seq.min(self.ready());
         for index in 0..seq.0.saturating_sub(self.committed.0) as usize {
             if index % PREFETCHED == 0 && self.committed.next() < seq {
@@ -63,7 +63,7 @@ impl Replica {
     }
 
     /// Applies one committed write and answers its client if this server is its origin.
-    fn apply<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq, pending: Pending) {
+    fn apply<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, seq: Seq, pending: Pending) {
         cx.shared.counters.committed += 1;
         let Pending { entry, place, hint, .. } = pending;
         if let Some(version) = entry.effect() {
@@ -83,7 +83,7 @@ impl Replica {
     }
 
     /// Gives up the pending writes after `keep`: they are not of the order. Own ones among them go to the head again.
-    pub(crate) fn cut_after<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
+    pub(crate) fn cut_after<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, keep: Seq) {
         let cut = self.log.cut_after(keep);
         if cut.is_empty() {
             return;
@@ -111,7 +111,7 @@ impl Replica {
     }
 
     /// The planted mistake of a new tail: what it had pending is forgotten, and its keys called clean.
-    pub(crate) fn forget_pending<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn forget_pending<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         while let Some(Pending { entry, place, .. }) = self.log.pop() {
             if let Some(place) = place {
                 cx.store.discard(place);

@@ -7,7 +7,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::{gather::Gathers, lists::Lists, requests::Asker},
-    store::{Hint, Store},
+    store::{Hint, Objects},
     time::Time,
 };
 
@@ -57,7 +57,7 @@ impl Shared {
     }
 }
 
-impl<S: Store, E: Effects<Message>> Context<'_, S, E> {
+impl<S: Objects, E: Effects<Message>> Context<'_, S, E> {
     /// This server.
     pub(crate) fn me(&self) -> ServerId {
         self.config.me

@@ -9,7 +9,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::{Asker, NewWrite, charged_bytes},
-    store::Store,
+    store::Objects,
     time::Time,
 };
 
@@ -40,7 +40,7 @@ pub(crate) struct OwnWrite {
 
 impl Replica {
     /// A client's write: this server is its origin.
-    pub(crate) fn begin<S: Store, E: Effects<Message>>(
+    pub(crate) fn begin<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         asker: Asker,
@@ -67,12 +67,15 @@ impl Replica {
     }
 
     /// Why this server can do nothing for a client of this star now, if so.
-    pub(crate) fn refuse_service<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> Option<ResponseBody> {
+    pub(crate) fn refuse_service<S: Objects, E: Effects<Message>>(
+        &self,
+        cx: &Context<'_, S, E>,
+    ) -> Option<ResponseBody> {
         self.refuse_stranger(cx).or_else(|| (!cx.lease_valid()).then(|| no_lease(&cx.config.name)))
     }
 
     /// Refuses what only a serving member can do.
-    pub(crate) fn refuse_stranger<S: Store, E: Effects<Message>>(
+    pub(crate) fn refuse_stranger<S: Objects, E: Effects<Message>>(
         &self,
         cx: &Context<'_, S, E>,
     ) -> Option<ResponseBody> {
@@ -84,7 +87,7 @@ impl Replica {
     }
 
     /// At the head: orders a write of its own clients.
-    pub(crate) fn decide_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, number: u64) {
+    pub(crate) fn decide_own<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, number: u64) {
         let Some(own) = self.own.get(&number) else { return };
         let id = WriteId { origin: cx.me(), number };
         let write = Write { id, head: own.head.clone(), value: own.value.clone() };
@@ -97,7 +100,7 @@ impl Replica {
     }
 
     /// Sends the homeless writes to the head, or orders them if this server is the head.
-    pub(crate) fn send_own<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_own<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let homeless = self.homeless();
         if self.is_head(cx.me()) {
             homeless.into_iter().for_each(|number| self.decide_own(cx, number));
@@ -107,7 +110,7 @@ impl Replica {
     }
 
     /// Sends what is due to the head: small writes together, a large value alone and without a copy.
-    pub(crate) fn send_forwards<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_forwards<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if self.forward_due.is_empty() {
             return;
         }
@@ -141,7 +144,7 @@ impl Replica {
     }
 
     /// At the head: writes that came in elsewhere.
-    pub(crate) fn on_forward<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_forward<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -172,7 +175,7 @@ impl Replica {
     }
 
     /// An own write is out of the order again, or done: it takes no more room.
-    pub(crate) fn finish_own<S: Store, E: Effects<Message>>(
+    pub(crate) fn finish_own<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         number: u64,

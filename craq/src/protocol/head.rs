@@ -8,7 +8,7 @@ use star::protocol::sessions::{Name, Standing};
 use star_core::{
     ids::{Seq, Version},
     protocol::Effects,
-    store::{Hint, Place, Store},
+    store::{Hint, Objects, Place},
 };
 
 use super::{
@@ -66,7 +66,7 @@ impl Decided {
 
 impl Replica {
     /// Gives a write the next place. Only called at the head, once installed.
-    pub(crate) fn decide<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, write: Write) {
+    pub(crate) fn decide<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, write: Write) {
         let Write { id, head, value } = write;
         let name = Name::of(&head.request_id).filter(|_| !cx.config.has_bug(Bug::RequestIdForgotten));
         let standing = name.map_or(Standing::New, |name| self.sessions.judge(name, || self.log.last().next(), None));
@@ -101,7 +101,7 @@ impl Replica {
 
     /// What comes of a write that is next in the order. A value that is to be written gets its place in the store, and
     /// its key its mark: what cannot be kept here must not be ordered.
-    fn judge<S: Store, E: Effects<Message>>(
+    fn judge<S: Objects, E: Effects<Message>>(
         &self,
         cx: &mut Context<'_, S, E>,
         head: &ForwardedWrite,
@@ -140,7 +140,7 @@ impl Replica {
 
     /// Whether an object can be ordered, so that every node of the chain will have room for it. Heads of other chains
     /// give the same room away at the same time, so each has its part of what is free.
-    fn has_room<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, value_bytes: u64) -> bool {
+    fn has_room<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, value_bytes: u64) -> bool {
         let usage = cx.store.usage();
         let promised_bytes = cx.shared.promised_bytes;
         let free_bytes = usage.capacity_bytes.saturating_sub(usage.used_bytes) + promised_bytes;
@@ -149,14 +149,14 @@ impl Replica {
     }
 
     /// A value that this head ordered is applied or given up: its room is not promised any more.
-    pub(crate) fn note_settled<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, entry: &Entry) {
+    pub(crate) fn note_settled<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, entry: &Entry) {
         let bytes = u64::from(entry.value_bytes).min(self.promised_bytes);
         self.promised_bytes -= bytes;
         cx.shared.promised_bytes -= bytes;
     }
 
     /// Finds anew what this server has promised as the head, and which writes it need not order again.
-    pub(crate) fn begin_as_head<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn begin_as_head<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.decided.clear();
         for (_, pending) in self.log.iter() {
             let id = pending.entry.write;
@@ -167,7 +167,7 @@ impl Replica {
     }
 
     /// This server may not be the head any more.
-    pub(crate) fn end_as_head<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn end_as_head<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.decided.clear();
         cx.shared.promised_bytes -= std::mem::take(&mut self.promised_bytes);
     }

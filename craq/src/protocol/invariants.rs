@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use star_core::{
     ids::{Epoch, Seq, ServerId, StarId},
     replication::dirty_keys,
-    store::Store,
+    store::Objects,
 };
 
 use super::{message::Entry, node::CraqNode, replica::Replica};
@@ -60,7 +60,7 @@ impl Replica {
     }
 
     /// What is wrong with this replica, if anything.
-    fn check<S: Store>(&self, store: &S, me: ServerId) -> Result<(), String> {
+    fn check<S: Objects>(&self, store: &S, me: ServerId) -> Result<(), String> {
         let star = self.star;
         if self.committed != self.log.base() {
             return Err(format!("star {star}: committed {} is not where the log begins", self.committed));
@@ -97,7 +97,7 @@ impl Replica {
     }
 }
 
-impl<S: Store> CraqNode<S> {
+impl<S: Objects> CraqNode<S> {
     /// What is wrong with this server, if anything.
     pub fn check(&self) -> Result<(), String> {
         self.replicas.iter().try_for_each(|replica| replica.check(&self.store, self.config.me))

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use star_core::{protocol::Effects, replication::lists::List, store::Store};
+use star_core::{protocol::Effects, replication::lists::List, store::Objects};
 
 use super::{message::Message, node::CraqNode, read::Waiter};
 
-impl<S: Store> CraqNode<S> {
+impl<S: Objects> CraqNode<S> {
     /// Answers a list once the tails have said what is committed, where they must be asked.
     pub(crate) fn begin_list<E: Effects<Message>>(&mut self, effects: &mut E, list: List) {
         let number = self.shared.lists.next_number();

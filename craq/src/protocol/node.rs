@@ -13,7 +13,7 @@ use star_core::{
         lists::List,
         requests::{Asker, NewWrite, RequestLimits, Requests},
     },
-    store::Store,
+    store::Objects,
     time::Time,
 };
 
@@ -54,7 +54,7 @@ pub struct CraqNode<S> {
     pub(crate) cluster: Option<Arc<ClusterState>>,
 }
 
-impl<S: Store> CraqNode<S> {
+impl<S: Objects> CraqNode<S> {
     /// A server that knows nothing yet: it waits for a view and a lease.
     pub fn new(config: NodeConfig, store: S) -> Self {
         let first_own = config.incarnation.first_number();
@@ -144,7 +144,7 @@ impl<S: Store> CraqNode<S> {
     }
 }
 
-impl<S: Store> Requests<Message> for CraqNode<S> {
+impl<S: Objects> Requests<Message> for CraqNode<S> {
     fn limits(&self) -> RequestLimits {
         let NodeConfig { stars, key_bytes_max, value_bytes_max, .. } = self.config;
         RequestLimits { stars, key_bytes_max, value_bytes_max }
@@ -177,7 +177,7 @@ impl<S: Store> Requests<Message> for CraqNode<S> {
     }
 }
 
-impl<S: Store> Protocol for CraqNode<S> {
+impl<S: Objects> Protocol for CraqNode<S> {
     type Message = Message;
     type Control = Control;
 
@@ -209,7 +209,7 @@ impl<S: Store> Protocol for CraqNode<S> {
 }
 
 /// A node notes nothing in its store that a later life could go on with: of [`Hosted`] it needs no more than this.
-impl<S: Store + 'static> Hosted for CraqNode<S> {
+impl<S: Objects + 'static> Hosted for CraqNode<S> {
     type Store = S;
 
     fn joined(id: ServerId, incarnation: Incarnation) -> Control {

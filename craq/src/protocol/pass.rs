@@ -9,7 +9,7 @@ use star_core::{
     ids::{Seq, ServerId},
     protocol::Effects,
     replication::dirty_keys,
-    store::{Hint, Store},
+    store::{Hint, Objects},
 };
 
 use super::{
@@ -59,7 +59,7 @@ impl Down {
 
 impl Replica {
     /// Writes from the one before.
-    pub(crate) fn on_writes<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_writes<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -94,7 +94,7 @@ impl Replica {
     }
 
     /// More bytes of a value from the one before.
-    pub(crate) fn on_piece<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_piece<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -122,7 +122,7 @@ impl Replica {
     }
 
     /// Takes the next write in, without the bytes of its value; false if there is no room for it.
-    fn accept<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, entry: Entry) -> bool {
+    fn accept<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, entry: Entry) -> bool {
         let mut place = None;
         let mut hint = Hint::default();
         if entry.effect().is_some() {
@@ -146,7 +146,7 @@ impl Replica {
     }
 
     /// Adds the next write to the log; its key is marked already.
-    pub(crate) fn enter<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, pending: Pending) {
+    pub(crate) fn enter<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, pending: Pending) {
         let seq = self.log.last().next();
         let entry = &pending.entry;
         self.tie_own(cx.me(), entry, seq);
@@ -174,7 +174,7 @@ impl Replica {
     }
 
     /// Bytes of a value have come.
-    fn receive<S: Store, E: Effects<Message>>(
+    fn receive<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         seq: Seq,
@@ -196,7 +196,7 @@ impl Replica {
     }
 
     /// Sends the one after all that it has not been sent.
-    pub(crate) fn send_down<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_down<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if let Some(to) = self.chain.successor(cx.me()).filter(|_| self.down.is_linked) {
             if self.down.next <= self.log.base() {
                 // It was to be sent again, and was acknowledged meanwhile.
@@ -212,7 +212,7 @@ impl Replica {
     }
 
     /// Sends the bytes that have come of a value whose beginning was sent.
-    fn send_rest<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
+    fn send_rest<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
         let seq = Seq(self.down.next.0.saturating_sub(1));
         let Some(received_bytes) = self.log.get(seq).map(|pending| pending.received_bytes) else { return };
         while self.down.sent_bytes < received_bytes {
@@ -225,7 +225,7 @@ impl Replica {
     }
 
     /// Sends the next writes in one message: many small ones, or one with a large value or the beginning of one.
-    fn send_writes<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
+    fn send_writes<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, to: ServerId) {
         let first = self.down.next;
         let small_max = LARGE_BYTES.min(cx.config.piece_bytes);
         let mut entries = Vec::new();
@@ -254,7 +254,7 @@ impl Replica {
         cx.effects.send(to, &Message { tail, ..self.message(Body::Writes { first, entries }) });
     }
 
-    fn value_part<S: Store, E: Effects<Message>>(
+    fn value_part<S: Objects, E: Effects<Message>>(
         &self,
         cx: &Context<'_, S, E>,
         seq: Seq,

@@ -17,7 +17,7 @@ use star_core::{
     message::ResponseBody,
     protocol::Effects,
     replication::requests::Asker,
-    store::{Object, Store},
+    store::{Object, Objects},
     time::Time,
 };
 
@@ -57,7 +57,7 @@ pub(crate) struct Question {
 
 impl Replica {
     /// A client's read.
-    pub(crate) fn get<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
+    pub(crate) fn get<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, asker: Asker, key: &Key) {
         let reads = cx.config.reads;
         let refusal = match reads {
             Reads::Eventual | Reads::Bounded { .. } => self.refuse_stranger(cx),
@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Whether what is committed here is the latest that any client can have been told of a key.
-    fn knows_latest<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
+    fn knows_latest<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, key: &Key) -> bool {
         let is_tail = self.is_tail(cx.me());
         if cx.config.reads.is_plain() && !is_tail {
             return false;
@@ -95,12 +95,12 @@ impl Replica {
     }
 
     /// At the tail: whether it has all that was committed in the views before, so that what it has is what is committed.
-    fn may_answer<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
+    fn may_answer<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>) -> bool {
         self.installed && (self.committed >= self.base || cx.config.has_bug(Bug::TailAnswersEarly))
     }
 
     /// Answers with the newest object here if it is within the bounds; false if it is not.
-    fn answer_bounded<S: Store, E: Effects<Message>>(
+    fn answer_bounded<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         asker: Asker,
@@ -133,7 +133,7 @@ impl Replica {
     }
 
     /// Whether a list of keys that begin with `prefix` must ask the tail first.
-    pub(crate) fn list_must_ask<S: Store, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, prefix: &str) -> bool {
+    pub(crate) fn list_must_ask<S: Objects, E: Effects<Message>>(&self, cx: &Context<'_, S, E>, prefix: &str) -> bool {
         let me = cx.me();
         if !self.serves(me) || cx.config.reads == Reads::Eventual || (self.is_tail(me) && self.may_answer(cx)) {
             return false;
@@ -143,7 +143,7 @@ impl Replica {
     }
 
     /// Asks the tail for all that waits, or answers it where this server is the tail itself.
-    pub(crate) fn send_questions<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_questions<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if self.readers.is_empty() || !self.installed {
             return;
         }
@@ -170,7 +170,12 @@ impl Replica {
         }
     }
 
-    fn ask<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, tail: ServerId, waiters: Vec<Waiter>) {
+    fn ask<S: Objects, E: Effects<Message>>(
+        &mut self,
+        cx: &mut Context<'_, S, E>,
+        tail: ServerId,
+        waiters: Vec<Waiter>,
+    ) {
         self.last_asked += 1;
         let ask = self.last_asked;
         let body = match &waiters[..] {
@@ -184,7 +189,7 @@ impl Replica {
 
     /// At the tail: another node asks. Needs no lease here: the asker is in the same view when it hears the answer, so
     /// nothing was committed without this server in between.
-    pub(crate) fn on_question<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_question<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         question: Question,
@@ -200,7 +205,7 @@ impl Replica {
     }
 
     /// At the tail: answers what it was asked too early.
-    pub(crate) fn answer_questions<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn answer_questions<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.questions.is_empty() && self.may_answer(cx) {
             for question in std::mem::take(&mut self.questions) {
                 self.answer_question(cx, question);
@@ -208,7 +213,7 @@ impl Replica {
         }
     }
 
-    fn answer_question<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, question: Question) {
+    fn answer_question<S: Objects, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, question: Question) {
         let Question { from, ask, key } = question;
         let Some(key) = key else {
             return self.send(cx, from, Body::Answer { ask, committed: self.committed });
@@ -219,7 +224,7 @@ impl Replica {
     }
 
     /// The tail says what is committed. This server is before it in the chain, so it has all of that.
-    pub(crate) fn on_answer<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_answer<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         ask: u64,
@@ -235,7 +240,7 @@ impl Replica {
     }
 
     /// The tail answers a read.
-    pub(crate) fn on_read_answer<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_read_answer<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         ask: u64,
@@ -254,7 +259,7 @@ impl Replica {
     }
 
     /// Answers those who have waited; the lease may have run out meanwhile.
-    fn answer_waiters<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, waiters: Vec<Waiter>) {
+    fn answer_waiters<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, waiters: Vec<Waiter>) {
         for waiter in waiters {
             match waiter {
                 Waiter::Read(asker, key) => match self.refuse_service(cx) {

@@ -1,7 +1,7 @@
 //! What heals lost messages: when nothing has moved for a while although something is unfinished, or when a link is new,
 //! a server says again what may have been lost. All of it is idempotent.
 
-use star_core::{ids::ServerId, protocol::Effects, replication::retransmit::retransmit_timeout, store::Store};
+use star_core::{ids::ServerId, protocol::Effects, replication::retransmit::retransmit_timeout, store::Objects};
 
 use super::{
     config::Bug,
@@ -15,7 +15,7 @@ const WRITES_AT_A_TIME: usize = 256;
 
 impl Replica {
     /// Says again what may have been lost, if nothing has moved for long enough.
-    pub(crate) fn repair<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn repair<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if !self.view.is_member(cx.me()) {
             return;
         }
@@ -35,7 +35,7 @@ impl Replica {
     }
 
     /// Asks the one after what it has: the answer acknowledges what it knows to be committed, and shows what it lacks.
-    fn ask_successor<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    fn ask_successor<S: Objects, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
         if self.installed
             && let Some(after) = self.chain.successor(cx.me())
         {
@@ -44,7 +44,7 @@ impl Replica {
     }
 
     /// Sends this server's own writes to the head again that have been without a place for long.
-    fn forward_again<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn forward_again<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         if self.own.is_empty() || self.is_head(cx.me()) || cx.config.has_bug(Bug::OwnWritesNotResent) {
             return;
         }
@@ -59,7 +59,7 @@ impl Replica {
     }
 
     /// Asks the tail again what it has not answered for long.
-    fn ask_again<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn ask_again<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         let Some(tail) = self.chain.tail().filter(|_| self.installed) else { return };
         let mut due = Vec::new();
         for asked in self.asked.values_mut() {
@@ -74,7 +74,7 @@ impl Replica {
     }
 
     /// The link to a server is new: what was sent before may be lost.
-    pub(crate) fn on_link_up<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, peer: ServerId) {
+    pub(crate) fn on_link_up<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, peer: ServerId) {
         let me = cx.me();
         if !self.peers.contains(&peer) {
             return;

@@ -11,7 +11,7 @@ use star_core::{
         catch_up::CatchUp, dirty_keys::DirtyKeys, early_messages::EarlyMessages, graceful_leave::GracefulLeave,
         log::Log, retransmit::RetransmitTimer,
     },
-    store::Store,
+    store::Objects,
 };
 
 use super::{
@@ -154,7 +154,7 @@ impl Replica {
     }
 
     /// A message of another server.
-    pub(crate) fn on_message<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_message<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -190,7 +190,7 @@ impl Replica {
     }
 
     /// The end of a turn: says once what the turn's inputs gave cause to say.
-    pub(crate) fn end_turn<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn end_turn<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.send_forwards(cx);
         self.send_down(cx);
         if std::mem::take(&mut self.ack_due) && self.installed {
@@ -202,7 +202,7 @@ impl Replica {
         self.send_questions(cx);
     }
 
-    fn send_acks<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    fn send_acks<S: Objects, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
         let me = cx.me();
         let ack = Body::Ack { committed: self.acknowledged(cx) };
         match cx.config.acks {
@@ -216,7 +216,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn send<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId, body: Body) {
+    pub(crate) fn send<S: Objects, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>, to: ServerId, body: Body) {
         cx.effects.send(to, &self.message(body));
     }
 
@@ -234,7 +234,7 @@ impl Replica {
     }
 
     /// Some time has passed.
-    pub(crate) fn on_tick<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn on_tick<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.repair(cx);
         self.tend_catch_up(cx);
         self.leaving.on_tick(cx.now, cx.config.repair_after, || !self.own.is_empty());

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
-use star_core::store::Store;
+use star_core::store::Objects;
 
 use super::{node::CraqNode, replica::Replica};
 
@@ -29,7 +29,7 @@ pub struct Counters {
     pub ignored_stranger: u64,
 }
 
-impl<S: Store> CraqNode<S> {
+impl<S: Objects> CraqNode<S> {
     /// What was done since the server started.
     pub fn counters(&self) -> Counters {
         self.shared.counters

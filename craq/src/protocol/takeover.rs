@@ -13,7 +13,7 @@ use star_core::{
     ids::{Epoch, Seq, ServerId},
     message::ResponseBody,
     protocol::Effects,
-    store::Store,
+    store::Objects,
 };
 
 use super::{
@@ -28,7 +28,7 @@ use super::{
 
 impl Replica {
     /// Acts on a new view from now on. Views of older epochs are ignored.
-    pub(crate) fn adopt<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
+    pub(crate) fn adopt<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>, view: &View) {
         if view.epoch <= self.view.epoch {
             return;
         }
@@ -80,14 +80,14 @@ impl Replica {
         Position { installed: self.installed, committed: self.committed, pending }
     }
 
-    pub(crate) fn send_position<S: Store, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
+    pub(crate) fn send_position<S: Objects, E: Effects<Message>>(&self, cx: &mut Context<'_, S, E>) {
         if let Some(before) = self.chain.predecessor(cx.me()) {
             self.send(cx, before, Body::Position(self.position()));
         }
     }
 
     /// The one after says what it has.
-    pub(crate) fn on_position<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_position<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -103,7 +103,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn on_ask_position<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_ask_position<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         from: ServerId,
@@ -114,7 +114,7 @@ impl Replica {
     }
 
     /// Sends the one after what it lacks, from the end of this turn on. Only once this server has the order.
-    fn bring_up<S: Store, E: Effects<Message>>(
+    fn bring_up<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         to: ServerId,
@@ -154,7 +154,7 @@ impl Replica {
     }
 
     /// The order comes down the chain.
-    pub(crate) fn on_install<S: Store, E: Effects<Message>>(
+    pub(crate) fn on_install<S: Objects, E: Effects<Message>>(
         &mut self,
         cx: &mut Context<'_, S, E>,
         before: ServerId,
@@ -175,7 +175,7 @@ impl Replica {
     }
 
     /// This server has the order of its epoch.
-    fn after_install<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn after_install<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.installed = true;
         self.ack_due = true;
         self.progress.touch(cx.now);
@@ -193,7 +193,7 @@ impl Replica {
 
     /// The star's history begins anew with this view, because all copies of its objects were lost: what this server may
     /// still hold is of the history before.
-    fn begin_anew<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn begin_anew<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.leave(cx);
         self.forget_objects(cx);
         self.end_as_head(cx);
@@ -203,7 +203,7 @@ impl Replica {
     }
 
     /// This server is not a member any more: its clients must go elsewhere, and what it holds of the star is history.
-    fn leave<S: Store, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
+    fn leave<S: Objects, E: Effects<Message>>(&mut self, cx: &mut Context<'_, S, E>) {
         self.cut_after(cx, self.committed);
         let text = "this server was removed from the chain before the write was acknowledged, so the write may or may not \
                     be applied. Retry on another server with the same request_id";
