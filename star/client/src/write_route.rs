@@ -145,9 +145,9 @@ mod tests {
 
     #[test]
     fn large_values_and_reads_rotate() {
-        let entry = |&value_bytes| SetEntry { key: Key::new("k"), encoding: Encoding::Raw, value_bytes, born: 0 };
+        let entry = |value_bytes| SetEntry { key: Key::new("k"), encoding: Encoding::Raw, value_bytes, born: 0 };
         let batch = |sizes: &[u32]| RequestBody::SetMany {
-            entries: sizes.iter().map(entry).collect(),
+            entries: sizes.iter().copied().map(entry).collect(),
             request_id: RequestId::Unnamed,
         };
         let is_small = |body: RequestBody| key_of_small_write(&body.into()).is_some();
