@@ -161,7 +161,10 @@ mod tests {
         let mut client = Client::new();
         client.write(100, [400, 400, 200]);
         let at_leader = client.write(1000, [400, 400, 80_000])[2];
-        assert!(at_leader < 20, "{at_leader}");
+        assert!(
+            at_leader <= 8 + 1000 / WRITES_PER_TRIAL,
+            "eight writes raise the estimate, then only trials: {at_leader}"
+        );
         client.write(300, [400, 400, 200]);
         assert_eq!(client.write(1000, [400, 400, 200]), [0, 0, 1000]);
     }
