@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn after_an_attempt_without_a_result_only_an_id_that_no_shard_accepts_is_replaced() {
-        let key = (0..).map(|number| Key::new(format!("{number}"))).find(|key| key.star(2) == StarId(1)).unwrap();
+        let key = (0..100).map(|number| Key::new(format!("{number}"))).find(|key| key.star(2) == StarId(1)).unwrap();
         let refusal = |born| {
             let kind = FailureKind::UnknownClient { star: StarId(1), stars: 2, born };
             ResponseBody::Error(Failure::new(crate::ErrorCode::Forgotten, "").with_kind(kind))

@@ -325,7 +325,7 @@ impl<P: Protocol + 'static> Server<P> {
 
     /// Calls [`Self::try_run`], and panics if the server fails.
     pub async fn run(self, protocol: P) -> P {
-        self.try_run(protocol).await.unwrap_or_else(|error| panic!("{error}"))
+        Box::pin(self.try_run(protocol)).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Serves until [`Handle::stop`], then gives the protocol back. Clients and the control plane are served at once, other

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use star_core::{
-    Epoch, Incarnation, ServerId, StarId, Time,
+    Incarnation, ServerId, StarId, Time,
     message::{Request, json},
     protocol::{Effect, Input, Protocol, Token},
     store::MemoryStore,

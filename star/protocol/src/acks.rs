@@ -37,7 +37,7 @@ struct Follower {
 /// At the leader: what the followers have, and what they were sent. It is empty at other members.
 #[derive(Debug, Default)]
 pub(crate) struct Followers {
-    followers: Vec<Follower>,
+    each: Vec<Follower>,
     /// The lowest of their acks. `None` without followers.
     lowest: Option<Seq>,
     /// The last seq whose record has left.
@@ -48,16 +48,12 @@ pub(crate) struct Followers {
 impl Followers {
     pub(crate) fn new(peers: &[ServerId]) -> Self {
         let follower = |id: &ServerId| Follower { id: *id, acked: Seq(0), wants_commits: false, is_waiting: false };
-        Self {
-            followers: peers.iter().map(follower).collect(),
-            lowest: peers.first().map(|_| Seq(0)),
-            ..Self::default()
-        }
+        Self { each: peers.iter().map(follower).collect(), lowest: peers.first().map(|_| Seq(0)), ..Self::default() }
     }
 
     /// Counts an ack. `wants_commits` is `None` if the message does not say.
     pub(crate) fn record_ack(&mut self, from: ServerId, seq: Seq, wants_commits: Option<bool>) {
-        let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == from) else { return };
+        let Some(follower) = self.each.iter_mut().find(|follower| follower.id == from) else { return };
         follower.acked = follower.acked.max(seq);
         if let Some(wants) = wants_commits
             && !mem::replace(&mut follower.wants_commits, wants)
@@ -70,7 +66,7 @@ impl Followers {
     }
 
     pub(crate) fn acks(&self) -> impl Iterator<Item = (ServerId, Seq)> {
-        self.followers.iter().map(|follower| (follower.id, follower.acked))
+        self.each.iter().map(|follower| (follower.id, follower.acked))
     }
 
     /// Returns the seq that all members have, given the leader's own ack.
@@ -91,12 +87,12 @@ impl Followers {
     /// Has the next announcement reach a follower at once. With `None`, it reaches all at once.
     #[inline]
     pub(crate) fn add_waiter(&mut self, id: Option<ServerId>) {
-        let waiters = self.followers.iter_mut().filter(|follower| id.is_none_or(|id| id == follower.id));
+        let waiters = self.each.iter_mut().filter(|follower| id.is_none_or(|id| id == follower.id));
         waiters.for_each(|follower| follower.is_waiting = true);
     }
 
     pub(crate) fn has_announced(&self, seq: Seq) -> bool {
-        self.followers.is_empty() || self.announced.is_some_and(|commit| commit.seq == seq)
+        self.each.is_empty() || self.announced.is_some_and(|commit| commit.seq == seq)
     }
 
     /// Counts a commit as announced, and returns the followers that need it at once. Returns `None` if it is not new.
@@ -106,7 +102,7 @@ impl Followers {
         let if_urgent = move |follower: &mut Follower| {
             (mem::take(&mut follower.is_waiting) || follower.wants_commits || is_for_all).then_some(follower.id)
         };
-        (before != Some(commit)).then(|| self.followers.iter_mut().filter_map(if_urgent))
+        (before != Some(commit)).then(|| self.each.iter_mut().filter_map(if_urgent))
     }
 }
 
