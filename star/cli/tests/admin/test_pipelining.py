@@ -49,7 +49,12 @@ def test_pipelined_writes_share_their_syncs(star: Deployment) -> None:
     def syncs() -> int:
         return trace.read_text().count("/journal/")
 
-    for kind, fields in [("SET", {"value": "v"}), ("PUT", {"value": "v", "ttl_ms": 3_600_000}), ("DELETE", {})]:
+    kinds: dict[str, dict[str, object]] = {
+        "SET": {"value": "v"},
+        "PUT": {"value": "v", "ttl_ms": 3_600_000},
+        "DELETE": {},
+    }
+    for kind, fields in kinds.items():
         before = syncs()
         responses = pipeline(star.addrs["a"], [{"type": kind, "key": f"k{n}", **fields} for n in range(500)])
         assert {response["status"] for response in responses} == {"OK"}
