@@ -1,8 +1,8 @@
 //! Which requests were done, and with which result: so that a repeated request takes effect once.
 //!
 //! Typed clients say with every request which of their numbers they may still send again, so their results need not be
-//! remembered by number or age, at whatever speed others write ([`clients`]). Requests that are named by a text are
-//! remembered for a bounded time and number ([`texts`]). A write that its client did not name is named by its origin,
+//! remembered by number or age, at whatever speed others write (`clients`). Requests that are named by a text are
+//! remembered for a bounded time and number (`texts`). A write that its client did not name is named by its origin,
 //! which is a client like others here, but never forgotten.
 //!
 //! A result is known from the moment a member is ready for its write, and is *settled* when the write is committed.
