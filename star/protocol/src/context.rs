@@ -104,6 +104,8 @@ pub(crate) struct Shared {
     pub(crate) overload: OverloadDetector,
     /// Bytes of values that this server has stamped, as the leader of stars, and not applied.
     pub(crate) promised_bytes: u64,
+    /// The number of servers that lead shards.
+    pub(crate) leaders: usize,
     /// What this server knows of slow links.
     pub(crate) slow: SlowLinks,
     pub(crate) probes: Probes,

@@ -175,6 +175,7 @@ impl<S: Store> StarNode<S> {
                 if me.is_some_and(|record| record.incarnation == self.config.incarnation) {
                     self.shared.cluster_mark = cluster_mark(&cluster.cluster);
                     self.shared.cluster = Some(Arc::clone(&cluster));
+                    self.shared.leaders = cluster.stars.iter().map(|view| view.leader).collect::<Set<_>>().len();
                     self.store.rely_on_journal(cluster.relies_on_journals());
                     for (star, view) in cluster.stars.iter().enumerate().take(self.replicas.len()) {
                         let (replica, mut cx) = self.parts(star, effects);

@@ -95,7 +95,8 @@ impl Replica {
             return Some(false);
         }
         let promised_bytes = cx.shared.promised_bytes + u64::from(head.value_bytes);
-        let can_promise = cx.now >= self.space.asks_until && self.fits_share(promised_bytes, cx.store.assured_bytes());
+        let can_promise =
+            cx.now >= self.space.asks_until && self.fits_share(cx, promised_bytes, cx.store.assured_bytes());
         if can_promise && self.space.inquiries.is_empty() {
             Some(true)
         } else {
@@ -117,15 +118,16 @@ impl Replica {
     }
 
     /// Returns whether values that are placed here fit one leader's share of the space. The leaders of other stars promise the same space
-    /// at the same time.
-    fn fits_share(&self, promised_bytes: u64, free_bytes: u64) -> bool {
-        promised_bytes * self.view.members.len() as u64 <= free_bytes + promised_bytes
+    /// at the same time, and a new leader may do so before this server knows of it.
+    fn fits_share(&self, cx: &Context<'_, impl Io>, promised_bytes: u64, free_bytes: u64) -> bool {
+        let shares = self.view.members.len().min(cx.shared.leaders + 1);
+        promised_bytes * shares as u64 <= free_bytes + promised_bytes
     }
 
     /// Returns whether this server's own promises still fit its share. Otherwise a value that it has just placed takes space that other
     /// members need for them.
     fn keeps_promises(&self, cx: &Context<'_, impl Io>) -> bool {
-        self.fits_share(cx.shared.promised_bytes, cx.store.free_bytes())
+        self.fits_share(cx, cx.shared.promised_bytes, cx.store.free_bytes())
     }
 
     /// At the leader: asks the members to allocate a write's value, unless it has asked already.
