@@ -148,6 +148,8 @@ impl WallClock {
         if size == 1 && self.electorate.size > 1 {
             self.keep_majority_time(now);
         }
+        // It was the time of another majority.
+        self.relayed.take_if(|_| size != self.electorate.size);
         self.electorate = Electorate { size, includes_own: !own.is_empty(), peers };
         self.complete_at.get_or_insert(now + WAIT_MAX);
         self.keep_agreed_time(now);
