@@ -39,7 +39,9 @@ impl Replica {
             return;
         }
         if view.epoch <= self.view.epoch {
-            return self.review_copies(cx);
+            // After a restart, this server's own view of that epoch has no members.
+            let current = if is_known && !is_named { view.clone() } else { self.view.clone() };
+            return self.review_copies(cx, &current);
         }
         let me = cx.me();
         // A server that comes with the objects of an earlier life offers them when it catches up. A member from the
@@ -92,7 +94,7 @@ impl Replica {
             self.journal_resumed(cx);
         }
         self.installed = false;
-        self.review_copies(cx);
+        self.review_copies(cx, view);
         self.recount_promised(cx);
         self.reports.clear();
         self.peers = view.members.iter().copied().filter(|other| *other != me && view.is_member(me)).collect();
@@ -129,11 +131,11 @@ impl Replica {
     }
 
     /// Compares the view with the cluster's minimum of copies, which may also change within an epoch.
-    fn review_copies(&mut self, cx: &mut Context<'_, impl Io>) {
+    fn review_copies(&mut self, cx: &mut Context<'_, impl Io>, view: &View) {
         let was_short = self.copy_shortage.exists();
-        self.copy_shortage.update(cx.now, cx.shared.cluster.as_deref(), &self.view);
+        self.copy_shortage.update(cx.now, cx.shared.cluster.as_deref(), view);
         // The removal of the last holder may lower the minimum.
-        if !self.copy_shortage.exists() && !self.view.members.is_empty() {
+        if !self.copy_shortage.exists() && !view.members.is_empty() {
             self.keep_up_to(cx, Seq(0));
         }
         if was_short && !self.copy_shortage.exists() && self.installed && self.leads(cx.me()) {
