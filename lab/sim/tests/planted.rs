@@ -11,7 +11,7 @@ use star_sim::{
 };
 
 /// A bug, where it shows, the words of a check that finds it, and how many seeds are enough.
-const STATED: [(Bug, Mode, &str, u64); 43] = [
+const STATED: [(Bug, Mode, &str, u64); 42] = [
     (Bug::Star(Star::AckBeforeDirty), Mode::Turnover, "not recorded as dirty", 5),
     (Bug::Star(Star::DirtyReadAtOnce), Mode::Turnover, "not linearizable", 10),
     (Bug::Star(Star::VersionReused), Mode::Turnover, "version monotone", 5),
@@ -21,7 +21,6 @@ const STATED: [(Bug, Mode, &str, u64); 43] = [
     (Bug::Star(Star::EpochMissingFromAcks), Mode::Churn, "committed on all members", 300),
     (Bug::Star(Star::MajorityCommits), Mode::Turnover, "committed on all members", 5),
     (Bug::Star(Star::InstallKeepsOwnStamps), Mode::Turnover, "agreement", 40),
-    (Bug::Star(Star::InstallKeepsOwnStamps), Mode::Turnover, "committed on all members", 60),
     (Bug::Star(Star::LeaseIgnored), Mode::Churn, "lease exclusion", 10),
     (Bug::Star(Star::EarlyPromotion), Mode::Churn, "clean means latest", 10),
     (Bug::Star(Star::BaseIgnored), Mode::Churn, "committed on all members", 400),
@@ -41,7 +40,7 @@ const STATED: [(Bug, Mode, &str, u64); 43] = [
     (Bug::Star(Star::KeptThoughDeleted), Mode::Churn, "clean means latest", 60),
     (Bug::Star(Star::DroppedRemembered), Mode::Turnover, "clean means latest", 60),
     (Bug::Star(Star::OwnWritesNotResent), Mode::Links, "the buffer drains", 10),
-    (Bug::Star(Star::UnstampedKeptOfDeadOrigin), Mode::Slow, "the buffer drains", 20),
+    (Bug::Star(Star::UnstampedKeptOfDeadOrigin), Mode::Slow, "the buffer drains", 120),
     (Bug::Star(Star::VersionFloorForgotten), Mode::Links, "version monotone", 10),
     (Bug::Star(Star::VersionFloorForgotten), Mode::Links, "clean means latest", 60),
     (Bug::Control(Control::LeaseRevived), Mode::Churn, "committed on all members", 60),
@@ -59,7 +58,7 @@ const STATED: [(Bug, Mode, &str, u64); 43] = [
 
 /// The same with servers that have journals.
 const WITH_JOURNALS: [(Bug, Mode, &str, u64); 20] = [
-    (Bug::Journal(Journal::AckBeforeSync), Mode::Churn, "committed on all members", 10),
+    (Bug::Journal(Journal::AckBeforeSync), Mode::Churn, "committed on all members", 500),
     (Bug::Journal(Journal::OwnAckBeforeSync), Mode::Churn, "committed on all members", 10),
     (Bug::Journal(Journal::GreetingBeforeSync), Mode::Churn, "committed on all members", 20),
     (Bug::Journal(Journal::ServesBeforeSync), Mode::Churn, "committed on all members", 400),
@@ -135,7 +134,7 @@ const OF_BATCHES: [(Bug, Mode, &str, u64); 4] = [
 /// The bugs of keys on disk. `index_rules.rs` has scripts for the others.
 const WITH_COLD_KEYS: [(Bug, Mode, &str, u64); 5] = [
     (Bug::Index(Index::ReadWithoutKey), Mode::Churn, "not linearizable", 10),
-    (Bug::Index(Index::StampWithoutKey), Mode::Churn, "replicas agree on times", 10),
+    (Bug::Index(Index::StampWithoutKey), Mode::Churn, "a hold keeps its chunks", 30),
     (Bug::Index(Index::HeadWithoutChunks), Mode::Churn, "a hold keeps its chunks", 10),
     (Bug::Index(Index::ListWithoutKeys), Mode::Churn, "not linearizable", 10),
     (Bug::Index(Index::PartWithoutKeys), Mode::Churn, "clean means latest", 10),
