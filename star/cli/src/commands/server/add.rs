@@ -124,7 +124,8 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
     if let Some(state) = &state {
         runtime.block_on(check_new_server(&config, state, name, &addr))?;
     }
-    if let Some(state) = &state.clone().or_else(|| runtime.block_on(last_known_state(&others))) {
+    let known = state.clone().or_else(|| runtime.block_on(last_known_state(&others)));
+    if let Some(state) = &known {
         inherit_zone(&mut config, state, name);
         adopt_witnesses(&mut config, state, name)?;
     }
@@ -163,7 +164,7 @@ pub(super) fn run(global: &GlobalArgs, args: &AddArgs) -> CliResult {
             }
         }
     }
-    if state.as_ref().and_then(|state| state.server_named(name)).is_some_and(|record| record.is_barred) {
+    if known.as_ref().and_then(|state| state.server_named(name)).is_some_and(|record| record.is_barred) {
         runtime.block_on(undo_removal(others.clone(), name))?;
     }
     if args.no_start {
