@@ -102,6 +102,16 @@ def test_a_prune_keeps_the_shared_packs_of_a_run_without_records(site: Gateway, 
     site.star("repo", "verify")
 
 
+def test_a_prune_removes_nothing_while_the_last_run_is_gone(site: Gateway, tmp_path: Path) -> None:
+    site.star("repo", "init")
+    site.star("put", "k", "v")
+    runs = [back_up(site) for _ in range(3)]
+    move(f"*/{runs[2]}*", tmp_path / "repo", tmp_path / "lost")
+    fails(site, f"lost its last run {runs[2]}", "repo", "prune", "--keep-last=1")
+    latest = back_up(site)
+    assert json.loads(site.star("repo", "prune", "--keep-last=1", "--json"))["kept"] == [latest]
+
+
 @pytest.mark.parametrize("evidence", ["later run", "cluster", "cluster before the next run"])
 def test_a_prune_keeps_a_run_of_which_only_the_first_file_is_left(site: Gateway, tmp_path: Path, evidence: str) -> None:
     site.star("repo", "init")

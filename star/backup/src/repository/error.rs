@@ -52,6 +52,10 @@ pub enum RepositoryError {
     )]
     RunDamaged(RunId),
     #[error(
+        "the repository has lost its last run {0}, which the cluster has recorded. Put its files back, or make a new backup first"
+    )]
+    LastRunLost(RunId),
+    #[error(
         "run {0} is in progress, and may need any file. Prune when it has ended. A run that was killed counts as ended after 10 minutes"
     )]
     Running(RunId),

@@ -152,6 +152,11 @@ impl Repository {
         if let Some(run) = options.recorded.iter().find(is_lost) {
             return Err(RepositoryError::RunDamaged(*run));
         }
+        for run in options.recorded.iter().filter(|run| named.is_empty() && listing.keys().all(|listed| listed < run)) {
+            if !self.is_pruned(*run)? {
+                return Err(RepositoryError::LastRunLost(*run));
+            }
+        }
         let is_useless = |run: &Run| {
             let has_its_keys = |later: &Run| {
                 run.header
