@@ -118,7 +118,7 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<_> = Cluster::after_seeds().messages.iter().map(messages::input_of).collect();
     let bodies = [
         r#"{"CatchUp":{"ask":1,"value_bytes_max":9,"since":{"Objects":{"begun":1,"after":"k"}},
-            "kept":[{"key_hash":1,"version":2,"digest":3,"modified":4}]}}"#,
+            "kept":[{"key_hash":1,"version":2,"digest":3,"modified":4}],"last_kept":5}}"#,
         r#"{"Changes":{"ask":1,"changes":{"next":{"Writes":{"after":1,"objects_after":2}},"committed":2,"forgotten":0,
             "version_floor":0,"objects":[{"seq":1,"key":"k"}],"evicted":{"youngest":1,"offset":0,"last":1},
             "remembered":[{"Text":{"seq":1,"request_id":"r","outcome":"NotFound"}}]}}}"#,
