@@ -87,7 +87,10 @@ def find_rot_while_b_is_down(star: Deployment) -> None:
 
 def await_repair(star: Deployment, names: str) -> None:
     def is_intact(key: str) -> bool:
-        return any(read(star, name, key).get("value") == VALUES[key] for name in names)
+        try:
+            return any(read(star, name, key).get("value") == VALUES[key] for name in names)
+        except ConnectionRefusedError:  # The returning server does not listen yet.
+            return False
 
     eventually(lambda: all(map(is_intact, VALUES)))
 
