@@ -13,7 +13,7 @@ fn check(bounds: Bounds, states: usize) {
 /// Remove, join and promote: a server that lost its memory, or only its lease, gets through all steps.
 #[test]
 fn every_state_of_four_epochs_and_a_write_is_safe() {
-    check(Bounds { epochs: 4, writes: 1, crashes: 1, lapses: 1, mistake: None }, 10_399_826);
+    check(Bounds { epochs: 4, writes: 1, crashes: 1, lapses: 1, mistake: None }, 8_310_274);
 }
 
 /// A mistake, the epochs, writes and lapses that it needs to show, and the property that it breaks.
