@@ -1,8 +1,8 @@
 //! The Star protocol as pure code: no clock, socket, task, thread or random source.
 //!
 //! [`StarNode`] is one server: it holds a [`replica::Replica`] for each star, the store, and the lease. The modules
-//! follow the life of a write: `propagate` brings it to the leader, `leader` gives it its place and version, `replicate`
-//! brings it to every member, `commit` applies it, `read` answers from what was applied, `takeover` carries all of this over
+//! follow the life of a write. `propagate` brings it to the leader, and `leader` gives it its place and version. `replicate`
+//! brings it to every member, `commit` applies it, and `read` answers from what was applied. `takeover` carries all of this over
 //! a change of view, and `retransmit` sends again what a broken link lost. The whole design is in `DESIGN/star.md`.
 //!
 //! `catch_up`, `repair`, `moved` and `cold_keys` each connect the replica to types in their submodules, which own their state

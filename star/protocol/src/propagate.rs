@@ -192,7 +192,7 @@ impl Replica {
         (!cx.lease_valid()).then(|| no_lease(&cx.config.name))
     }
 
-    /// How a large write of this server goes on from whom it is sent to.
+    /// Returns how the first receiver forwards a large write of this server.
     fn way_of(&self, cx: &mut Context<'_, impl Io>, head: &WriteHead) -> PassOn {
         if self.peers.len() < 2 || (head.value_bytes as usize) < cx.config.chain_from_bytes {
             PassOn::No
